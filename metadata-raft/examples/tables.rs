@@ -1,8 +1,7 @@
-//! What a member's volume is made of: rows and bytes of each table, and of the Raft log.
+//! Prints the row count and size of each table, and of the Raft log, in a stopped member's store.
 //!
-//! `cargo run -p coffer-metadata-raft --example tables -- VOLUME/store [--compact]`, on the store of a member
-//! that is stopped. Nothing is changed, but with `--compact` everything is written anew, so that what stands
-//! on the disk is what is in force: do that with a copy.
+//! Usage: `cargo run -p coffer-metadata-raft --example tables -- VOLUME/store [--compact]`. The store is opened
+//! read-only unless `--compact` is given, which rewrites it to hold only live data: run that on a copy.
 #![allow(clippy::print_stdout)]
 
 use std::error::Error;
@@ -10,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{ColumnFamilyDescriptor, DB, DBCompressionType, IteratorMode, Options};
 
-/// What RocksDB knows of the size of its files: of its own, and of those of large values.
+/// RocksDB properties for the size of SST files and blob files.
 const FILE_SIZES: [&str; 2] = ["rocksdb.total-sst-files-size", "rocksdb.live-blob-file-size"];
 
 #[derive(Clone, Copy, Default)]

@@ -1,8 +1,8 @@
-//! The cluster's audit log: lines of all processes, which whoever leads keeps on its volume, in the folder `audit`.
+//! The cluster audit log: the leader stores the events of all processes in the `audit` directory of its volume.
 //!
-//! Lines of the two series are kept apart, so that many reads push out no changes. Each minute the lines since the last time
-//! get a [seal](coffer_model::audit::SealChain), which every other member gets too: who changes lines later has to change
-//! them at all members. The format is specified in `docs/formats/audit.md`.
+//! Reads and changes are separate series, so that heavy reading cannot evict changes. Every minute, new lines get a
+//! [seal](coffer_model::audit::SealChain) that is sent to all other members, so undetected tampering requires access to
+//! all of them. The format is specified in `docs/formats/audit.md`.
 
 pub(crate) mod detection;
 pub(crate) mod files;
@@ -28,10 +28,10 @@ use self::files::Files;
 use self::repeats::Repeats;
 use self::room::DiskRoom;
 
-/// The folder below the data folder.
+/// Subdirectory of the data directory.
 pub(crate) const FOLDER: &str = "audit";
 
-/// The lines that this member keeps.
+/// The audit events stored on this member.
 pub(crate) struct Events {
     pub(crate) instance: String,
     lost: IntCounter,
@@ -44,17 +44,16 @@ pub(crate) struct Events {
 
 /// The process that sent a batch, and when.
 pub(crate) struct Sender {
-    /// The process, by its certificate.
+    /// The process ID from the sender's certificate.
     pub(crate) instance: String,
-    /// The time of sending, by its clock.
+    /// Send time by the sender's clock.
     pub(crate) sent_ms: u64,
     /// This member's Raft term when the batch arrived.
     pub(crate) term: u64,
 }
 
 impl Events {
-    /// Opens the log on the volume of a member, which is this process by its certificate. `lost` counts lines that cannot be
-    /// written; the member goes on without them.
+    /// Opens the log. `instance` is this member's process ID. Write failures are not fatal and are counted in `lost`.
     pub(crate) fn open(
         folder: &Path,
         instance: String,
@@ -82,7 +81,7 @@ impl Events {
         files.lock()
     }
 
-    /// Shows the lines of a process to the detector and stores them, once each. Detection continues on a full disk.
+    /// Deduplicates a batch, passes its lines to the detector and stores them. Detection continues on a full disk.
     pub(crate) fn append(&self, batch: &Batch, sender: &Sender, now_ms: u64) {
         let has_room = self.room.lock().has(batch.series);
         let continuation = self.repeats.lock().follow(sender, batch, now_ms);
@@ -98,7 +97,7 @@ impl Events {
         };
         let mut files = self.files(batch.series);
         for (number, line) in (batch.first..).zip(&batch.lines).skip(continuation.repeated) {
-            // A line is one JSON object, whoever sends it.
+            // Each line must be a single JSON object, regardless of the sender.
             let Some(open) = line.strip_suffix(b"}").filter(|line| !line.contains(&b'\n')) else {
                 continue;
             };
@@ -119,7 +118,7 @@ impl Events {
         }
     }
 
-    /// Keeps the seals of another member.
+    /// Stores another member's seals.
     pub(crate) fn append_seals<'a>(&self, seals: impl Iterator<Item = &'a [u8]>, now_ms: u64) {
         let mut files = self.files(Series::Changes);
         for seal in seals.filter(|seal| !seal.contains(&b'\n')) {
@@ -139,7 +138,7 @@ impl Events {
         }
     }
 
-    /// Seals what has come since the last time; gives the seals, for the other members to keep.
+    /// Seals the lines added since the last seal. Returns the seals to send to the other members.
     pub(crate) fn seal(&self, now_ms: u64) -> Vec<Vec<u8>> {
         let mut seals = Vec::new();
         for series in Series::ALL {
@@ -154,7 +153,7 @@ impl Events {
     }
 }
 
-/// A difference of clocks that is worth a field of its own.
+/// Delays or clock offsets above this are recorded in `late_ms`.
 const LATE_MS_MIN: i128 = 1000;
 
 /// The name of a series in seals and in file names.
@@ -165,7 +164,7 @@ const fn name_of(series: Series) -> &'static str {
     }
 }
 
-/// The line of a seal.
+/// Formats a seal as a JSON line.
 fn seal_line(
     series: Series,
     instance: &str,

@@ -8,12 +8,12 @@ use coffer_service::config::{ConfigError, Reader, read};
 use coffer_service::grpc::moved::Moved;
 use coffer_service::tls::TlsFiles;
 
-/// What the environment variables of this role begin with, such as `COFFER_METADATA__LISTEN`.
+/// Prefix of this role's environment variables, such as `COFFER_METADATA__LISTEN`.
 const ENV_PREFIX: &str = "COFFER_METADATA";
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// What a metadata member needs to know.
+/// Configuration of a metadata member.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `listen`: Accepts connections from other servers (mutual TLS).
@@ -61,7 +61,7 @@ pub struct Config {
     pub log: LogLimits,
 }
 
-/// Attack detection. Set it alike on all members: the leader's settings apply.
+/// Attack detection settings. Only the leader's apply, so they should match on all members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DetectionConfig {
     /// `detection.enabled`: Apply the [detection rules](detection.md) to audit events.
@@ -87,8 +87,7 @@ impl DetectionConfig {
     };
 }
 
-/// How long the Raft log may become before the older half of it is removed. What is kept is what a member
-/// that was away for a while catches up from; who was away longer gets the whole state.
+/// Raft log size at which the older half is truncated. A member that falls behind the retained log needs a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogLimits {
     /// `log.entries_max`: Raft log length at which the older half is removed.
@@ -98,11 +97,11 @@ pub struct LogLimits {
 }
 
 impl LogLimits {
-    /// The defaults. At two hundred entries a second, which is busy, it takes eight minutes to have that many.
+    /// The defaults: about eight minutes of log at a busy 200 entries per second.
     pub const STANDARD: Self = Self { entries_max: 100_000, bytes_max: 1 << 30 };
 }
 
-/// How fast things go. The defaults suit one data centre.
+/// Raft timeouts and intervals. The defaults suit one data centre.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// `timing.heartbeat`: Leader heartbeat interval, and the timeout of an append.
@@ -180,7 +179,7 @@ impl Config {
         }
     }
 
-    /// Where a member that the policy let in keeps the descriptors that name it, until it has the log.
+    /// Where a replacement member stores the descriptors that list it, until it has the log.
     pub(crate) fn joined_file(&self) -> PathBuf {
         self.data_dir.join("successors")
     }
@@ -190,7 +189,7 @@ impl Config {
         self.data_dir.join("restored")
     }
 
-    /// Where the database stands.
+    /// The RocksDB directory.
     pub(crate) fn store_dir(&self) -> PathBuf {
         store_dir(&self.data_dir)
     }
@@ -289,7 +288,7 @@ mod tests {
     fn a_join_token_needs_a_place() {
         let text = format!("join_token_file = \"token\"\n{FULL}");
         let Err(ConfigError::Faults(faults)) = parse(&text, [], ENV_PREFIX, Config::read) else {
-            panic!("nobody is named")
+            panic!("`replaces` must be required")
         };
         assert_eq!(faults.faults()[0].key, "replaces");
         let text = format!("replaces = \"metadata-1:7400\"\n{text}");

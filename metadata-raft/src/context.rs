@@ -1,5 +1,5 @@
-//! What all parts of a member share ([`MemberContext`]), and what each call passes first: who calls, whether this member
-//! can answer, and what a refusal looks like.
+//! Shared member state ([`MemberContext`]) and common request handling: authentication, forwarding to the leader and
+//! error mapping.
 
 pub(crate) mod status;
 
@@ -39,30 +39,28 @@ use crate::storage::integrity::Integrity;
 use crate::storage::store::View;
 use crate::threads::blocking;
 
-/// Marks a call that one member passed on to another, which then answers or refuses.
+/// Marks a call forwarded by another member. It is never forwarded again.
 const FORWARDED_HEADER: &str = "coffer-forwarded";
-/// gRPC's own header for a call's deadline.
+/// The standard gRPC deadline header.
 const DEADLINE_HEADER: &str = "grpc-timeout";
-/// How long a forwarded call may take where its caller set no deadline.
+/// Timeout of a forwarded call without a deadline.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Session proofs whose signature was checked.
+/// Capacity of the cache of verified session proofs.
 const PROOFS_MAX: usize = 16_384;
-/// A session proof is a good deal shorter than this.
+/// Generous bound on the size of a session proof.
 const PROOF_BYTES_MAX: usize = 512;
 
-/// What all parts of a member share. Clones are of the same member.
+/// State shared by a member's services and tasks. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct MemberContext {
     pub(crate) group: Arc<Group>,
     pub(crate) leadership: Leadership,
     pub(crate) channels: MemberChannels,
-    /// Whom this member has heard from.
     pub(crate) heard: Arc<Heard>,
-    /// Which members have the same log.
+    /// Which members' logs match this one's.
     pub(crate) histories: Arc<Histories>,
-    /// Whether this member votes.
     pub(crate) voting: Arc<Voting>,
-    /// Whether the members' volumes have room for more.
+    /// Whether the members have enough free disk space.
     pub(crate) room: Arc<Room>,
     pub(crate) integrity: Arc<Integrity>,
     pub(crate) old_gateways: Arc<OldGateways>,
@@ -70,11 +68,10 @@ pub(crate) struct MemberContext {
     closed: Arc<AtomicBool>,
 }
 
-/// Where a call is answered.
+/// Which member handles a call.
 pub(crate) enum Route {
-    /// By this member.
     Here,
-    /// By that one.
+    /// Forward to this member.
     At(MemberId),
 }
 
@@ -115,12 +112,12 @@ impl MemberContext {
         .await
     }
 
-    /// Takes no more work: from now on every call is sent away.
+    /// Rejects all further calls.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
     }
 
-    /// Where a call that only the leader can answer goes.
+    /// Routes a call that only the leader can handle.
     pub(crate) fn to_leader<T>(&self, request: &Request<T>) -> Result<Route, Status> {
         let leader = self.leadership.leader();
         match leader {
@@ -130,17 +127,17 @@ impl MemberContext {
         }
     }
 
-    /// The member that leads, where that is not this one.
+    /// The leader, unless it is this member.
     pub(crate) fn other_leader(&self) -> Option<MemberId> {
         self.leadership.heard_of().filter(|leader| *leader != self.group.me)
     }
 
-    /// This member, unless it is stopping.
+    /// Routes a call to this member, unless it is stopping.
     pub(crate) fn here(&self) -> Result<Route, Status> {
         if self.closed.load(Ordering::Relaxed) { Err(stopping()) } else { Ok(Route::Here) }
     }
 
-    /// That member, unless the call has been passed on once already.
+    /// Routes a call to `member`, unless it was already forwarded.
     pub(crate) fn forward_to<T>(
         &self,
         member: MemberId,
@@ -152,7 +149,7 @@ impl MemberContext {
         Ok(Route::At(member))
     }
 
-    /// Passes a call on, with the caller's session and deadline.
+    /// Forwards a call with the caller's session proof and deadline.
     pub(crate) async fn forward<Q, A, F>(
         &self,
         to: MemberId,
@@ -166,7 +163,7 @@ impl MemberContext {
         let note = note_of(&request);
         let (metadata, _, message) = request.into_parts();
         let mut passed = Request::new(message);
-        // The most a caller waits for; a deadline of its own takes its place.
+        // Default timeout; the caller's deadline overrides it.
         passed.set_timeout(FORWARD_TIMEOUT);
         if let Some(deadline) = metadata.get(DEADLINE_HEADER) {
             passed.metadata_mut().insert(DEADLINE_HEADER, deadline.clone());
@@ -182,11 +179,11 @@ impl MemberContext {
                 Ok(Response::new(answer.into_inner()))
             }
             Err(error) if std::error::Error::source(&error).is_some() => {
-                // The connection failed: that member is not there, and may not lead any more.
-                tracing::debug!(member = %to, %error, "a call could not be passed on");
+                // Transport error: the member is unreachable and may have lost leadership.
+                tracing::debug!(member = %to, %error, "cannot forward a call");
                 Err(self.not_leader(None))
             }
-            // The other member's headers are not ours to repeat.
+            // Rebuild the status without the other member's headers.
             Err(error) => {
                 note.decided_elsewhere();
                 let details = Bytes::copy_from_slice(error.details());
@@ -195,7 +192,7 @@ impl MemberContext {
         }
     }
 
-    /// The refusal of a member that does not lead.
+    /// The `NOT_LEADER` error, with the leader's address if known.
     pub(crate) fn not_leader(&self, leader: Option<MemberId>) -> Status {
         let address = leader.and_then(|leader| self.channels.address(leader)).unwrap_or_default();
         let facts = [("leader", address)];
@@ -226,8 +223,7 @@ impl MemberContext {
         }
     }
 
-    /// The caller's proof of a session, checked: the caller holds the key. Whether the session is open
-    /// is for [`authorised`] to say.
+    /// Verifies that the caller holds the session key. [`authorised`] checks that the session is open.
     pub(crate) fn proof<T>(&self, request: &Request<T>) -> Result<SessionProof, Status> {
         let header = request.metadata().get_bin(PROOF_HEADER).ok_or_else(|| {
             session_refused(Reason::SessionRequired, "this call requires a session; log in first")
@@ -253,8 +249,8 @@ impl MemberContext {
         Ok(proof)
     }
 
-    /// Follows later descriptors that another process has told of, as far as they are signed as they have to be. A
-    /// member that was founded alone, and whose volume was replaced since, knows nobody whom it could ask.
+    /// Verifies and adopts newer descriptors sent by another process. A member that was bootstrapped alone, and whose
+    /// volume was since replaced, knows no other member to ask.
     pub(crate) fn follow(&self, successors: &[Bytes]) {
         if successors.is_empty() {
             return;
@@ -273,10 +269,10 @@ impl MemberContext {
         }
     }
 
-    /// Which process of the cluster calls, by its certificate and the descriptor.
+    /// Identifies the calling server by its certificate and the descriptor.
     pub(crate) fn process<T>(&self, request: &Request<T>) -> Result<Process, Status> {
         let peer = calling_process(request);
-        // A simulated network says who calls without certificates.
+        // The simulated network identifies callers without certificates.
         #[cfg(test)]
         let peer = peer.or_else(|| request.extensions().get());
         let process = peer.and_then(|peer| self.group.process(peer));
@@ -294,7 +290,7 @@ impl MemberContext {
         })
     }
 
-    /// Which member calls.
+    /// Identifies the caller, which must be a metadata member.
     pub(crate) fn member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         match self.process(request)? {
             Process::Member(member) => Ok(member),
@@ -314,7 +310,7 @@ pub(crate) fn is_forwarded(metadata: &MetadataMap) -> bool {
     metadata.contains_key(FORWARDED_HEADER)
 }
 
-/// Whose session the proof is for, if it is open; the audit log gets to know both.
+/// Returns the user of an open session, and adds both to the audit event.
 pub(crate) fn authorised(
     tables: &impl Tables,
     proof: &SessionProof,
@@ -353,17 +349,16 @@ fn malformed_proof() -> Status {
     session_refused(Reason::SessionProofInvalid, "the session proof is malformed")
 }
 
-/// Reads of the store that run at a time. More threads would not read faster, and each would keep memory of
-/// its own.
+/// Maximum concurrent store reads. More threads would use more memory without reading faster.
 const READS_AT_ONCE: usize = 16;
 
 static READERS: Semaphore = Semaphore::const_new(READS_AT_ONCE);
 
-/// Runs work that reads the store off the async threads.
+/// Runs a store read on a blocking thread.
 pub(crate) async fn reading<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    // It is never closed. Simulations that share a process share no turns: each has a time of its own.
+    // The semaphore is never closed. Simulations bypass it, because each has its own virtual time.
     #[cfg(test)]
     let _turn =
         if crate::member::simulation::is_on() { None } else { Some(READERS.acquire().await) };

@@ -1,10 +1,9 @@
-//! A metadata member: it replicates the directory's state machine with Raft, keeps log and state in one
-//! RocksDB, and serves the sealed API's directory, the server half of login, and what members and
-//! storage nodes ask of each other, all on one port with certificates on both sides.
+//! A metadata member. It replicates the directory state machine with Raft, stores log and state in one RocksDB, and
+//! serves the directory API, login and the internal cluster RPCs on one mutual TLS port.
 //!
-//! What a command does is decided in `coffer-metadata-core`; here it is only brought into one order,
-//! made durable and answered. Everything a caller is told was confirmed by a majority at the time of
-//! the call: a member that merely believes to lead answers nothing. openraft stays inside this crate.
+//! `coffer-metadata-core` defines what commands do; this crate orders them, makes them durable and responds. Every
+//! response is confirmed by a majority at the time of the call, so a deposed leader cannot serve stale data. openraft
+//! is confined to this crate.
 
 mod audit;
 mod cluster;

@@ -1,8 +1,8 @@
-//! One member from its start to its end.
+//! Member startup and shutdown.
 //!
-//! Start: the volume is checked to be this member's of this cluster, then Raft runs on it. End: the
-//! member takes no more work, lets a successor take the lead, stops, and syncs what it has. A store
-//! that failed ends the member at once; the next start recovers from the log.
+//! Startup checks that the volume belongs to this member and cluster, then starts Raft. Shutdown rejects new calls,
+//! hands over leadership, stops Raft and syncs the store. A store failure stops the member immediately; the next start
+//! recovers from the log.
 
 mod detection;
 mod error;
@@ -95,13 +95,12 @@ use crate::tasks::probe::Greeter;
 use crate::tasks::voting::Candidacy;
 use crate::threads::blocking;
 
-/// How long requests that are under way at the end may take.
+/// Time allowed at shutdown for requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that may wait until they are taken.
+/// TCP accept backlog.
 const BACKLOG: u32 = 1024;
-/// How long the database may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Calls by which members keep each other up to date, and nodes themselves.
+/// Routine background calls, which are not audited when they succeed.
 const QUIET: [&str; 23] = [
     "/coffer.internal.v1.AuditSyncService/ExchangeRecords",
     "/coffer.internal.v1.AuditSyncService/FlushEvents",
@@ -127,10 +126,10 @@ const QUIET: [&str; 23] = [
     "/coffer.v1.PeersService/Heartbeat",
     "/coffer.v1.PeersService/Notify",
 ];
-/// Entries in one message to another member; their bytes have a bound of their own.
+/// Maximum entries per append message. Their size is bounded separately.
 const APPEND_ENTRIES_MAX: u64 = 64;
 
-/// Runs a member until `shutdown`, or until it cannot go on.
+/// Runs a member until `shutdown` or a fatal error.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), MemberError> {
     if !wait_if_restored(&config, &shutdown).await? || !join_if_new(&config, &shutdown).await? {
         return Ok(());
@@ -160,8 +159,8 @@ async fn wait_if_restored(config: &Config, shutdown: &Shutdown) -> Result<bool, 
     Ok(!shutdown.is_cancelled())
 }
 
-/// Where this volume was never a member's: asks for the place of a lost one, or waits for a place, as the
-/// configuration says. Says whether to go on: not if it was told to stop before it got in.
+/// On a new volume, replaces a lost member or waits to be added, as configured. Returns `false` if shutdown is
+/// requested first.
 pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, MemberError> {
     let (token, replaces) = match (&config.join_token_file, &config.replaces) {
         (Some(token), Some(replaces)) => (Some(token), replaces.clone()),
@@ -172,10 +171,10 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
     if Store::exists(&config.store_dir()) {
         return Ok(true);
     }
-    // Held until it is in, so that no other process takes the volume.
+    // Holds the volume lock until the member has joined.
     let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, None)?;
     if identity.cluster().is_some() || records.check_named(&identity).is_ok() {
-        // It was a member once, or is one: what is wrong with that is said where it starts.
+        // A current or previous member: startup reports any problem.
         return Ok(true);
     }
     let token = token.map(|file| JoinToken::read(file)).transpose()?;
@@ -215,11 +214,11 @@ async fn listen(address: SocketAddr) -> Result<TcpListener, MemberError> {
     TcpListener::bind(address).await.map_err(|source| listen_failed(address, source))
 }
 
-/// The socket a member is called at.
+/// The member's server socket.
 pub(crate) enum ListenSocket {
-    /// The address is taken; connections are refused until the store is open.
+    /// Bound but not listening: connections are refused until the store is open.
     Reserved(TcpSocket),
-    /// Tests say beforehand where a member will be.
+    /// Tests bind in advance to learn the port.
     #[cfg(test)]
     Listening(TcpListener),
 }
@@ -237,10 +236,10 @@ fn listen_failed(address: SocketAddr, source: std::io::Error) -> MemberError {
     MemberError::Listen { address, source }
 }
 
-/// The task that serves.
+/// The gRPC server task.
 type Server = JoinHandle<Result<(), tonic::transport::Error>>;
 
-/// A member that runs.
+/// A running member.
 pub(crate) struct Running {
     raft: Raft,
     store: Arc<Store>,
@@ -250,7 +249,7 @@ pub(crate) struct Running {
     timing: Timing,
     me: MemberId,
     dismissed: CancellationToken,
-    /// The member's own tasks; they outlive the signal to stop by the time it takes to stop well.
+    /// Background tasks. They keep running during graceful shutdown.
     tasks: Shutdown,
     proposer: Proposer,
     stop_serving: CancellationToken,
@@ -262,14 +261,15 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Starts everything.
+    /// Opens the volume and starts Raft, the services and background tasks.
     pub(crate) async fn start(
         config: Config,
         policy: LogPolicy,
         socket: ListenSocket,
     ) -> Result<Self, MemberError> {
         let opened = Opened::open_blocking(&config).await?;
-        // Only now: who connects while the store is still being opened would wait for that, and not ask others.
+        // Listen only now: callers that connected while the store was opening would wait instead of trying another
+        // member.
         let listener = match socket {
             #[cfg(test)]
             ListenSocket::Listening(listener) => listener,
@@ -286,7 +286,7 @@ impl Running {
         .await
     }
 
-    /// Starts everything over what is open; `serve` is what brings calls to the services, until it is told to stop.
+    /// Starts a member on an opened volume. `serve` runs the transport until its token is cancelled.
     async fn start_with(
         config: Config,
         opened: Opened,
@@ -366,7 +366,7 @@ impl Running {
         let nodes = Arc::new(Nodes::default());
         let listings = Arc::new(Listings::new(group.me, random_number()));
         let guesses = Arc::new(Guesses::new(opaque.guess_key()));
-        // In a simulation the thread that writes has a time of its own.
+        // The audit writer thread would run outside simulated time.
         #[cfg(test)]
         let collect = if simulation::is_on() { Collect::Nothing } else { Collect::All };
         #[cfg(not(test))]
@@ -484,7 +484,7 @@ impl Running {
                 }
             });
         }
-        // A simulation has no network for it.
+        // This task needs a real network.
         if collect != Collect::Nothing {
             let former =
                 FormerMembers::new(context.clone(), reads.clone(), &tls, config.moved.clone());
@@ -557,7 +557,7 @@ impl Running {
         tasks.spawn("figures of the leader", looking);
         tasks.spawn("leading", leading.watch(tasks.token()));
 
-        // Who came later, into a place that was given it, forms no group: there is one.
+        // A member that joined later must not bootstrap: the group already exists.
         if config.bootstrap && group.records.first.member_key(group.me).is_some() {
             tasks.spawn("founding", form_group(raft.clone(), greeter.clone(), tasks.token()));
         }
@@ -581,7 +581,7 @@ impl Running {
         })
     }
 
-    /// Runs until `shutdown`, then stops in order; or until the member cannot go on.
+    /// Runs until `shutdown` or a fatal error, then stops.
     pub(crate) async fn until(mut self, shutdown: &Shutdown) -> Result<(), MemberError> {
         let ended = tokio::select! {
             () = shutdown.cancelled() => Ok(()),
@@ -613,18 +613,18 @@ impl Running {
                 synced
             }
             Err(error) => {
-                // The others need not wait until what is under way here has ended.
+                // Let the others elect a leader without waiting for this member to drain.
                 let settings = self.raft.runtime_config();
                 settings.elect(false);
                 settings.heartbeat(false);
-                // What went wrong first is what to tell.
+                // Report the original error.
                 let _ = self.stop(false).await;
                 Err(error)
             }
         }
     }
 
-    /// Ends at once, as a crash would, but with its port and its files free.
+    /// Stops abruptly like a crash, but releases the port and files.
     #[cfg(test)]
     pub(crate) async fn crash(self) {
         self.server.abort();
@@ -636,8 +636,7 @@ impl Running {
         failure.unwrap_or_else(|| StoreError::Poisoned(String::new())).into()
     }
 
-    /// Lets another member take the lead: one that is asked to; or else the leader falls silent and waits, serving
-    /// what it still has, until another one leads.
+    /// Transfers leadership. If the handover does not complete, stops heartbeats and waits for an election.
     async fn step_down(&self) {
         let leader = self.raft.metrics().borrow().current_leader;
         let alone = self.context.group.others().is_empty();
@@ -652,7 +651,7 @@ impl Running {
                 return;
             }
             HandOver::NoMajority => {
-                tracing::info!("too few other members are there for one of them to lead");
+                tracing::info!("too few members are reachable to elect a successor");
                 return;
             }
             HandOver::Pending => {}
@@ -674,15 +673,15 @@ impl Running {
     }
 
     async fn stop(mut self, sync: bool) -> Result<(), MemberError> {
-        // An entry that the next leader did not get is known to be lost only once that one has said so, which it
-        // cannot any more: callers would wait for it until the server has no more patience.
+        // Only the next leader could confirm that an uncommitted entry is lost, and it can no longer reach this member.
+        // Fail the callers now rather than at the drain timeout.
         self.proposer.give_up();
         self.stop_serving.cancel();
         if !self.server.is_finished() {
-            // Its own drain timeout bounds it.
+            // Bounded by the server's drain timeout.
             let _ = (&mut self.server).await;
         }
-        // An error here says that Raft's task panicked; it has stopped either way.
+        // An error means that the Raft task panicked; it has stopped either way.
         let _ = self.raft.shutdown().await;
         self.tasks.cancel();
         if let Err(error) = self.tasks.drain(DRAIN_TIMEOUT).await {
@@ -704,7 +703,7 @@ impl Running {
     }
 }
 
-/// Waits until nobody uses the database any more, and closes it.
+/// Waits for the last reference to the store, then closes it.
 async fn close(mut store: Arc<Store>) {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     let working = Arc::clone(&store);
@@ -739,16 +738,16 @@ fn raft_config(timing: &Timing, group: &Group) -> openraft::Config {
         election_timeout_min: ms(timing.election_min),
         election_timeout_max: ms(timing.election_max),
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // When the log is cut, and where, is for `truncation` to say.
+        // `truncation` decides when and where to truncate the log.
         snapshot_policy: SnapshotPolicy::Never,
-        // Until it knows that nobody leads (`election`).
+        // `election` enables elections once it finds no leader.
         enable_elect: false,
         max_in_snapshot_log_to_keep: u64::MAX,
         ..openraft::Config::default()
     }
 }
 
-/// Makes the members of the descriptor a Raft group, unless there is one, as soon as this member votes.
+/// Initialises the Raft group from the descriptor, if necessary, once this member may vote.
 async fn form_group(raft: Raft, greeter: Greeter, stop: CancellationToken) {
     let context = greeter.context();
     let votes = async {
@@ -766,14 +765,14 @@ async fn form_group(raft: Raft, greeter: Greeter, stop: CancellationToken) {
     match raft.initialize(members).await {
         Ok(()) => tracing::info!("the group is formed"),
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-        // Where Raft has stopped, the member ends by that.
+        // If Raft has stopped, the member exits anyway.
         Err(error) => tracing::error!(%error, "cannot initialise the Raft group"),
     }
 }
 
 fn random_number() -> u64 {
-    // Without randomness a token of an earlier run could meet a listing of this one, whose content
-    // is checked against the request anyway.
+    // With the fallback, a page token from an earlier run could match a listing of this one, but listings are checked
+    // against the request anyway.
     getrandom::u64().unwrap_or(0)
 }
 

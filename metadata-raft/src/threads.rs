@@ -1,12 +1,12 @@
-//! Work that may wait for the disk, kept off the threads that run everything else.
+//! Runs blocking disk work off the async threads.
 
 use tokio::task::{JoinError, spawn_blocking};
 
-/// Runs it on a thread of its own. Only a panic in it is an error.
+/// Runs `work` on a blocking thread. Fails only if it panics.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    // A simulation has one thread, and says itself how long a disk takes.
+    // Simulations are single-threaded and model disk latency themselves.
     #[cfg(test)]
     if crate::member::simulation::is_on() {
         return Ok(crate::member::simulation::on_disk(work).await);

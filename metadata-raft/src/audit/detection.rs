@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::cluster::group::ROLE;
 use crate::config::DetectionConfig;
 
-/// The folder below the data directory.
+/// Subdirectory of the data directory.
 const FOLDER: &str = "detection";
 /// The action of the event that announces a finding.
 pub(crate) const FINDING: &str = "finding";
@@ -27,7 +27,7 @@ const AGE_MS_MAX: u64 = 60 * 60 * 1000;
 /// The detector with its files and counters.
 pub(crate) struct Detection {
     pub(crate) config: DetectionConfig,
-    /// Random for each start: the positions of changes begin again.
+    /// Random per process start, because change positions restart with it.
     pub(crate) run: u64,
     detector: Mutex<Detector>,
     counts: Mutex<Counts>,
@@ -37,7 +37,7 @@ pub(crate) struct Detection {
     audit: AuditLog,
 }
 
-/// What this process has counted since it started.
+/// Counters since process start.
 #[derive(Clone, Default)]
 pub(crate) struct Counts {
     pub(crate) events: u64,

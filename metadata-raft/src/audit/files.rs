@@ -1,5 +1,5 @@
-//! The files of one series: `changes-1766544000000.jsonl`, with the time of its first line. One that has grown is closed and
-//! compressed, and the oldest go.
+//! Rotation, compression and retention of the audit log files of one series. Files are named after the time of their
+//! first line, such as `changes-1766544000000.jsonl`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -15,18 +15,18 @@ use serde::Deserialize;
 
 use super::{name_of, seal_line};
 
-/// A file that has grown to this is closed.
+/// Size at which a file is rotated.
 const FILE_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 64 << 20 };
-/// What a series may take of the volume: one in so many bytes, and no more than this.
+/// A series may use `1 / VOLUME_PART` of the volume, up to `SERIES_BYTES_MAX`.
 const VOLUME_PART: u64 = 20;
 const SERIES_BYTES_MAX: u64 = 2 << 30;
-/// What lines and compressed lines end with.
+/// File extensions.
 const PLAIN: &str = "jsonl";
 const COMPRESSED: &str = "jsonl.zst";
-/// Fast, and a sixth of the size.
+/// Fast, and compresses about 6:1.
 const COMPRESSION_LEVEL: i32 = 3;
 
-/// The files of a series, and the one that is written.
+/// Writer for the files of one series.
 pub(crate) struct Files {
     folder: PathBuf,
     series: Series,
@@ -34,8 +34,8 @@ pub(crate) struct Files {
     keep: Duration,
     current: Option<Current>,
     chain: SealChain,
-    /// Whether there is something since the last seal that is worth one: seals of other members alone are not, or they would
-    /// go to and fro for ever.
+    /// Whether lines were added since the last seal. Other members' seals do not count, or members would seal each
+    /// other's seals for ever.
     is_worth_sealing: bool,
     is_failing: bool,
 }
@@ -45,7 +45,7 @@ struct Current {
     bytes: u64,
 }
 
-/// A file of a series.
+/// A log file on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
     pub(crate) path: PathBuf,
@@ -54,13 +54,13 @@ pub(crate) struct Stored {
     pub(crate) is_compressed: bool,
 }
 
-/// The field that each line begins with.
+/// The timestamp field that starts every line.
 #[derive(Deserialize)]
 pub(crate) struct Timed {
     pub(crate) time_ms: u64,
 }
 
-/// What is read of a seal.
+/// The fields of a seal line that are needed to resume the chain.
 #[derive(Deserialize)]
 pub(crate) struct Seal {
     pub(crate) action: String,
@@ -73,7 +73,7 @@ pub(crate) struct Seal {
 }
 
 impl Files {
-    /// Goes on with what is there. A line that a crash left unfinished is cut off.
+    /// Opens the series, truncating any partial line left by a crash.
     pub(crate) fn open(folder: &Path, series: Series, instance: &str, keep: Duration) -> Self {
         let mut files = Self {
             folder: folder.to_owned(),
@@ -86,7 +86,7 @@ impl Files {
             is_failing: false,
         };
         if let Err(error) = files.take_up() {
-            // A member does not end for its audit log, and the next line tries again.
+            // Not fatal: the next append retries.
             tracing::error!(%error, "cannot open the cluster audit log");
         }
         files
@@ -96,7 +96,7 @@ impl Files {
         fs::create_dir_all(&self.folder)?;
         let all = stored(&self.folder, self.series)?;
         for stored in all.iter().filter(|stored| stored.is_compressed) {
-            // A crash may have come between the two steps of putting it in the plain one's place.
+            // A crash during compression may have left the uncompressed file behind.
             let _ = fs::remove_file(stored.path.with_extension(""));
         }
         if let Some(last) = all.last().filter(|stored| !stored.is_compressed) {
@@ -108,7 +108,7 @@ impl Files {
         Ok(())
     }
 
-    /// Takes up the chain of seals at the end of a file; gives the length of its whole lines.
+    /// Replays a file to restore the seal chain. Returns the total length of its complete lines.
     fn follow(&mut self, path: &Path) -> io::Result<u64> {
         let mut lines = BufReader::new(File::open(path)?);
         let (mut bytes, mut line) = (0, Vec::new());
@@ -125,7 +125,7 @@ impl Files {
     }
 
     fn own_seal(&self, line: &[u8]) -> Option<Hash> {
-        // Most lines are none, and parsing takes longer than looking.
+        // Few lines are seals, and a substring search is cheaper than parsing.
         let text = std::str::from_utf8(line).ok().filter(|text| text.contains("\"seal\""))?;
         let seal: Seal = serde_json::from_str(text).ok()?;
         let is_own = seal.action == "seal"
@@ -143,13 +143,13 @@ impl Files {
         appended
     }
 
-    /// Adds a line, without its end.
+    /// Appends a line, given without its newline.
     pub(crate) fn append(&mut self, line: &[u8], now_ms: u64) -> io::Result<()> {
         if self.current.as_ref().is_some_and(|current| current.bytes >= FILE_BYTES_MAX) {
             self.close()?;
         }
         if self.current.is_none() {
-            // So that the file sorts by its time among the others, and not by when the line arrived.
+            // Use the event time, not the arrival time, so that the opening seal sorts correctly.
             let time_ms = serde_json::from_slice(line).map_or(now_ms, |Timed { time_ms }| time_ms);
             self.begin(time_ms.min(now_ms), now_ms)?;
         }
@@ -168,17 +168,17 @@ impl Files {
         Ok(())
     }
 
-    /// Gives what was written to the system.
+    /// Flushes to the operating system, without syncing.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.current.as_mut().map_or(Ok(()), |current| current.file.flush())
     }
 
-    /// Whether this is the first failure after something went well.
+    /// Records a failure. Returns whether it is the first since the last success.
     pub(crate) const fn begins_to_fail(&mut self) -> bool {
         !std::mem::replace(&mut self.is_failing, true)
     }
 
-    /// A new file begins with a seal, so that the chain can be taken up from it alone.
+    /// Starts a file with a seal, so that the chain can be resumed from that file alone.
     fn begin(&mut self, time_ms: u64, now_ms: u64) -> io::Result<()> {
         let last = stored(&self.folder, self.series)?.pop().map_or(0, |last| last.first_ms);
         let first_ms = now_ms.max(last + 1);
@@ -196,7 +196,7 @@ impl Files {
         Ok(line)
     }
 
-    /// Seals the lines since the last seal, durably; none if there are none.
+    /// Seals and syncs the lines since the last seal. Returns `None` if there are none.
     pub(crate) fn seal(&mut self, now_ms: u64) -> io::Result<Option<String>> {
         if self.chain.lines() == 0 || !self.is_worth_sealing || self.current.is_none() {
             return Ok(None);
@@ -216,7 +216,7 @@ impl Files {
         Ok(())
     }
 
-    /// Compresses files that are closed, and removes the oldest, as far as there are too many.
+    /// Compresses closed files and deletes those beyond the size or age limit.
     pub(crate) fn prune(&self, now_ms: u64) {
         if let Err(error) = self.try_prune(now_ms) {
             tracing::warn!(%error, "cannot clean up old cluster audit log files");
@@ -225,7 +225,7 @@ impl Files {
 
     fn try_prune(&self, now_ms: u64) -> io::Result<()> {
         let mut all = stored(&self.folder, self.series)?;
-        // The last one is being written, unless it has just been closed.
+        // The last file is still open, unless it has just been closed.
         let closed = all.len() - usize::from(self.current.is_some());
         for stored in all.iter_mut().take(closed).filter(|stored| !stored.is_compressed) {
             stored.path = compress(&stored.path)?;
@@ -250,7 +250,7 @@ impl Files {
     }
 }
 
-/// Puts a compressed file in the place of a plain one.
+/// Replaces a file with its compressed version.
 fn compress(path: &Path) -> io::Result<PathBuf> {
     let (done, under_way) = (path.with_extension(COMPRESSED), path.with_extension("under-way"));
     let mut to =
@@ -275,14 +275,14 @@ pub(crate) fn stored(folder: &Path, series: Series) -> io::Result<Vec<Stored>> {
             all.push(Stored { first_ms, is_compressed: ending == COMPRESSED, path });
         }
     }
-    // Where a crash came between the two steps of compressing, both are there.
+    // A crash during compression can leave both versions.
     all.sort_by_key(|stored| (stored.first_ms, !stored.is_compressed));
     all.dedup_by_key(|stored| stored.first_ms);
     Ok(all)
 }
 
 impl Stored {
-    /// Its lines from this many bytes on.
+    /// Opens the file at an offset into its uncompressed content.
     pub(crate) fn lines_from(&self, offset: u64) -> io::Result<Box<dyn BufRead + Send>> {
         let file = File::open(&self.path)?;
         if !self.is_compressed {

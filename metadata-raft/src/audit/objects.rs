@@ -1,4 +1,4 @@
-//! Adds what the store knows about an event's objects: their home, kind and age. This runs on the audit thread, so no call
+//! Enriches audit events with their objects' home, kind and age from the store. Runs on the audit thread, so no call
 //! waits for it.
 
 use std::collections::HashMap;
@@ -13,15 +13,15 @@ use coffer_service::observe::audit::{Complete, Decision, Event, Objects};
 
 use crate::storage::store::{Store, View};
 
-/// Objects that are remembered; they are looked up again and again, and never change.
+/// Capacity of the cache of homes and kinds, which never change.
 const KNOWN_MAX: usize = 16 * 1024;
-/// Rows that are read to count the files in a removed directory.
+/// Maximum rows read to count the files in a removed directory.
 const TREE_ROWS_MAX: usize = 1000;
 /// After this many such rows in a second, each directory gets only a few, so that removals cannot stall the audit log.
 const TREE_ROWS_PER_SECOND: usize = 50_000;
 const TREE_ROWS_MIN: usize = 16;
 
-/// How things are called that a path leads to.
+/// The name of an inode kind in audit events.
 pub(crate) const fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Directory => "directory",
@@ -32,10 +32,10 @@ pub(crate) const fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Completes the events of a member with this store. A file is old once it has existed for `aged_after`.
+/// Returns the callback that enriches events from `store`. A file is old once it has existed for `aged_after`.
 pub(crate) fn completing(store: &Arc<Store>, aged_after: Duration) -> Complete {
     let mut completer = Completer {
-        // The member waits at its end until nobody has the store any more.
+        // Weak, because shutdown waits until all references to the store are dropped.
         store: Arc::downgrade(store),
         known: HashMap::new(),
         aged_after_ms: u64::try_from(aged_after.as_millis()).unwrap_or(u64::MAX),
@@ -85,7 +85,7 @@ impl Completer {
         for id in ids {
             let inode = InodeId::from_bytes(id);
             let found = self.look_up(&mut view, inode);
-            // What was not made has no home, and the directory where it would have been has.
+            // An object that was not created has no home: use its parent directory's.
             let home = found.or_else(|| self.look_up(&mut view, within?));
             let home = home.map(|(home, _)| *home.as_bytes());
             let what = event.objects.what.or(found.map(|(_, kind)| kind_name(kind)));

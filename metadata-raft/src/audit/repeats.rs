@@ -1,4 +1,5 @@
-//! Follows the event numbers of each process. A process repeats lines if it missed the acknowledgement, and never skips any.
+//! Deduplication and gap detection by event number. A process resends lines if it missed the acknowledgement, and never
+//! skips any.
 
 use std::collections::HashMap;
 
@@ -6,16 +7,16 @@ use coffer_service::observe::audit::{Batch, Series};
 
 use super::Sender;
 
-/// Runs of processes that are remembered; those that were silent for longest are forgotten.
+/// Maximum process runs tracked; the least recently active are evicted.
 const RUNS_MAX: usize = 4096;
 /// For this long after a change of leader, the previous one may still accept lines, which leaves a harmless gap here.
 const SETTLE_MS: u64 = 60_000;
 
-/// The next number of each run.
+/// The next expected event number of each process run.
 #[derive(Default)]
 pub(super) struct Repeats {
     runs: HashMap<(String, Series, u32), Run>,
-    /// Counts up, to know who was silent for longest.
+    /// Logical clock for LRU eviction.
     turn: u64,
 }
 
@@ -29,7 +30,7 @@ struct Run {
 
 /// How a batch continues the earlier ones.
 pub(super) struct Continuation {
-    /// Lines at its start that have arrived before.
+    /// Number of leading lines that are duplicates.
     pub(super) repeated: usize,
     /// Whether lines before it are missing although this member was the leader throughout.
     pub(super) has_gap: bool,

@@ -1,4 +1,4 @@
-//! Whether the volume has room for the audit log: it gives way to what a member cannot do without.
+//! Suspends audit logging when the volume is nearly full, to leave the space to the store.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 use coffer_service::observe::audit::Series;
 use rustix::fs::statvfs;
 
-/// Below this part of the volume, in percent, nothing is written of what was only looked at.
+/// Free space required to log reads.
 const FOR_READS: u64 = 10;
-/// Below this part nothing is written.
+/// Free space required to log changes.
 const FOR_CHANGES: u64 = 5;
-/// How often it is looked.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 pub(super) struct DiskRoom {
@@ -27,7 +26,7 @@ impl DiskRoom {
     pub(super) fn has(&mut self, series: Series) -> bool {
         if self.looked.is_none_or(|looked| looked.elapsed() > LOOK_EVERY) {
             self.looked = Some(Instant::now());
-            // Where it cannot be looked at, writing says what is wrong.
+            // If `statvfs` fails, the following write reports the error.
             if let Ok(volume) = statvfs(&self.folder) {
                 self.free_percent = volume.f_bavail.saturating_mul(100) / volume.f_blocks.max(1);
             }

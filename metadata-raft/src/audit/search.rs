@@ -1,4 +1,4 @@
-//! Reading lines page by page, both series merged by time.
+//! Paginated search of the audit log, with both series merged by time.
 
 use std::io::{self, BufRead};
 use std::path::Path;
@@ -7,29 +7,28 @@ use coffer_service::observe::audit::Series;
 
 use super::files::{Stored, Timed, stored};
 
-/// Bytes of lines that are looked at for one page; where nothing fits, the page is empty and says where to go on.
+/// Maximum bytes scanned per page. If nothing matches, the page is empty but has a continuation token.
 const SCANNED_BYTES_MAX: u64 = 32 << 20;
-/// Bytes of a page.
 const PAGE_BYTES_MAX: usize = 2 << 20;
-/// By so much a line may come later than others of its time.
+/// Maximum delay between an event and the arrival of its line.
 const LATE_MS_MAX: u64 = 10 * 60 * 1000;
 
-/// Where the next line of a series begins.
+/// Position of the next line in a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Place {
-    /// The file, by the time of its first line.
+    /// Identifies the file by the time of its first line.
     first_ms: u64,
     offset: u64,
 }
 
-/// The lines of one series from a place on.
+/// Reads the lines of one series from a position.
 struct Cursor {
     files: Vec<Stored>,
     place: Place,
     reader: Option<Box<dyn BufRead + Send>>,
     /// The next line, with its time and length.
     next: Option<(u64, String, u64)>,
-    /// Whether a line was given already: what came after it counts as later, whatever its clock said.
+    /// Whether the start of the range was reached. All following lines count as later, regardless of their timestamps.
     has_begun: bool,
     scanned: u64,
 }
@@ -38,7 +37,7 @@ impl Cursor {
     fn new(folder: &Path, series: Series, since_ms: u64, from: Option<Place>) -> io::Result<Self> {
         let files = stored(folder, series)?;
         let begin = || {
-            // What came at that very moment may still be in the file before.
+            // Lines with exactly this timestamp may be in the preceding file.
             let started = |stored: &&Stored| stored.first_ms < since_ms;
             let first = files.iter().rfind(started).or(files.first());
             Place { first_ms: first.map_or(0, |first| first.first_ms), offset: 0 }
@@ -58,7 +57,7 @@ impl Cursor {
                 return Ok(());
             };
             if file.first_ms > self.place.first_ms {
-                // The one it was in has been removed meanwhile.
+                // The cursor's file has been deleted since.
                 self.place = Place { first_ms: file.first_ms, offset: 0 };
             }
             let reader = match &mut self.reader {
@@ -74,7 +73,7 @@ impl Cursor {
                 self.next = Some((time_ms, text, length));
                 return Ok(());
             }
-            // Of a line that is just being written there is only a part.
+            // End of file, or a line that is still being written.
             let Some(next) = at.and_then(|at| self.files.get(at + 1)) else {
                 self.next = None;
                 return Ok(());
@@ -91,29 +90,28 @@ impl Cursor {
     }
 }
 
-/// What is wanted of the log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wanted {
     pub(crate) series: Vec<Series>,
     pub(crate) since_ms: u64,
-    /// 0: no end.
+    /// 0 means unbounded.
     pub(crate) until_ms: u64,
     pub(crate) lines_max: usize,
     pub(crate) token: String,
 }
 
-/// Lines, and where to go on; nowhere if there are no more.
+/// Matching lines, with a continuation token if there may be more.
 pub(crate) struct Page {
     pub(crate) lines: Vec<String>,
     pub(crate) next: Option<String>,
 }
 
-/// The token does not come from here.
+/// The continuation token is malformed.
 #[derive(Debug)]
 pub(crate) struct WrongToken;
 
 impl Page {
-    /// Lines of both series come by the time of their events, though some arrived later than others.
+    /// Sorts lines from several series by event time, which can differ from arrival order.
     fn sorted(mut self, wanted: &Wanted) -> Self {
         if wanted.series.len() > 1 {
             let time =
@@ -124,7 +122,7 @@ impl Page {
     }
 }
 
-/// A page of the lines that `show` has something to say of.
+/// Returns a page of the lines for which `show` returns `Some`.
 pub(crate) fn page(
     folder: &Path,
     wanted: &Wanted,

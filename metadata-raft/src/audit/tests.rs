@@ -40,7 +40,7 @@ fn batch(series: Series, first: u64, times: impl IntoIterator<Item = u64>) -> Ba
     Batch { series, run: 7, first, lines: times.into_iter().map(line).collect() }
 }
 
-/// All lines of some series, page by page.
+/// Reads all pages of the given series.
 fn read(folder: &Path, series: &[Series], since_ms: u64, lines_max: usize) -> Vec<Value> {
     let mut wanted = Wanted { series: series.to_vec(), since_ms, lines_max, ..Wanted::default() };
     let mut all = Vec::new();
@@ -55,7 +55,7 @@ fn read(folder: &Path, series: &[Series], since_ms: u64, lines_max: usize) -> Ve
     }
 }
 
-/// Goal: a line is there once, with who sent it and its number, however often it was sent; both series come merged by time.
+/// Each line is stored once, with its sender and number, however often it is sent.
 #[test]
 fn lines_are_kept_once_and_given_in_their_order() {
     let dir = tempfile::tempdir().unwrap();
@@ -76,8 +76,7 @@ fn lines_are_kept_once_and_given_in_their_order() {
     assert_eq!((&all[0]["late_ms"], &all[3]["late_ms"]), (&Value::Null, &Value::from(5000)));
 }
 
-/// Goal: after a crash in the middle of a line the log goes on, and its seals still fit. Method: half a line at the end of a
-/// file, then further lines; the chain is computed again from what lies there.
+/// Leaves a partial line at the end of a file, appends more, then recomputes the chain from disk.
 #[test]
 fn the_chain_of_seals_goes_on_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
@@ -87,7 +86,7 @@ fn the_chain_of_seals_goes_on_after_a_crash() {
     assert_eq!(events.seal(150).len(), 1);
     assert!(events.seal(160).is_empty(), "there is nothing new");
     events.append_seals([&b"{\"time_ms\":170,\"action\":\"seal\"}"[..]].into_iter(), 170);
-    assert!(events.seal(180).is_empty(), "seals of others would go to and fro for ever");
+    assert!(events.seal(180).is_empty(), "other members' seals must not trigger a seal");
     events.append(&batch(Series::Changes, 2, [200]), &gateway(200), 200);
     drop(events);
     let file = stored(dir.path(), Series::Changes).unwrap().pop().unwrap().path;
@@ -114,8 +113,7 @@ fn the_chain_of_seals_goes_on_after_a_crash() {
     assert_eq!(read(dir.path(), changes, 0, 100).len(), 7);
 }
 
-/// Goal: many lines are kept compressed, found from a time on, and the oldest go when their time is over. Method: more lines
-/// than a file has room for, over some hours.
+/// Writes several files over ten hours with a retention of five, then searches from a given time.
 #[test]
 fn old_files_are_compressed_and_removed() {
     let dir = tempfile::tempdir().unwrap();
@@ -145,7 +143,7 @@ fn old_files_are_compressed_and_removed() {
     assert!(found.is_sorted());
 }
 
-/// Goal: a user sees no more of others than what they did in the user's home.
+/// A user sees other users' events only if they concern the user's home.
 #[test]
 fn users_see_their_own_lines_and_little_of_others() {
     let (me, home) = ("ab".repeat(16), "cd".repeat(16));
@@ -171,7 +169,7 @@ fn users_see_their_own_lines_and_little_of_others() {
     let shown: Value = serde_json::from_str(&all.show(&line(other)).unwrap()).unwrap();
     assert_eq!(shown["action"], "remove");
     assert!(shown.get("from").is_none() && shown.get("user_agent").is_none());
-    // That an id stands somewhere in a line gives no right to it.
+    // An ID that appears in another field does not grant access to the line.
     let elsewhere =
         json!({"principal": "ef", "home": "00", "ids": [home], "in": me, "action": "read"});
     assert_eq!(all.show(&line(elsewhere)), None);

@@ -1,9 +1,9 @@
-//! Who sees what of the log, and which lines are asked for.
+//! Access control, redaction and query filters for audit events.
 
 use coffer_model::audit::EventQuery;
 use serde_json::Value;
 
-/// What a user sees of the lines of others that are about their home. Where they were and with which program is theirs.
+/// Fields that a user sees of other users' events in their home. The address and user agent stay private.
 const OF_OTHERS: [&str; 18] = [
     "time_ms",
     "late_ms",
@@ -25,31 +25,30 @@ const OF_OTHERS: [&str; 18] = [
     "seq",
 ];
 
-/// Actions that would tell a thief of a session which files are decoys.
+/// Actions that would reveal decoy files to an attacker with a stolen session.
 const OF_DECOYS: [&str; 2] = ["watch_file", "unwatch_file"];
 
-/// Who asks.
+/// The caller of an audit query.
 pub(crate) enum Viewer {
     /// Sees everything.
     Administrator,
-    /// Sees their own lines, those about their name, and something of what others do in their home.
+    /// Sees their own events, events about their user name, and redacted events of others in their home.
     User {
-        /// The id.
         principal: String,
-        /// The name, as `object` has it: as it is, and hidden.
+        /// The user name as it appears in `object`: plain and hashed.
         objects: [String; 2],
         /// The roots of their home, and of the homes of the groups that they administer.
         homes: Vec<String>,
     },
 }
 
-/// A user whose lines are asked for.
+/// The user by whom a query filters.
 pub(crate) struct Person {
     pub(crate) principal: String,
     pub(crate) objects: [String; 2],
 }
 
-/// Which lines are asked for, and by whom.
+/// A query and its caller, which together decide which lines are shown.
 pub(crate) struct Sight {
     pub(crate) viewer: Viewer,
     pub(crate) query: EventQuery,
@@ -57,9 +56,9 @@ pub(crate) struct Sight {
 }
 
 impl Sight {
-    /// What is shown of a line; nothing if it is not asked for, or not for the one who asks.
+    /// Returns the line, redacted if necessary, or `None` if it does not match or the viewer may not see it.
     pub(crate) fn show(&self, line: &str) -> Option<String> {
-        // To look for a text is much faster than to parse.
+        // A substring search is much faster than parsing.
         let may_be_asked_for =
             self.texts().iter().all(|any| any.iter().any(|it| line.contains(it)));
         if !may_be_asked_for {
@@ -86,7 +85,7 @@ impl Sight {
         }
     }
 
-    /// Of each of these lists a line has at least one text.
+    /// Prefilter: a matching line contains at least one string from each list.
     fn texts(&self) -> Vec<Vec<String>> {
         let mut all = Vec::new();
         if let Viewer::User { principal, objects, homes } = &self.viewer {

@@ -1,5 +1,5 @@
-//! Signed readings of the members' clocks, of which log time is made, and the clock a member judges callers
-//! by: its own, unless the other members agree that it is wrong.
+//! Signed clock readings, from which log time is derived, and the clock used to check callers' timestamps: the local
+//! clock, corrected if a majority of members disagrees with it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -20,26 +20,26 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
 
-/// How long all members together have to say what their clocks say.
+/// Overall timeout for collecting clock readings.
 const READINGS_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long the last members are waited for once there is a majority. With all readings the median
-/// is nobody's extreme; with a bare majority it is the slowest clock's.
+/// Extra wait for the remaining members once a majority has replied. With all readings the median excludes outliers;
+/// with a bare majority it is the slowest clock.
 const STRAGGLERS_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// How often a member compares its clock with the others'.
 const COMPARE_EVERY: Duration = Duration::from_secs(10);
-/// How often it tries to while they do not answer.
+/// Retry interval while too few members reply.
 const COMPARE_FIRST: Duration = Duration::from_secs(1);
-/// How often it looks whether its clock was set.
+/// How often to check whether the local clock was stepped.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long they may take for that: nobody waits, and a few seconds are nothing to a clock that is wrong.
+/// Generous: no caller waits, and a few seconds are negligible compared with `WRONG_FROM_MS`.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
-/// From here on a clock counts as wrong: half of what callers' clocks may differ, so that what is right by one
-/// member's is not refused by another's.
+/// Offset at which a clock is corrected: half the skew allowed to callers, so that a timestamp that is right by one
+/// member's clock is not rejected by another.
 const WRONG_FROM_MS: u64 = CLOCK_SKEW_MS_MAX / 2;
 
-/// The clock a member judges callers' proofs by. Without the correction one member whose clock is wrong would
-/// refuse everybody, and as the leader stop all writing. Readings for log time are never corrected.
+/// The clock used to check session proofs. Without correction, a member with a wrong clock would reject all callers
+/// and, as leader, block all writes. Readings for log time are never corrected.
 #[derive(Debug)]
 pub(crate) struct Clock {
     correction_ms: AtomicI64,
@@ -48,7 +48,6 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// The clock of this machine, which nobody has found wrong yet.
     pub(crate) fn new() -> Self {
         Self {
             correction_ms: AtomicI64::new(0),
@@ -62,7 +61,6 @@ impl Clock {
         self.uncorrected_unix_ms().saturating_add_signed(self.correction_ms.load(Ordering::Relaxed))
     }
 
-    /// What this machine's clock says, right or wrong.
     fn uncorrected_unix_ms(&self) -> u64 {
         #[cfg(test)]
         if let Some(clock) = &self.simulated {
@@ -71,7 +69,7 @@ impl Clock {
         unix_ms()
     }
 
-    /// Compares this member's clock with the others' until it is told to stop.
+    /// Periodically compares this member's clock with the others' until cancelled.
     pub(crate) async fn watch(
         group: Arc<Group>,
         channels: MemberChannels,
@@ -112,8 +110,8 @@ impl Clock {
     }
 }
 
-/// Waits, but not on after a clock, which said `own` just now, has been set: what was found of it does not hold any
-/// more then.
+/// Sleeps for `pause`, but returns early if the clock, which has just read `own`, is stepped: that invalidates the
+/// correction.
 async fn until_set(clock: impl Fn() -> u64, own: u64, pause: Duration) {
     let began = Instant::now();
     while let Some(left) = pause.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
@@ -125,7 +123,7 @@ async fn until_set(clock: impl Fn() -> u64, own: u64, pause: Duration) {
     }
 }
 
-/// What all other members' clocks say, as far as they answer.
+/// Reads the clocks of the other members that reply in time.
 async fn others(group: &Group, channels: &MemberChannels) -> Vec<u64> {
     let mut asked: FuturesUnordered<_> =
         group.others().iter().map(|member| ask(group, channels, member.id)).collect();
@@ -137,8 +135,8 @@ async fn others(group: &Group, channels: &MemberChannels) -> Vec<u64> {
     readings
 }
 
-/// What has to be added to this member's clock to come to the middle one of all; nothing where it is near. None
-/// if the others are no majority by themselves: then nobody can tell who is wrong.
+/// The offset from this member's clock to the median, or zero if it is small. `None` if the other members that replied
+/// are not a majority on their own.
 fn correction(own: u64, others: &[u64], members: usize) -> Option<i64> {
     if others.len() <= members / 2 {
         return None;
@@ -161,7 +159,7 @@ pub(crate) fn unix_ms() -> u64 {
     coffer_service::clock::now_ms()
 }
 
-/// A reading of this member's own clock.
+/// A signed reading of this member's uncorrected clock.
 pub(crate) fn own_reading(group: &Group) -> ClockReading {
     let time = LogTime::from_unix_ms(group.clock.uncorrected_unix_ms());
     let bytes = encode(&(group.me, time));
@@ -169,7 +167,7 @@ pub(crate) fn own_reading(group: &Group) -> ClockReading {
     ClockReading { member: group.me, time, signature }
 }
 
-/// Good readings of at least a majority, ascending by member; none if there is no majority in time.
+/// Collects valid readings, sorted by member. `None` if no majority replies in time.
 pub(crate) async fn readings(
     group: &Arc<Group>,
     channels: &MemberChannels,
@@ -195,7 +193,7 @@ pub(crate) async fn readings(
     (readings.len() >= majority).then_some(readings)
 }
 
-/// One member's reading, if it gives a good one.
+/// Fetches and verifies one member's reading.
 async fn ask(group: &Group, channels: &MemberChannels, member: MemberId) -> Option<ClockReading> {
     let answer =
         channels.raft(member)?.read_clock(pb::ReadClockRequest {}).await.ok()?.into_inner();
@@ -205,7 +203,7 @@ async fn ask(group: &Group, channels: &MemberChannels, member: MemberId) -> Opti
     let good = reading.member == member
         && key.verify(Domain::ClockReading, &group.cluster(), &bytes, &reading.signature).is_ok();
     if !good {
-        // One bad reading would spoil the whole tick.
+        // One invalid reading would invalidate the whole tick.
         tracing::warn!(%member, "a member sent another member's clock reading");
     }
     good.then_some(reading)
@@ -218,8 +216,6 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const NOW: u64 = 1_800_000_000_000;
 
-    /// Goal: a clock that was found wrong and is set right does not count as wrong for long. Method: one goes on by
-    /// itself, one is set back after four seconds; both are waited for.
     #[tokio::test(start_paused = true)]
     async fn a_clock_that_is_set_is_compared_again_at_once() {
         let began = Instant::now();
@@ -232,8 +228,7 @@ mod tests {
         assert_eq!(began.elapsed().as_secs(), 14);
     }
 
-    /// Goal: a member corrects its own clock when it is the one that is wrong, and never because one other
-    /// says so.
+    /// A single member with a wrong clock cannot cause another to correct its own.
     #[test]
     fn a_clock_is_corrected_by_a_majority_of_others_only() {
         type Row = (&'static str, u64, &'static [u64], usize, Option<i64>);

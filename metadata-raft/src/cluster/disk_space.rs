@@ -1,7 +1,7 @@
-//! Whether the volumes of the metadata members have room for more.
+//! Admission control by the members' free disk space.
 //!
-//! A member whose disk is full ends, and all of them fill at the same pace. So the leader takes nothing new while it
-//! would leave no majority with room. What gives room back, and logins, go on: deleting leads out.
+//! A member exits when its disk is full, and all members fill at the same rate. The leader therefore rejects ops that
+//! add data unless a majority has free space. Logins and deletions stay allowed, so that users can free space.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,15 +9,15 @@ use coffer_model::op::Op;
 use coffer_service::grpc::status::{Reason, status};
 use tonic::{Code, Status};
 
-/// Room that is kept for what is deleted, purged and compacted: a part of the volume, within these bounds.
+/// Space reserved for deletion, purging and compaction: a fraction of the volume, within these bounds.
 const RESERVE_PART: u64 = 20;
 const RESERVE_BYTES_MIN: u64 = 32 << 20;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 
-/// A member's volume, as it says.
+/// A member's reported disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Volume {
-    /// Zero if it is not known.
+    /// Zero if unknown.
     pub(crate) size_bytes: u64,
     pub(crate) free_bytes: u64,
 }
@@ -29,12 +29,12 @@ impl Volume {
     }
 }
 
-/// What the leader goes by, as of the last greetings.
+/// Whether too few members have free space, as of the last probes.
 #[derive(Debug, Default)]
 pub(crate) struct Room(AtomicBool);
 
 impl Room {
-    /// Notes the volumes of all members. Says whether it is another thing than before.
+    /// Updates the state from all members' volumes. Returns whether it changed.
     pub(crate) fn note(&self, volumes: &[Volume]) -> bool {
         let with_room = volumes.iter().filter(|volume| volume.has_room()).count();
         let is_low = with_room * 2 <= volumes.len();
@@ -45,7 +45,7 @@ impl Room {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Refuses what takes up more room while there is none.
+    /// Rejects ops that add data while space is low.
     pub(crate) fn check(&self, ops: &[Op]) -> Result<(), Status> {
         if !self.is_low() || !ops.iter().any(takes_room) {
             return Ok(());

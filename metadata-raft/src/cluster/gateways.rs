@@ -1,5 +1,5 @@
-//! Whether gateways are running that cannot relay signed answers. A client that has seen a signed answer accepts no other, so
-//! members must not start to sign before those gateways are gone.
+//! Tracks gateways that are too old to relay signed answers. A client that has seen a signed answer rejects unsigned
+//! ones, so members must not start signing while such gateways run.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use tokio::time::Instant;
 /// Gateways poll a member every two seconds, and try the next one after five.
 const GONE_AFTER: Duration = Duration::from_secs(8);
 
-/// When such a gateway last called.
+/// When an old gateway last called.
 #[derive(Debug, Default)]
 pub(crate) struct OldGateways(Mutex<Option<Instant>>);
 
 impl OldGateways {
-    /// Notes a call of one, or that one may be running.
+    /// Records that an old gateway called or may be running.
     pub(crate) fn note(&self) {
         *self.0.lock() = Some(Instant::now());
     }

@@ -1,5 +1,5 @@
-//! What a member knows about the group it is in, from the administrator-signed records. The first ones
-//! are read at the start; the descriptors that follow them come through the log.
+//! Cluster membership according to the signed descriptors. The first descriptor and layout are read from files at
+//! startup; later descriptors arrive through the log.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,47 +20,39 @@ use parking_lot::RwLock;
 use crate::cluster::clock::Clock;
 use crate::config::Config;
 
-/// A metadata member's role, as it stands in its certificate and on its volume.
+/// The role in a metadata member's certificate and on its volume.
 pub const ROLE: &str = coffer_join::volume::METADATA;
-/// A storage node's role, as it stands in its certificate.
+/// The role in a storage node's certificate.
 pub(crate) const STORAGE_ROLE: &str = "storage";
 /// The role in a gateway's certificate.
 pub(crate) const GATEWAY_ROLE: &str = "gateway";
-/// A descriptor or a layout longer than this is not one.
+/// Maximum size of a descriptor or layout file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Why the signed records cannot be used.
+/// Failure to load or verify the descriptor or layout.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
     #[error("{} is not a signed descriptor", path.display())]
     Malformed {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: Malformed,
     },
     #[error("invalid descriptor {}", path.display())]
     Descriptor {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: DescriptorError,
     },
     #[error("invalid layout {}", path.display())]
     Layout {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: LayoutError,
     },
@@ -69,34 +61,29 @@ pub enum GroupError {
          an administrator to add this member"
     )]
     NotAMember {
-        /// This process.
         member: MemberId,
-        /// Its key.
         key: PublicKey,
     },
 }
 
-/// The id of the member that has this identity: the first eight bytes of the volume's random id, read
-/// as a little-endian number.
+/// Derives a member ID: the first eight bytes of the volume's random ID, little-endian.
 pub fn member_id(identity: &ProcessIdentity) -> MemberId {
     MemberId::of_volume(identity.id())
 }
 
-/// A member as the audit log names a server. Its ID is half as long as a node's.
+/// Pads a member ID to the 16-byte server ID used in the audit log.
 pub(crate) fn server_id(member: MemberId) -> [u8; 16] {
     (u128::from(member.as_u64()) << 64).to_be_bytes()
 }
 
-/// The member a certificate says it is for, if it is a member's. Whether the descriptor names that
-/// member is another question.
+/// The member ID in a certificate with the metadata role. Does not check that the descriptor lists it.
 pub(crate) fn member_of_process(peer: &ProcessId) -> Option<MemberId> {
     (peer.role() == ROLE).then(|| MemberId::of_volume(peer.id()))
 }
 
-/// The signed records, checked.
+/// The verified descriptors and first layout.
 pub(crate) struct Records {
     pub(crate) cluster: ClusterId,
-    /// The first descriptor.
     pub(crate) first: Descriptor,
     /// The latest descriptor that is known without the log.
     pub(crate) descriptor: Descriptor,
@@ -107,7 +94,7 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    /// Reads them as the configuration says, and follows the files of later descriptors that there are.
+    /// Reads and verifies the configured files, including any successor descriptors.
     pub(crate) fn read(config: &Config) -> Result<Self, GroupError> {
         let (descriptor_path, layout_path) = (&config.descriptor, &config.layout);
         let signed_descriptor = read_bounded(descriptor_path)?;
@@ -136,13 +123,13 @@ impl Records {
         self.first.members.len() == 1 || Recovery::between(&self.first, &self.descriptor).is_some()
     }
 
-    /// Checks that the latest descriptor known without the log names this process.
+    /// Checks that the latest descriptor known without the log lists this process.
     pub(crate) fn check_named(&self, identity: &ProcessIdentity) -> Result<(), GroupError> {
         named(&self.descriptor, identity).map(|_| ())
     }
 }
 
-/// The cluster of a member's configuration, and the latest descriptor that its files lead to.
+/// The cluster ID and the latest descriptor in the configured files.
 pub fn known_descriptor(config: &Config) -> Result<(ClusterId, Descriptor), GroupError> {
     Records::read(config).map(|records| (records.cluster, records.descriptor))
 }
@@ -157,17 +144,16 @@ fn named(descriptor: &Descriptor, identity: &ProcessIdentity) -> Result<MemberId
     }
 }
 
-/// The descriptor in force by what the log has brought; none before there is a cluster.
+/// The current descriptor in the store, or `None` before bootstrap.
 pub(crate) fn latest_descriptor(tables: &impl Tables) -> Result<Option<Descriptor>, TableError> {
     let Some(signed) = query::descriptor(tables)? else { return Ok(None) };
     let damaged = |error: Malformed| TableError(error.to_string());
     let signed: SignedDescriptor = decode("signed descriptor", &signed).map_err(damaged)?;
-    // It was checked before it was kept.
+    // Verified before it was stored.
     decode("descriptor", &signed.bytes).map(Some).map_err(damaged)
 }
 
-/// The last descriptor of a file of successors, of which each follows the one before; those that are known
-/// already are passed over.
+/// Follows the descriptor chain in a file, skipping known descriptors, and returns the last.
 fn follow_file(
     path: &Path,
     cluster: &ClusterId,
@@ -190,16 +176,14 @@ fn read_bounded(path: &Path) -> Result<Vec<u8>, GroupError> {
     std::fs::read(path).map_err(failed)
 }
 
-/// Who called, as the descriptor knows them.
+/// A caller that the descriptor lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Process {
-    /// A metadata member.
     Member(MemberId),
-    /// A storage node.
     Node(NodeId),
 }
 
-/// The group, and which member of it this process is.
+/// The current membership and this member's identity.
 pub(crate) struct Group {
     pub(crate) records: Records,
     pub(crate) identity: Arc<ProcessIdentity>,
@@ -211,14 +195,12 @@ pub(crate) struct Group {
 #[derive(Clone)]
 struct Current {
     descriptor: Arc<Descriptor>,
-    /// Members that the descriptor does not name any more, and that are still in the Raft group: it
-    /// takes them to make a group without them.
+    /// Members removed from the descriptor but still in the Raft group. They are needed to commit their own removal.
     leaving: Arc<[Member]>,
 }
 
 impl Group {
-    /// The group of this process, as far as it is known without the log. `latest` is what the log on the
-    /// volume says, where there is one already.
+    /// Builds the group from the descriptor files, or from `latest`, the descriptor in the store, if that is newer.
     pub(crate) fn new(
         records: Records,
         latest: Option<Descriptor>,
@@ -242,8 +224,7 @@ impl Group {
         Arc::clone(&self.read().descriptor)
     }
 
-    /// Takes a later descriptor, and notes which members that were known so far are still in the Raft
-    /// group. Says whether anything changed.
+    /// Adopts a newer descriptor and updates the list of leaving members. Returns whether anything changed.
     pub(crate) fn follow(&self, latest: Option<Descriptor>, in_raft: &BTreeSet<u64>) -> bool {
         let mut current = self.current.write();
         let known: Vec<Member> =
@@ -263,12 +244,12 @@ impl Group {
         changed
     }
 
-    /// A member by its id, also one that is leaving.
+    /// Finds a member, including one that is leaving.
     pub(crate) fn member(&self, id: MemberId) -> Option<Member> {
         self.all().into_iter().find(|member| member.id == id)
     }
 
-    /// The other members, also those that are leaving.
+    /// The other members, including those that are leaving.
     pub(crate) fn others(&self) -> Vec<Member> {
         self.all().into_iter().filter(|member| member.id != self.me).collect()
     }
@@ -282,7 +263,7 @@ impl Group {
         self.current.read()
     }
 
-    /// Who a certificate belongs to, if the descriptor names them. A certificate alone admits nobody.
+    /// Resolves a certificate to a server in the descriptor. A certificate alone grants no access.
     pub(crate) fn process(&self, peer: &ProcessId) -> Option<Process> {
         if let Some(id) = member_of_process(peer) {
             return self.member(id).map(|_| Process::Member(id));

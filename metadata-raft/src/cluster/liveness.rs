@@ -1,8 +1,8 @@
-//! Since when this member has not heard from each process of the cluster, by its own monotonic clock. It is
-//! what a member's signature under a replacement rests on (docs/formats/descriptor.md, "A replacement").
+//! Failure detection: when this member last heard from each server, by its monotonic clock. A member co-signs a
+//! replacement only on this evidence (docs/formats/descriptor.md, "A replacement").
 //!
-//! Nothing here is asked of others or kept on a disk: a member counts from its own start at the earliest, and
-//! from anew after it was itself stopped, for then it could not hear.
+//! The state is local and in memory. Timers start when the member starts, and are reset after it was paused, because it
+//! could not receive heartbeats then.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -14,20 +14,18 @@ use parking_lot::Mutex;
 
 use crate::cluster::clock::unix_ms;
 
-/// A member that did not look for this long did not run.
+/// A gap this long between refreshes means that this member was paused.
 const STOPPED_AFTER: Duration = Duration::from_secs(6);
 
-/// A place in the cluster.
+/// Identifies a metadata member or storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Seat {
-    /// A metadata member's.
     Member(MemberId),
-    /// A storage node's.
     Node(NodeId),
 }
 
 impl Seat {
-    /// The place of who is lost.
+    /// The server that is being replaced.
     pub(crate) const fn lost(replaced: &Replaced) -> Self {
         match replaced {
             Replaced::Member { lost, .. } => Self::Member(*lost),
@@ -36,7 +34,7 @@ impl Seat {
     }
 }
 
-/// When each process was last heard from, and how it said it does. The descriptor bounds their number.
+/// Last contact and reported status of each server. Bounded by the descriptor.
 #[derive(Debug, Default)]
 pub(crate) struct Heard(Mutex<State>);
 
@@ -48,7 +46,7 @@ struct State {
 }
 
 impl Heard {
-    /// Looks who belongs to the cluster: whoever is new counts as heard from now.
+    /// Syncs the tracked servers with the descriptor. New servers count as seen at `now`.
     pub(crate) fn look(&self, descriptor: &Descriptor, now: Instant) {
         let mut state = self.0.lock();
         let members = descriptor.members.iter().map(|member| Seat::Member(member.id));
@@ -68,25 +66,24 @@ impl Heard {
         }
     }
 
-    /// Notes that a process was heard from.
+    /// Records contact with a server.
     pub(crate) fn note(&self, seat: Seat, now: Instant) {
         if let Some(last) = self.0.lock().last.get_mut(&seat) {
             *last = (*last).max(now);
         }
     }
 
-    /// Notes how a process does, by its own word just now.
+    /// Records the status that a server has just reported.
     pub(crate) fn note_process(&self, seat: Seat, told: &internal::ProcessStatus) {
         self.0.lock().processes.insert(seat, process_status(told, unix_ms()));
     }
 
-    /// How a process does, if it has said so to this member.
+    /// The last status that a server reported to this member.
     pub(crate) fn process(&self, seat: Seat) -> Option<v1::ProcessStatus> {
         self.0.lock().processes.get(&seat).copied()
     }
 
-    /// How long a process has been silent. Of who is not known, or if this member has not looked for too
-    /// long to know, that is no time at all.
+    /// Time since the last contact with a server. Zero if the server is unknown or this member was paused.
     pub(crate) fn silent_for(&self, seat: Seat, now: Instant) -> Duration {
         let state = self.0.lock();
         let ran = state
@@ -99,7 +96,7 @@ impl Heard {
     }
 }
 
-/// What a process said of itself, with its clock compared with this member's.
+/// Converts a reported status, computing its clock offset from this member.
 pub(crate) fn process_status(told: &internal::ProcessStatus, now_ms: u64) -> v1::ProcessStatus {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     v1::ProcessStatus {
@@ -147,20 +144,19 @@ mod tests {
         }
     }
 
-    /// Looks every second from `from` to `to`, as a member that runs does.
+    /// Refreshes every second from `from` to `to`, like a running member.
     fn run(heard: &Heard, start: Instant, from: u64, to: u64) {
         for second in from..=to {
             heard.look(&descriptor(), start + Duration::from_secs(second));
         }
     }
 
-    /// Goal: silence is what this member has itself lived through. Method: a clock of the test's.
     #[test]
     fn silence_is_counted_from_the_start_and_from_the_last_word() {
         let (heard, start) = (Heard::default(), Instant::now());
         let at = |secs| start + Duration::from_secs(secs);
         let silent = |seat, secs| heard.silent_for(seat, at(secs)).as_secs();
-        assert_eq!(silent(NODE, 100), 0, "nobody has listened yet");
+        assert_eq!(silent(NODE, 100), 0, "no refresh has run yet");
         run(&heard, start, 100, 130);
         assert_eq!((silent(NODE, 130), silent(MEMBER, 130)), (30, 30));
         heard.note(NODE, at(125));
@@ -177,7 +173,7 @@ mod tests {
         let at = |secs| start + Duration::from_secs(secs);
         run(&heard, start, 0, 60);
         assert_eq!(heard.silent_for(NODE, at(60)).as_secs(), 60);
-        // Before it looks again, and after.
+        // Before and after the next refresh.
         assert_eq!(heard.silent_for(NODE, at(600)).as_secs(), 0);
         run(&heard, start, 600, 610);
         assert_eq!(heard.silent_for(NODE, at(610)).as_secs(), 10);

@@ -1,8 +1,8 @@
-//! Channels to the other members: three for each, so that Raft's small and urgent messages do not queue
-//! behind forwarded calls, nor either behind a snapshot.
+//! gRPC channels to the other members. Each member has three, so that Raft messages, forwarded calls and snapshots do
+//! not queue behind each other.
 //!
-//! A member's id is the beginning of the id in its certificate, so the channels check the certificate
-//! themselves: whoever answers at a member's address has to be that member, or nothing is sent.
+//! A member's ID is a prefix of the ID in its certificate. Each connection checks it, and sends nothing to any other
+//! process at that address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,17 +33,16 @@ use tower::service_fn;
 use crate::cluster::group::{Group, member_of_process};
 use crate::cluster::silence::UNREACHED_AFTER;
 
-/// How long connecting and shaking hands may take together.
+/// Covers the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A member that is silent while a call is under way is asked this often whether it is there.
+/// HTTP/2 keep-alive interval while a call is in flight.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
-/// How long the answer may take.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member that answered no message of Raft's for this long counts as gone.
+/// A member that has answered no Raft message for this long counts as unreachable.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 
-/// The channels of one member to all others. Clones are the same ones.
+/// Channels to all other members. Clones share them.
 #[derive(Clone)]
 pub(crate) struct MemberChannels {
     tls: Arc<LiveTls>,
@@ -63,12 +62,12 @@ struct MemberChannel {
     greeted: Mutex<Greeted>,
 }
 
-/// The last answer to a greeting.
+/// The last response to a probe.
 #[derive(Clone, Copy, Debug)]
 struct Greeted {
     at: Instant,
     votes: bool,
-    /// Whether the log says that it does not answer any more.
+    /// Whether the member has been logged as unreachable.
     is_missed: bool,
 }
 
@@ -79,7 +78,7 @@ impl Greeted {
 }
 
 impl MemberChannels {
-    /// Makes the channels; nothing is connected yet.
+    /// Creates the channels, which connect lazily.
     pub(crate) fn new(
         group: &Group,
         tls: &Arc<LiveTls>,
@@ -99,8 +98,7 @@ impl MemberChannels {
         Ok(channels)
     }
 
-    /// Follows the group: channels to those who came or moved are made, those to who is gone are
-    /// closed. A member whose address is not one cannot be reached, and that is said.
+    /// Updates the channels after a membership or address change. An invalid address is logged and skipped.
     pub(crate) fn follow(&self, group: &Group) {
         let others = group.others();
         let mut all = self.write();
@@ -149,7 +147,7 @@ impl MemberChannels {
         self.all.read().get(&member).cloned()
     }
 
-    /// The channel for Raft's own messages.
+    /// The channel for Raft messages.
     pub(crate) fn raft(&self, member: MemberId) -> Option<MemberServiceClient<Channel>> {
         let channel = self.get(member)?.raft.clone();
         Some(
@@ -164,25 +162,24 @@ impl MemberChannels {
         Some(self.get(member)?.calls.clone())
     }
 
-    /// The channel for snapshots.
     pub(crate) fn snapshots(&self, member: MemberId) -> Option<SnapshotServiceClient<Channel>> {
         let channel = self.get(member)?.snapshots.clone();
         Some(SnapshotServiceClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Notes that a member answered a message of Raft's.
+    /// Records a response to a Raft message.
     pub(crate) fn note_answer(&self, member: MemberId) {
         if let Some(peer) = self.get(member) {
             *peer.answered.lock() = Some(Instant::now());
         }
     }
 
-    /// Whether a member answered lately. Only a leader, who sends to all, can tell.
+    /// Whether a member has recently answered a Raft message. Meaningful only on the leader.
     pub(crate) fn reached(&self, member: MemberId) -> bool {
         self.answered_within(member, SILENT_MAX)
     }
 
-    /// The same, with how lately.
+    /// Whether a member has answered a Raft message within the given time.
     pub(crate) fn answered_within(&self, member: MemberId, within: Duration) -> bool {
         self.get(member).is_some_and(|peer| {
             let answered = *peer.answered.lock();
@@ -190,7 +187,7 @@ impl MemberChannels {
         })
     }
 
-    /// Notes that a member answered a greeting, and whether it votes.
+    /// Records a successful probe and whether the member votes.
     pub(crate) fn note_greeted(&self, member: MemberId, votes: bool) {
         let Some(peer) = self.get(member) else { return };
         let mut greeted = peer.greeted.lock();
@@ -200,7 +197,7 @@ impl MemberChannels {
         *greeted = Greeted::now(votes);
     }
 
-    /// Notes why a member did not answer a greeting. Once that has lasted, the log says so, and where the member should be.
+    /// Records a failed probe. Logs a warning once failures have lasted for `UNREACHED_AFTER`.
     pub(crate) fn note_missed(&self, member: MemberId, cause: &str) {
         let Some(peer) = self.get(member) else { return };
         let mut greeted = peer.greeted.lock();
@@ -215,17 +212,16 @@ impl MemberChannels {
         Some(*peer.greeted.lock())
     }
 
-    /// Whether a member votes, as it has said.
+    /// Whether a member reported that it votes.
     pub(crate) fn votes(&self, member: MemberId) -> bool {
         self.greeted(member).is_some_and(|greeted| greeted.votes)
     }
 
-    /// Whether a member has not answered greetings for a while.
+    /// Whether a member has answered no probe for `UNREACHED_AFTER`.
     pub(crate) fn is_unreached(&self, member: MemberId) -> bool {
         self.greeted(member).is_some_and(|greeted| greeted.at.elapsed() > UNREACHED_AFTER)
     }
 
-    /// Where a member is.
     pub(crate) fn address(&self, member: MemberId) -> Option<String> {
         Some(self.get(member)?.address.clone())
     }
@@ -237,7 +233,7 @@ impl fmt::Debug for MemberChannels {
     }
 }
 
-/// Where a channel leads to, and who has to be there.
+/// The address of a member and the identity expected there.
 struct Target {
     address: String,
     name: ServerName<'static>,
@@ -273,7 +269,7 @@ impl Target {
     }
 
     fn endpoint(&self) -> Result<Endpoint, ChannelError> {
-        // The scheme is http because the TLS is ours; for https tonic would ask for its own.
+        // The scheme is http because the connector does TLS; with https, tonic would require its own TLS configuration.
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address))
             .map_err(|_| ChannelError::InvalidAddress { addr: self.address.clone() })?;
         Ok(endpoint
@@ -286,7 +282,7 @@ impl Target {
             .keep_alive_while_idle(false))
     }
 
-    /// A channel that connects when it is first used, and again whenever it has to.
+    /// A channel that connects lazily and reconnects as needed.
     fn channel(self: &Arc<Self>) -> Result<Channel, ChannelError> {
         let target = Arc::clone(self);
         let channel = self.endpoint()?.connect_with_connector_lazy(service_fn(move |_| {

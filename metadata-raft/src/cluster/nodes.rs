@@ -1,5 +1,5 @@
-//! What the leader knows of the storage nodes beyond the log: when each last reported, and how it does.
-//! It is kept in memory only; after a change of leaders the nodes' next reports bring it back.
+//! The leader's in-memory view of storage node health, from their heartbeats. A new leader rebuilds it from the next
+//! reports.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -8,16 +8,16 @@ use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::log::NodeReport;
 use parking_lot::Mutex;
 
-/// A node that did not report for this long counts as gone.
+/// A node that has not reported for this long counts as unreachable.
 const SILENT_MAX: Duration = Duration::from_secs(15);
-/// The longest address: a host name has 253 bytes at most, a port 5.
+/// A host name of up to 253 bytes, a colon and a five-digit port.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 259;
-/// Lost chunks that are remembered, so that the audit log has each once.
+/// Lost chunks remembered, so that each is audited only once.
 const LOST_KNOWN_MAX: usize = 16 * 1024;
-/// The longest description of a fault.
+/// Maximum length of a fault description.
 pub(crate) const FAULT_BYTES_MAX: usize = 256;
 
-/// How a storage node does.
+/// A storage node's reported health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) used_bytes: u64,
@@ -30,9 +30,9 @@ pub(crate) struct Condition {
     pub(crate) surplus_held_until_ms: u64,
     pub(crate) fetched_chunks: u64,
     pub(crate) fault: String,
-    /// It has followed another log.
+    /// The node has followed a log that diverges from this one.
     pub(crate) other_log: bool,
-    /// Where clients reach it; empty where they do not.
+    /// Address for direct client access; empty if there is none.
     pub(crate) client_address: String,
 }
 
@@ -43,9 +43,9 @@ pub(crate) struct Nodes(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     seen: HashMap<NodeId, Seen>,
-    /// When this member began to lead, while it does.
+    /// When this member became leader, if it is the leader.
     leading_since: Option<Instant>,
-    /// Chunks without a good copy that nodes have named.
+    /// Chunks that nodes have reported as having no intact replica.
     lost: BTreeSet<ChunkId>,
 }
 
@@ -56,13 +56,13 @@ struct Seen {
     at: Instant,
 }
 
-/// A report from before one that was seen already, which has this number.
+/// The report is older than the newest known one, whose number this holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stale(pub(crate) u64);
 
 impl Nodes {
-    /// Notes a report whose signature was checked. `logged` is the node's report in the log. Says
-    /// whether the log needs this one: the first, or one with another address or capacity.
+    /// Records a verified report. `logged` is the node's report in the log. Returns whether this one must be logged: it
+    /// is the first, or changes the address or capacity.
     pub(crate) fn report(
         &self,
         report: &NodeReport,
@@ -80,11 +80,11 @@ impl Nodes {
         let changed = logged.is_none_or(|logged| {
             logged.address != report.address || logged.capacity_bytes != report.capacity_bytes
         });
-        // The log takes only rising numbers; an equal one is a repeat of what it has.
+        // Logged numbers must increase; an equal one is a duplicate.
         Ok(changed && logged.is_none_or(|logged| logged.number < report.number))
     }
 
-    /// Those of the lost chunks that no node has named before.
+    /// Filters out lost chunks that were already reported.
     pub(crate) fn newly_lost(&self, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
         let mut state = self.0.lock();
         if state.lost.len() >= LOST_KNOWN_MAX {
@@ -94,7 +94,6 @@ impl Nodes {
         chunks
     }
 
-    /// Notes whether this member leads.
     pub(crate) fn set_leading(&self, leading: bool, now: Instant) {
         let mut state = self.0.lock();
         state.leading_since = match (leading, state.leading_since) {
@@ -104,8 +103,8 @@ impl Nodes {
         };
     }
 
-    /// Whether a node reported lately, and how it did. A new leader has heard of nobody: for the first
-    /// seconds it takes every node for reachable.
+    /// Whether a node is reachable, and its last reported health. A new leader has no reports yet, so it assumes at
+    /// first that all nodes are reachable.
     pub(crate) fn condition(&self, node: NodeId, now: Instant) -> (bool, Condition) {
         let recent = |at: Instant| now.saturating_duration_since(at) < SILENT_MAX;
         let state = self.0.lock();

@@ -1,8 +1,8 @@
-//! A leader that nobody can reach.
+//! Steps down a leader that is cut off by an asymmetric partition.
 //!
-//! Where a firewall lets a member's calls out and nobody in, the others hear from it as ever and elect nobody else, while
-//! no change and no read gets to it. The others tell it with their answers to greetings. If more than half of all
-//! members cannot reach it, it says nothing in Raft's name for a while, and they elect another one.
+//! If the leader can send but not receive connections, followers still get its heartbeats and start no election, while
+//! no request reaches it. Followers report this in their probe responses. If a majority cannot reach the leader, it
+//! mutes its Raft messages for a while, so that they elect another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use coffer_proto::internal as pb;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A process that could not be reached for so long is not reached. It is greeted every second.
+/// Probes are sent every second. A process that answers none for this long is unreachable.
 pub(crate) const UNREACHED_AFTER: Duration = Duration::from_secs(3);
-/// How often in a row the others have to say so.
+/// Consecutive probe rounds that must report the leader as unreachable.
 const LOOKS: u32 = 2;
 
-/// Until when this member says nothing in Raft's name. Clones are of the same member.
+/// The deadline until which this member sends no Raft messages. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Silence(Arc<Mutex<State>>);
 
@@ -27,11 +27,11 @@ struct State {
 }
 
 impl Silence {
-    /// Takes up what the others have answered to a leader. Says whether it falls silent now, for so long.
+    /// Evaluates a leader's probe responses. Returns whether it is now muted, for `length`.
     pub(crate) fn heed(&self, answers: &[Option<pb::GreetResponse>], length: Duration) -> bool {
         let unreached = answers.iter().flatten().filter(|answer| answer.unreached).count();
         let mut state = self.0.lock();
-        // Fewer could elect nobody.
+        // Only a majority can elect another leader.
         state.looks = if unreached * 2 > answers.len() + 1 { state.looks + 1 } else { 0 };
         if state.looks < LOOKS {
             return false;
@@ -40,7 +40,6 @@ impl Silence {
         true
     }
 
-    /// Whether it is silent.
     pub(crate) fn is_kept(&self) -> bool {
         let state = self.0.lock();
         state.until.is_some_and(|until| Instant::now() < until)
@@ -64,7 +63,7 @@ mod tests {
             (vec![told(true), told(true), told(false), None], false),
         ] {
             let silence = Silence::default();
-            assert!(!silence.heed(&answers, second), "once may be chance");
+            assert!(!silence.heed(&answers, second), "one round is not enough");
             assert_eq!(silence.heed(&answers, second), falls_silent, "{answers:?}");
             assert_eq!(silence.is_kept(), falls_silent);
             tokio::time::sleep(second).await;

@@ -1,5 +1,5 @@
-//! The servers that wait to be added. The leader keeps them in memory, and they announce themselves again every few
-//! seconds. An entry is only the word of a process with a certificate.
+//! Servers waiting to be added to the cluster. The leader lists them in memory, and they repeat their announcement
+//! every few seconds. Entries are unverified claims by certificate holders.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -63,19 +63,19 @@ impl Waiting {
         if is_member { &self.members } else { &self.nodes }.note(id, server, now)
     }
 
-    /// The storage nodes that the descriptor does not name.
+    /// Waiting storage nodes that are not in the descriptor.
     pub(crate) fn nodes(&self, descriptor: &Descriptor, now: Instant) -> Vec<pb::WaitingNode> {
         self.nodes.list(|id| descriptor.node_key(id).is_none(), now)
     }
 
-    /// The same for members.
+    /// Waiting metadata members that are not in the descriptor.
     pub(crate) fn members(&self, descriptor: &Descriptor, now: Instant) -> Vec<pb::WaitingNode> {
         self.members
             .list(|id| descriptor.member_key(MemberId::of_volume(id.as_bytes())).is_none(), now)
     }
 }
 
-/// The node as the status shows it; none if a field is invalid.
+/// Validates an announcement and converts it to its status form.
 fn checked(node: &internal::WaitingNode) -> Option<(NodeId, pb::WaitingNode)> {
     let ((id, key), address, zone) =
         (coffer_join::identify(node)?, node.address.clone(), node.zone.clone());

@@ -23,7 +23,7 @@ pub(crate) fn invalid(reason: Reason, text: &str) -> Status {
     status(Code::InvalidArgument, reason, text, &[])
 }
 
-/// The store could not be read. Where the disk failed this member ends for it, and the others have what it had.
+/// A store read failed. After a disk failure this member exits, and the others can serve the call.
 pub(crate) fn store_failed(error: TableError) -> Status {
     tracing::error!(%error, "cannot read the metadata store");
     let text = "this metadata member cannot read its store; try another member";
@@ -50,7 +50,7 @@ pub(crate) fn query_refused(error: QueryError) -> Status {
             status(Code::NotFound, Reason::NotFound, "the file or directory does not exist", &[])
         }
         QueryError::Purged => {
-            // Clients that do not know the reason must not take it for an item that did not exist.
+            // Not `NotFound`: clients that do not know the reason must not conclude that the item never existed.
             status(
                 Code::FailedPrecondition,
                 Reason::Purged,
@@ -73,9 +73,8 @@ pub(crate) fn query_refused(error: QueryError) -> Status {
     }
 }
 
-/// When to come back where too much waits.
+/// Retry hint when overloaded.
 const BUSY_RETRY: Duration = Duration::from_millis(100);
 
-/// When to come back where nobody leads: an election takes longer where a leader was lost, and no longer than this
-/// where it handed over.
+/// Retry hint when there is no leader. Covers a handover; an election after a leader failure takes longer.
 pub(crate) const ELECTION_RETRY: Duration = Duration::from_millis(100);

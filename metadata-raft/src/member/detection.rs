@@ -1,4 +1,4 @@
-//! The metrics of attack detection. Every member shows its copy of the findings, so alerts survive a change of leader.
+//! Attack detection metrics. Every member exports its copy of the findings, so alerts survive a change of leader.
 
 use std::sync::Arc;
 

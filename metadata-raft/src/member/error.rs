@@ -1,4 +1,4 @@
-//! Why a member did not start, or ended.
+//! Fatal member errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::cluster::group::GroupError;
 use crate::recovery::restore::RestoreError;
 use crate::storage::store::StoreError;
 
-/// Why a member did not start, or ended.
+/// Why a member failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
     #[error(transparent)]
@@ -37,9 +37,8 @@ pub enum MemberError {
         path.display()
     )]
     Certificate {
-        /// The certificate's file.
         path: PathBuf,
-        /// What it has to say.
+        /// The ID that the certificate must contain.
         expected: ProcessId,
     },
     #[error("the descriptor contains an invalid address")]
@@ -50,26 +49,20 @@ pub enum MemberError {
         path.display()
     )]
     StoreLost {
-        /// Where the store should be.
         path: PathBuf,
-        /// The cluster the volume belongs to.
         cluster: coffer_model::id::ClusterId,
     },
     #[error(transparent)]
     JoinToken(#[from] TokenError),
     #[error("cannot write {}", path.display())]
     KeepDescriptors {
-        /// Where.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
         address: SocketAddr,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -79,7 +72,6 @@ pub enum MemberError {
     Watch(#[from] WatchError),
     #[error("member {member} was removed from the cluster, and its volume cannot rejoin")]
     Dismissed {
-        /// This member.
         member: MemberId,
     },
     #[error(
@@ -88,7 +80,6 @@ pub enum MemberError {
          (`coffer member replace`); otherwise stop the other members first. Nothing was changed"
     )]
     OtherLog {
-        /// This member.
         member: MemberId,
     },
     #[error("the gRPC server failed")]

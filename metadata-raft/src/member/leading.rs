@@ -1,4 +1,4 @@
-//! Following who leads: readiness, and the first entry of a new cluster.
+//! Watches leadership changes, updates readiness and proposes a new cluster's genesis entry.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,10 +16,10 @@ use crate::raft::read_index::Reads;
 use crate::rpc::presence::{Moment, Presence};
 use crate::threads::blocking;
 
-/// How often readiness is looked at where nothing changes.
+/// Readiness poll interval in the absence of Raft events.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Follows who leads: says whether the member is ready, and forms the cluster where there is none.
+/// The task that tracks leadership and readiness.
 pub(super) struct Leading {
     pub(super) context: MemberContext,
     pub(super) reads: Reads,
@@ -27,7 +27,7 @@ pub(super) struct Leading {
     pub(super) nodes: Arc<Nodes>,
     pub(super) presence: Arc<Presence>,
     pub(super) health: Health,
-    /// How often another member began to lead.
+    /// Counts leader changes.
     pub(super) changes: IntCounter,
 }
 
@@ -58,7 +58,7 @@ impl Leading {
                 self.form().await;
                 formed = self.is_formed().await;
             }
-            // Whoever replaces pods one by one goes on to the next once this one is ready.
+            // A rolling update proceeds to the next pod once this one is ready.
             let wanted = formed
                 && leader.is_some()
                 && self.context.voting.is_voter()
@@ -75,7 +75,7 @@ impl Leading {
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = role.changed() => if changed.is_err() { return },
-                // These change with every message.
+                // The full metrics change with every message.
                 changed = metrics.changed(), if !(ready && is_current) => if changed.is_err() { return },
                 () = tokio::time::sleep(LOOK_EVERY) => {}
             }
@@ -88,7 +88,7 @@ impl Leading {
         matches!(found, Ok(Ok(Some(_))))
     }
 
-    /// Proposes the first entry of the log. Proposing it twice does no harm.
+    /// Proposes the genesis entry. Idempotent.
     async fn form(&self) {
         let records = &self.context.group.records;
         let op = SystemOp::Genesis {

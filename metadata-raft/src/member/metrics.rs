@@ -1,4 +1,4 @@
-//! What a member shows of the group and of its own store. What only the leader knows is zero elsewhere.
+//! Prometheus metrics for Raft, the store and the cluster. Leader-only gauges are zero on followers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use crate::storage::log::LogStore;
 use crate::storage::store::{Store, View};
 use crate::threads::blocking;
 
-/// How often the leader looks at what takes a look at the store.
+/// Refresh interval of the leader's gauges, which read the store.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
-/// A home counts as nearly full beyond this part of its quota, in percent.
+/// Quota usage above which a home counts as nearly full.
 const NEARLY_FULL: u64 = 90;
 
-/// Shows Raft and the store.
+/// Registers the Raft and store metrics.
 pub(crate) fn show(
     metrics: &Metrics,
     leadership: &Leadership,
@@ -62,7 +62,7 @@ pub(crate) fn show(
         let leadership = leadership.clone();
         metrics.gauges(name, help, &[], move || Sample::single(read(&leadership)))?;
     }
-    // The member waits at its end until nobody has the store any more, and the log has it.
+    // Weak, because the log holds the store and shutdown waits for all references to it.
     let of_log = log.sizes_of();
     metrics.gauges("coffer_raft_log_bytes", "Size of the Raft log", &[], move || {
         Sample::single(number(of_log.upgrade().map_or(0, |sizes| LogStore::bytes(&sizes))))
@@ -77,7 +77,7 @@ pub(crate) fn show(
     Ok(())
 }
 
-/// Shows how this member's log and state compare with those of the others.
+/// Registers metrics on divergence from the other members' logs and state.
 pub(crate) fn show_integrity(
     metrics: &Metrics,
     context: &MemberContext,
@@ -106,7 +106,7 @@ pub(crate) fn show_integrity(
     })
 }
 
-/// Shows how much of what waits for this member does.
+/// Registers the usage of the read and proposal queues.
 pub(crate) fn show_queues(metrics: &Metrics, reads: &Reads, proposer: &Proposer) {
     let places = Arc::downgrade(&reads.places());
     metrics.limit("reads", move || places.upgrade().map_or((0, 0), |places| Reads::usage(&places)));
@@ -114,13 +114,13 @@ pub(crate) fn show_queues(metrics: &Metrics, reads: &Reads, proposer: &Proposer)
     metrics.limit("changes", queue);
 }
 
-/// How often another member began to lead, as far as this one has seen.
+/// Registers the counter of leader changes.
 pub(crate) fn leader_changes(metrics: &Metrics) -> Result<IntCounter, MetricsError> {
     let help = "Leader changes seen by this member";
     metrics.counter("coffer_raft_leader_changes_total", help)
 }
 
-/// What only the leader knows.
+/// Gauges that only the leader sets.
 pub(crate) struct OfLeader {
     nodes_silent: IntGauge,
     former_layouts: IntGauge,
@@ -134,7 +134,7 @@ pub(crate) struct OfLeader {
     audit: AuditLog,
 }
 
-/// The same as of one moment.
+/// One sample of the leader's gauges.
 #[derive(Default)]
 struct Found {
     nodes_silent: u64,
@@ -189,7 +189,7 @@ impl OfLeader {
         })
     }
 
-    /// Looks again and again until `stop`.
+    /// Refreshes the gauges periodically until `stop`.
     pub(crate) async fn watch(
         self,
         context: MemberContext,
@@ -213,7 +213,7 @@ impl OfLeader {
                 let conditions: Conditions = conditions.collect();
                 self.report_other_logs(&context, &conditions);
                 let found = blocking(move || look(&view, &conditions)).await;
-                // A store that cannot be read says so itself.
+                // The store reports its own read failures.
                 let Ok(Ok(found)) = found else { continue };
                 let term = context.leadership.term();
                 let (peers, _) = presence.all(Moment { term, now });
@@ -237,7 +237,7 @@ impl OfLeader {
         }
     }
 
-    /// Logs the servers that follow another log than this member, for the detector.
+    /// Emits an audit event for each server whose log diverges from this member's.
     fn report_other_logs(&self, context: &MemberContext, conditions: &Conditions) {
         let nodes =
             conditions.iter().filter(|(_, (is_reachable, it))| *is_reachable && it.other_log);
@@ -255,7 +255,7 @@ type Conditions = BTreeMap<NodeId, (bool, Condition)>;
 
 fn look(view: &View, conditions: &Conditions) -> Result<Found, TableError> {
     let layouts = query::layouts(view)?;
-    // The partitions in which fewer than `needed` nodes are reachable and pass a test.
+    // Counts the partitions with fewer than `needed` reachable nodes that satisfy `passes`.
     let lacking = |needed: usize, passes: fn(&Condition) -> bool| {
         let is_usable =
             |node: &NodeId| conditions.get(node).is_some_and(|(is_up, it)| *is_up && passes(it));
@@ -285,7 +285,7 @@ fn flag(is_so: bool) -> f64 {
     f64::from(u8::from(is_so))
 }
 
-/// Prometheus has no other numbers; this one is exact up to nine petabytes.
+/// Prometheus values are `f64`, which is exact up to nine petabytes.
 #[allow(clippy::cast_precision_loss)]
 pub(super) fn number(value: u64) -> f64 {
     value as f64

@@ -1,4 +1,4 @@
-//! What a member opens before it runs: records, identity, certificates, store.
+//! Opens and validates a member's descriptors, identity, certificates and store at startup.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::storage::log::LogStore;
 use crate::storage::store::{Store, StoreError};
 use crate::threads::blocking;
 
-/// What stands on the disk, opened and checked.
+/// A member's opened and validated on-disk state.
 pub(super) struct Opened {
     pub(super) group: Arc<Group>,
     pub(super) store: Arc<Store>,
@@ -25,12 +25,12 @@ pub(super) struct Opened {
     pub(super) opaque: Arc<Opaque>,
     pub(super) tls: Arc<LiveTls>,
     pub(super) integrity: Arc<Integrity>,
-    /// Whether the store is from before signed answers, so that gateways of its release may still be running.
+    /// Whether the store predates signed answers, so that gateways of that release may still be running.
     pub(super) is_upgraded: bool,
 }
 
 impl Opened {
-    /// As [`Self::open`], on a thread that may wait for the disk.
+    /// Runs [`Self::open`] on a blocking thread.
     pub(super) async fn open_blocking(config: &Config) -> Result<Self, MemberError> {
         let setup = config.clone();
         let opened = blocking(move || Self::open(&setup)).await;
@@ -46,7 +46,7 @@ impl Opened {
             return Err(MemberError::StoreLost { path, cluster });
         }
         if identity.cluster().is_some() {
-            // Refuses the volume of another cluster.
+            // Rejects another cluster's volume.
             identity.bind(&cluster)?;
         }
         let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required)?;
@@ -56,9 +56,9 @@ impl Opened {
             return Err(MemberError::Certificate { path, expected: identity.process_id().clone() });
         }
         let opaque = Opaque::read(&config.opaque_setup, &cluster)?;
-        tracing::info!(fingerprint = %opaque.fingerprint(), "the secrets for login are read");
+        tracing::info!(fingerprint = %opaque.fingerprint(), "loaded the login secret");
         if !Store::exists(&path) {
-            // Nothing is written for a cluster this volume does not belong to.
+            // Do not create a store unless the descriptor lists this member.
             records.check_named(&identity)?;
         }
         let store = Store::open(&path, &cluster, member_id(&identity))?;
@@ -72,7 +72,7 @@ impl Opened {
         let integrity = Arc::new(Integrity::open(&config.data_dir, records.was_alone()));
         let group = Group::new(records, latest, identity)?;
         let log = LogStore::new(Arc::clone(&store))?;
-        // Only now: a volume that is bound has a store, or has lost it.
+        // Bind last, so that a bound volume without a store is known to have lost it.
         group.identity.bind(&cluster)?;
         opaque.stays_the_same(&config.opaque_setup, &config.data_dir)?;
         Ok(Self {

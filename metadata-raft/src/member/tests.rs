@@ -1,4 +1,4 @@
-//! Members in one process, over real connections with certificates on both sides.
+//! Tests of an in-process Raft group over real mutual TLS connections.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -73,14 +73,14 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
     let (at_leader, elsewhere) = (group.channel(leader), group.channel(other_than(leader)));
     let alice = User::registered(&group, other_than(leader), "alice").await;
 
-    // A repeat, of the same bytes or signed anew, gets the first answer.
+    // A retry returns the original result.
     let draft = || Draft::default().file(alice.home, "a", &[1, 2, 3], 0);
     let submission = alice.submission(draft());
     let first = alice.send(&elsewhere, submission.clone()).await;
     assert_eq!(first.0.len(), 1);
     assert!(first.0[0].is_ok());
     assert_eq!(alice.send(&at_leader, submission).await, first);
-    // The same change by another request comes too late.
+    // The same change under a new request ID conflicts.
     let again = alice.send(&at_leader, alice.submission(draft())).await;
     assert!(matches!(again.0[0], Err(Rejection::Conflict { .. })), "{again:?}");
 
@@ -89,7 +89,7 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
         assert_eq!(read.revision, again.1);
         let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
         let [entry] = walk.steps.as_slice() else { panic!() };
-        // One op made all three leaves, and stands there once, with its header.
+        // One op wrote all three leaves; its proof and header appear once.
         let proofs = read.proofs.as_ref().unwrap();
         assert_eq!((proofs.headers.len(), proofs.ops.len()), (1, 1));
         let (header, op) = (&proofs.headers[0], &proofs.ops[0]);
@@ -116,7 +116,7 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
         ticket.allows_read(&chunk_id(4)).unwrap_err();
     }
 
-    // A name that is not there, and a directory that is not the caller's.
+    // A missing name, and another user's directory.
     let read = alice.walk(&elsewhere, "b").await;
     let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
     assert!(walk.steps.is_empty());
@@ -124,7 +124,7 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
     let foreign = bob.request(alice.walk_request("a", 0));
     let denied = directory(&at_leader).read(foreign).await.unwrap_err();
     assert_eq!((denied.code(), reason(&denied).as_str()), (Code::PermissionDenied, "DENIED"));
-    // Nor is it answered among questions that are allowed.
+    // One forbidden query fails the whole batch.
     let mut mixed = bob.walk_request("a", 0);
     mixed.queries = vec![mixed.queries[0].clone(); 63];
     directory(&at_leader).read(bob.request(mixed.clone())).await.unwrap();
@@ -132,12 +132,12 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
     let denied = directory(&at_leader).read(bob.request(mixed)).await.unwrap_err();
     assert_eq!((denied.code(), reason(&denied).as_str()), (Code::PermissionDenied, "DENIED"));
 
-    // A caller is not taken back behind what it has seen.
+    // Reads never go back before `min_revision`.
     let behind = alice.request(alice.walk_request("a", u64::MAX));
     let behind = directory(&elsewhere).read(behind).await.unwrap_err();
     assert_eq!((behind.code(), reason(&behind).as_str()), (Code::Unavailable, "BEHIND"));
 
-    // Leave to write, charged to the home that pays.
+    // A write ticket is charged to the inode's home.
     let ask = |bytes| {
         let inode = alice.home.as_bytes().to_vec().into();
         alice.request(pb::IssueWriteTicketRequest { inode, bytes })
@@ -172,7 +172,7 @@ async fn pages_of_a_listing_are_from_one_moment() {
 
     let first = list(10, "").await.unwrap();
     assert_eq!((first.entries.len(), first.revision), (10, revision));
-    // What comes later is not on later pages.
+    // Later pages exclude entries created after the listing began.
     alice.create(&channel, "later", &[]).await;
     let second = list(10, &first.next_page_token).await.unwrap();
     let third = list(10, &second.next_page_token).await.unwrap();
@@ -192,11 +192,11 @@ async fn pages_of_a_listing_are_from_one_moment() {
         assert_eq!(page.proofs.as_ref().unwrap().headers.len(), 1);
     }
     assert_eq!(seen.len(), 25);
-    // A page can be asked for again, and a new listing has the new name.
+    // A page can be requested again, and a new listing includes the new entry.
     assert_eq!(list(10, &first.next_page_token).await.unwrap().entries.len(), 10);
     assert_eq!(list(100, "").await.unwrap().entries.len(), 26);
 
-    // Tokens are read strictly and belong to one listing.
+    // Tokens are parsed strictly and bound to one listing.
     let token = &first.next_page_token;
     let other_listing =
         alice.request(pb::ListRequest { deleted: true, ..alice.list_request(10, token) });
@@ -220,7 +220,7 @@ async fn pages_of_a_listing_are_from_one_moment() {
     assert_eq!(versions.versions.len(), 1);
     assert!(versions.next_page_token.is_empty() && versions.versions[0].log_time_ms > 0);
 
-    // After a restart the snapshot is gone, and the error says what to do.
+    // A restart discards the listing's snapshot.
     group.crash(0).await;
     group.start(0).await.unwrap();
     let gone = loop {
@@ -234,8 +234,7 @@ async fn pages_of_a_listing_are_from_one_moment() {
     group.stop_all().await;
 }
 
-/// Goal: two questions of one call are answered at one moment. Method: each bundle makes two names; a
-/// reader that asks for both never gets one of them alone.
+/// Each bundle creates two names; a read of both must never see only one.
 /// Proves S8 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_read_is_of_one_moment() {
@@ -318,9 +317,8 @@ async fn long_answers_are_cut_or_refused() {
     group.stop_all().await;
 }
 
-/// Goal: a member that does not lead answers reads itself, with everything that was acknowledged before.
-/// Method: files are made through the leader and looked up at the others at once; the leader's audit log
-/// has seen no read.
+/// Files created through the leader are immediately visible on followers. The audit logs show that the followers served
+/// the reads themselves.
 /// Proves S6 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_member_answers_reads_and_none_from_the_past() {
@@ -345,7 +343,7 @@ async fn every_member_answers_reads_and_none_from_the_past() {
             assert_eq!(walk.steps.len(), 1, "{name} at member {follower}");
         }
     }
-    assert_eq!(group.leader().await, leader, "the leader changed, so nothing is shown");
+    assert_eq!(group.leader().await, leader, "the leader changed, which invalidates the test");
     group.stop_all().await;
     let reads = |number: usize| {
         let text = std::fs::read_to_string(&logs[number]).unwrap();
@@ -361,16 +359,14 @@ async fn every_member_answers_reads_and_none_from_the_past() {
     assert!(submits.iter().all(|line| line.contains(&alice.principal.to_string())), "{text}");
 }
 
-/// Goal: a member whose volume is lost is replaced by one with another, which then counts; the old volume
-/// is of no use any more. Method: one ends, an administrator signs a descriptor with a new one in its
-/// place, and another of the first three ends too; at last the old one starts again.
+/// An administrator replaces a lost member. The new member counts towards the quorum, and the old volume cannot rejoin.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_member_is_replaced() {
     let mut group = TestGroup::running(3).await;
     let first = group.leader().await;
     let alice = User::registered(&group, first, "alice").await;
     let before = alice.create(&group.channel(first), "before", &[1]).await;
-    // The leader is the one that is lost.
+    // Lose the leader.
     group.crash(first).await;
     let lost = group.descriptor.members[first].id;
     let new = group.new_member().await;
@@ -395,7 +391,7 @@ async fn a_lost_member_is_replaced() {
     });
     assert_eq!(reason(&refused.await.unwrap_err()), "RECORD_REFUSED");
     eventually(async || change(signed.clone()).await).await;
-    // A repeat of what is in force does no harm.
+    // Resubmitting the current descriptor is harmless.
     change(signed.clone()).await.unwrap();
 
     group.start(3).await.unwrap();
@@ -410,7 +406,7 @@ async fn a_lost_member_is_replaced() {
         "the group is the descriptor's",
     );
     made.await.unwrap();
-    // With another of the first three gone there is a majority only if the new one counts.
+    // With a second original member down, the quorum needs the new one.
     let second = group.any();
     group.crash(second).await;
     let channel = group.channel(3);
@@ -422,7 +418,7 @@ async fn a_lost_member_is_replaced() {
         assert_eq!(walk.steps.len(), 1, "{name}");
     }
     group.start(second).await.unwrap();
-    // The old volume comes back, learns that it does not belong any more, and says so.
+    // The old volume restarts, learns of its removal and exits with an error.
     group.start(first).await.unwrap();
     let old = group.members[first].take().unwrap();
     let ended = tokio::time::timeout(LONG, old.until(&Shutdown::new())).await.unwrap();
@@ -430,8 +426,6 @@ async fn a_lost_member_is_replaced() {
     group.stop_all().await;
 }
 
-/// Goal: what was acknowledged outlives the leader, and then all members. Method: the leader ends as
-/// in a crash, the others go on; then all end and start again.
 /// Proves S19 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_outlives_the_leader_and_a_restart_of_all() {
@@ -447,10 +441,10 @@ async fn what_was_acknowledged_outlives_the_leader_and_a_restart_of_all() {
     assert!(during > before);
     let second_leader = group.leader().await;
     assert_ne!(second_leader, first_leader);
-    // The one that was away catches up and takes part again.
+    // The crashed member catches up.
     group.start(first_leader).await.unwrap();
     let back = group.channel(first_leader);
-    // The group itself may have put something into the log since.
+    // System ops may have advanced the revision.
     assert!(alice.walk(&back, "during").await.revision >= during);
 
     group.stop_all().await;
@@ -470,7 +464,7 @@ async fn what_was_acknowledged_outlives_the_leader_and_a_restart_of_all() {
     group.stop_all().await;
 }
 
-/// A leader of three whose others have ended, a channel to it, and a user it knows.
+/// A group of three whose followers have crashed, with a channel to the leader and a registered user.
 async fn a_leader_alone() -> (TestGroup, usize, Channel, User) {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
@@ -482,8 +476,8 @@ async fn a_leader_alone() -> (TestGroup, usize, Channel, User) {
     (group, leader, channel, alice)
 }
 
-/// Goal: a leader without a majority tells nobody anything, and what it could not finish is done once
-/// when the majority is back. Method: both others end; a read and a submission; one comes back.
+/// A leader without a quorum serves neither reads nor writes. The pending write is applied once after the quorum
+/// returns.
 /// Proves S6, S23 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_answers_nothing() {
@@ -496,7 +490,7 @@ async fn a_leader_without_a_majority_answers_nothing() {
         matches!(unanswered.code(), Code::DeadlineExceeded | Code::Cancelled | Code::Unavailable),
         "{unanswered:?}"
     );
-    // At first no majority confirms it; after a while it does not take itself for the leader any more.
+    // Reads fail with `NO_QUORUM` until the leader steps down.
     let given_up = async {
         loop {
             let request = alice.request(alice.walk_request("a", 0));
@@ -528,7 +522,7 @@ async fn a_leader_that_is_told_to_stop_lets_another_lead_first() {
     let alice = User::registered(&group, leader, "alice").await;
     let shutdown = Shutdown::new();
     let mut stopping = group.members[leader].take().unwrap();
-    // On a busy machine the others take longer to elect one of them.
+    // Elections take longer on a busy machine.
     stopping.timing.step_down = LONG;
     let raft = stopping.raft.clone();
     shutdown.request("the test says so");
@@ -540,8 +534,7 @@ async fn a_leader_that_is_told_to_stop_lets_another_lead_first() {
     group.stop_all().await;
 }
 
-/// Goal: the next leader is asked to lead, so that nobody waits until the former one is missed. Method: the former one
-/// does not wait at all for an election that comes of its silence.
+/// With `step_down` at zero, only an explicit handover can produce a successor in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_told_to_stop_hands_over() {
     let mut group = TestGroup::running(3).await;
@@ -561,8 +554,7 @@ async fn a_leader_that_is_told_to_stop_hands_over() {
     group.stop_all().await;
 }
 
-/// Goal: who waits for a leader that stops is sent to another member, and not kept until the server has no more
-/// patience. Method: what is submitted can never be committed.
+/// A submission that can never commit fails with `STOPPING` instead of waiting for the drain timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_told_to_stop_keeps_nobody_waiting() {
     let (mut group, leader, channel, alice) = a_leader_alone().await;
@@ -572,7 +564,7 @@ async fn a_leader_that_is_told_to_stop_keeps_nobody_waiting() {
     let submission = alice.submission(Draft::default().file(alice.home, "a", &[], 0));
     let request = alice.request(pb::SubmitRequest { submission: submission.into() });
     let waiting = tokio::spawn(async move { directory(&channel).submit(request).await });
-    until("the entry stands in the log", || raft.metrics().borrow().last_log_index > before).await;
+    until("the entry is appended", || raft.metrics().borrow().last_log_index > before).await;
     let shutdown = Shutdown::new();
     stopping.timing.step_down = Duration::ZERO;
     shutdown.request("the test says so");
@@ -591,7 +583,7 @@ async fn sessions_are_proven_and_bundles_checked_at_the_door() {
     let mallory = User::registered(&group, 0, "mallory").await;
     let now = unix_ms();
 
-    // Goal: nobody reads without a fresh proof of an open session.
+    // Reads require a fresh proof of an open session.
     let stranger = alice.proof(now + 50_000);
     let other_key = coffer_model::session::SessionProof {
         key: coffer_model::signing::Signer::public_key(&mallory.session),
@@ -627,7 +619,7 @@ async fn sessions_are_proven_and_bundles_checked_at_the_door() {
     let refused = directory(&channel).read(bare).await.unwrap_err();
     assert_eq!(reason(&refused), "SESSION_REQUIRED");
 
-    // Goal: a bundle that could never be applied is refused with what is wrong with it.
+    // A bundle that can never apply is rejected with the reason.
     let submit = async |user: &User, submission: Vec<u8>| {
         let request = user.request(pb::SubmitRequest { submission: submission.into() });
         directory(&channel).submit(request).await.unwrap_err()
@@ -640,17 +632,17 @@ async fn sessions_are_proven_and_bundles_checked_at_the_door() {
     let refused = submit(&alice, vec![7; 5 << 20]).await;
     assert!(matches!(rejection(&refused), BundleRejection::Malformed(_)));
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    // With somebody else's proof.
+    // Another user's proof.
     let refused = submit(&mallory, alice.submission(draft())).await;
     assert_eq!(rejection(&refused), BundleRejection::Session);
     assert_eq!(refused.code(), Code::Unauthenticated);
-    // Too late: the answer says what time it is.
+    // An expired bundle: the rejection includes the current log time.
     let session = coffer_model::bundle::Author::Session(alice.certificate.hash());
     let log_time = coffer_model::time::LogTime::from_unix_ms(group.log_time().await);
     let past = coffer_model::time::LogTime::from_unix_ms(1000);
     let refused = submit(&alice, alice.sign(draft(), session, past)).await;
     assert!(matches!(rejection(&refused), BundleRejection::Expired(time) if time >= log_time));
-    // None of this left a trace.
+    // None of the rejected bundles was applied.
     let read = alice.walk(&channel, "a").await;
     let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
     assert!(walk.steps.is_empty());
@@ -665,7 +657,7 @@ async fn a_password_is_proven_and_guesses_are_counted() {
     let (at_leader, elsewhere) = (group.channel(leader), group.channel(follower));
     let alice = User::registered(&group, leader, "alice").await;
 
-    // Begun at one member and finished through another.
+    // A login can start at one member and finish at another.
     for channels in [(&at_leader, &elsewhere), (&elsewhere, &at_leader)] {
         let login = alice.login(channels, b"secret").await.unwrap();
         assert_eq!(login.keyring, "keyring of alice".as_bytes());
@@ -676,14 +668,14 @@ async fn a_password_is_proven_and_guesses_are_counted() {
     let wrong = alice.login((&elsewhere, &elsewhere), b"guess").await.unwrap_err();
     assert_eq!((wrong.code(), reason(&wrong).as_str()), (Code::Unauthenticated, "WRONG_PASSWORD"));
 
-    // Nobody can tell an unknown name from a wrong password.
+    // An unknown name is indistinguishable from a wrong password.
     let mut nobody = User::registered(&group, leader, "bob").await;
     nobody.name = "nobody".parse().unwrap();
     let unknown = nobody.login((&at_leader, &at_leader), b"guess").await.unwrap_err();
     assert_eq!((unknown.code(), unknown.message()), (wrong.code(), wrong.message()));
     assert_eq!(unknown.details(), wrong.details());
 
-    // The sealed keyring is handed out without a login, at any member, and only of users there are.
+    // Any member returns an existing user's encrypted keyring without a login.
     let keyring = async |name: &str| {
         coffer_proto::v1::login_service_client::LoginServiceClient::new(elsewhere.clone())
             .get_keyring(pb::GetKeyringRequest { name: name.to_owned() })
@@ -696,7 +688,7 @@ async fn a_password_is_proven_and_guesses_are_counted() {
     let unknown = keyring("somebody").await.unwrap_err();
     assert_eq!((unknown.code(), reason(&unknown).as_str()), (Code::NotFound, "USER_UNKNOWN"));
 
-    // Good logins do not use the guesses up; bad ones do.
+    // Only failed logins count towards the rate limit.
     for _ in 0..12 {
         alice.login((&at_leader, &at_leader), b"secret").await.unwrap();
     }
@@ -711,11 +703,11 @@ async fn a_password_is_proven_and_guesses_are_counted() {
     };
     let limited = tokio::time::timeout(LONG, limited).await.unwrap();
     assert_eq!(reason(&limited), "TOO_MANY_ATTEMPTS");
-    // Fetching the keyring is counted with them.
+    // The same limit applies to fetching the keyring.
     assert_eq!(reason(&keyring("alice").await.unwrap_err()), "TOO_MANY_ATTEMPTS");
     assert!(retry_delay(&limited).is_some());
 
-    // An attempt is good for one proof.
+    // An unknown or used attempt ID is rejected.
     let spent = pb::FinishLoginRequest { attempt: vec![0; 24].into(), message: vec![].into() };
     let spent = coffer_proto::v1::login_service_client::LoginServiceClient::new(at_leader)
         .finish_login(spent)
@@ -766,7 +758,7 @@ async fn storage_nodes_report_and_follow_the_feed() {
     assert_eq!(status.members.len(), 3);
     assert!(status.members.iter().all(|member| member.reachable));
 
-    // The same report again changes nothing in the log; one from before is refused.
+    // An unchanged report is not logged; a stale one is rejected.
     versions::settled(&group, leader).await;
     let status = ClusterServiceClient::new(group.channel(leader))
         .get_status(pb::GetStatusRequest {})
@@ -791,7 +783,7 @@ async fn storage_nodes_report_and_follow_the_feed() {
         .into_inner();
     assert_eq!(status.revision, revision);
 
-    // Three nodes hold everything: each one's feed has every chunk once, in steps.
+    // With three nodes, each node's feed lists every chunk once, across pages.
     let channel = group.node_channel(follower, 0);
     let feed = async |after, limit| {
         let node_id = node_id(0).as_bytes().to_vec().into();
@@ -820,8 +812,7 @@ async fn storage_nodes_report_and_follow_the_feed() {
     let other = member_client(channel.clone()).read_feed(node_one).await.unwrap_err();
     assert_eq!(reason(&other), "NOT_YOURS");
 
-    // Along with it goes which sessions have ended: alice's has not, but she has no other, and her key goes
-    // with no other certificate.
+    // The feed also reports ended sessions. Alice's is open; a mismatched key or certificate counts as ended.
     let session = |certificate: &[u8], key: &[u8]| internal_pb::ServedSession {
         certificate: certificate.to_vec().into(),
         key: key.to_vec().into(),
@@ -844,7 +835,7 @@ async fn storage_nodes_report_and_follow_the_feed() {
     group.stop_all().await;
 }
 
-/// Goal: a certificate alone admits nobody to the group's own service.
+/// A valid certificate alone does not grant access to the member service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_those_in_the_descriptor_are_members() {
     let mut group = TestGroup::running(1).await;
@@ -868,7 +859,7 @@ async fn only_those_in_the_descriptor_are_members() {
         let clock = member_client(channel).read_clock(internal_pb::ReadClockRequest {}).await;
         assert_eq!(clock.unwrap_err().code(), Code::PermissionDenied);
     }
-    // A certificate of another authority does not even get a connection.
+    // A certificate from another CA fails the handshake.
     let stranger = OneBoxCa::ephemeral().unwrap();
     let mut files =
         stranger.issue_into(&group.dir.path().join("stranger"), &[], &member([1; 16])).unwrap();
@@ -878,8 +869,7 @@ async fn only_those_in_the_descriptor_are_members() {
     group.stop_all().await;
 }
 
-/// Goal: whoever has a certificate of the authority and a member's address is not that member.
-/// Method: a storage node, and a member with another id, answer where a member should.
+/// A storage node, or a member with another ID, listens at a member's address and must not be called.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_else_answers_for_a_member() {
     let group = TestGroup::founded(2).await;
@@ -902,7 +892,7 @@ async fn nobody_else_answers_for_a_member() {
         let routes = tonic::service::Routes::new(Health::new().await.service());
         let serving = tokio::spawn(server.serve(listener, routes, stop.clone()));
         let call = channels.raft(own).unwrap().read_clock(internal_pb::ReadClockRequest {}).await;
-        // Who is let in is asked, and does not know the service.
+        // The right identity receives the call, but does not implement the service.
         let expected = if let_in { Code::Unimplemented } else { Code::Unavailable };
         assert_eq!(call.unwrap_err().code(), expected, "{peer}");
         stop.cancel();
@@ -915,7 +905,7 @@ async fn a_volume_is_used_by_its_own_member_of_its_own_cluster_only() {
     let mut group = TestGroup::running(1).await;
     group.leader().await;
 
-    // In use.
+    // The volume is locked.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let locked = Running::start(
         group.configs[0].clone(),
@@ -941,7 +931,7 @@ async fn a_volume_is_used_by_its_own_member_of_its_own_cluster_only() {
         "{refused}"
     );
 
-    // A stranger's volume, and one whose certificate is another's.
+    // A new volume with another's certificate, then one that is not in the descriptor.
     let stranger = Config { data_dir: group.dir.path().join("new"), ..group.configs[0].clone() };
     let refused = start_anywhere(stranger).await;
     assert!(matches!(refused, MemberError::Certificate { .. }), "{refused}");
@@ -965,7 +955,7 @@ async fn a_volume_is_used_by_its_own_member_of_its_own_cluster_only() {
     let refused = start_anywhere(lost).await;
     assert!(matches!(refused, MemberError::Store(StoreError::Foreign { .. })), "{refused}");
 
-    // Secrets that others can read.
+    // A world-readable login secret.
     use std::os::unix::fs::PermissionsExt;
     let open = std::fs::Permissions::from_mode(0o644);
     std::fs::set_permissions(&group.configs[0].opaque_setup, open).unwrap();
@@ -981,8 +971,8 @@ async fn start_anywhere(config: Config) -> MemberError {
         .unwrap()
 }
 
-/// Goal: a member whose disk fails stops and says so, acknowledges nothing it does not have, and is
-/// whole again after a restart. Method: the write fails before anything is written, or afterwards.
+/// A member whose disk write fails exits without acknowledging, and recovers at restart, whether or not the write
+/// reached the disk.
 /// Proves S22 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_write_ends_the_member_and_the_next_start_recovers() {
@@ -1003,7 +993,7 @@ async fn a_failed_write_ends_the_member_and_the_next_start_recovers() {
         answered.unwrap_err();
 
         group.start(0).await.unwrap();
-        // The client repeats the request and gets one answer, whatever became of the first.
+        // The retry succeeds once, whatever happened to the first attempt.
         let (outcomes, revision) = alice.send(&channel, submission).await;
         assert!(outcomes[0].is_ok() && revision > before);
         let read = alice.walk(&channel, "lost").await;
@@ -1013,7 +1003,7 @@ async fn a_failed_write_ends_the_member_and_the_next_start_recovers() {
     }
 }
 
-/// Goal: submissions that come together share entries, and each gets its own answer.
+/// Concurrent submissions share Raft entries, and each gets its own result.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn submissions_that_wait_share_an_entry() {
     let mut group = TestGroup::running(1).await;
@@ -1024,7 +1014,7 @@ async fn submissions_that_wait_share_an_entry() {
     let mut calls = tokio::task::JoinSet::new();
     for number in 0..200u64 {
         let name = format!("file {number}");
-        // Every tenth is of a name that is taken by then, or takes it.
+        // One submission in ten races with its predecessor for the same name.
         let draft =
             Draft::default().file(alice.home, &format!("file {}", number / 10 * 10), &[], 0);
         let unique = Draft::default().file(alice.home, &name, &[], 0);
@@ -1048,8 +1038,8 @@ async fn submissions_that_wait_share_an_entry() {
     group.stop_all().await;
 }
 
-/// A log that is cut after a hundred entries, and looked at often. What is kept is more than a busy machine adds while a member
-/// takes a snapshot: it would need another one.
+/// Truncates after 100 entries and checks often. Keeps more entries than a busy machine appends during a snapshot
+/// transfer, which would otherwise need repeating.
 const SHORT_LOG: LogPolicy = LogPolicy {
     entries_max: 100,
     bytes_max: 100 << 20,
@@ -1058,7 +1048,7 @@ const SHORT_LOG: LogPolicy = LogPolicy {
     look_every: Duration::from_millis(20),
 };
 
-/// Waits for something that comes by itself.
+/// Polls until `done` returns true.
 async fn until(what: &str, mut done: impl FnMut() -> bool) {
     let waiting = async {
         while !done() {
@@ -1073,32 +1063,32 @@ impl TestGroup {
         self.members[number].as_ref().unwrap()
     }
 
-    /// The first index the log of a member may still have.
+    /// The first unpurged index of a member's log.
     fn log_begin(&self, number: usize) -> u64 {
         let metrics = self.running_member(number).raft.metrics().borrow().clone();
         metrics.purged.map_or(0, |purged| purged.index + 1)
     }
 
-    /// Makes files until the log of a member begins behind `index`.
+    /// Creates files until a member's log is truncated beyond `index`.
     async fn fill_until_cut(&self, user: &User, number: usize, index: u64, word: &str) -> u64 {
         let (channel, mut count, mut revision) = (self.channel(number), 0, 0);
-        // No other file has these chunks.
+        // Chunk IDs unique to this call.
         let first = word.bytes().map(u64::from).sum::<u64>() * 1000;
         while self.log_begin(number) <= index {
             revision = user.create(&channel, &format!("{word} {count}"), &[first + count]).await;
             count += 1;
-            assert!(count < 1000, "the log is not cut");
+            assert!(count < 1000, "the log was not truncated");
         }
         revision
     }
 
-    /// Waits until two members have applied the same entries, and compares all they have.
+    /// Waits until two members have applied the same entries, and compares all their rows.
     async fn assert_same_state(&self, left: usize, right: usize) {
         let view = |number: usize| View::of(&self.running_member(number).store);
         let applied = |view: &View| view.meta(Meta::Applied, decode_log_id).unwrap().flatten();
         let compared = async {
             loop {
-                // Log time may move meanwhile.
+                // Ticks may be applied in the meantime.
                 let (left, right) = (view(left), view(right));
                 if applied(&left) == applied(&right) {
                     let (left, right) = (all_rows(&left), all_rows(&right));
@@ -1121,8 +1111,8 @@ impl TestGroup {
     }
 }
 
-/// Goal: a member that was away for longer than the log reaches gets the state, byte for byte, while
-/// the others go on; it can then do without them, restart, and be the one that brings up another.
+/// A member behind the truncated log receives an identical state by snapshot while the group keeps serving. It can then
+/// restart and form a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
     let mut group = TestGroup::founded(3).await;
@@ -1139,7 +1129,7 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
     let revision = group.fill_until_cut(&alice, leader, last + 1, "while away").await;
 
     group.start(away).await.unwrap();
-    // The group serves meanwhile.
+    // The group keeps serving.
     let during = alice.create(&group.channel(leader), "during", &[2]).await;
     assert!(during > revision);
     group.assert_same_state(leader, away).await;
@@ -1151,12 +1141,12 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
         group.assert_has(&alice, away, name).await;
     }
     until("a matching comparison", || group.state_of(away).unchecked_seconds.is_none()).await;
-    // It keeps what it got, and its log goes on behind it.
+    // The snapshot survives a restart, and the log continues from it.
     group.crash(away).await;
     group.start(away).await.unwrap();
     group.assert_same_state(leader, away).await;
 
-    // Now two of three are there, one of them the one that was brought up.
+    // The quorum now depends on the member that installed the snapshot.
     group.crash(third).await;
     group.fill_until_cut(&alice, leader, group.log_begin(leader) + 100, "with two").await;
     group.start(third).await.unwrap();
@@ -1167,7 +1157,7 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
     group.assert_has(&alice, third, "before").await;
     group.stop_all().await;
 
-    // All start again, with logs that do not begin at the beginning.
+    // All members restart with truncated logs.
     for number in 0..3 {
         group.start(number).await.unwrap();
     }
@@ -1179,8 +1169,7 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
     group.stop_all().await;
 }
 
-/// Goal: a member that is named in the descriptor and has nothing is brought up by a snapshot where
-/// the log has been cut, and by the log where it has not.
+/// An empty member catches up by snapshot if the log was truncated, and from the log otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_nothing_catches_up() {
     for (policy, by_snapshot) in [(SHORT_LOG, true), (LogPolicy::STANDARD, false)] {
@@ -1194,7 +1183,7 @@ async fn a_member_with_nothing_catches_up() {
         group.crash(2).await;
         volumes::replace_volume(&group, 2, &founding);
         let leader = group.leader().await;
-        // The clock of the member that is not there is not waited for long, and not in vain.
+        // Log time starts without the missing member's clock.
         while group.log_time().await == 0 {}
         let alice = User::registered(&group, leader, "alice").await;
         if policy == SHORT_LOG {
@@ -1208,7 +1197,7 @@ async fn a_member_with_nothing_catches_up() {
         group.assert_same_state(leader, 2).await;
         let store = &group.running_member(2).store;
         let found = store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
-        // The log may be cut again while a snapshot is taken; then there is one more.
+        // The log may be truncated again during the transfer, causing a second snapshot.
         assert_eq!(found.is_some(), by_snapshot, "{found:?}");
         until("it votes", || group.running_member(2).context.voting.is_voter()).await;
         group.crash(leader).await;
@@ -1217,7 +1206,7 @@ async fn a_member_with_nothing_catches_up() {
     }
 }
 
-/// Goal: who was away shortly needs no snapshot, although the log was cut meanwhile.
+/// A short absence needs no snapshot, even across a truncation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_away_shortly_catches_up_from_the_log() {
     let mut group = TestGroup::founded(3).await;
@@ -1228,7 +1217,7 @@ async fn a_member_that_was_away_shortly_catches_up_from_the_log() {
     let leader = group.leader().await;
     let away = other_than(leader);
     let alice = User::registered(&group, leader, "alice").await;
-    // Just before the next cut.
+    // Stop just before the next truncation.
     let channel = group.channel(leader);
     let last = || group.running_member(leader).raft.metrics().borrow().last_log_index.unwrap();
     let mut number = 0;
@@ -1252,7 +1241,6 @@ async fn a_member_that_was_away_shortly_catches_up_from_the_log() {
     group.stop_all().await;
 }
 
-/// Goal: a log whose entries are large is cut by its bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_of_large_entries_is_cut() {
     let mut group = TestGroup::founded(1).await;
@@ -1271,10 +1259,10 @@ async fn a_log_of_large_entries_is_cut() {
         let draft = Draft::default().file(alice.home, &format!("file {number}"), &[], 60 << 10);
         alice.send(&channel, alice.submission(draft)).await;
         number += 1;
-        assert!(number < 200, "the log is not cut");
+        assert!(number < 200, "the log was not truncated");
     }
     assert!(number >= 30, "two megabytes had to be there: {number}");
-    // It is the files of the log that got shorter, and nothing else.
+    // Only the log shrank; the state is intact.
     let store = &group.running_member(0).store;
     let kept: usize = store.entries(0, u64::MAX, usize::MAX).unwrap().iter().map(Vec::len).sum();
     assert!(kept < 3 << 20, "{kept}");
@@ -1285,8 +1273,7 @@ async fn a_log_of_large_entries_is_cut() {
     group.stop_all().await;
 }
 
-/// Goal: whoever sends a snapshot that is not right, or is not who may send one, is refused, and the
-/// member goes on with what it has.
+/// Damaged snapshots and unauthorised senders are rejected, and the member's state is unaffected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
     let mut group = TestGroup::running(3).await;
@@ -1356,8 +1343,8 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
         let refused = send(channel, &messages).await.unwrap_err();
         assert_eq!(reason(&refused), expected, "{refused}");
     }
-    // Of a leader that was replaced, and of what is known already, nothing is taken: the answer says who
-    // leads, or that all is well.
+    // A snapshot from a deposed leader, or of entries already applied, is ignored. The response carries the current
+    // vote.
     let former = Header { vote: Vote::new_committed(0, vote.leader_id.node_id), ..header.clone() };
     let known = Header { last: LogId::new(led, 0), ..header };
     for header in [former, known] {
@@ -1382,7 +1369,7 @@ fn a_members_id_is_the_beginning_of_its_volumes_id() {
     assert_eq!(init_member(dir.path()).unwrap(), (id, key));
     let identity = ProcessIdentity::load_or_create(dir.path(), ROLE, None).unwrap();
     assert_eq!(id.as_u64().to_le_bytes(), identity.id()[..8]);
-    // Nothing of this is guessed: the names used above are spelt out once.
+    // Exercises the test helpers.
     assert_eq!(encode(&tag("x")).len(), 32);
     let _ = Key::of("x");
 }

@@ -1,4 +1,4 @@
-//! What a member does for its store now and then.
+//! Periodic store maintenance: durability mark, blob garbage collection, log indexing and cache expiry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +10,16 @@ use crate::storage::recent::Recent;
 use crate::storage::store::{INDEX_STEP, Store};
 use crate::threads::blocking;
 
-/// How often what is too old is forgotten.
+/// How often expired listings and recent states are dropped.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
-/// How often it is checked whether the log needs indexing.
 const INDEX_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often the mark of what is durable is synced.
 const SYNC_MARK_EVERY: Duration = Duration::from_secs(5);
-/// How often it is looked whether large values are to be written anew.
+/// How often to check whether blob files need compaction.
 const GARBAGE_LOOK_EVERY: Duration = Duration::from_secs(30);
-/// When it is tried again where it came to nothing.
+/// Backoff after a failed or ineffective collection.
 const GARBAGE_RETRY_AFTER: Duration = Duration::from_secs(3600);
 
-/// Has the store know durably how much of it is, until it is told to stop.
+/// Periodically syncs the store's durability mark.
 pub(super) async fn sync_mark(store: Arc<Store>, stop: CancellationToken) {
     loop {
         tokio::select! {
@@ -29,12 +27,12 @@ pub(super) async fn sync_mark(store: Arc<Store>, stop: CancellationToken) {
             () = tokio::time::sleep(SYNC_MARK_EVERY) => {}
         }
         let store = Arc::clone(&store);
-        // A disk that fails ends the member by itself.
+        // A disk failure poisons the store, which stops the member.
         let _ = blocking(move || store.sync_mark()).await;
     }
 }
 
-/// Gives back the room of large values that nothing names any more, until it is told to stop.
+/// Periodically reclaims the space of unreferenced blobs.
 pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) {
     let mut pause = GARBAGE_LOOK_EVERY;
     loop {
@@ -50,20 +48,20 @@ pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) 
         };
         pause = GARBAGE_LOOK_EVERY;
         if !matches!(collected, Ok(Ok(true))) {
-            // A store that is damaged, or cannot be written, says so itself.
+            // The store reports corruption and write failures itself.
             tracing::warn!(?collected, "garbage collection failed");
             pause = GARBAGE_RETRY_AFTER;
         }
     }
 }
 
-/// Stores the upper nodes of the log's tree as the log grows, until it is told to stop.
+/// Stores the upper nodes of the log's Merkle tree as the log grows.
 pub(super) async fn index_log(store: Arc<Store>, recent: Arc<Recent>, stop: CancellationToken) {
     let mut indexed = 0;
     while stop.run_until_cancelled(tokio::time::sleep(INDEX_LOOK_EVERY)).await.is_some() {
         while recent.latest() >= indexed + INDEX_STEP && !stop.is_cancelled() {
             let store = Arc::clone(&store);
-            // A store that fails ends the member by itself.
+            // A failure poisons the store, which stops the member.
             match blocking(move || store.index_log()).await {
                 Ok(Ok(reached)) if reached > indexed => indexed = reached,
                 _ => break,

@@ -1,8 +1,8 @@
-//! Entries on their way to one member over a line that is slower than Raft's patience.
+//! Keeps append RPCs in flight over links that are slower than openraft's timeout.
 //!
-//! openraft waits for the answer to an append for one heartbeat, and then sends the same entries again, whole. Over a
-//! slow line none of them would ever arrive. So a call goes on after Raft has stopped waiting, and the next attempt waits
-//! for its answer instead of sending anew; heartbeats go beside it, or the member would take the leader for lost.
+//! openraft waits one heartbeat for a response and then resends all entries, so on a slow link none would ever arrive.
+//! Here the call continues after that timeout, and the next attempt waits for it instead of resending. Separate
+//! heartbeats keep the follower from starting an election.
 
 use std::time::Duration;
 
@@ -14,15 +14,15 @@ use tonic::Status;
 
 use crate::storage::types::{LogId, TypeConfig, Vote};
 
-/// How long entries may take to arrive, on a line that does not lose them, besides the time for their bytes.
+/// Base timeout of an append, in addition to its transfer time.
 const ARRIVED_WITHIN: Duration = Duration::from_secs(1);
-/// A line of 1.2 Mbit/s is fast enough: the 4 MiB that one message has at most take half a minute.
+/// Slowest supported link, 1.2 Mbit/s: the largest message, 4 MiB, takes half a minute.
 const BYTES_PER_SECOND_MIN: usize = 150_000;
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type Answer = Result<AppendEntriesResponse<u64>, Status>;
 
-/// What is on its way to one member.
+/// The append in flight to one member.
 #[derive(Debug, Default)]
 pub(crate) struct Appends(Option<Underway>);
 
@@ -34,7 +34,7 @@ struct Underway {
     answer: AbortOnDropHandle<Answer>,
 }
 
-/// How long a message may take. After that it is taken for lost, and sent again.
+/// The timeout after which a request counts as lost and is resent.
 fn time_for(request: &Request) -> Duration {
     let bytes = request.entries.iter().map(|entry| match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.bytes().len(),
@@ -50,15 +50,14 @@ async fn within(limit: Duration, answer: impl Future<Output = Answer>) -> Answer
 }
 
 impl Underway {
-    /// Whether the answer to what is on its way is one to this request as well.
+    /// Whether the response to this append is also valid for `request`.
     fn answers(&self, request: &Request, last: LogId) -> bool {
         self.vote == request.vote && self.before == request.prev_log_id && self.last <= last
     }
 }
 
 impl Appends {
-    /// Sends entries by `send`, or goes on waiting for them where they are on their way. It may be given up at any
-    /// time, and tried again.
+    /// Sends entries, or resumes waiting if they are already in flight. Cancellation-safe.
     pub(crate) async fn send<F>(
         &mut self,
         request: Request,
@@ -78,7 +77,7 @@ impl Appends {
                     leader_commit: None,
                     entries: Vec::new(),
                 };
-                // Its answer is noted where it arrives.
+                // `send` records the response itself.
                 tokio::spawn(timeout(ARRIVED_WITHIN, send(heartbeat, ARRIVED_WITHIN)));
                 underway
             }
@@ -89,7 +88,7 @@ impl Appends {
             }
         };
         let sent = underway.last;
-        // It is kept here while it is waited for: whoever gives up waiting drops this future, not the call.
+        // Keep the call in `self`, so that dropping this future does not cancel it.
         let answer = (&mut self.0.insert(underway).answer).await;
         self.0 = None;
         match answer {
@@ -125,8 +124,7 @@ mod tests {
         }
     }
 
-    /// Goal: entries arrive over a line that takes longer than Raft waits for an answer. Method: a line that takes six
-    /// heartbeats, and a leader that waits for one; more entries come meanwhile.
+    /// The link takes six heartbeats, the leader waits for one, and more entries arrive meanwhile.
     #[tokio::test(start_paused = true)]
     async fn entries_arrive_however_often_raft_stops_waiting() {
         let heartbeat = Duration::from_millis(150);
@@ -149,7 +147,7 @@ mod tests {
             }
         }
         let AppendEntriesResponse::PartialSuccess(Some(last)) = answer.unwrap() else {
-            panic!("only what was on its way has arrived")
+            panic!("expected a partial success")
         };
         assert_eq!(last.index, 6);
         let sent = sent.lock().clone();
@@ -157,7 +155,7 @@ mod tests {
         assert!(sent.len() > 4 && sent[1..].iter().all(|entries| *entries == 0), "{sent:?}");
     }
 
-    /// Goal: entries that were lost are sent again soon, not after the time that many bytes may take.
+    /// A small append times out quickly, because the timeout scales with its size.
     #[tokio::test(start_paused = true)]
     async fn lost_entries_are_sent_again_soon() {
         let line = |_: Request, _| std::future::pending::<Answer>();

@@ -1,5 +1,5 @@
-//! Which followers are asked to confirm the leader for a read. openraft asks all of them, though a majority is enough. So those
-//! that answered first last time are asked at once, and the others only if the confirmation is late.
+//! Hedged leadership confirmation for reads. openraft contacts all followers although a majority is enough, so the
+//! fastest ones from the last round are contacted first, and the others only if the confirmation is late.
 //!
 //! This only delays or drops messages, as a network may. It never answers for a follower.
 
@@ -11,17 +11,17 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// What one read loses when the fastest follower has failed.
+/// Hedging delay: the extra latency of one read when the fastest follower has failed.
 const LATE_AFTER: Duration = Duration::from_millis(3);
 
-/// The confirmation in progress, for the connections that openraft makes for it. Clones are the same one.
+/// The current confirmation round, shared with the connections that openraft creates for it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Confirmations(Arc<Mutex<Option<Arc<Round>>>>);
 
-/// One confirmation.
+/// One round of leadership confirmation.
 #[derive(Debug)]
 pub(crate) struct Round {
-    /// The followers to ask at once; all if it is empty.
+    /// The followers to contact immediately; all if empty.
     first: Vec<MemberId>,
     answered: Mutex<Vec<MemberId>>,
     done: CancellationToken,
@@ -49,7 +49,7 @@ impl Confirmations {
 }
 
 impl Round {
-    /// Waits for a follower's turn. False if the confirmation has ended without it.
+    /// Waits until the follower should be contacted. False if the round has ended without it.
     pub(crate) async fn needs(&self, follower: MemberId) -> bool {
         self.first.is_empty()
             || self.first.contains(&follower)

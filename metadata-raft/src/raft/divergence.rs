@@ -1,11 +1,11 @@
-//! Whether two processes follow the same log.
+//! Detects log divergence between processes.
 //!
-//! A volume that was put back from a copy, and a group that was founded once more from the same records, have a log of
-//! their own, with the same numbers as the one that others have followed. A **mark** is the number of one entry and
-//! the root of the log up to it; before core version 10, the entry's leaf hash. The log is never truncated, so any process
-//! whose log is as long can check a mark. Members compare their newest
-//! entries before one takes anything from the other in Raft's name, and again with each greeting; storage nodes send
-//! the newest mark they were told with each report.
+//! A volume restored from a copy, or a group bootstrapped again from the same descriptor, reuses sequence numbers for
+//! different entries. A **mark** is an entry's sequence and the log root up to it (before core version 10, the entry's
+//! leaf hash). The operation log is never truncated, so any process with a log at least as long can check a mark.
+//!
+//! Members compare their newest marks before accepting Raft messages from each other, and with each probe. Storage
+//! nodes include the newest mark they received in each report.
 
 use std::collections::HashMap;
 
@@ -17,18 +17,18 @@ use parking_lot::Mutex;
 
 use crate::storage::store::{TreeError, View};
 
-/// How an entry that somebody else has stands to this log.
+/// The result of checking another process's mark against this log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Comparison {
-    /// It is in this log.
+    /// The mark matches.
     Same,
-    /// This log has another entry in its place.
+    /// This log has diverged.
     Other,
-    /// This log does not go so far.
+    /// This log is too short to tell.
     Beyond,
 }
 
-/// The newest entry of this log; none before the first.
+/// The mark of this log's last entry; `None` if the log is empty.
 pub(crate) fn newest(tables: &impl Tables) -> Result<Option<pb::LogMark>, TableError> {
     let Some(sequence) = query::revision(tables)?.checked_sub(1) else { return Ok(None) };
     let leaf = if query::core_version(tables)? >= CORE_VERSION_SIGNED {
@@ -39,7 +39,7 @@ pub(crate) fn newest(tables: &impl Tables) -> Result<Option<pb::LogMark>, TableE
     Ok(leaf.map(|leaf| pb::LogMark { sequence, leaf: leaf.to_vec().into() }))
 }
 
-/// Looks for another process's entry in this log.
+/// Checks another process's mark against this log.
 pub(crate) fn compare(view: &View, mark: &pb::LogMark) -> Result<Comparison, TreeError> {
     let Some(leaf) = query::log_leaf(view, mark.sequence)? else { return Ok(Comparison::Beyond) };
     let is_same = leaf[..] == mark.leaf[..]
@@ -47,28 +47,27 @@ pub(crate) fn compare(view: &View, mark: &pb::LogMark) -> Result<Comparison, Tre
     Ok(if is_same { Comparison::Same } else { Comparison::Other })
 }
 
-/// Which of the other members have this member's log, as of the last word of each since the start.
+/// The latest result of comparing each other member's log with this one.
 #[derive(Debug, Default)]
 pub(crate) struct Histories(Mutex<HashMap<MemberId, bool>>);
 
 impl Histories {
-    /// Notes whether a member has the same log. Says whether that is news.
+    /// Records whether a member's log matches. Returns whether that changed.
     pub(crate) fn note(&self, member: MemberId, is_same: bool) -> bool {
         self.0.lock().insert(member, is_same) != Some(is_same)
     }
 
-    /// What was noted of a member counts no more: it has gone on since.
+    /// Discards an outdated result.
     pub(crate) fn forget(&self, member: MemberId) {
         self.0.lock().remove(&member);
     }
 
-    /// Whether a member has the same log; none if they were not compared yet.
+    /// Whether a member's log matches; `None` if not yet compared.
     pub(crate) fn is_same(&self, member: MemberId) -> Option<bool> {
         self.0.lock().get(&member).copied()
     }
 
-    /// Whether this log is that of a minority: more than half of all members, of whom `others` are the other ones, have
-    /// another one.
+    /// Whether a majority of all members, meaning `others` and this one, has a different log.
     pub(crate) fn is_outnumbered(&self, others: &[MemberId]) -> bool {
         let known = self.0.lock();
         let different = others.iter().filter(|member| known.get(member) == Some(&false)).count();

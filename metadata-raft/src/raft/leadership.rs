@@ -1,4 +1,4 @@
-//! Which member leads, as far as this one knows.
+//! This member's view of the current leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,18 +12,18 @@ use crate::cluster::member_channels::MemberChannels;
 use crate::cluster::silence::Silence;
 use crate::storage::types::{Membership, Raft};
 
-/// Who leads, as far as one member knows. It may be wrong; nothing is answered on its word alone.
+/// This member's view of the leader. It may be stale, so reads always need quorum confirmation.
 #[derive(Clone)]
 pub(crate) struct Leadership {
     pub(crate) raft: Raft,
     pub(crate) me: MemberId,
     pub(crate) channels: MemberChannels,
-    /// A leader that no majority has answered for this long does not count as one: openraft goes on
-    /// calling it leader, while the others have long elected another.
+    /// A leader without a quorum response for this long no longer counts as one. openraft would still report it after
+    /// the others have elected a successor.
     pub(crate) patience: Duration,
-    /// How often a leader is heard from.
+    /// The heartbeat interval.
     pub(crate) heartbeat: Duration,
-    /// A member gives nobody its vote for so long after a leader's message.
+    /// A member grants no vote for this long after a message from the leader.
     pub(crate) lease: Duration,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) silence: Silence,
@@ -41,8 +41,8 @@ impl Leadership {
         (leader != self.me || silent <= self.patience || is_heard()).then_some(leader)
     }
 
-    /// Whether a majority has answered this member lately. openraft counts no answers to what goes beside entries that
-    /// take long to arrive.
+    /// Whether a majority has responded recently. openraft does not count the extra heartbeats sent during slow
+    /// appends.
     fn is_answered(&self, membership: &Membership) -> bool {
         let answers = |id: &&u64| {
             let member = MemberId::from_u64(**id);
@@ -60,20 +60,19 @@ impl Leadership {
         self.leader() == Some(self.me)
     }
 
-    /// The leader, for who does not know one: this member, or one whose last message came no longer ago than
-    /// elections wait for.
+    /// The leader, if it is this member or has sent a message within the election timeout.
     pub(crate) fn heard_of(&self) -> Option<MemberId> {
         let leader = self.leader()?;
         (leader == self.me || self.heartbeats.is_recent(self.patience)).then_some(leader)
     }
 }
 
-/// When a leader's message came last. Clones are of the same member.
+/// When the last message from a leader arrived. Clones share it.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Heartbeats(Arc<Mutex<Option<Instant>>>);
 
 impl Heartbeats {
-    /// A leader's message was taken.
+    /// Records an accepted message from a leader.
     pub(crate) fn note(&self) {
         *self.0.lock() = Some(Instant::now());
     }

@@ -1,4 +1,4 @@
-//! Raft's messages over gRPC.
+//! The openraft network implementation, over gRPC.
 
 // openraft's errors are large, and rare.
 #![allow(clippy::result_large_err)]
@@ -41,23 +41,21 @@ use crate::storage::store::{StoreError, View};
 use crate::storage::truncation::Sent;
 use crate::storage::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
-/// How long replication to a member that cannot be reached pauses.
+/// Replication backoff for an unreachable member.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
-/// Pieces of a snapshot that are read before the receiver has room for them.
+/// Snapshot messages read ahead of the receiver.
 const PIECES_AHEAD: usize = 2;
-/// How long the receiver of a snapshot may take nothing, or not answer at its end, before it counts as
-/// gone.
+/// A snapshot transfer fails after this long without progress or a final response.
 const STALL_MAX: Duration = Duration::from_secs(45);
-/// How often that is looked at.
 const STALL_LOOK: Duration = Duration::from_secs(3);
 
-/// How long Raft may take to step down; it waits no longer than a heartbeat for entries itself.
+/// Timeout for Raft to step down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tells a leader of a vote that is higher than its own, before the replication that met it ends.
+/// Notifies the leader of a higher vote before the replication stream that saw it ends.
 ///
-/// openraft uses a replication that has ended until it hears why. If it wants to send the first part of a snapshot
-/// meanwhile, it takes that for a failure of the store, and the whole member ends.
+/// openraft keeps using an ended stream until it learns why it ended. If it starts a snapshot in that window, it treats
+/// the failure as a storage error and the member exits.
 #[derive(Clone, Debug)]
 pub(crate) struct HigherVoteSender(mpsc::Sender<(Vote, oneshot::Sender<()>)>);
 
@@ -68,7 +66,7 @@ impl HigherVoteSender {
     }
 
     async fn tell(&self, vote: Vote, me: MemberId) {
-        // A late answer may name a vote for this member itself.
+        // A late response may carry a vote for this member.
         if vote.leader_id().node_id == me.as_u64() {
             return;
         }
@@ -78,20 +76,20 @@ impl HigherVoteSender {
                 let _ = is_noted.await;
             }
         };
-        // If this fails, Raft hears of it when the replication ends.
+        // On timeout, Raft learns of the vote when the stream ends.
         let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, telling).await;
     }
 }
 
-/// The votes that are higher than this member's.
+/// The receiving end of [`HigherVoteSender`].
 pub(crate) struct HigherVotes(mpsc::Receiver<(Vote, oneshot::Sender<()>)>);
 
 impl HigherVotes {
-    /// Has Raft step down for each of them, as if that candidate asked for this member's vote, until it is told to stop.
+    /// Makes Raft step down for each higher vote, by injecting a vote request from that candidate.
     pub(crate) async fn step_down_for_each(mut self, raft: Raft, stop: CancellationToken) {
         let stepping_down = async {
             while let Some((vote, noted)) = self.0.recv().await {
-                // With the longest log there can be, no candidate is rejected for a shorter one.
+                // The maximum log ID ensures that the request is not rejected for a shorter log.
                 let any_log = LogId::new(CommittedLeaderId::new(u64::MAX, u64::MAX), u64::MAX);
                 let _ = raft.vote(VoteRequest::new(vote, Some(any_log))).await;
                 let _ = noted.send(());
@@ -104,7 +102,7 @@ impl HigherVotes {
     }
 }
 
-/// Makes the connections.
+/// Connection factory for openraft.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     pub(crate) group: Arc<Group>,
@@ -125,7 +123,7 @@ pub(crate) struct Connection {
     silence: Silence,
     target: MemberId,
     appends: Appends,
-    /// The confirmation that this connection was probably made for.
+    /// The confirmation round that this connection was probably created for.
     round: Option<Arc<Round>>,
 }
 
@@ -176,12 +174,12 @@ impl Connection {
 
 type Refusal = StreamingError<TypeConfig, Fatal<u64>>;
 
-/// Whatever went wrong with a snapshot, the next attempt is not made at once.
+/// Maps any snapshot failure to `Unreachable`, so that openraft backs off.
 fn gone(reason: AnyError) -> Refusal {
     Unreachable::from(reason).into()
 }
 
-/// Waits for the answer of a receiver that goes on taking pieces, unless Raft does not want it any more.
+/// Awaits a snapshot transfer, failing if it stalls or Raft cancels it.
 async fn attended(
     call: impl Future<Output = Result<tonic::Response<pb::StreamSnapshotResponse>, Status>>,
     cancel: impl Future<Output = ReplicationClosed>,
@@ -208,7 +206,7 @@ async fn attended(
     }
 }
 
-/// Reads the messages of a snapshot, not much faster than they are taken, and counts them.
+/// Streams a snapshot into `pieces` with backpressure, counting messages in `progress`.
 fn read_ahead(
     header: Header,
     view: Arc<View>,
@@ -219,7 +217,7 @@ fn read_ahead(
         progress.fetch_add(1, Ordering::Relaxed);
         pb::StreamSnapshotRequest { message: message.into() }
     };
-    // A thread that waits for the receiver would hold up simulated time.
+    // A blocked thread would stall simulated time.
     #[cfg(test)]
     if crate::member::simulation::is_on() {
         let reading = crate::member::simulation::read_ahead(header, view, pieces, counted);
@@ -315,14 +313,14 @@ impl RaftNetwork<TypeConfig> for Connection {
         let (pieces, taken) = mpsc::channel(PIECES_AHEAD);
         let sent = Arc::new(AtomicU64::new(0));
         let progress = Arc::clone(&sent);
-        // It ends with the call: then nobody takes pieces any more.
+        // The reader stops when the call drops the channel.
         let reading = read_ahead(header, view, pieces, progress);
         tracing::info!(member = %self.target, %last, "sending a snapshot");
         let on_its_way = self.sent.began(self.target, last.index);
         let call = contained(client.stream_snapshot(ReceiverStream::new(taken)));
         let answer = attended(call, cancel, &sent).await;
         drop(on_its_way);
-        // The receiver's half of the channel is gone by now, so this does not take long.
+        // The channel is closed by now, so this returns quickly.
         match reading.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

@@ -1,6 +1,5 @@
-//! From waiting commands to log entries: what waits goes together into one entry, and while entries
-//! are under way more waits. A command is done when the entry that holds it is committed and applied
-//! here.
+//! Batches queued commands into Raft entries. Commands accumulate while earlier entries are in flight, and complete
+//! once their entry is committed and applied on this member.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,28 +21,27 @@ use crate::cluster::member_channels::MemberChannels;
 use crate::raft::leadership::Leadership;
 use crate::storage::types::{Proposal, Replies};
 
-/// Commands that may wait.
+/// Maximum queued commands.
 const WAITING_MAX: usize = 1024;
-/// Bytes of commands that may wait or be under way.
+/// Maximum bytes of commands queued or in flight.
 const WAITING_BYTES_MAX: usize = 64 << 20;
-/// Commands in one entry, a tick before them not counted.
+/// Maximum commands per entry, excluding the tick.
 const ENTRY_COMMANDS_MAX: usize = 64;
-/// Bytes of commands in one entry, unless one alone is larger.
+/// Maximum bytes per entry, unless a single command is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Entries under way at a time. One is being synced while the next is being filled; more would only
-/// make each smaller.
+/// Maximum entries in flight. One syncs while the next fills; more would only shrink the batches.
 const ENTRIES_MAX: usize = 4;
-/// How long the answers for entries that were applied before a leader's state came may take.
+/// Grace period for the results of entries applied before a snapshot was installed.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
-/// How stale log time may become while there are only reads.
+/// Maximum age of log time under a read-only workload.
 const NUDGE_EVERY: Duration = Duration::from_secs(5);
 
-/// Why a command was not carried out, as far as this member knows. It may still be.
+/// Why a proposal failed. The command may still be applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ProposeError {
-    /// Too much waits already.
+    /// The queue is full.
     Busy,
-    /// This member does not lead; this one does, if that is known.
+    /// This member is not the leader; holds the leader if known.
     NotLeader(Option<MemberId>),
     /// The member is stopping.
     Stopped,
@@ -51,7 +49,7 @@ pub(crate) enum ProposeError {
 
 type Answer = Result<Reply, ProposeError>;
 
-/// A command that waits, or none where only log time is wanted.
+/// A queued command, or `None` to request only a tick.
 struct Waiting {
     command: Option<Command>,
     bytes: usize,
@@ -59,7 +57,7 @@ struct Waiting {
     _bytes_permit: OwnedSemaphorePermit,
 }
 
-/// Where commands are handed in. Clones hand in to the same batcher.
+/// Handle for proposing commands. Clones share the batcher.
 #[derive(Clone, Debug)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Waiting>,
@@ -69,18 +67,18 @@ pub(crate) struct Proposer {
     given_up: CancellationToken,
 }
 
-/// What the batcher works with.
+/// The task that batches commands into entries.
 pub(crate) struct Batcher {
     pub(crate) leadership: Leadership,
     pub(crate) group: Arc<Group>,
     pub(crate) channels: MemberChannels,
     pub(crate) tick_every: Duration,
-    /// Changes whenever the state of another member has taken the place of this one's.
+    /// Changes whenever a snapshot is installed.
     pub(crate) installed: watch::Receiver<u64>,
 }
 
 impl Proposer {
-    /// Starts the batcher as a task of `shutdown`; it ends with it.
+    /// Spawns the batcher, which runs until `shutdown`.
     pub(crate) fn start(batcher: Batcher, shutdown: &Shutdown) -> Self {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let part = shutdown.clone();
@@ -95,7 +93,7 @@ impl Proposer {
         Self { queue, bytes, nudged: Arc::default(), closed: Arc::default(), given_up }
     }
 
-    /// How many commands wait, of how many: for who must not keep the batcher going.
+    /// Returns a callback for the queue's length and capacity that does not keep the batcher alive.
     pub(crate) fn queue_usage(
         &self,
     ) -> impl Fn() -> (usize, usize) + Send + std::marker::Sync + 'static {
@@ -106,39 +104,39 @@ impl Proposer {
         }
     }
 
-    /// Takes no more commands, so that the log comes to its end and another member can have all of it.
+    /// Rejects new commands, so that a successor can catch up with the whole log.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
     }
 
-    /// Sends everybody who still waits to another member. What is under way may be carried out
-    /// all the same; who repeats it there gets its first answer.
+    /// Fails all waiting callers. Entries in flight may still be applied; a retry at another member returns the
+    /// original result.
     pub(crate) fn give_up(&self) {
         self.given_up.cancel();
     }
 
-    /// Has a command carried out.
+    /// Proposes a command and waits until it is applied.
     pub(crate) async fn propose(&self, command: Command) -> Answer {
         let bytes = match &command {
             Command::Submission(bytes) => bytes.len(),
-            // Small, and few: their length only has to be of the right order.
+            // System commands are small and rare, so an estimate is enough.
             Command::System(_) => 1024,
         };
         self.wait(Some(command), bytes).await
     }
 
-    /// Has log time moved to now, if it was not lately.
+    /// Advances log time, unless it was advanced recently.
     pub(crate) async fn tick(&self) -> Result<(), ProposeError> {
         self.wait(None, 0).await.map(|_| ())
     }
 
-    /// Has log time moved soon, if nobody asked for that lately; does not wait for it. Reads do this,
-    /// so that sessions run out where nobody writes.
+    /// Requests a tick without waiting, at most once per `NUDGE_EVERY`. Reads call this so that sessions expire even
+    /// without writes.
     pub(crate) fn nudge_tick(&self) {
         let mut nudged = self.nudged.lock();
         if nudged.is_none_or(|last| last.elapsed() >= NUDGE_EVERY) {
             *nudged = Some(Instant::now());
-            // If the queue is full, log time moves anyway.
+            // With a full queue, log time advances anyway.
             let _ = self.enqueue(None, 0);
         }
     }
@@ -173,7 +171,7 @@ impl Proposer {
     }
 }
 
-/// Whether a cluster begins with this batch.
+/// Whether the batch contains the genesis op.
 fn founds(batch: &[Waiting]) -> bool {
     let is_genesis =
         |command: &Command| matches!(command, Command::System(SystemOp::Genesis { .. }));
@@ -184,7 +182,7 @@ impl Batcher {
     async fn run(self, mut queue: mpsc::Receiver<Waiting>, shutdown: &Shutdown) {
         let under_way = Arc::new(Semaphore::new(ENTRIES_MAX));
         let mut last_tick: Option<Instant> = None;
-        // Taken from the queue, but too large for the entry before.
+        // A dequeued command that did not fit into the previous entry.
         let mut carried: Option<Waiting> = None;
         loop {
             let first = match carried.take() {
@@ -194,15 +192,14 @@ impl Batcher {
                     None => return,
                 },
             };
-            // While we wait for a place, more comes into the queue: the slower the disks, the
-            // larger the entries.
+            // The queue fills while waiting for a permit, so slower disks get larger batches.
             let Ok(place) = Arc::clone(&under_way).acquire_owned().await else { return };
             let batch = gather(first, &mut queue, &mut carried);
             if let Some(refusal) = self.refusal() {
                 answer_all(batch, refusal);
                 continue;
             }
-            // Those before the genesis did not count.
+            // Ticks before the genesis op have no effect, so it always needs a new one.
             let due = last_tick.is_none_or(|last| last.elapsed() >= self.tick_every);
             let tick = if due || founds(&batch) {
                 readings(&self.group, &self.channels).await
@@ -217,13 +214,13 @@ impl Batcher {
         }
     }
 
-    /// Why nothing can be proposed here now, if so.
+    /// The error to return if this member is not the leader.
     fn refusal(&self) -> Option<ProposeError> {
         let leader = self.leadership.leader();
         (leader != Some(self.group.me)).then_some(ProposeError::NotLeader(leader))
     }
 
-    /// Proposes one entry, and leaves a task behind that hands out what becomes of it.
+    /// Proposes one entry and spawns a task that delivers its results.
     async fn send(
         &self,
         batch: Vec<Waiting>,
@@ -231,7 +228,7 @@ impl Batcher {
         place: OwnedSemaphorePermit,
         shutdown: &Shutdown,
     ) {
-        // Before there is a cluster no tick counts, so the one with the genesis comes after it.
+        // Ticks have no effect before the genesis op, so in that batch the tick goes last.
         let (first, last) = if founds(&batch) { (None, tick) } else { (tick, None) };
         let ticks = usize::from(first.is_some());
         let mut commands: Vec<Command> = first.into_iter().map(Command::System).collect();
@@ -242,7 +239,7 @@ impl Batcher {
         }
         commands.extend(last.map(Command::System));
         if commands.is_empty() {
-            // Only log time was wanted, and it moved lately.
+            // Only ticks were requested, and log time is recent.
             for (answer, ..) in answers {
                 let _ = answer.send(Ok(Reply::System));
             }
@@ -259,7 +256,7 @@ impl Batcher {
                     Some(Ok(Err(ClientWriteError::ForwardToLeader(to)))) => {
                         Err(ProposeError::NotLeader(to.leader_id.map(MemberId::from_u64)))
                     }
-                    // Memberships are not changed by this path.
+                    // This path never changes the membership.
                     Some(Ok(Err(ClientWriteError::ChangeMembershipError(_))) | Err(_)) => {
                         Err(ProposeError::Stopped)
                     }
@@ -273,8 +270,8 @@ impl Batcher {
     }
 }
 
-/// What became of an entry; none if the state of a later leader took the place of this one's meanwhile. openraft never
-/// answers for an entry that such a state stands for, and nobody can tell whether it was applied.
+/// Awaits an entry's result, or returns `None` if a snapshot is installed meanwhile. openraft never responds for an
+/// entry that a snapshot covers, and its outcome is unknown.
 async fn unless_superseded<T>(
     written: impl Future<Output = T>,
     mut installed: watch::Receiver<u64>,
@@ -293,7 +290,7 @@ async fn unless_superseded<T>(
     }
 }
 
-/// What goes into one entry together with `first`.
+/// Collects the batch that starts with `first`.
 fn gather(
     first: Waiting,
     queue: &mut mpsc::Receiver<Waiting>,
@@ -315,7 +312,7 @@ fn gather(
 
 fn answer_all(batch: Vec<Waiting>, error: ProposeError) {
     for waiting in batch {
-        // Whoever asked may have gone.
+        // The caller may have gone.
         let _ = waiting.answer.send(Err(error));
     }
 }
@@ -345,8 +342,7 @@ fn hand_out(
 mod tests {
     use super::*;
 
-    /// Goal: an entry that the state of a later leader stands for gives its place free, and one that is answered in time
-    /// keeps its answer. Method: answers that never come, or come late, and a state that is installed meanwhile.
+    /// A wait that would never end is released by the snapshot; a result within the grace period is kept.
     #[tokio::test(start_paused = true)]
     async fn who_waits_for_an_entry_that_a_state_stands_for_is_told() {
         let (installed, receiver) = watch::channel(0);
@@ -361,7 +357,7 @@ mod tests {
         installed.send_modify(|count| *count += 1);
         assert_eq!(waiting.await.ok(), Some(None));
         assert_eq!(answered.await.ok(), Some(Some(7)));
-        // What was installed before the entry was proposed says nothing of it.
+        // A snapshot installed before the proposal is irrelevant.
         let mut later = receiver;
         later.mark_unchanged();
         let waiting =

@@ -1,7 +1,6 @@
-//! Reads that no replica can answer from the past. Before a request is answered, a majority confirms who
-//! led after the request came in, and everything that was committed by then is applied here: a leader
-//! has itself confirmed, another member asks the leader how far it has to be. One confirmation serves all
-//! requests that wait for it.
+//! Linearisable reads by read index. Before a read is served, a majority confirms the leader, and this member applies
+//! everything committed up to then. A leader confirms itself; a follower asks the leader for its index. All reads that
+//! are waiting share one confirmation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,19 +21,18 @@ use crate::raft::confirmations::Confirmations;
 use crate::raft::leadership::Leadership;
 use crate::storage::store::{Store, View};
 
-/// Requests that may wait, for a confirmation or for their turn.
+/// Maximum reads waiting for a confirmation or a permit.
 const WAITING_MAX: usize = 4096;
-/// Reads that are being answered at a time, each with an answer of some megabytes at worst.
+/// Maximum concurrent reads. Each response can take several megabytes.
 const READS_MAX: usize = 256;
-/// How long a confirmation may take.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why nothing can be read here now.
+/// Why a linearisable read cannot be served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadError {
-    /// Too many wait already.
+    /// Too many reads are waiting.
     Busy,
-    /// This member does not lead; this one does, if that is known.
+    /// This member is not the leader; holds the leader if known.
     NotLeader(Option<MemberId>),
     /// No majority confirmed that this member leads.
     Unconfirmed,
@@ -44,11 +42,11 @@ pub(crate) enum ReadError {
 
 struct Ask {
     answer: oneshot::Sender<Result<(), ReadError>>,
-    /// Whether a follower waits. It learns what is committed by being asked to confirm.
+    /// Whether a follower is waiting. It learns the commit index from the confirmation message.
     is_for_follower: bool,
 }
 
-/// Where confirmed views of the state come from. Clones share confirmations and bounds.
+/// Source of linearisable views. Clones share confirmations and limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
     asks: mpsc::Sender<Ask>,
@@ -57,7 +55,7 @@ pub(crate) struct Reads {
     store: Arc<Store>,
 }
 
-/// A confirmed view of the state, and the right to work on it.
+/// A view of the state, with a read permit.
 #[derive(Debug)]
 pub(crate) struct Confirmed {
     pub(crate) view: View,
@@ -65,14 +63,13 @@ pub(crate) struct Confirmed {
 }
 
 impl Confirmed {
-    /// Takes the view out, for keeping.
     pub(crate) fn into_view(self) -> (View, OwnedSemaphorePermit) {
         (self.view, self.place)
     }
 }
 
 impl Reads {
-    /// Starts confirming as a task of `shutdown`; it ends with it.
+    /// Spawns the confirmation task, which runs until `shutdown`.
     pub(crate) fn start(
         leadership: Leadership,
         channels: MemberChannels,
@@ -94,14 +91,14 @@ impl Reads {
         Self { asks, admitted: Arc::new(admitted), places: Arc::new(places), store }
     }
 
-    /// A view of a state that holds everything that was acknowledged to anybody before this call.
+    /// A view that includes every write acknowledged before this call.
     pub(crate) async fn view(&self) -> Result<Confirmed, ReadError> {
         let _admitted = self.admitted.try_acquire().map_err(|_| ReadError::Busy)?;
         self.confirm().await?;
         self.placed().await
     }
 
-    /// This member's own state, which may be behind, within the same limits.
+    /// A possibly stale view, subject to the same concurrency limits.
     pub(crate) async fn unconfirmed(&self) -> Result<Confirmed, ReadError> {
         let _admitted = self.admitted.try_acquire().map_err(|_| ReadError::Busy)?;
         self.placed().await
@@ -113,12 +110,12 @@ impl Reads {
         Ok(Confirmed { view: View::of(&self.store), place })
     }
 
-    /// Waits until the state here holds everything that was acknowledged to anybody before this call.
+    /// Waits until the local state includes every write acknowledged before this call.
     pub(crate) async fn confirm(&self) -> Result<(), ReadError> {
         self.confirm_for(false).await
     }
 
-    /// The same, for this member or for a follower.
+    /// Like [`Self::confirm`], optionally on behalf of a follower.
     pub(crate) async fn confirm_for(&self, is_for_follower: bool) -> Result<(), ReadError> {
         let (answer, confirmed) = oneshot::channel();
         self.asks.try_send(Ask { answer, is_for_follower }).map_err(|error| match error {
@@ -128,17 +125,17 @@ impl Reads {
         confirmed.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    /// The places of those who may read.
+    /// The semaphore that limits concurrent reads.
     pub(crate) fn places(&self) -> Arc<Semaphore> {
         Arc::clone(&self.places)
     }
 
-    /// How many of them are taken, of how many.
+    /// Permits in use, and their total.
     pub(crate) fn usage(places: &Semaphore) -> (usize, usize) {
         (READS_MAX.saturating_sub(places.available_permits()), READS_MAX)
     }
 
-    /// The state as this member has it, which may lack what others have acknowledged.
+    /// The local state, which may be stale.
     pub(crate) fn local(&self) -> View {
         View::of(&self.store)
     }
@@ -154,8 +151,8 @@ struct Confirming {
 impl Confirming {
     async fn run(self, mut queue: mpsc::Receiver<Ask>) {
         let (mut waiting, mut fastest) = (Vec::new(), Vec::new());
-        // Whoever asks while a confirmation is under way waits for the next one: this one may have
-        // begun before a change that the asker has already been told of.
+        // Requests that arrive during a confirmation wait for the next: this one may predate a write that the caller
+        // has already seen.
         while queue.recv_many(&mut waiting, WAITING_MAX).await > 0 {
             let leader = self.leadership.leader();
             let confirmed = async {
@@ -183,20 +180,20 @@ impl Confirming {
             );
             let result = result.unwrap_or(Err(ReadError::Unconfirmed));
             for ask in waiting.drain(..) {
-                // Whoever asked may have gone.
+                // The caller may have gone.
                 let _ = ask.answer.send(result);
             }
         }
     }
 
-    /// Asks the leader, and waits until as much is applied here.
+    /// Gets the leader's read index and waits until it is applied locally.
     async fn ask(&self, leader: MemberId) -> Result<(), ReadError> {
         let mut client = self.channels.raft(leader).ok_or(ReadError::NotLeader(Some(leader)))?;
         let answer = contained(client.get_read_index(pb::GetReadIndexRequest {})).await;
         let index = match answer {
             Ok(answer) => answer.into_inner().applied_index,
             Err(status) if status.code() == Code::ResourceExhausted => return Err(ReadError::Busy),
-            // It is gone, or leads no more, or no majority answers it.
+            // The leader is unreachable, deposed or without a quorum.
             Err(_) => return Err(ReadError::NotLeader(None)),
         };
         self.store.applied_upto(index).await.map_err(|_| ReadError::Stopped)

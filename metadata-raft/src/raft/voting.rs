@@ -1,14 +1,12 @@
-//! Whether this member votes.
+//! Keeps a member with an empty store from voting until that is safe.
 //!
-//! Whoever is elected has to have everything that a majority has acknowledged; that holds as long as voters forget
-//! nothing. A member whose store began empty may have had another one: its disk was replaced, or its founding folder was
-//! copied once more. It cannot tell by itself. So it gives nobody its vote, and does not campaign, before it knows one of
-//! two things: that the whole group is new, by the word of every other member, or, by a leader's, that it has all that
-//! was committed until then.
+//! Raft's election safety assumes that voters never lose state. A member that starts empty cannot tell whether it had a
+//! store before, for example on a replaced disk. It therefore neither votes nor campaigns until all other members
+//! report that the group is new, or it has caught up with a leader's commit index.
 //!
-//! To take a leader's entries is to vote for them. One that was replaced, and does not know it yet, could commit entries
-//! together with a member that has forgotten its successor. So until this member votes, it takes entries only from a
-//! leader that at least half of all members follow, itself not counted: those that are left are no majority.
+//! Accepting entries is also a vote: a deposed leader could commit entries with a member that has forgotten the
+//! successor. So until it may vote, this member accepts entries only from a leader followed by at least half of all
+//! members, excluding itself. The rest cannot form a majority.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +21,7 @@ use crate::storage::store::{Store, StoreError};
 use crate::storage::types::Vote;
 use crate::threads::blocking;
 
-/// Whether the member votes, as its store says.
+/// Whether this member may vote, as persisted in its store.
 pub(crate) struct Voting {
     pub(crate) store: Arc<Store>,
     votes: AtomicBool,
@@ -52,7 +50,7 @@ impl Voting {
         self.state.lock()
     }
 
-    /// Refuses the entries of a leader of whom it is not known that enough others follow it.
+    /// Rejects entries from a leader that is not yet known to have enough other followers.
     pub(crate) fn check_leader(&self, leader: Vote) -> Result<(), Status> {
         if self.is_voter() || self.state().followed == Some(leader) {
             return Ok(());
@@ -62,7 +60,7 @@ impl Voting {
         Err(status(Code::Unavailable, Reason::CatchingUp, text, &[]))
     }
 
-    /// Waits until the member votes.
+    /// Waits until this member may vote.
     pub(crate) async fn begun(&self) {
         loop {
             let changed = self.changed.notified();
@@ -73,7 +71,7 @@ impl Voting {
         }
     }
 
-    /// From now on the member votes, also after another start.
+    /// Durably enables voting.
     pub(crate) async fn begin(&self) -> Result<(), StoreError> {
         let store = Arc::clone(&self.store);
         let noted = blocking(move || store.note_caught_up()).await;
@@ -84,13 +82,13 @@ impl Voting {
     }
 }
 
-/// What is known until the member votes.
+/// Catch-up state of a member that may not vote yet.
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// The leader and term whose entries were refused last.
+    /// The last leader and term whose entries were rejected.
     pub(crate) refused: Option<Vote>,
-    /// The leader and term whose entries are taken.
+    /// The leader and term whose entries are accepted.
     pub(crate) followed: Option<Vote>,
-    /// The entry up to which all was committed at some time since the start.
+    /// The index to catch up to: a commit index observed since startup.
     pub(crate) goal: Option<u64>,
 }

@@ -1,5 +1,6 @@
-//! Brings a recovery to the members of the old group, which then exit. They could otherwise form a majority and continue the lost
-//! timeline. Their addresses have other members by now, so these calls accept any certificate for the address.
+//! Notifies the members of the old group of a recovery, so that they exit instead of forming a majority on the
+//! abandoned timeline. Their addresses may now belong to other members, so these calls accept any certificate that is
+//! valid for the address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,7 @@ use crate::threads::blocking;
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHANNELS_MAX: usize = 32;
-/// An old member is told this many descriptors before the recovery, in case it was behind.
+/// Descriptors before the recovery that are also sent, in case an old member was behind.
 const TOLD_BEFORE: u64 = 32;
 
 pub(super) fn channels(tls: &Arc<LiveTls>) -> ChannelPool {
@@ -85,7 +86,7 @@ impl FormerMembers {
         stop.run_until_cancelled(watching).await;
     }
 
-    /// Looks for a recovery at the addresses of members that do not answer as themselves.
+    /// Checks for a recovery at the addresses of members that are unreachable or not voting.
     async fn ask(&self) {
         let (known, cluster) = (self.context.group.descriptor(), self.context.cluster());
         let mut absent = self.context.group.others();
@@ -103,7 +104,7 @@ impl FormerMembers {
         }
     }
 
-    /// Sends the recovery to the old group's addresses, until administrators have let purges resume.
+    /// Sends the recovery to the old group's addresses until administrators resume purging.
     async fn tell(&self) {
         let (view, first) = (self.reads.local(), self.context.group.records.first.clone());
         let Ok(Ok(Some((old, successors)))) = blocking(move || old_group(&view, first)).await

@@ -42,9 +42,7 @@ pub enum RestoreError {
     Store(#[from] StoreError),
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -54,9 +52,7 @@ pub enum RestoreError {
         "the backup is of cluster {found}, but this member is configured for cluster {expected}"
     )]
     Foreign {
-        /// The configured cluster.
         expected: ClusterId,
-        /// The backup's.
         found: ClusterId,
     },
     #[error("the volume {} is or was a member's; restore the backup to a new, empty volume", .0.display())]
@@ -97,10 +93,10 @@ pub(super) struct Restored {
     pub(super) address: String,
 }
 
-/// What a state contains.
+/// Summary of a restored state.
 #[derive(Clone, Copy, Debug)]
 pub struct Summary {
-    /// Where it is in the log.
+    /// Its position in the log.
     pub point: BackupPoint,
     /// Files and directories, including deleted ones.
     pub inodes: u64,
@@ -113,11 +109,10 @@ pub struct Summary {
 /// A member that is ready to start and be accepted.
 #[derive(Clone, Debug)]
 pub struct RestoredMember {
-    /// As the recovery descriptor will list it.
+    /// The member as the recovery descriptor will list it.
     pub member: Member,
-    /// What `coffer member accept` needs.
+    /// The restore code for `coffer member accept`.
     pub code: String,
-    /// Its state.
     pub summary: Summary,
 }
 
@@ -127,12 +122,12 @@ pub struct Replay {
     cluster: ClusterId,
     receiving: Option<Receiving>,
     until: Option<LogTime>,
-    /// Whether an entry after `until` was met.
+    /// Whether replay has reached an entry after `until`.
     is_stopped: bool,
 }
 
 impl Replay {
-    /// A store in the empty directory `dir`, which takes no entry after the log time `until`.
+    /// Creates a store in the empty directory `dir`. Replay stops at the log time `until`.
     pub fn new(
         dir: &Path,
         cluster: ClusterId,
@@ -156,7 +151,7 @@ impl Replay {
         })
     }
 
-    /// Takes the next record of the state.
+    /// Applies the next snapshot record.
     pub fn state(&mut self, record: &[u8]) -> Result<(), RestoreError> {
         let Some(receiving) = &mut self.receiving else {
             let turn = Arc::new(Semaphore::new(1))
@@ -174,7 +169,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Takes the next record of changes. Entries that are applied already are skipped.
+    /// Applies the next record of log entries, skipping those already applied.
     pub fn changes(&mut self, record: &[u8]) -> Result<(), RestoreError> {
         let mut next = self.store.applied_index().map_or(0, |applied| applied + 1);
         let mut entries = Vec::new();
@@ -204,7 +199,7 @@ impl Replay {
         )))
     }
 
-    /// What the state contains now.
+    /// Summarises the state replayed so far.
     pub fn summary(&self) -> Result<Summary, RestoreError> {
         Ok(summary(&self.store)?)
     }
@@ -230,9 +225,9 @@ fn summary(store: &Arc<Store>) -> Result<Summary, TableError> {
     })
 }
 
-/// A backup on its way onto an empty volume. Dropping it removes what was written.
+/// A restore in progress onto an empty volume. Dropping it removes what was written.
 pub struct Restore {
-    /// Takes the records.
+    /// Receives the backup's records.
     pub replay: Replay,
     scratch: Scratch,
     config: Config,
@@ -244,13 +239,13 @@ struct Scratch(PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // It is gone after a rename, and the next restore tries again.
+        // After a rename there is nothing to remove; on failure, the next restore retries.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 impl Restore {
-    /// Takes the volume of `config`. `address` is where other servers will reach the member.
+    /// Locks the volume of `config` and starts a restore. `address` is where other servers will reach the member.
     pub fn begin(
         config: Config,
         cluster: ClusterId,
@@ -279,7 +274,7 @@ impl Restore {
         Ok(Self { replay, scratch, config, identity, address })
     }
 
-    /// Makes the replayed state the volume's.
+    /// Installs the replayed store on the volume.
     pub fn finish(self) -> Result<RestoredMember, RestoreError> {
         let Self { replay: Replay { store, cluster, .. }, scratch, config, identity, address } =
             self;
@@ -309,7 +304,7 @@ impl Restore {
     }
 }
 
-/// Whether any descriptor in the store names this member.
+/// Whether any descriptor in the store lists this member.
 fn was_member(store: &Store, first: &[u8], member: MemberId) -> Result<bool, RestoreError> {
     let mut batch = vec![first.to_vec()];
     let mut number = 0;
@@ -327,7 +322,7 @@ fn was_member(store: &Store, first: &[u8], member: MemberId) -> Result<bool, Res
     Ok(false)
 }
 
-/// Has the stopped member of `config` continue alone from its own volume. The store is first copied beside itself.
+/// Prepares a stopped member to continue alone from its own volume, after making a copy of its store.
 pub fn restore_volume(
     config: &Config,
     address: Option<String>,
@@ -353,8 +348,8 @@ pub fn restore_volume(
     }
     write(&config.restored_file(), &[])?;
     let restored = mark(&store, &cluster, &identity, address)?;
-    // Entries that are not known to be committed may have been acknowledged, but others may have been in their place. So they are
-    // applied, and do not count as common.
+    // Entries not known to be committed may have been acknowledged, or overwritten on other members. They are applied,
+    // but do not count as common history.
     apply_log(&store, &cluster, u64::MAX)?;
     store.sync()?;
     Ok(RestoredMember { summary: summary(&store)?, ..restored })
@@ -379,7 +374,7 @@ pub(super) fn apply_log(
     }
 }
 
-/// Indexes the log, and durably records that the store waits to be accepted. An earlier record keeps its recovery.
+/// Indexes the log and durably marks the store as awaiting acceptance. An existing mark keeps its recovery.
 fn mark(
     store: &Arc<Store>,
     cluster: &ClusterId,

@@ -1,4 +1,4 @@
-//! The five calls that a restored member answers. It refuses all others as unavailable.
+//! The five RPCs that a restored member serves. All others fail with `Unavailable`.
 
 use std::convert::Infallible;
 use std::io;
@@ -120,7 +120,7 @@ async fn change_descriptor(
     Ok(pb::ChangeDescriptorResponse { revision })
 }
 
-/// Always refuses, with the number of the latest descriptor, so that the node's next report brings the later ones.
+/// Always fails with the latest descriptor number, so that the node's next report includes any later descriptors.
 async fn report_node(
     waiter: Arc<Waiter>,
     request: Request<internal::ReportNodeRequest>,

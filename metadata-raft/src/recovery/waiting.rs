@@ -1,8 +1,8 @@
-//! A restored member until administrators accept it.
+//! A restored member that waits for administrators to accept it.
 //!
-//! The recovery descriptor must follow the latest descriptor that anybody knows, or those who know it would reject the recovery,
-//! and a removed server or administrator would be back. So storage nodes and administrators first hand over the descriptors that
-//! the restored state lacks. Descriptors carry their own signatures, so anybody may do that.
+//! The recovery descriptor must follow the latest descriptor known anywhere. Otherwise servers that know a later one
+//! would reject it, and removed servers or administrators would return. Storage nodes and administrators therefore
+//! first supply the descriptors that the restored state lacks. These are signed, so any caller may supply them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,10 +36,10 @@ use crate::context::status::{invalid, store_failed};
 use crate::storage::integrity::trust_state;
 use crate::storage::store::{Meta, Store, StoreError, Sync, View};
 
-/// Running storage nodes have reported by then.
+/// Time within which all running storage nodes report.
 const REPORTS_WITHIN: Duration = Duration::from_secs(10);
 
-/// A restored member that waits.
+/// A restored member awaiting acceptance.
 pub(crate) struct Waiter {
     pub(super) config: Config,
     pub(super) records: Records,
@@ -58,7 +58,7 @@ pub(crate) struct Waiter {
     _identity: ProcessIdentity,
 }
 
-/// Why a restored volume cannot wait.
+/// Failure to open a restored volume.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
     #[error(transparent)]
@@ -68,7 +68,7 @@ pub(crate) enum OpenError {
 }
 
 impl Waiter {
-    /// None if the volume's store is not waiting. Blocks.
+    /// Returns `None` if the store is not awaiting acceptance. Blocks.
     pub(crate) fn open(config: Config) -> Result<Option<Self>, OpenError> {
         let Some((records, identity, store, Restored { recovery, address })) = open_store(&config)?
         else {
@@ -109,7 +109,7 @@ impl Waiter {
         Ok(latest.unwrap_or_else(|| self.records.first.clone()))
     }
 
-    /// Takes a storage node's report and the descriptors in it. Returns the number of the latest descriptor here. Blocks.
+    /// Records a storage node's report and applies its descriptors. Returns the latest descriptor number. Blocks.
     pub(super) fn report(
         &self,
         node: NodeId,
@@ -126,7 +126,7 @@ impl Waiter {
         Ok(descriptor.number)
     }
 
-    /// Whether every storage node that is running has handed over its descriptors.
+    /// Whether every running storage node has supplied its descriptors.
     fn is_ready(&self, descriptor: &Descriptor) -> bool {
         let reports = self.reports.lock();
         let is_done = |node: &StorageNode| {
@@ -212,7 +212,8 @@ impl Waiter {
         if is_mine {
             recovery::begin_timeline(&mut tables, next.number, updated).map_err(store_failed)?;
         } else if let Some(earlier) = recovered {
-            // Those who followed an earlier recovery share no more with this state than that one did.
+            // Clients and nodes that followed an earlier recovery share only that recovery's common prefix with this
+            // state.
             (updated.common, updated.time_s) =
                 (updated.common.min(earlier.common), updated.time_s.min(earlier.time_s));
             let restored = Restored { recovery: updated, address: self.me.address.clone() };
@@ -221,7 +222,7 @@ impl Waiter {
         self.store.put_changes(&mut batch, tables.into_changes());
         let unwritten = |error: &dyn std::error::Error| store_failed(TableError(error.to_string()));
         if is_mine {
-            // Administrators have accepted this state, and nobody is left to compare it with.
+            // Administrators have accepted this state, and no other member is left to compare it with.
             trust_state(&self.config.data_dir).map_err(|error| unwritten(&error))?;
             self.store.restart_alone(batch, self.me.id).map_err(|error| unwritten(&error))?;
             tracing::warn!(
@@ -241,7 +242,7 @@ impl Waiter {
         Ok(())
     }
 
-    /// The status, as far as one member can tell. Blocks.
+    /// The cluster status as known to this member. Blocks.
     pub(super) fn status(&self) -> Result<pb::GetStatusResponse, Status> {
         let nonce = self.recovery.lock().nonce().to_vec().into();
         let descriptor = self.descriptor()?;
@@ -311,12 +312,12 @@ fn open_store(config: &Config) -> Result<Option<Volume>, RestoreError> {
     let restored: Result<_, StoreError> =
         store.meta(Meta::Restored, |bytes| decode::<Restored>("restore", bytes));
     let Some(restored) = restored? else { return Ok(None) };
-    // The restore may have been interrupted after its mark.
+    // The restore may have been interrupted after marking the store.
     apply_log(&store, &records.cluster, u64::MAX)?;
     Ok(Some((records, identity, store, restored)))
 }
 
-/// The verified successor of `current`; none if the descriptor is not later than that.
+/// Verifies a successor of `current`. `None` if the descriptor is not newer.
 fn next_after(
     records: &Records,
     current: &Descriptor,

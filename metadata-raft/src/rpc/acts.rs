@@ -1,4 +1,4 @@
-//! What the audit log says of calls about files: which op or question did what to which of them.
+//! Describes ops and queries as audit acts: the action, its objects and its outcome.
 
 use std::collections::BTreeMap;
 
@@ -19,25 +19,25 @@ use crate::audit::kind_name;
 use crate::rpc::directory::questions::Question;
 use crate::rpc::login::LOGIN_UNFINISHED;
 
-/// The action of handing out content, or leave to fetch it.
+/// The audit action for returning content or a read ticket.
 const READ: &str = "read";
-/// The action of any other question.
+/// The audit action for all other queries.
 const LIST: &str = "list";
-/// The action of finding out that no storage node has a good copy of a chunk any more.
+/// The audit action for a chunk with no intact replica left.
 pub(crate) const LOSE_CHUNK: &str = "lose_chunk";
-/// People on an access list that are written down.
+/// Maximum principals recorded per access list.
 const PEOPLE_MAX: usize = 100;
 
-/// What administrators and newcomers change; each has the name of its method.
+/// Administrative actions, named after their RPC methods.
 const ADMINISTRATION: [&str; 6] =
     ["change_descriptor", "change_layout", "give_order", "join", "list_events", "list_users"];
 
-/// The actions that a member counts from the start.
+/// The actions whose counters are registered at startup.
 pub(crate) fn actions() -> impl Iterator<Item = &'static str> {
     Op::VERBS.into_iter().chain(ADMINISTRATION).chain([READ, LIST, LOGIN_UNFINISHED, LOSE_CHUNK])
 }
 
-/// What a submission is about to do, op by op, before anybody knows what comes of it.
+/// One act per op, before the outcomes are known.
 pub(crate) fn of_ops(ops: &[Op], payloads: &Payloads) -> Vec<Act> {
     ops.iter().map(|op| act(op, payloads)).collect()
 }
@@ -61,7 +61,7 @@ pub(crate) fn list_changes(ops: &[Op], payloads: &Payloads) -> Vec<ListChange> {
     ops.iter().enumerate().filter_map(change).collect()
 }
 
-/// Adds to each act who gains or loses access by it.
+/// Adds to each act the principals that gain or lose access.
 pub(crate) fn add_list_changes(
     tables: &impl Tables,
     changes: Vec<ListChange>,
@@ -75,7 +75,7 @@ pub(crate) fn add_list_changes(
             active.map(|member| (member.principal, (member.role, member.until))).collect()
         };
         let (before, after) = (active(&previous), active(&members));
-        // The owner is on every first list, and had access before.
+        // The owner is on every initial list, but already had access.
         let granted = after.iter().filter(|(who, grant)| {
             before.get(*who) != Some(*grant) && (**who != owner || !previous.is_empty())
         });
@@ -101,13 +101,13 @@ const fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// The access list that comes with an op.
+/// Decodes an op's access list from the payloads.
 fn listed(list: &Hash, payloads: &Payloads) -> Vec<Member> {
     let list = payloads.blobs.iter().find(|blob| payload_hash(blob) == *list);
     list.and_then(|list| decode("members", list).ok()).unwrap_or_default()
 }
 
-/// What came of each op.
+/// Adds each op's outcome and groups the acts.
 pub(crate) fn with_outcomes(mut acts: Vec<Act>, outcomes: &Outcomes) -> Vec<Act> {
     for (act, outcome) in acts.iter_mut().zip(outcomes) {
         if let Err(rejection) = outcome {
@@ -162,7 +162,7 @@ fn act(op: &Op, payloads: &Payloads) -> Act {
     Act { action: op.verb(), decision: Decision::Allowed, reason: None, objects }
 }
 
-/// What a refused op is in the log, and why: by the reasons that refused calls have.
+/// Maps an op's rejection to an audit decision and the reason code of the equivalent RPC error.
 const fn refusal(rejection: &Rejection) -> (Decision, &'static str) {
     let reason = match rejection {
         Rejection::Denied | Rejection::Restricted => {
@@ -190,7 +190,7 @@ const fn refusal(rejection: &Rejection) -> (Decision, &'static str) {
     (Decision::Failed, reason.as_str())
 }
 
-/// What a question asks for: content, or anything else, and of what.
+/// The act for a query: a read or a listing, and its object.
 pub(crate) fn of_question(question: &Question) -> Act {
     let (action, id) = match question {
         Question::Walk { directory, want, .. } if want.to_slot > 0 => (READ, Some(directory)),
@@ -223,20 +223,20 @@ pub(crate) fn of_question(question: &Question) -> Act {
     act
 }
 
-/// Something that is done to one object, or to none.
+/// An allowed action on at most one object.
 pub(crate) fn act_on(action: &'static str, id: Option<&InodeId>) -> Act {
     let ids = id.map(|id| *id.as_bytes()).into_iter().collect();
     let objects = Objects { ids, ..Objects::default() };
     Act { action, decision: Decision::Allowed, reason: None, objects }
 }
 
-/// Files of a directory whose content is asked for along with their names.
+/// A read of the content of files in a directory.
 pub(crate) fn read_in(directory: &InodeId, files: Vec<[u8; 16]>) -> Act {
     let objects = Objects { within: Some(*directory.as_bytes()), ids: files, ..Objects::default() };
     Act { action: READ, decision: Decision::Allowed, reason: None, objects }
 }
 
-/// The names of a directory, with the files whose versions came along.
+/// A directory listing, with the files whose versions it included.
 pub(crate) fn list(directory: &InodeId, files: &[[u8; 16]]) -> Act {
     let mut act = act_on(LIST, Some(directory));
     act.objects.files = u32::try_from(files.len()).unwrap_or(u32::MAX);
@@ -244,7 +244,7 @@ pub(crate) fn list(directory: &InodeId, files: &[[u8; 16]]) -> Act {
     act
 }
 
-/// One act for all objects that the same became of in the same place, in the order of the first ones.
+/// Merges acts that differ only in their object IDs, preserving order.
 pub(crate) fn grouped(acts: Vec<Act>) -> Vec<Act> {
     let mut groups: Vec<Act> = Vec::with_capacity(1);
     for act in acts {
@@ -260,7 +260,7 @@ pub(crate) fn grouped(acts: Vec<Act>) -> Vec<Act> {
         };
         match groups.iter_mut().find(is_same) {
             Some(group) => {
-                // Several questions are often about one thing.
+                // Consecutive queries often concern the same object.
                 let last = group.objects.ids.last().copied();
                 let more = act.objects.ids.into_iter().filter(|id| Some(*id) != last);
                 group.objects.ids.extend(more);
@@ -278,7 +278,7 @@ mod tests {
 
     use super::*;
 
-    /// What is written down under a name of its own, and not under that of a method or an op.
+    /// Actions that are not named after an RPC method or an op.
     const OTHERS: [&str; 11] = [
         READ,
         LIST,
@@ -293,7 +293,7 @@ mod tests {
         "wrong_chunk",
     ];
 
-    /// Goal: whoever writes rules or looks through the log finds every action on one page, and a new RPC or op cannot be left out.
+    /// `docs/formats/audit.md` must list exactly the actions that exist.
     #[test]
     fn every_action_stands_in_the_format() {
         let page = include_str!("../../../docs/formats/audit.md");

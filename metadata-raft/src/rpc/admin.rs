@@ -1,6 +1,6 @@
-//! What administrators change. Each of their records carries its own signatures, so a call needs no
-//! session: what is not theirs is refused here, before it costs a place in the log, and once more by
-//! every replica. Whose home is whose is told to anybody; what a home uses, to its user only.
+//! The admin service. Descriptors, layouts and orders carry their own signatures, so these calls need no session. They
+//! are validated before being proposed, and again by every replica. Any caller can resolve a user's home; only the user
+//! sees its usage.
 
 use coffer_detect::marks;
 use coffer_metadata_core::apply::decision_known_since;
@@ -35,14 +35,12 @@ use crate::raft::read_index::Reads;
 use crate::rpc::placement::layouts;
 use crate::storage::store::View;
 
-/// An order is a good deal shorter than this.
+/// Generous bound on the size of an order.
 const ORDER_BYTES_MAX: usize = 4 << 10;
-/// Users of one answer.
 const USERS_PER_PAGE: u32 = 500;
-/// The most administrators that sign one order.
+/// Maximum signatures per order.
 const SIGNATURES_MAX: usize = 64;
 
-/// The admin service of one member.
 #[derive(Clone)]
 pub(crate) struct Admin {
     pub(crate) context: MemberContext,
@@ -54,11 +52,11 @@ fn client(channel: Channel) -> AdminServiceClient<Channel> {
     AdminServiceClient::new(channel)
 }
 
-/// What a record comes to before it is proposed.
+/// The result of validating a change.
 enum Checked {
-    /// It follows what is in force.
+    /// A valid successor of the current record.
     Next,
-    /// It is in force already: this is a repeat.
+    /// Already the current record: the call is a retry.
     InForce,
 }
 
@@ -327,7 +325,7 @@ fn registered(found: Registrant) -> pb::RegisteredUser {
 }
 
 impl Admin {
-    /// The administrator who has signed the question.
+    /// Verifies the request's signature and returns the administrator's key.
     fn asking(&self, message: &pb::ListUsersRequest) -> Result<PublicKey, Status> {
         let query = UserQuery {
             after: message.after.clone(),
@@ -372,8 +370,7 @@ impl Admin {
         reading(move || check(&confirmed.view)).await
     }
 
-    /// Proposes what was checked, and says at which revision it was there. Another change may have come
-    /// in between; then nothing of this one counts.
+    /// Proposes a validated change and returns a revision at which it is applied. Fails if a concurrent change won.
     async fn change(
         &self,
         checked: Checked,
@@ -420,8 +417,7 @@ fn has_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> 
     Err(status(Code::Aborted, Reason::CatchingUp, text, &[]))
 }
 
-/// A storage node that some layout still gives chunks to has to stay, or they would be out of reach. One that
-/// was replaced has gone already.
+/// Rejects removing a storage node to which an active layout assigns chunks. A replaced node is already gone.
 fn keeps_holders(view: &View, former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
     let layouts = layouts(view)?;
     let gone = layouts
@@ -441,8 +437,7 @@ fn keeps_holders(view: &View, former: &Descriptor, next: &Descriptor) -> Result<
     }
 }
 
-/// The layouts must stay signed by administrators of the descriptor in force: that is how everybody checks
-/// them.
+/// Layouts are verified against the current descriptor, so their signers must remain administrators.
 fn keeps_layouts(view: &View, cluster: &ClusterId, next: &Descriptor) -> Result<(), Status> {
     let signed = layouts(view)?.signed;
     let is_theirs = |signed: &Vec<u8>| Layout::is_signed_by(signed, cluster, &next.administrators);
@@ -462,7 +457,7 @@ fn no_cluster() -> Status {
     store_failed(TableError("there is no descriptor or layout yet".to_owned()))
 }
 
-/// What the audit log says of an order.
+/// Describes an order for the audit log.
 fn order_text(view: &View, what: &Decision) -> Result<String, Status> {
     Ok(match what {
         Decision::Retention { ms } => format!("order: retention of {ms} ms"),

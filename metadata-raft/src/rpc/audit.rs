@@ -1,4 +1,4 @@
-//! The audit service of a member: it routes each call, and establishes who the caller is.
+//! The audit service: routing and caller authentication.
 
 mod events;
 mod findings;
@@ -26,7 +26,6 @@ use crate::raft::read_index::{Confirmed, Reads};
 use crate::rpc::login::throttle::Guesses;
 use crate::storage::store::View;
 
-/// The audit service of one member.
 #[derive(Clone)]
 pub(crate) struct Audit {
     pub(crate) context: MemberContext,
@@ -38,7 +37,7 @@ pub(crate) struct Audit {
     pub(crate) detection: Arc<Detection>,
 }
 
-/// Answers a call here if this member is the leader, and passes it on otherwise.
+/// Handles a call on the leader, forwarding it if necessary.
 macro_rules! at_leader {
     ($self:ident, $request:ident, $method:ident, $handler:ident) => {
         match $self.context.to_leader(&$request)? {
@@ -156,7 +155,7 @@ impl Audit {
 /// A user's name, and the homes that they oversee: their own, and those of the groups that they administer.
 fn overseen_by(view: &View, user: PrincipalId) -> Result<(UserName, Vec<InodeId>), Status> {
     let found = query::principal(view, &user).map_err(query_refused)?;
-    // A session is a user's, whose name was checked when it was registered.
+    // Sessions belong to users, whose names were validated at registration.
     let name = found.and_then(|found| found.name.parse::<UserName>().ok());
     let name =
         name.ok_or_else(|| status(Code::NotFound, Reason::UserUnknown, "no such user", &[]))?;

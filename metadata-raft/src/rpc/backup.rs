@@ -1,5 +1,5 @@
-//! Serves a backup process: the state or the entries after a point, and the list of chunks. Everything comes from a view that a
-//! majority has confirmed, so a backup that is up to date here has every acknowledged change.
+//! The backup service: streams a snapshot or the entries after a point, and lists chunks. All reads are linearisable,
+//! so a backup that has caught up has every acknowledged change.
 
 use std::sync::Arc;
 
@@ -27,15 +27,14 @@ use crate::storage::types::{LogId, Vote};
 
 /// Each stream takes a thread and pins a view.
 const STREAMS_MAX: usize = 4;
-/// How far the caller's clock may be off, which is also how long its proof is valid.
+/// Maximum clock skew of the caller, and so the validity of its proof.
 const CLOCKS_DIFFER_MS_MAX: u64 = 2 * 60 * 1000;
-/// A grant outlasts the copy of one list of chunks, or is asked for again.
+/// Validity of a grant: enough to copy one page of chunks, or else it is requested again.
 const GRANT_MS: u64 = 60 * 60 * 1000;
 const CHUNKS_PER_LIST: usize = 4096;
 
 type Message = Result<pb::ReadMetadataResponse, Status>;
 
-/// The backup service of one member.
 pub(crate) struct Backups {
     context: MemberContext,
     reads: Reads,
@@ -162,7 +161,7 @@ impl Backups {
         Self { context, reads, store, secret, streams: Arc::new(Semaphore::new(STREAMS_MAX)) }
     }
 
-    /// The URI in the certificate of a caller that has the login secret.
+    /// Checks that the caller holds the login secret, and returns the URI in its certificate.
     fn caller<T>(
         &self,
         request: &Request<T>,
@@ -222,7 +221,7 @@ fn continues(store: &Store, point: &BackupPoint) -> Result<bool, StoreError> {
     Ok(found.or(store.meta(Meta::Purged, decode_log_id)?.flatten()).is_some_and(is_it))
 }
 
-/// Sends the entries from..to as they are stored, for as long as `send` wants more.
+/// Sends the stored entries in `from..to` until `send` returns false.
 fn stream_entries(
     store: &Store,
     mut from: u64,

@@ -1,4 +1,4 @@
-//! The cluster service: what the cluster says about itself.
+//! The cluster service: descriptors, layouts and status.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +29,6 @@ use crate::raft::read_index::Reads;
 use crate::storage::store::View;
 use crate::tasks::probe::Greeter;
 
-/// The cluster service of one member.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) context: MemberContext,
@@ -52,7 +51,7 @@ impl ClusterService for Cluster {
         Err(status(Code::Unimplemented, Reason::Unsupported, "only gateways serve this call", &[]))
     }
 
-    /// Answered by every member, also without a majority: the records are signed and numbered.
+    /// Served by any member, even without a quorum: descriptors and layouts are signed and numbered.
     async fn get_descriptor(
         &self,
         request: Request<pb::GetDescriptorRequest>,
@@ -61,7 +60,7 @@ impl ClusterService for Cluster {
         if is_gateway && !request.metadata().contains_key(RELAYS_HEADER) {
             self.context.old_gateways.note();
         }
-        // The latest where there is a majority; without one, what is known here.
+        // Prefer a linearisable view, and fall back to the local state.
         let view = match self.reads.view().await {
             Ok(confirmed) => confirmed.into_view().0,
             Err(_) => self.reads.local(),
@@ -85,7 +84,7 @@ impl ClusterService for Cluster {
         let (cluster, nodes) = (self.clone(), Arc::clone(&self.nodes));
         let answer = reading(move || {
             let view = &confirmed.view;
-            // That of the log: this process may just be about to follow it.
+            // Prefer the log's descriptor, which this process may not have adopted yet.
             let latest = latest_descriptor(view).map_err(store_failed)?.map(Arc::new);
             let descriptor = latest.unwrap_or_else(|| cluster.context.group.descriptor());
             let members = cluster.members(&descriptor);
@@ -198,7 +197,7 @@ impl Cluster {
     }
 }
 
-/// The answer to `GetDescriptor`. Until the log has its first entry, the configured records stand in.
+/// Builds the `GetDescriptor` response. Before the genesis entry, uses the configured files.
 pub(crate) fn descriptors(
     view: &View,
     own: &Records,

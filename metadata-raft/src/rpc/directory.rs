@@ -40,11 +40,9 @@ use crate::storage::machine::PreparedCache;
 use crate::storage::recent::Recent;
 use crate::storage::store::View;
 
-/// A submission up to this size is checked where it comes in; the hashes of a longer one take long
-/// enough to be worth another thread.
+/// Larger submissions are verified on a blocking thread, because hashing them takes too long.
 const CHECKED_INLINE_BYTES_MAX: usize = 32 << 10;
 
-/// The directory service of one member.
 #[derive(Clone)]
 pub(crate) struct Directory {
     pub(crate) context: MemberContext,
@@ -142,7 +140,7 @@ impl DirectoryService for Directory {
         if message.bytes == 0 || message.bytes > TICKET_BYTES_MAX {
             return Err(invalid(Reason::TicketBytes, "a ticket must cover 1 byte to 1 GiB"));
         }
-        // What the ticket is for ends in a commit, which is judged by log time.
+        // The upload ends in a commit that is checked against log time, so advance it first.
         let ticked = self.proposer.tick().await;
         ticked.map_err(|error| self.context.propose_refused(error))?;
         let confirmed = self.view().await?;
@@ -190,7 +188,7 @@ impl Directory {
         .await
     }
 
-    /// A listing continues at the member that has the view of its first page.
+    /// Routes a page request to the member that holds the listing's snapshot.
     fn route_of_page<T>(&self, page: &pb::ListRequest, call: &Request<T>) -> Result<Route, Status> {
         let group = &self.context.group;
         // An invalid token is rejected where the page is read.
@@ -210,7 +208,7 @@ impl Directory {
     ) -> Result<pb::SubmitResponse, Status> {
         let submission = Vec::from(message.submission);
         let (acts, list_changes) = self.check(&submission, proof, &note).await?;
-        // A task of its own: the change may be applied after the caller has left, and must be logged then too.
+        // Spawned, because the change may be applied after the caller disconnects and must still be audited.
         let directory = self.clone();
         note.hold();
         let applied = tokio::spawn(async move {
@@ -264,8 +262,8 @@ impl Directory {
         described.await.unwrap_or(acts)
     }
 
-    /// Refuses on arrival what could never be applied, before it costs a place in the log. What is
-    /// good stays prepared until it is applied. Gives what the submission is about to do.
+    /// Rejects submissions that can never apply before they are proposed, and caches valid ones as prepared. Returns
+    /// their audit acts and access list changes.
     async fn check(
         &self,
         submission: &[u8],
@@ -299,7 +297,7 @@ impl Directory {
                         return Err(bundle_refused(&BundleRejection::Session));
                     }
                 }
-                // It is signed by the user's identity, and the log says which session begins.
+                // Signed by the user's identity: record the session that it opens.
                 if let [Op::OpenSession { session }, ..] = content.0.ops.as_slice() {
                     let begun = session.key.as_hash().to_string();
                     note.add(|subject| subject.session = Some(begun));
@@ -315,7 +313,7 @@ impl Directory {
     }
 }
 
-/// The refusal of a whole bundle, with what the client needs to tell why.
+/// The status for a rejected bundle, with the encoded reason.
 fn bundle_refused(rejection: &BundleRejection) -> Status {
     let code = match rejection {
         BundleRejection::Session | BundleRejection::Signature => Code::Unauthenticated,

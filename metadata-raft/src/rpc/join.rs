@@ -1,9 +1,8 @@
-//! Lost volumes are replaced without an administrator, as far as the standing policy allows it
-//! (docs/formats/descriptor.md, "A replacement"). A newcomer asks any member; the leader collects the
-//! signatures of a majority and proposes the descriptor.
+//! Automatic replacement of lost volumes under the replacement policy (docs/formats/descriptor.md, "A replacement").
+//! The new server calls any member; the leader collects a majority's signatures and proposes the descriptor.
 //!
-//! A certificate alone gets nobody in: nothing costs more than a signature's check before the join token has
-//! signed, and no process asks more often than [`ASK_EVERY`].
+//! A certificate alone admits no server. Until the join token's signature is verified, a request costs at most a
+//! signature check, and each process is rate limited by [`ASK_EVERY`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,29 +41,28 @@ use crate::raft::read_index::Reads;
 use crate::rpc::placement::layouts;
 use crate::storage::store::View;
 
-/// A descriptor is a good deal shorter than this.
+/// Generous bound on the size of a descriptor.
 const DESCRIPTOR_BYTES_MAX: usize = 1 << 20;
-/// How often one process may make the same call.
+/// Minimum interval between identical calls from one process.
 const ASK_EVERY: Duration = Duration::from_millis(200);
-/// How many calls are remembered for that.
+/// Capacity of the rate limiter.
 const ASKERS_MAX: usize = 1024;
-/// How many requests are looked at at once.
 const AT_ONCE_MAX: usize = 4;
-/// How long another member may take to vouch.
+/// Timeout for another member's co-signature.
 const VOUCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest that somebody who was refused is asked to wait.
+/// Upper bound on retry hints.
 const RETRY_MAX: Duration = Duration::from_secs(15);
-/// When to come back where something else changed in between.
+/// Retry hint after a concurrent descriptor change.
 const CHANGED_RETRY: Duration = Duration::from_millis(200);
 
-/// What a member needs to vouch for a replacement.
+/// Validates and co-signs replacements.
 #[derive(Clone)]
 pub(crate) struct Vouching {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
 }
 
-/// A replacement the join token has signed, as it was asked for.
+/// A proposed descriptor with the join token's signature.
 #[derive(Clone)]
 pub(crate) struct Asked {
     descriptor: Vec<u8>,
@@ -94,15 +92,15 @@ impl Asked {
     }
 }
 
-/// What was found out about a replacement that is in order.
+/// A replacement that has passed validation.
 struct InOrder {
     replaced: Replaced,
     former: Descriptor,
 }
 
 impl Vouching {
-    /// This member's signature under a replacement, if the policy allows it and this member has itself not
-    /// heard from the lost one for long enough.
+    /// Co-signs a replacement if the policy allows it and the lost server has been unreachable from this member for
+    /// long enough.
     pub(crate) async fn vouch(&self, asked: &Asked, view: View) -> Result<Signature, Status> {
         let in_order = self.in_order(asked, view).await?;
         self.check_silent(&in_order)?;
@@ -114,7 +112,7 @@ impl Vouching {
         group.identity.sign(Domain::Replacement, &group.cluster(), &asked.descriptor)
     }
 
-    /// Checks everything about a replacement but silence.
+    /// Validates everything except the lost server's downtime.
     async fn in_order(&self, asked: &Asked, view: View) -> Result<InOrder, Status> {
         let (asked, cluster) = (asked.clone(), self.context.cluster());
         reading(move || {
@@ -157,12 +155,11 @@ impl Vouching {
     }
 }
 
-/// The join service of one member.
 #[derive(Clone)]
 pub(crate) struct Join {
     vouching: Vouching,
     proposer: Proposer,
-    /// When who made which call last.
+    /// The time of each process's last call, for rate limiting.
     askers: Arc<Mutex<HashMap<(ProcessId, Call), Instant>>>,
     turns: Arc<Semaphore>,
     waiting: Arc<Waiting>,
@@ -172,7 +169,6 @@ fn client(channel: Channel) -> JoinServiceClient<Channel> {
     JoinServiceClient::new(channel)
 }
 
-/// What is asked.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Call {
     FindSeat,
@@ -180,11 +176,10 @@ enum Call {
     Announce,
 }
 
-/// Who asks.
 enum Asker {
-    /// Somebody with a certificate.
+    /// A server with a certificate that is not a member.
     Newcomer(ProcessId),
-    /// A member, that passes on what a newcomer asked it.
+    /// A member that forwards a new server's call.
     Member,
 }
 
@@ -269,7 +264,7 @@ impl JoinService for Join {
         }
         let view = self.confirmed().await?;
         if let Some(signed) = in_force(&view, &next)? {
-            // A repeat: the answer of the first time was lost.
+            // A retry after a lost response.
             return Ok(Response::new(pb::JoinResponse { descriptor: signed.into() }));
         }
         let signed = self.collect(&asked, view).await?;
@@ -289,7 +284,7 @@ impl Join {
         Self { vouching, proposer, askers: Arc::default(), turns, waiting }
     }
 
-    /// Who calls, if they do not call too often.
+    /// Identifies the caller and applies the rate limit.
     fn asker<T>(&self, request: &Request<T>, call: Call) -> Result<Asker, Status> {
         let Some(peer) = calling_process(request) else { return Err(not_yours()) };
         if let Some(Process::Member(_)) = self.vouching.context.group.process(peer) {
@@ -314,8 +309,8 @@ impl Join {
         Ok(confirmed.into_view().0)
     }
 
-    /// The replacement with the signatures of the join token and of a majority of the members, this one's
-    /// first: a leader that has heard from the lost one asks nobody.
+    /// Collects the signatures of the join token and a majority of members. The leader checks first, and asks no others
+    /// if it can reach the lost server.
     async fn collect(&self, asked: &Asked, view: View) -> Result<SignedDescriptor, Status> {
         let context = &self.vouching.context;
         let in_order = self.vouching.in_order(asked, view).await?;
@@ -347,7 +342,7 @@ impl Join {
         let cluster = context.cluster();
         let wanted = in_order.former.members.len() / 2 + 1;
         let mut refusal = no_majority();
-        // The join token's does not count among the members'.
+        // The join token's signature does not count towards the majority.
         while signatures.len() - 1 < wanted {
             let Some(answer) = asking.join_next().await else { return Err(refusal) };
             match answer {
@@ -360,12 +355,12 @@ impl Join {
                         signatures.push((key, signature));
                     }
                 }
-                // Somebody who heard from the lost one says more than somebody who is not there.
+                // A member that has reached the lost server gives a more useful error than an unreachable member.
                 Ok(Err(status)) if known_reason(&status) == Some(Reason::NotSilent) => {
                     let details = status.details().to_vec().into();
                     refusal = Status::with_details(status.code(), status.message(), details);
                 }
-                Ok(Err(status)) => tracing::info!(%status, "a member did not vouch"),
+                Ok(Err(status)) => tracing::info!(%status, "a member did not co-sign the replacement"),
                 Err(_) => {}
             }
         }
@@ -381,7 +376,7 @@ fn policy_of(descriptor: &Descriptor) -> Result<&ReplacementPolicy, Status> {
     })
 }
 
-/// The signed descriptor in force, if that is `next`.
+/// The current signed descriptor, if it equals `next`.
 fn in_force(view: &View, next: &Descriptor) -> Result<Option<Vec<u8>>, Status> {
     let current = latest_descriptor(view).map_err(store_failed)?;
     if current.as_ref() != Some(next) {
@@ -390,7 +385,7 @@ fn in_force(view: &View, next: &Descriptor) -> Result<Option<Vec<u8>>, Status> {
     query::descriptor(view).map_err(store_failed)
 }
 
-/// Checks that no descriptor there ever was names the new id or key: a volume that was replaced stays lost.
+/// Checks that no descriptor ever listed the new ID or key, so that a replaced volume cannot return.
 fn check_new(view: &View, next: &Descriptor, replaced: &Replaced) -> Result<(), Status> {
     let is_known = |signed: &[u8]| {
         let damaged = |error: coffer_model::encoding::Malformed| {
@@ -443,7 +438,7 @@ fn check_layouts(view: &View, lost: NodeId) -> Result<(), Status> {
     Err(status_with_retry(Code::FailedPrecondition, Reason::LayoutsPending, text, &[], RETRY_MAX))
 }
 
-/// The member whose place it is, by id or address.
+/// Finds the member to replace, by ID or address.
 fn find_member(descriptor: &Descriptor, wanted: &pb::FindSeatRequest) -> Result<String, Status> {
     let replaces = &wanted.replaces;
     let is_it = |id: MemberId, address: &str| id.to_string() == *replaces || address == replaces;
@@ -453,8 +448,8 @@ fn find_member(descriptor: &Descriptor, wanted: &pb::FindSeatRequest) -> Result<
     })
 }
 
-/// The node whose place it is: the one that was named, by id or address; or the one that reported the newcomer's address; or
-/// the only one of the zone that has been silent for long enough.
+/// Finds the node to replace: the one given by ID or address, else the one that reported the caller's address, else the
+/// only one in the zone that has been unreachable for long enough.
 fn find_node(
     context: &MemberContext,
     view: &View,
@@ -506,7 +501,7 @@ fn kind_of(peer: &ProcessId) -> Option<pb::SeatKind> {
     (peer.role() == STORAGE_ROLE).then_some(pb::SeatKind::Node)
 }
 
-/// Whether the descriptor names the process of this certificate.
+/// Whether the descriptor lists the holder of this certificate.
 fn is_named(descriptor: &Descriptor, peer: &ProcessId) -> bool {
     match member_of_process(peer) {
         Some(member) => descriptor.member_key(member).is_some(),

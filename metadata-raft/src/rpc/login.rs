@@ -1,8 +1,7 @@
-//! The login service: the server half of OPAQUE. Passwords never come here.
+//! The login service: the server half of OPAQUE, which never sees passwords.
 //!
-//! Each first step, of a registration, a login or a recovery, is one guess for whoever makes it: with its answer an
-//! attacker can try one password against a record. So it is the first steps that are counted (`guesses`), and a
-//! login that ends well is taken out of the count again.
+//! The response to the first step of a registration, login or recovery lets an attacker test one password. First steps
+//! are therefore rate limited ([`throttle`]), and a successful login is refunded.
 
 pub(crate) mod throttle;
 
@@ -39,16 +38,15 @@ use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::login::throttle::Guesses;
 
-/// Logins between their two steps. One is a few hundred bytes.
+/// Maximum pending logins, at a few hundred bytes each.
 const ATTEMPTS_MAX: usize = 10_000;
-/// How long the second step may take after the first.
+/// Time allowed between the two steps.
 const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(60);
-/// How often it is looked which logins were not finished.
+/// How often to expire unfinished logins.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
-/// The action of a login that was begun and not finished.
+/// The audit action for a login that started but did not finish.
 pub(crate) const LOGIN_UNFINISHED: &str = "login_unfinished";
 
-/// The login service of one member.
 #[derive(Clone)]
 pub(crate) struct Login {
     pub(crate) context: MemberContext,
@@ -60,7 +58,7 @@ pub(crate) struct Login {
     pub(crate) counters: LoginCounters,
 }
 
-/// How logins end.
+/// Login counters by outcome.
 #[derive(Clone)]
 pub(crate) struct LoginCounters {
     finished: IntCounter,
@@ -96,7 +94,7 @@ impl LoginService for Login {
         let request = request.into_inner();
         let name = user_name(&request.name)?;
         self.count(&name, caller, &note)?;
-        // What comes next is signed for a time near log time, so that had better be now.
+        // The client signs its next request relative to log time, so advance it first.
         self.tick().await?;
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
@@ -108,7 +106,7 @@ impl LoginService for Login {
             let has_credential = user.is_some_and(|user| has_credential(&user.login_record));
             let version = query::core_version(view).map_err(store_failed)?;
             let log_time_ms = query::log_time(view).map_err(store_failed)?.unix_ms();
-            // This member may not have taken up the last descriptor yet.
+            // Read from the log: this member may not have adopted the latest descriptor yet.
             let descriptor = latest_descriptor(view).map_err(store_failed)?;
             let is_open = descriptor.is_some_and(|descriptor| descriptor.open_registration);
             Ok((has_credential, version >= CORE_VERSION_CREDENTIALS, log_time_ms, is_open))
@@ -116,7 +114,7 @@ impl LoginService for Login {
         let (has_credential, may_have, log_time_ms, open_registration) = found.await?;
         let credential = match request.own_credential && may_have {
             true => Some(CredentialId::generate().map_err(|_| no_randomness())?),
-            // With the key that all passwords once shared, the former ones could be tried again.
+            // Returning to the shared OPRF key would allow previous passwords to be tested again.
             false if has_credential => {
                 let text = "this client is too old to change the password; upgrade Coffer";
                 return Err(status(Code::FailedPrecondition, Reason::ClientTooOld, text, &[]));
@@ -142,8 +140,8 @@ impl LoginService for Login {
         }
         let (name, caller) = (user_name(&request.get_ref().name)?, caller_of(&request));
         let note = note_of(&request);
-        // It opens only with the recovery code, or with a password that was guessed by a first step;
-        // counting it as one more keeps anybody from fetching it all day.
+        // The keyring opens only with the recovery code or the password. Counting this as an attempt stops unlimited
+        // fetching.
         self.count(&name, caller, &note)?;
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
@@ -236,8 +234,8 @@ impl LoginService for Login {
         request: Request<pb::FinishLoginRequest>,
     ) -> Result<Response<pb::FinishLoginResponse>, Status> {
         let name = AttemptName::parse(&request.get_ref().attempt).ok_or_else(attempt_gone)?;
-        // Only the member that began the attempt can finish it, and only while it leads: what it
-        // gives out has to be the user's present record.
+        // Only the member that began the attempt can finish it. It still needs a confirmed view, to return the user's
+        // current record.
         let route = if name.member == self.context.group.me {
             self.context.here()?
         } else if self.context.group.member(name.member).is_some() {
@@ -263,7 +261,7 @@ impl LoginService for Login {
         };
         self.guesses.forgive(&name, from);
         self.counters.finished.inc();
-        // A session is opened next, for a time near log time.
+        // The client next opens a session relative to log time.
         if self.tick().await.is_err() {
             return Err(attempt_gone());
         }
@@ -271,7 +269,7 @@ impl LoginService for Login {
         let answer = reading(move || {
             let view = &confirmed.view;
             let user = query::login_user(view, &name).map_err(store_failed)?;
-            // The password was changed in between: the proof is for a record that is gone.
+            // Fails if the password was changed between the two steps.
             let user = user.filter(|user| user.at == record).ok_or_else(attempt_gone)?;
             if query::is_suspended(view, &user.principal).map_err(store_failed)? {
                 note_revoked(&note, user.principal);
@@ -288,15 +286,15 @@ impl LoginService for Login {
 }
 
 impl Login {
-    /// Counts a first step, or refuses it.
+    /// Applies the rate limit to a first step.
     fn count(&self, name: &UserName, from: Option<IpAddr>, note: &Note) -> Result<(), Status> {
-        // Until it is known that somebody has the name.
+        // Audit the hashed name until the user is known to exist.
         note.add(|subject| subject.object = Some(self.guesses.hidden(name)));
         let counted = self.guesses.count(name, from, self.context.group.clock.unix_ms());
         counted.inspect_err(|_| self.counters.limited.inc())
     }
 
-    /// What the audit log says that a login is about.
+    /// The audit subject of a login.
     fn subject(&self, name: &UserName, record: Option<(OpRef, PrincipalId)>) -> Subject {
         let account = record.map(|(_, user)| user.to_string());
         let object =
@@ -304,7 +302,7 @@ impl Login {
         Subject { object: Some(object), account, ..Subject::default() }
     }
 
-    /// Writes down the logins that were begun and not finished in time, until it is told to stop.
+    /// Periodically expires and audits unfinished logins.
     pub(crate) async fn watch_attempts(self, audit: AuditLog, stop: CancellationToken) {
         let mut tick = interval(SWEEP_EVERY);
         loop {
@@ -329,7 +327,7 @@ impl Login {
     }
 }
 
-/// Names are written down only where somebody has them.
+/// Audits the plain name only if the user exists.
 fn note_user(note: &Note, name: &UserName, user: Option<&LoginUser>) {
     if let Some(user) = user {
         note.add(|subject| {
@@ -352,13 +350,13 @@ fn malformed() -> Status {
     invalid(Reason::LoginMessage, "invalid login protocol message")
 }
 
-/// The attempt is not known here (any more): the login has to begin again.
+/// The attempt is unknown or has expired: the login must restart.
 fn attempt_gone() -> Status {
     let text = "the login timed out or its server changed; log in again";
     status(Code::FailedPrecondition, Reason::LoginExpired, text, &[])
 }
 
-/// What names an attempt: the member that began it, little-endian, and a random number.
+/// Identifies an attempt: the ID of the member that began it, little-endian, and a random number.
 struct AttemptName {
     member: MemberId,
     number: [u8; 16],
@@ -379,14 +377,14 @@ impl AttemptName {
 /// A login after its first step.
 pub(crate) struct Begun {
     name: UserName,
-    /// Where it was begun.
+    /// The client's address.
     from: Option<IpAddr>,
     attempt: Attempt,
-    /// The op that set the record the answer was made of, and its user; none where there is no such user.
+    /// The op that set the login record used, and its user; `None` for an unknown user.
     record: Option<(OpRef, PrincipalId)>,
 }
 
-/// Logins between their two steps; bounded, in memory only.
+/// Pending logins; bounded and in memory only.
 #[derive(Default)]
 pub(crate) struct Attempts(Mutex<HashMap<[u8; 16], (Begun, Instant)>>);
 
@@ -408,13 +406,13 @@ impl Attempts {
         Ok(number)
     }
 
-    /// Takes an attempt out: it is good for one proof.
+    /// Removes an attempt, so that it can be used only once.
     fn take(&self, number: &[u8; 16], now: Instant) -> Option<Begun> {
         let (begun, since) = self.lock().remove(number)?;
         (now.saturating_duration_since(since) < ATTEMPT_AGE_MAX).then_some(begun)
     }
 
-    /// Takes out what is too old.
+    /// Removes and returns the expired attempts.
     fn sweep(&self) -> Vec<Begun> {
         let now = Instant::now();
         let is_old = |_: &_, (_, since): &mut (Begun, Instant)| {

@@ -1,5 +1,4 @@
-//! What storage nodes ask about chunks: which ones they should hold, and which they may forget. And what
-//! they say: that they hold their share.
+//! Serves storage nodes' placement queries: which chunks they must hold, and which they may delete.
 
 use coffer_metadata_core::query;
 use coffer_metadata_core::recovery::is_purging_suspended;
@@ -20,12 +19,12 @@ use crate::context::status::{invalid, store_failed, tree_failed};
 use crate::raft::divergence::{Comparison, compare};
 use crate::storage::store::View;
 
-/// The most rows in one answer.
+/// Maximum rows per response.
 const ROWS_MAX: u32 = 10_000;
-/// The most sessions that are looked at for one question.
+/// Maximum sessions checked per request.
 const SESSIONS_MAX: usize = coffer_proto::SESSIONS_PER_FEED;
 
-/// The layouts by which nodes hold chunks.
+/// The active layouts.
 pub(crate) fn layouts(view: &View) -> Result<Layouts, Status> {
     query::layouts(view).map_err(store_failed)?.ok_or_else(|| {
         status(Code::Unavailable, Reason::NoCluster, "the cluster is not bootstrapped yet", &[])
@@ -45,7 +44,7 @@ pub(crate) fn feed(
     let (ended_sessions, void_tickets) = look_up(view, &message.sessions)?;
     Ok(pb::ReadFeedResponse {
         rows: rows.iter().map(row).collect(),
-        // Who has followed further than there are rows has followed another log.
+        // A position beyond the end of the feed comes from a diverged log.
         next: next.min(end),
         more,
         log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
@@ -54,8 +53,7 @@ pub(crate) fn feed(
     })
 }
 
-/// Which of the sessions that a node serves are not open any more, or never were, by their places; and which tickets of the others
-/// do not count.
+/// Returns the indices of the sessions that are not open, and the ticket revocation times of the others.
 pub(crate) fn look_up(
     view: &View,
     sessions: &[pb::ServedSession],
@@ -106,8 +104,8 @@ pub(crate) fn rows(
     })
 }
 
-/// This member's word on which of the chunks a node need not keep, from the state as it has it here:
-/// whoever asks a majority of members needs no more.
+/// Signs a release for the chunks that a node need not keep. The local state suffices, because the node needs releases
+/// from a majority.
 pub(crate) fn release(
     view: &View,
     group: &Group,
@@ -125,7 +123,7 @@ pub(crate) fn release(
             "chunk IDs must be unique and in ascending order",
         ));
     }
-    // What another log has named is not for this one to release, nor for a member that is behind.
+    // Release nothing if the node has followed a diverged log, or this member is behind it.
     let chunks = match &message.mark {
         _ if is_purging_suspended(view).map_err(store_failed)? => Vec::new(),
         Some(mark) if compare(view, mark).map_err(tree_failed)? != Comparison::Same => Vec::new(),

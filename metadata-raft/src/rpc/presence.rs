@@ -1,7 +1,7 @@
-//! Which people's machines are online, and which files they have. It is all hints, kept by whoever leads, in memory: after a
-//! change of leader the machines say everything again.
+//! Tracks which peers are online and which files they hold. These are only hints, kept in the leader's memory; peers
+//! resend them after a change of leader.
 //!
-//! [`Presence`] is a table with a clock that is passed in; who may see what stands in [`serve`].
+//! [`Presence`] is the table, with the time passed in. [`serve`] implements the RPCs and access control.
 
 mod serve;
 
@@ -18,40 +18,40 @@ use tokio::sync::{broadcast, watch};
 
 pub(crate) use self::serve::PeerCalls;
 
-/// How often a machine says that it is there, where few do.
+/// Heartbeat interval while there are few peers.
 const HEARTBEAT_MIN: Duration = Duration::from_secs(5);
-/// All of them together say so no more often than this.
+/// Target heartbeat rate of all peers together.
 const HEARTBEATS_PER_SECOND: u32 = 200;
-/// Who has said nothing for so many times as long is gone.
+/// Missed heartbeats after which a peer is offline.
 const SILENT_HEARTBEATS: u32 = 3;
-/// The most machines of a cluster, and of one user.
+/// Maximum peers per cluster and per user.
 const PEERS_MAX: usize = 10_000;
 const PEERS_PER_USER: usize = 16;
-/// The most files that all of them together have.
+/// Maximum files tracked across all peers.
 const FILES_MAX: usize = 1_000_000;
-/// Who has asked for a file so lately is fetching it.
+/// A peer counts as fetching a file for this long after asking for it.
 const FETCHING_FOR: Duration = Duration::from_secs(10);
-/// Files that one machine fetches at the same time, as far as others are told.
+/// Maximum concurrent fetches tracked per peer.
 const FETCHED_AT_ONCE: usize = 64;
-/// Of how many messages somebody's machines are told in how long a time. The others are there without that.
+/// Rate limit on message notifications per sender. Further messages are delivered without one.
 const MESSAGES_TOLD: u32 = 20;
 const MESSAGES_TOLD_IN: Duration = Duration::from_secs(10);
-/// Streams of one user.
+/// Maximum watch streams per user.
 const WATCHERS_PER_USER: usize = 32;
-/// Machines that fetch a file together: each is told of those in its own block.
+/// Peers that fetch the same file are grouped into blocks of this size, and learn only of their own block.
 const BLOCK: usize = 32;
-/// Machines with the whole file that are looked at, until enough are found that the caller may know.
+/// Maximum complete sources considered per request, before access checks.
 const WHOLE_LOOKED_AT: usize = 64;
-/// Messages that a slow listener may miss before it hears of them.
+/// Notifications buffered before a slow watcher lags.
 const MESSAGES_WAITING: usize = 256;
 
 /// One version of a file.
 pub(crate) type FileVersion = (InodeId, u64);
 
-/// What a machine says of itself.
+/// A peer's self-description.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct About {
-    /// The name of its user.
+    /// The user's name.
     pub(crate) name: String,
     /// The public key of its session.
     pub(crate) session_key: [u8; 32],
@@ -64,7 +64,7 @@ pub(crate) struct About {
     pub(crate) free_bytes: u64,
 }
 
-/// A machine that is online.
+/// An online peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
     pub(crate) session: CertificateHash,
@@ -72,36 +72,36 @@ pub(crate) struct Peer {
     pub(crate) since_ms: u64,
     pub(crate) about: About,
     heard: Instant,
-    /// Whether it has said which files it has.
+    /// Whether it has sent its file list.
     knows_files: bool,
 }
 
 impl Peer {
-    /// What names it: the hash of the certificate that it shows.
+    /// The hash of the peer's certificate.
     pub(crate) fn id(&self) -> Hash {
         peer_id(&self.about.certificate)
     }
 }
 
-/// What names a machine with this certificate (docs/formats/sessions.md).
+/// The ID of the peer with this certificate (docs/formats/sessions.md).
 pub(crate) fn peer_id(certificate: &[u8]) -> Hash {
     Hash::of("coffer/v1/peer", certificate)
 }
 
-/// Who may have one file.
+/// Peers that may have a file.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sources {
-    /// Those that have the whole file.
+    /// Peers with the complete file.
     pub(crate) whole: Vec<Peer>,
-    /// Those that fetch it, in the order they came.
+    /// Peers that are fetching it, in order of arrival.
     pub(crate) fetching: Vec<Peer>,
 }
 
-/// Why a machine is not taken up.
+/// The peer limit is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TooMany;
 
-/// When something is asked: the term of the leader, and the time.
+/// The leader's term and the time of a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     pub(crate) term: u64,
@@ -110,34 +110,34 @@ pub(crate) struct Moment {
 
 #[derive(Default)]
 struct State {
-    /// The term of the leader that has gathered this, and when it began to.
+    /// The term in which this state was collected, and when that began.
     term: u64,
     began: Option<Instant>,
     peers: BTreeMap<CertificateHash, Peer>,
-    /// Who has which file whole.
+    /// Complete copies, indexed by file.
     whole: BTreeSet<(FileVersion, CertificateHash)>,
-    /// The same by machine.
+    /// Complete copies, indexed by peer.
     files: BTreeSet<(CertificateHash, FileVersion)>,
-    /// Who fetches a file, in the order they came.
+    /// The peers fetching each file, in order of arrival.
     fetching: BTreeMap<FileVersion, Vec<(CertificateHash, Instant)>>,
-    /// The same by machine.
+    /// The files that each peer is fetching.
     fetched: BTreeMap<CertificateHash, BTreeSet<FileVersion>>,
 }
 
-/// The table.
+/// The table of online peers.
 pub(crate) struct Presence {
     state: Mutex<State>,
-    /// Counts changes of who is there.
+    /// Incremented whenever the set of peers changes.
     changes: watch::Sender<u64>,
-    /// From whom there is a message, and for whom.
+    /// Message notifications: sender and recipient.
     messages: broadcast::Sender<(PrincipalId, PrincipalId)>,
-    /// Who has told of how many lately, and since when they are counted.
+    /// Each sender's rate limit window: its start and count.
     senders: Mutex<BTreeMap<PrincipalId, (Instant, u32)>>,
-    /// How many streams each user has.
+    /// Open watch streams per user.
     watchers: Mutex<BTreeMap<PrincipalId, usize>>,
 }
 
-/// A stream of a user, as long as it lasts.
+/// Guard that counts one of a user's watch streams.
 pub(crate) struct Watching {
     presence: Arc<Presence>,
     user: PrincipalId,
@@ -167,7 +167,7 @@ impl Default for Presence {
 }
 
 impl Presence {
-    /// What the leader of this term knows: nothing of what another has heard, and of nobody who is silent.
+    /// Locks the state, resetting it in a new term and expiring offline peers.
     fn state(&self, at: Moment) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         if state.term != at.term {
@@ -191,13 +191,13 @@ impl Presence {
         self.changes.send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// This member leads: it begins to gather, and forgets who is silent.
+    /// Called periodically on the leader to start the term's state and expire peers.
     pub(crate) fn lead(&self, at: Moment) {
         drop(self.state(at));
     }
 
-    /// Notes that the machine of a session is there; with `files`, that it has these and no others. Says whether it is known
-    /// what it has, and when it calls next.
+    /// Records a heartbeat; `files` replaces the peer's file list. Returns whether that list is known, and the next
+    /// heartbeat interval.
     pub(crate) fn heartbeat(
         &self,
         at: Moment,
@@ -208,7 +208,7 @@ impl Presence {
     ) -> Result<(bool, Duration), TooMany> {
         let mut state = self.state(at);
         let known = state.peers.get(&session);
-        // One that was started again shows another certificate.
+        // A restarted peer has a new certificate.
         let same = known.filter(|known| known.about.certificate == about.certificate);
         if known.is_none() {
             let own = state.peers.values().filter(|peer| peer.user == user).count();
@@ -217,7 +217,7 @@ impl Presence {
             }
         }
         let is_news = known.is_none_or(|known| {
-            // Room changes all the time.
+            // Ignore free space, which changes constantly.
             About { free_bytes: known.about.free_bytes, ..about.clone() } != known.about
         });
         let since_ms = same.map_or(now_ms, |same| same.since_ms);
@@ -236,14 +236,14 @@ impl Presence {
         Ok((knows_files, next))
     }
 
-    /// The machine of a session stops.
+    /// Removes a session's peer.
     pub(crate) fn leave(&self, at: Moment, session: &CertificateHash) {
         if self.state(at).remove(session) {
             self.changed();
         }
     }
 
-    /// All machines that are there; and whether some may not have called yet since this leader began.
+    /// All online peers, and whether the list may be incomplete because the leader is new.
     pub(crate) fn all(&self, at: Moment) -> (Vec<Peer>, bool) {
         let state = self.state(at);
         let began = state.began.unwrap_or(at.now);
@@ -251,13 +251,12 @@ impl Presence {
         (state.peers.values().cloned().collect(), is_new)
     }
 
-    /// The machine of a session.
+    /// A session's peer.
     pub(crate) fn of(&self, at: Moment, session: &CertificateHash) -> Option<Peer> {
         self.state(at).peers.get(session).cloned()
     }
 
-    /// Who has a file, and who fetches it just now, without the caller. With `fetches` the caller's own machine is one of them
-    /// from now on.
+    /// The other peers that have or are fetching a file. With `fetches`, registers the caller's peer as fetching it.
     pub(crate) fn sources(
         &self,
         at: Moment,
@@ -274,7 +273,7 @@ impl Presence {
         };
         let fetching = state.fetching.get(&file).map_or(&[][..], Vec::as_slice);
         let own = fetching.iter().position(|(session, _)| session == caller);
-        // Who has no machine of its own is told of the newest.
+        // A caller without a peer gets the newest block.
         let place = own.unwrap_or(fetching.len().saturating_sub(1));
         let block = fetching.chunks(BLOCK).nth(place / BLOCK).unwrap_or_default().iter();
         let block = block.filter(|(_, since)| is_recent(*since, at.now));
@@ -284,7 +283,7 @@ impl Presence {
         Sources { whole: whole.take(WHOLE_LOOKED_AT).collect(), fetching }
     }
 
-    /// Whether somebody may have others told of one more message now.
+    /// Applies a sender's notification rate limit.
     pub(crate) fn may_tell(&self, from: PrincipalId, now: Instant) -> bool {
         let mut senders = self.senders.lock();
         senders.retain(|_, (since, _)| now.saturating_duration_since(*since) < MESSAGES_TOLD_IN);
@@ -293,13 +292,13 @@ impl Presence {
         *count <= MESSAGES_TOLD
     }
 
-    /// Tells whoever listens that there is a message.
+    /// Notifies watchers of a message.
     pub(crate) fn tell(&self, from: PrincipalId, to: PrincipalId) {
-        // Nobody may listen.
+        // There may be no watchers.
         let _ = self.messages.send((from, to));
     }
 
-    /// Notes one more stream of a user; none where that has too many.
+    /// Registers a watch stream; `None` if the user has too many.
     pub(crate) fn watching(self: &Arc<Self>, user: PrincipalId) -> Option<Watching> {
         let mut watchers = self.watchers.lock();
         let count = watchers.entry(user).or_default();
@@ -311,7 +310,7 @@ impl Presence {
     }
 }
 
-/// The least and the greatest hash there can be.
+/// Bounds for range scans.
 const FIRST: CertificateHash = CertificateHash::from_hash(Hash::from_bytes([0; 32]));
 const LAST: CertificateHash = CertificateHash::from_hash(Hash::from_bytes([0xff; 32]));
 
@@ -320,7 +319,7 @@ fn is_recent(since: Instant, now: Instant) -> bool {
 }
 
 impl State {
-    /// Forgets a machine, and says whether it was there.
+    /// Removes a peer. Returns whether it was present.
     fn remove(&mut self, session: &CertificateHash) -> bool {
         self.forget_files(session);
         for file in self.fetched.remove(session).unwrap_or_default() {
@@ -348,7 +347,7 @@ impl State {
         }
     }
 
-    /// Forgets a file that nobody fetches any more. Places are kept, so that everybody is told of the same blocks.
+    /// Drops a file's list once no peer is fetching it. Until then positions are kept, so that blocks stay stable.
     fn forget_fetching(&mut self, file: &FileVersion, session: &CertificateHash) {
         let Some(all) = self.fetching.get_mut(file) else { return };
         let is_last = |who: &CertificateHash| {
@@ -386,7 +385,7 @@ impl State {
     }
 }
 
-/// How often each of so many machines calls.
+/// The heartbeat interval for this number of peers.
 fn interval(peers: usize) -> Duration {
     let peers = u32::try_from(peers).unwrap_or(u32::MAX);
     HEARTBEAT_MIN.max(Duration::from_secs((peers / HEARTBEATS_PER_SECOND).into()))

@@ -1,4 +1,4 @@
-//! What members and storage nodes ask of a member, and all its services on one server.
+//! The internal member service, for Raft and storage node RPCs, and the routes of a member's gRPC server.
 
 mod snapshots;
 
@@ -54,15 +54,15 @@ use crate::storage::codec::{
 use crate::storage::store::View;
 use crate::tasks::voting::Candidacy;
 
-/// A storage node's report is a good deal shorter than this.
+/// Generous bound on the size of a storage node's report.
 const REPORT_BYTES_MAX: usize = 1024;
 
-/// Lost chunks that are taken from one report.
+/// Maximum lost chunks processed per report.
 const LOST_PER_REPORT_MAX: usize = 64;
-/// Files that are named for one lost chunk.
+/// Maximum files audited per lost chunk.
 const FILES_PER_CHUNK_MAX: usize = 16;
 
-/// The member service of one member.
+/// Implements `MemberService`.
 #[derive(Clone)]
 pub(crate) struct Internal {
     context: MemberContext,
@@ -89,7 +89,7 @@ impl Internal {
         Self { context, reads, proposer, nodes, guesses, events, candidacy, audit }
     }
 
-    /// Writes down which files, and whose, have lost chunks for good that a node names.
+    /// Audits the files and owners affected by newly lost chunks.
     async fn write_lost(&self, ids: &[Bytes]) {
         let ids = ids.iter().take(LOST_PER_REPORT_MAX);
         let ids = ids.filter_map(|id| ChunkId::try_from(id.as_ref()).ok());
@@ -110,7 +110,7 @@ impl Internal {
         }
     }
 
-    /// The member that calls, if it may speak to this one in Raft's name.
+    /// Identifies the calling member, which must be admitted to exchange Raft messages.
     async fn raft_peer<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         let member = self.context.member(request)?;
         self.candidacy.greeter.admit(member).await?;
@@ -118,10 +118,10 @@ impl Internal {
     }
 }
 
-/// A file, and the name of whom it belongs to.
+/// A file and its owner's name.
 type Owned = (InodeId, Option<String>);
 
-/// The files that lost chunks are of, with the ids of those chunks.
+/// Groups lost chunk IDs by file.
 fn lost_files(view: &View, lost: &[ChunkId]) -> Result<BTreeMap<Owned, Vec<String>>, TableError> {
     let mut files = BTreeMap::<Owned, Vec<String>>::new();
     for chunk in lost {
@@ -132,7 +132,7 @@ fn lost_files(view: &View, lost: &[ChunkId]) -> Result<BTreeMap<Owned, Vec<Strin
     Ok(files)
 }
 
-/// All services of a member, but for the one that newcomers ask.
+/// Routes for a member's core services. The caller adds the rest.
 pub(crate) fn routes(
     directory: Directory,
     login: Login,
@@ -233,7 +233,7 @@ impl MemberService for Internal {
         &self,
         request: Request<pb::ReportNodeRequest>,
     ) -> Result<Response<pb::ReportNodeResponse>, Status> {
-        // Before the call is passed on: the leader takes a member's word for who called it.
+        // Authenticate before forwarding: the leader trusts the forwarding member.
         let caller = self.context.process(&request)?;
         let (report, signature) = self.checked_report(caller, request.get_ref())?;
         if let Route::At(leader) = self.context.to_leader(&request)? {
@@ -244,7 +244,7 @@ impl MemberService for Internal {
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
         let (mark, known) = (message.mark.clone(), message.descriptor_number);
-        // Only a confirmed view can say that an entry is not there.
+        // Only a confirmed view can show that an entry is absent.
         let (logged, other_log) = reading(move || {
             let view = &confirmed.view;
             // A node drops its mark when it learns of a recovery.
@@ -268,7 +268,7 @@ impl MemberService for Internal {
             self.context.heard.note_process(Seat::Node(report.node), process);
         }
         let fault = &message.fault[..message.fault.floor_char_boundary(FAULT_BYTES_MAX)];
-        // One that is too long leads nowhere.
+        // Bound the stored address; a longer one is invalid anyway.
         let mut client_address = message.client_address;
         client_address.truncate(client_address.floor_char_boundary(ADDRESS_BYTES_MAX));
         let condition = Condition {
@@ -293,7 +293,7 @@ impl MemberService for Internal {
         })?;
         self.write_lost(&message.lost_chunk_ids).await;
         if message.surplus_chunks > 0 {
-            // It may be forgotten once log time has passed.
+            // Surplus chunks can be released only as log time advances.
             self.proposer.nudge_tick();
         }
         if news {
@@ -392,7 +392,7 @@ impl MemberService for Internal {
     ) -> Result<Response<pb::AppendEventsResponse>, Status> {
         let peer = calling_process(&request).cloned();
         let is_gateway = peer.as_ref().is_some_and(|peer| peer.role() == GATEWAY_ROLE);
-        // Gateways come and go, so the descriptor does not name them: a certificate of the authority is enough.
+        // The descriptor does not list gateways, so a valid certificate is enough.
         let caller = if is_gateway { None } else { Some(self.context.process(&request)?) };
         let is_member = matches!(caller, Some(Process::Member(_)));
         let mut request = request;
@@ -420,7 +420,7 @@ impl MemberService for Internal {
         request: Request<pb::GreetRequest>,
     ) -> Result<Response<pb::GreetResponse>, Status> {
         self.context.follow(&request.get_ref().successors);
-        // To know who calls is to have heard from them.
+        // Identifying the caller also records its liveness.
         let caller = self.context.process(&request)?;
         let Process::Member(member) = caller else {
             let leader_id = self.context.leadership.heard_of().map(|leader| leader.as_u64());
@@ -470,7 +470,7 @@ impl MemberService for Internal {
         if !self.context.leadership.is_mine() {
             return Err(self.context.not_leader(None));
         }
-        // Reads elsewhere move log time as reads here do.
+        // Follower reads advance log time like local ones.
         self.proposer.nudge_tick();
         self.reads.confirm_for(true).await.map_err(|error| self.context.read_refused(error))?;
         let applied = self.context.leadership.raft.metrics().borrow().last_applied;
@@ -493,7 +493,7 @@ impl MemberService for Internal {
     }
 }
 
-/// A storage node speaks for itself only. A member passes on what a node said to it.
+/// A storage node may act only for itself. Members forward nodes' calls.
 fn speaks_for(caller: Process, node: NodeId) -> Result<(), Status> {
     match caller {
         Process::Member(_) => Ok(()),
@@ -527,7 +527,7 @@ impl Internal {
         Ok((report, signature))
     }
 
-    /// The node that a call is about, which has to be the caller.
+    /// Parses the node ID of a call and checks that the caller may act for it.
     fn asks_for_itself<M>(&self, request: &Request<M>, node: &[u8]) -> Result<NodeId, Status> {
         let caller = self.context.process(request)?;
         let node = NodeId::try_from(node)
@@ -536,7 +536,7 @@ impl Internal {
         Ok(node)
     }
 
-    /// The signature over `bytes`, if it is the node's.
+    /// Verifies a node's signature over `bytes`.
     fn signed(
         &self,
         domain: Domain,
@@ -560,7 +560,7 @@ impl Internal {
     }
 }
 
-/// What a storage node gets to know with each report.
+/// The response to a node's report: layouts, node addresses, new descriptors and the log mark.
 fn whereabouts(
     view: &View,
     nodes: &Nodes,

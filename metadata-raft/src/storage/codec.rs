@@ -1,5 +1,5 @@
-//! How Raft's own values are written, on disk and between members: a version byte, then borsh. The
-//! bytes of an entry are the same in both places. See `docs/formats/raft-store.md`.
+//! Encoding of Raft's types on disk and on the wire: a version byte, then Borsh. Entries have the same bytes in both.
+//! See `docs/formats/raft-store.md`.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use crate::storage::types::{
     Entry, LogId, Membership, Proposal, StoredMembership, TypeConfig, Vote,
 };
 
-/// The version of everything in this module.
+/// The version of all encodings in this module.
 const VERSION: u8 = 1;
-/// Version, term, node, index and kind stand before an entry's payload.
+/// An entry's header: version, term, node, index and kind.
 const ENTRY_HEAD_BYTES: usize = 26;
 const KIND_BLANK: u8 = 0;
 const KIND_COMMANDS: u8 = 1;
@@ -224,7 +224,7 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, Malfor
     parse::<StoredMembershipForm>("membership", bytes).map(StoredMembership::from)
 }
 
-/// The number of the tables in force.
+/// Encodes the generation of the current tables.
 pub(crate) fn encode_generation(generation: u64) -> Vec<u8> {
     versioned(&generation)
 }
@@ -233,7 +233,7 @@ pub(crate) fn decode_generation(bytes: &[u8]) -> Result<u64, Malformed> {
     parse("generation", bytes)
 }
 
-/// A value that says something by being there.
+/// The value of a key whose presence is the flag.
 pub(crate) fn encode_flag() -> Vec<u8> {
     versioned(&())
 }
@@ -356,7 +356,7 @@ mod tests {
         assert_eq!((read.leader_commit, read.entries.len()), (Some(id(1, 1)), 3));
     }
 
-    /// The bytes are a format: an entry written by this version is read for ever.
+    /// Golden bytes: stored entries must stay readable.
     #[test]
     fn the_bytes_of_an_entry_do_not_change() {
         let commands = vec![Command::Submission(vec![0xab])];

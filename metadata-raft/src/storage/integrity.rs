@@ -42,7 +42,8 @@ fn remove_mark(data_dir: &Path) -> io::Result<bool> {
 #[derive(Debug)]
 pub(crate) struct Integrity {
     dir: PathBuf,
-    /// Whether the cluster was created or recovered with one member, whose first snapshots nobody else can vouch for.
+    /// Whether the cluster was created or recovered with one member, so that no third member can confirm its first
+    /// snapshots.
     began_alone: bool,
     /// The number of snapshots installed. Held while the state and its mark change.
     installs: Mutex<u64>,
@@ -137,7 +138,7 @@ impl Integrity {
         }
     }
 
-    /// Keeps what another member of the descriptor says about its state.
+    /// Records the state status reported by another member.
     pub(crate) fn note_status_of(&self, member: MemberId, status: StateStatus) {
         self.known.lock().of_others.insert(member, status);
     }

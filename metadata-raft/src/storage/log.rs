@@ -1,8 +1,7 @@
-//! The Raft log and the vote, for openraft. Nothing is acknowledged before it is synced, and no entry is
-//! removed before what it led to is applied and durable.
+//! openraft log storage for entries and the vote. Nothing is acknowledged before it is synced, and no entry is purged
+//! before its effects are applied and durable.
 //!
-//! What was appended lately is also kept in memory: it is read again at once, to be sent to each other member and
-//! to be applied.
+//! The tail of the log is cached in memory, because it is read again immediately for replication and apply.
 
 // openraft's errors are large, and rare.
 #![allow(clippy::result_large_err)]
@@ -27,24 +26,23 @@ use crate::storage::truncation::{LogPolicy, LogSizes};
 use crate::storage::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::threads;
 
-/// Entries one append carries to another member: what one message takes, with room for what stands around
-/// them.
+/// Maximum entry bytes per append, leaving space for framing within the message limit.
 const APPEND_BYTES_MAX: usize = 4 << 20;
-/// Entries kept in memory, and their bytes unless one alone is larger.
+/// Limits of the tail cache. It always keeps at least one entry.
 const RECENT_ENTRIES_MAX: usize = 256;
 const RECENT_BYTES_MAX: usize = 8 << 20;
 
-/// The log of one member. Clones are the same log.
+/// A member's Raft log. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct LogStore {
     store: Arc<Store>,
     sizes: Arc<Mutex<LogSizes>>,
     recent: Arc<Mutex<Recent>>,
-    /// What is committed, to be written with the next append.
+    /// The commit index, persisted with the next append.
     committed: Arc<Mutex<Option<LogId>>>,
 }
 
-/// The end of the log, without holes.
+/// Cache of the contiguous tail of the log.
 #[derive(Debug, Default)]
 struct Recent {
     entries: VecDeque<(Entry, usize)>,
@@ -52,7 +50,7 @@ struct Recent {
 }
 
 impl Recent {
-    /// Adds what was written, each entry with its bytes.
+    /// Caches written entries with their encoded sizes.
     fn append(&mut self, entries: Vec<(Entry, usize)>) {
         for (entry, bytes) in entries {
             let next = self.entries.back().map(|(last, _)| last.log_id.index + 1);
@@ -69,14 +67,14 @@ impl Recent {
         }
     }
 
-    /// Forgets everything from this index on.
+    /// Drops entries from `from` onwards.
     fn truncate(&mut self, from: u64) {
         while self.entries.back().is_some_and(|(last, _)| last.log_id.index >= from) {
             self.bytes -= self.entries.pop_back().map_or(0, |(_, bytes)| bytes);
         }
     }
 
-    /// Forgets everything up to this index.
+    /// Drops entries up to and including `upto`.
     fn purge(&mut self, upto: u64) {
         while self.entries.front().is_some_and(|(first, _)| first.log_id.index <= upto) {
             self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
@@ -87,8 +85,7 @@ impl Recent {
         *self = Self::default();
     }
 
-    /// The entries from `from` to before `to`, as many as have `bytes_max` bytes and at least one; none if
-    /// not all of them are here.
+    /// The entries in `from..to`, limited to `bytes_max` but at least one. `None` unless the whole range is cached.
     fn read(&self, from: u64, to: u64, bytes_max: usize) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.0.log_id.index;
         let last = self.entries.back()?.0.log_id.index;
@@ -117,22 +114,22 @@ impl LogStore {
         Ok(Self { store, sizes, recent, committed: Arc::default() })
     }
 
-    /// Up to where entries are to be removed, if there are too many.
+    /// The last index to purge, if the log exceeds the policy.
     pub(crate) fn cut(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
         self.sizes.lock().cut(applied, sent, policy)
     }
 
-    /// What [`Self::bytes`] reads, for who must not keep the log open.
+    /// A handle for [`Self::bytes`] that does not keep the log open.
     pub(crate) fn sizes_of(&self) -> Weak<Mutex<LogSizes>> {
         Arc::downgrade(&self.sizes)
     }
 
-    /// How many bytes there are in the log.
+    /// Estimated size of the log.
     pub(crate) fn bytes(sizes: &Mutex<LogSizes>) -> u64 {
         sizes.lock().bytes()
     }
 
-    /// Removes entries from the beginning of the log, whatever of them is applied.
+    /// Purges entries without checking that they are applied.
     pub(crate) async fn remove_upto(&self, log_id: LogId) -> Result<(), StorageError> {
         self.recent.lock().purge(log_id.index);
         self.write(Sync::Now, move |store, batch| {
@@ -166,7 +163,7 @@ impl LogStore {
         blocking(read).await
     }
 
-    /// Writes what `fill` puts in, and gives what it returned.
+    /// Writes the batch that `fill` builds, and returns its result.
     async fn write<T: Send + 'static>(
         &self,
         sync: Sync,
@@ -182,7 +179,7 @@ impl LogStore {
     }
 }
 
-/// Runs work that may wait for the disk off the async threads.
+/// Runs storage work on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, StorageError> {
@@ -257,12 +254,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.write(Sync::Now, move |store, batch| store.put_meta(batch, Meta::Vote, &vote)).await
     }
 
-    /// The vote as it counts after a start: whom this member voted for, and that nobody leads by it.
+    /// Returns the stored vote as uncommitted, so that no leadership survives a restart.
     ///
-    /// openraft has a member that led when it ended lead on at once, in the same term, and takes what
-    /// that member knows to be committed for the point up to which reads have to be answered. But how
-    /// far it had committed need not have been durable: it would answer reads from before changes that
-    /// it had acknowledged. Who is elected again commits an entry of its new term before it answers.
+    /// openraft would let a restarted leader resume in the same term, and use its stored commit index as the read
+    /// index. That index need not be durable, so it could serve reads older than writes that it acknowledged. A
+    /// re-elected leader first commits an entry in its new term.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let store = Arc::clone(&self.store);
         let vote =
@@ -271,8 +267,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        // Only a hint that saves waiting for a leader after a restart, so it need not be synced, nor
-        // cost a write of its own.
+        // Only a hint that speeds up restarts, so it needs neither a sync nor its own write.
         *self.committed.lock() = committed;
         Ok(())
     }
@@ -304,7 +299,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let sync = Sync::Now;
         #[cfg(test)]
         let sync = if flawed(Flaw::AcknowledgesTooEarly) { Sync::Later } else { sync };
-        // The entries are durable once the write is synced; only then the callback says so.
+        // The callback reports durability only after the synced write.
         let written = self
             .write(sync, move |store, batch| {
                 let mut sizes = sizes.lock();
@@ -353,12 +348,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        // openraft says this as soon as it has handed a snapshot to the state machine, which may not
-        // have installed it yet. Entries that were gone by then would be lost in a crash, and those
-        // that came after them would stand behind a hole.
+        // openraft purges as soon as it has handed a snapshot to the state machine, which may not have installed it
+        // yet. A crash would then lose the purged entries and leave a gap in the log.
         self.store.applied_upto(log_id.index).await.map_err(write_error)?;
-        // What is applied was written before this removal into the same write-ahead log, or was durable
-        // before it: if the removal survives a crash, the state does too.
+        // The applied state precedes this removal in the same write-ahead log, or is already durable: if the removal
+        // survives a crash, so does the state.
         self.remove_upto(log_id).await
     }
 }

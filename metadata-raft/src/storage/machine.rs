@@ -1,8 +1,8 @@
-//! The state machine, for openraft: prepares the commands of committed entries on many threads,
-//! applies them one after the other, and writes the changes with the position in one go.
+//! The openraft state machine: verifies the commands of committed entries in parallel, applies them in order, and
+//! writes the changes atomically with the applied index.
 //!
-//! A snapshot is a view of the store, so making one costs nothing but what the store then has to keep;
-//! it is gone when the process ends, and openraft makes another at the next start.
+//! A snapshot is a view of the store, so it is free apart from the data that it pins. It does not survive a restart;
+//! openraft then builds another.
 
 // openraft's errors are large, and rare.
 #![allow(clippy::result_large_err)]
@@ -34,15 +34,15 @@ use crate::storage::types::{
     Entry, LogId, Replies, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
 };
 
-/// Prepared submissions that wait for their entry to be applied, by the bytes they were made of.
+/// Capacity of the prepared cache, in submission bytes.
 const PREPARED_BYTES_MAX: usize = 64 << 20;
-/// How many names of submissions that are gone the cache tolerates beyond those of what it holds.
+/// Slack before stale hashes are pruned from the cache's eviction queue.
 const PREPARED_NAMES_SPARE: usize = 1024;
-/// Preparing fewer commands than this on another thread costs more than it saves.
+/// Smaller batches are not worth another thread.
 const PREPARED_PER_THREAD_MIN: usize = 4;
 
-/// Submissions that were prepared on arrival, so that applying them here does not check the
-/// signature again. Bounded; what falls out is merely prepared again.
+/// Submissions verified on arrival, so that applying them here skips the signature check. Evicted ones are verified
+/// again.
 #[derive(Debug, Default)]
 pub(crate) struct PreparedCache(Mutex<CacheState>);
 
@@ -54,7 +54,7 @@ struct CacheState {
 }
 
 impl PreparedCache {
-    /// Keeps what the submission with these bytes was prepared to.
+    /// Caches a prepared submission under the hash of its bytes.
     pub(crate) fn insert(&self, submission: &[u8], prepared: Prepared) {
         let hash = submission_hash(submission);
         let mut state = self.lock();
@@ -80,7 +80,7 @@ impl PreparedCache {
         let mut state = self.lock();
         let (prepared, bytes) = state.prepared.remove(&hash)?;
         state.bytes -= bytes;
-        // The list also holds names of what was taken; it is cleaned before they are the most of it.
+        // Prune the hashes of removed entries before they dominate the queue.
         if state.order.len() > 2 * state.prepared.len() + PREPARED_NAMES_SPARE {
             let CacheState { prepared, order, .. } = &mut *state;
             order.retain(|hash| prepared.contains_key(hash));
@@ -89,12 +89,11 @@ impl PreparedCache {
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, CacheState> {
-        // Losing entries is harmless, so a panic elsewhere does not matter.
+        // Lock poisoning is harmless: the cache may lose entries.
         self.0.lock()
     }
 }
 
-/// The state machine of one member.
 #[derive(Debug)]
 pub(crate) struct Machine {
     store: Arc<Store>,
@@ -120,7 +119,7 @@ impl Machine {
     }
 }
 
-/// The last snapshot. Clones are the same one.
+/// The latest snapshot. Clones share it.
 #[derive(Clone, Debug, Default)]
 struct CurrentSnapshot(Arc<Mutex<Option<Current>>>);
 
@@ -131,7 +130,7 @@ struct Current {
 }
 
 impl CurrentSnapshot {
-    /// Makes a snapshot of the state as it is now the current one, unless there is a later one.
+    /// Snapshots the current state, unless a later snapshot exists.
     fn renew(&self, store: &Arc<Store>) -> Result<Snapshot, StoreError> {
         let view = View::of(store);
         let last_log_id = view.meta(Meta::Applied, decode_log_id)?.flatten();
@@ -176,8 +175,8 @@ pub(crate) fn replay(
     })
 }
 
-/// Applies entries to the store. One entry may hold many commands. Each is a write of its own, so that all members have a view
-/// of the same revisions.
+/// Applies entries, each of which may hold many commands. Each entry is a separate write, so that all members have
+/// views of the same revisions.
 fn apply_entries(
     store: &Arc<Store>,
     cluster: &ClusterId,
@@ -194,7 +193,7 @@ fn apply_entries(
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => match proposal.commands() {
                 Ok(more) => commands.extend(more),
-                // Every replica meets the same bytes: they were not written by this software.
+                // Every replica sees the same bytes, which this software did not write.
                 Err(error) => {
                     return Err(StorageIOError::apply(log_id, AnyError::new(&error)).into());
                 }
@@ -232,7 +231,7 @@ fn apply_entry(
         #[cfg(test)]
         forget_tombstones(&mut tables, &command);
         let reply = apply(&mut tables, &command).map_err(|error| {
-            // The store is well where it is the program that is too old.
+            // An outdated binary does not mean that the store is faulty.
             if matches!(error, CoreError::LaterVersion { .. }) {
                 store.outdated.get_or_init(|| error.to_string());
             } else {
@@ -249,7 +248,7 @@ fn apply_entry(
     Ok(Replies(replies))
 }
 
-/// The flaw of a state machine that forgets what it has answered.
+/// Injects `Flaw::ForgetsRepeats`: deletes all idempotency records.
 #[cfg(test)]
 fn forget_repeats(tables: &mut Overlay<&Store>) {
     if flawed(Flaw::ForgetsRepeats) {
@@ -260,7 +259,7 @@ fn forget_repeats(tables: &mut Overlay<&Store>) {
     }
 }
 
-/// Does the dear part of applying, in parallel.
+/// Decodes and verifies commands in parallel, which is the costly part of applying.
 fn prepare(cluster: &ClusterId, cache: &PreparedCache, commands: Vec<Command>) -> Vec<Prepared> {
     let one = |command: Command| match &command {
         Command::Submission(bytes) => {
@@ -268,7 +267,7 @@ fn prepare(cluster: &ClusterId, cache: &PreparedCache, commands: Vec<Command>) -
         }
         Command::System(_) => Prepared::new(cluster, command),
     };
-    // The system is asked once: it reads files to tell.
+    // Cached, because `available_parallelism` reads files.
     static THREADS: LazyLock<usize> =
         LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
     let share = commands.len().div_ceil(*THREADS).max(PREPARED_PER_THREAD_MIN);
@@ -362,7 +361,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             });
             let unmarked = |error| StorageIOError::write_snapshot(None, AnyError::new(&error));
             Ok(swapped.map_err(unmarked)??.and_then(|_turn| {
-                // What was replaced is still there, for views that were taken of it.
+                // Existing views keep the replaced tables alive.
                 store.drop_other_rows()?;
                 current.renew(&store)
             }))
@@ -375,7 +374,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-/// Makes a snapshot of the state as it is when it is asked to.
+/// Snapshots the state at the time of each build.
 #[derive(Debug)]
 pub(crate) struct SnapshotBuilder {
     store: Arc<Store>,

@@ -1,4 +1,4 @@
-//! Describes a view as a backup does.
+//! Computes the backup point of a view.
 
 use coffer_metadata_core::{TableError, query};
 use coffer_model::backup::BackupPoint;
@@ -7,7 +7,7 @@ use crate::storage::codec::decode_log_id;
 use crate::storage::store::{Meta, View};
 use crate::storage::types::LogId;
 
-/// The last entry that a view reflects, and its point.
+/// The last entry applied in a view, and its backup point.
 pub(crate) fn point_of(view: &View) -> Result<(LogId, BackupPoint), TableError> {
     let applied =
         view.meta(Meta::Applied, decode_log_id).map_err(|error| TableError(error.to_string()))?;

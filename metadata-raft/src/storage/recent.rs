@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::storage::store::{Store, View};
 
-/// Clients check an answer within seconds. Until then, compaction keeps what the view sees.
+/// Clients check an answer within seconds. Each view pins data against compaction until it expires.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 /// About 20 MiB, and more than ten seconds of the busiest log.
 const VIEWS_MAX: usize = 1 << 15;
@@ -28,7 +28,7 @@ struct Kept {
 }
 
 impl Recent {
-    /// Keeps the current state. Only the state machine calls this, between entries.
+    /// Retains a view of the current state. Only the state machine calls this, between entries.
     pub(crate) fn keep(&self, store: &Arc<Store>) -> Result<(), TableError> {
         let revision = query::revision(&**store)?;
         if self.0.lock().back().is_none_or(|last| last.revision < revision) {
@@ -50,12 +50,12 @@ impl Recent {
         drop(dropped);
     }
 
-    /// Drops all views, which would keep the tables that a snapshot has replaced.
+    /// Drops all views, which would otherwise pin the tables that a snapshot has replaced.
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }
 
-    /// The latest revision that was kept.
+    /// The latest retained revision.
     pub(crate) fn latest(&self) -> u64 {
         self.0.lock().back().map_or(0, |last| last.revision)
     }
@@ -66,7 +66,7 @@ impl Recent {
         Some(Arc::clone(&views[at].view))
     }
 
-    /// For at least this long, the log has been longer than `revision`.
+    /// A lower bound on how long ago `revision` was superseded.
     pub(crate) fn superseded_for(&self, revision: u64) -> Duration {
         let views = self.0.lock();
         let next = views.get(views.partition_point(|it| it.revision <= revision));

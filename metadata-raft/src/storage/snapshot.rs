@@ -1,9 +1,9 @@
-//! A state on its way from one member to another: all rows of all tables, from one moment, in pieces
-//! of bounded size. Nothing holds the whole of it: the sender reads from a view of its store, the
-//! receiver writes into tables of its own that nobody reads until everything was there and was right.
+//! Snapshot streaming: all rows of all tables from one view, in pieces of bounded size. Neither side holds the whole
+//! snapshot in memory. The receiver writes to staging tables, which are not read until the stream is complete and
+//! verified.
 //!
-//! What goes over the wire is drawn in `docs/formats/raft-store.md`: a header, pieces of the rows, an
-//! end with their number and a hash of everything before it.
+//! The stream is a header, pieces of rows, and a trailer with the row count and a hash. See
+//! `docs/formats/raft-store.md`.
 
 use std::sync::Arc;
 
@@ -19,28 +19,26 @@ use crate::storage::codec::{LogIdForm, StoredMembershipForm, VoteForm};
 use crate::storage::store::{Staging, Store, StoreError, View};
 use crate::storage::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 
-/// The version of everything in a snapshot's stream, rows included.
+/// Version of the stream format, including its rows.
 const VERSION: u8 = 1;
-/// The bytes of rows in one message. Rows are cut wherever a piece is full.
+/// Row bytes per message. Rows may span pieces.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
-/// The longest row there can be. What a row holds came in one log entry, and that fits into a message
-/// of 6 MiB.
+/// Generous bound on a row: its data came in one log entry, which fits in a 6 MiB message.
 const ROW_BYTES_MAX: usize = 16 << 20;
-/// A table's number and the lengths of key and value stand before each row.
+/// A row's header: table number, key length and value length.
 const ROW_HEAD_BYTES: usize = 9;
-/// What a hash of a stream is under.
 const HASH_DOMAIN: &str = "coffer/v1/member/snapshot";
 
-/// A snapshot, as openraft hands it around.
+/// The snapshot type passed through openraft.
 #[derive(Debug)]
 pub(crate) enum SnapshotData {
-    /// This member's state at some moment, to be sent.
+    /// A view of this member's state, to be sent.
     Own(Arc<View>),
-    /// Another member's, to be installed.
+    /// A received snapshot, to be installed.
     Received(Received),
 }
 
-/// Why a snapshot is not taken.
+/// Why a snapshot is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
     #[error("unsupported snapshot version {0}")]
@@ -60,13 +58,13 @@ pub(crate) enum SnapshotError {
     Store(#[from] StoreError),
 }
 
-/// What stands before the rows.
+/// The first message of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
     pub(crate) cluster: ClusterId,
-    /// In whose name it is sent.
+    /// The sender's vote.
     pub(crate) vote: Vote,
-    /// Up to where the rows reflect the log.
+    /// The last log entry that the snapshot covers.
     pub(crate) last: LogId,
     pub(crate) membership: StoredMembership,
 }
@@ -94,7 +92,7 @@ fn decode_part(bytes: &[u8]) -> Result<Part, SnapshotError> {
     }
 }
 
-/// A hash of all messages so far, one after the other.
+/// Extends the stream's hash chain with a message.
 fn chained(before: &Hash, message: &[u8]) -> Hash {
     Hash::of(HASH_DOMAIN, &[before.as_bytes().as_slice(), message].concat())
 }
@@ -109,7 +107,7 @@ impl Header {
         })
     }
 
-    /// Reads the first message of a stream, which has to be of this cluster.
+    /// Decodes the first message of a stream and checks its cluster ID.
     pub(crate) fn decode(message: &[u8], own: &ClusterId) -> Result<Self, SnapshotError> {
         let Part::Header { cluster, vote, last, membership } = decode_part(message)? else {
             return Err(SnapshotError::Damaged("missing header"));
@@ -129,7 +127,7 @@ impl Header {
     }
 }
 
-/// Hands the messages of a stream to `send`, one after the other, for as long as it wants more.
+/// Passes the messages of a stream to `send` until it returns false.
 pub(crate) fn stream(
     header: &Header,
     view: &View,
@@ -150,7 +148,7 @@ pub(crate) fn stream(
             let found = view.rows(table, &from, PIECE_BYTES)?;
             let Some((last, _)) = found.last() else { break };
             from.clone_from(last);
-            // The least key after it.
+            // The smallest key after `last`.
             from.push(0);
             for (key, value) in &found {
                 rows += 1;
@@ -184,7 +182,7 @@ fn put_row(piece: &mut Vec<u8>, table: Table, key: &[u8], value: &[u8]) -> Resul
     Ok(())
 }
 
-/// A row at the beginning of `bytes`, and how long it is there; none if it is not all there.
+/// Parses the first row in `bytes` and returns it with its encoded length. `None` if it is incomplete.
 fn take_row(bytes: &[u8]) -> Result<Option<(Row<'_>, usize)>, SnapshotError> {
     let Some((&[table, key @ .., a, b, c, d], rest)) = bytes.split_first_chunk::<ROW_HEAD_BYTES>()
     else {
@@ -203,7 +201,7 @@ fn take_row(bytes: &[u8]) -> Result<Option<(Row<'_>, usize)>, SnapshotError> {
     Ok(Some((Row { table, key, value }, ROW_HEAD_BYTES + both)))
 }
 
-/// A state this program cannot go on from is not taken.
+/// Rejects a snapshot with an unsupported core version.
 fn check_core_version(row: &[u8]) -> Result<(), SnapshotError> {
     match decode("the version of the state machine", row).map_err(SnapshotError::Malformed)? {
         version if version > CORE_VERSION_MAX => Err(SnapshotError::LaterState(version)),
@@ -217,24 +215,23 @@ struct Row<'a> {
     value: &'a [u8],
 }
 
-/// A snapshot that is being received. What it has written nobody reads; if it is dropped, the next one
-/// or the next start removes it.
+/// A snapshot being received into staging. If it is dropped, the next snapshot or restart removes its rows.
 #[derive(Debug)]
 pub(crate) struct Receiving {
     header: Header,
     staging: Staging,
     hash: Hash,
-    /// The beginning of a row whose rest is still to come: never more than one row and one piece.
+    /// Unparsed bytes: at most one row and one piece.
     rest: Vec<u8>,
     rows: u64,
     last: Option<(Table, Vec<u8>)>,
     ended: bool,
-    /// One is received at a time.
+    /// Ensures that only one snapshot is received at a time.
     turn: Arc<OwnedSemaphorePermit>,
 }
 
 impl Receiving {
-    /// Begins with the header and the message it was read from.
+    /// Starts receiving, given the header and its encoded message.
     pub(crate) fn begin(
         store: &Arc<Store>,
         header: Header,
@@ -253,7 +250,7 @@ impl Receiving {
         })
     }
 
-    /// Takes the next message; says whether it was the last.
+    /// Processes the next message. Returns whether it was the last.
     pub(crate) fn take(&mut self, message: &[u8]) -> Result<bool, SnapshotError> {
         if self.ended {
             return Err(SnapshotError::Damaged("unexpected data after the end"));
@@ -304,7 +301,7 @@ impl Receiving {
         Ok(())
     }
 
-    /// Makes a state of which everything was there durable.
+    /// Checks that the stream is complete, and makes the staged rows durable.
     pub(crate) fn finish(self) -> Result<Received, SnapshotError> {
         if !self.ended {
             return Err(SnapshotError::Damaged("truncated"));
@@ -315,7 +312,7 @@ impl Receiving {
     }
 }
 
-/// A state that is all there and durable, and not this member's yet.
+/// A complete, durable snapshot that is not installed yet.
 #[derive(Debug)]
 pub(crate) struct Received {
     header: Header,
@@ -328,7 +325,7 @@ impl Received {
         &self.header
     }
 
-    /// Makes it this member's, in one step. No other snapshot begins while the caller holds the permit that is returned.
+    /// Installs the snapshot atomically. No other snapshot starts while the caller holds the returned permit.
     pub(crate) fn swap_in(self) -> Result<Arc<OwnedSemaphorePermit>, StoreError> {
         self.staging.swap_in(&self.header.last, &self.header.membership)?;
         Ok(self.turn)

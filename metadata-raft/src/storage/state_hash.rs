@@ -1,4 +1,4 @@
-//! Hashes all tables as of one revision, slowly, for comparison with other members. See `docs/formats/raft-store.md`.
+//! Hashes all tables at one revision, throttled, for comparison with other members. See `docs/formats/raft-store.md`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -19,12 +19,12 @@ const DOMAIN: &str = "coffer/v1/member/state";
 const STEP_BYTES: usize = 1 << 20;
 /// Each pause is this many times as long as the step before it, so hashing takes a quarter of a core.
 const PAUSE_FACTOR: u32 = 3;
-/// Hashes that are computed or kept; each member asks for one at a time.
+/// Maximum running or finished jobs; each member requests one at a time.
 const HASHES_MAX: usize = 16;
 /// Long enough for the caller to collect it. A later comparison of the same revision must read the disk again.
 const RESULT_KEPT_FOR: Duration = Duration::from_secs(30);
 
-/// The hashes that are being computed or were computed last, by revision.
+/// Running and recently finished hash jobs, by revision.
 #[derive(Debug, Default)]
 pub(crate) struct StateHashes(Mutex<BTreeMap<u64, Job>>);
 
@@ -34,7 +34,7 @@ struct Job {
     task: AbortOnDropHandle<()>,
 }
 
-/// How far the hash of a revision is.
+/// The progress of a hash job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Hashing {
     Running,

@@ -1,22 +1,19 @@
-//! One RocksDB per member: the Raft log, Raft's own values, and the tables of the state machine, each
-//! in a column family, all behind one write-ahead log.
+//! A member's RocksDB: column families for the Raft log, Raft metadata and the state machine's tables, sharing one
+//! write-ahead log. The key and value layout is specified in `docs/formats/raft-store.md`.
 //!
-//! Invariants: a vote and a log entry are durable before anybody is told of them; the changes of an
-//! entry and the fact that it was applied are one write. Applied changes are not synced: they stand in
-//! the same write-ahead log as the entries, so the next synced append makes them durable, and what a
-//! crash loses is applied again from the log.
+//! Votes and log entries are durable before they are acknowledged. An entry's changes and the applied index are written
+//! atomically but not synced: the next synced append makes them durable, and anything lost in a crash is replayed from
+//! the log.
 //!
-//! The tables have two generations that take turns: a state that is received as a snapshot is written into the column
-//! families of the other one, which nobody reads, and one synced write makes it the one in force and
-//! removes the entries it stands for. A crash before that write leaves the old state, one after it the
-//! new; the next start removes the rows of the other generation.
+//! The tables alternate between two generations. A snapshot is received into the unused one, and a single synced write
+//! makes it current and purges the entries that it covers. A crash leaves either the old or the new state; the next
+//! start removes the other generation's rows.
 //!
-//! How far the store is durable stands in a file beside it ([`mark`]), so that one that has lost its end is refused.
+//! A separate file ([`mark`]) records how far the store is durable, so that a store that has lost synced writes is
+//! rejected.
 //!
-//! A write that fails poisons the store: what is on the disk is then not known, so nothing more is
-//! written, the member stops, and the next start recovers. So does a read of the tables: the other members have
-//! what cannot be read here. The layout of keys and values is specified
-//! in `docs/formats/raft-store.md`.
+//! A failed write poisons the store, because the disk's contents are then unknown: writes stop, the member exits and
+//! the next start recovers. A failed read does the same, since the other members still have the data.
 
 mod failure;
 mod first_keys;
@@ -61,29 +58,29 @@ use crate::storage::types::{LogId, StoredMembership};
 
 /// The version of the layout of column families, keys and values.
 const FORMAT_VERSION: u16 = 2;
-/// The oldest version that is read. It knew no generations and removed no entries, so all it takes to
-/// go on with such a store is to say that a newer program now writes it.
+/// The oldest readable version. It had no generations and never purged entries, so upgrading it only takes updating the
+/// version number.
 const FORMAT_VERSION_MIN: u16 = 1;
-/// Blob files of a column family are written anew once more than one in so many of their bytes is garbage.
+/// A column family's blob files are rewritten once their garbage exceeds the inverse of this.
 const BLOB_GARBAGE_PART: u64 = 2;
-/// Where they have fewer bytes than this, their garbage is not worth it.
+/// Smaller blob files are not worth collecting.
 const BLOB_FILES_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
-/// How long removing entries waits for them to be applied. Raft says what to remove right after it
-/// handed a snapshot to the state machine, whose part is one write; who takes longer is stuck.
+/// How long to wait for an index to be applied. Raft purges right after handing over a snapshot, whose installation is
+/// one write, so anything longer is a hang.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(30);
-/// The file that says up to where the store is durable.
+/// The file of the durability mark.
 const MARK_FILE: &str = "durable";
 /// The column family of log entries: index (big-endian) → entry.
 const LOG: &str = "raft.log";
-/// The column family of Raft's own values.
+/// The column family of Raft metadata.
 const META: &str = "raft.meta";
-/// What stands before a table's name in the name of its column family.
+/// Prefix of the column families of generation 0.
 const CORE: &str = "core.";
-/// What RocksDB knows of the size of the log: of its own files, and of those of large values.
+/// RocksDB properties that add up to the size of the log, including blob files.
 const LOG_SIZE_PROPERTIES: [&str; 2] = ["rocksdb.estimate-live-data-size", BLOB_FILE_BYTES];
-/// RocksDB's property of the size of its other files.
+/// RocksDB property for the size of SST files.
 const TABLE_FILE_BYTES: &str = "rocksdb.live-sst-files-size";
-/// RocksDB's properties of the sizes of its blob files, and of what in them belongs to no row.
+/// RocksDB properties for the size of blob files and of their garbage.
 const BLOB_FILE_BYTES: &str = "rocksdb.live-blob-file-size";
 const BLOB_GARBAGE_BYTES: &str = "rocksdb.live-blob-file-garbage-size";
 
@@ -100,7 +97,7 @@ mod key {
     pub(super) const RESTORED: &[u8] = b"restored";
 }
 
-/// A value of Raft's own.
+/// A key in the Raft metadata column family.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Meta {
     Vote,
@@ -127,7 +124,7 @@ impl Meta {
     }
 }
 
-/// Column families come and go while the store is open.
+/// Multi-threaded mode, because column families are created and dropped while the store is open.
 type Db = DBWithThreadMode<MultiThreaded>;
 
 type Column<'a> = Arc<BoundColumnFamily<'a>>;
@@ -137,21 +134,20 @@ pub(crate) struct Store {
     db: Db,
     mark: DurableMark,
     cache: Cache,
-    /// The tables in force. Whoever looks up a column family holds the lock, so that it is one of a
-    /// generation that is not dropped meanwhile.
+    /// The current generation. Held during column family lookups, so that it cannot be dropped meanwhile.
     columns: RwLock<Columns>,
-    /// The index up to where the tables reflect the log.
+    /// The last applied log index.
     applied: watch::Sender<Option<u64>>,
-    /// How many states of other members have taken the place of this one's.
+    /// The number of snapshots installed.
     installed: watch::Sender<u64>,
     first_keys: FirstKeys,
     tree_nodes: tree::NodeCache,
-    /// How long synced writes take, once somebody wants to know.
+    /// Sync latency histogram, once registered.
     syncs: OnceLock<Histogram>,
     poison: Poison,
-    /// Why this program is too old to apply the log. Raft may report only that its state machine has stopped.
+    /// Why this binary is too old to apply the log. Raft may report only that its state machine has stopped.
     pub(crate) outdated: OnceLock<String>,
-    /// Makes the next writes fail, for tests: before anything is written, or after.
+    /// Injects write failures in tests.
     #[cfg(test)]
     pub(crate) fault: parking_lot::Mutex<Option<WriteFault>>,
 }
@@ -160,7 +156,7 @@ pub(crate) struct Store {
 #[derive(Debug)]
 struct Columns {
     generation: u64,
-    /// By the table's number.
+    /// Indexed by table number.
     names: Vec<String>,
 }
 
@@ -178,18 +174,18 @@ impl Columns {
         &self.names[usize::from(table as u8)]
     }
 
-    /// Those that a snapshot is received into, and that come into force with it. Two generations take turns.
+    /// The other generation, into which a snapshot is received.
     fn next(&self) -> Self {
         Self::of(self.generation ^ 1)
     }
 }
 
-/// Whether a column family is one of tables, of whatever generation.
+/// Whether a column family holds a state machine table, in any generation.
 fn is_of_tables(name: &str) -> bool {
     generation_of(name).is_some()
 }
 
-/// The generation of a column family of tables.
+/// The generation of a table's column family.
 fn generation_of(name: &str) -> Option<u64> {
     if name.starts_with(CORE) {
         return Some(0);
@@ -198,12 +194,12 @@ fn generation_of(name: &str) -> Option<u64> {
     generation.parse().ok()
 }
 
-/// How much of the Raft log there is, about.
+/// The approximate extent of the Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogExtent {
     pub(crate) first: u64,
     pub(crate) last: u64,
-    /// As it stands on the disk.
+    /// Size on disk.
     pub(crate) bytes: u64,
 }
 
@@ -213,17 +209,17 @@ pub(crate) struct LogExtent {
 pub(crate) enum WriteFault {
     /// Nothing was written.
     NotDone,
-    /// Everything was written, and reported as failed.
+    /// The write succeeded but was reported as failed.
     DoneButReported,
 }
 
 impl Store {
-    /// Whether there is a store in `path`, made or half made.
+    /// Whether `path` contains a store, even a partly created one.
     pub(crate) fn exists(path: &Path) -> bool {
         path.join("CURRENT").exists()
     }
 
-    /// Opens the store in `path`, or makes it for this member of this cluster.
+    /// Opens the store in `path`, or creates it for this member and cluster.
     pub(crate) fn open(
         path: &Path,
         cluster: &ClusterId,
@@ -231,8 +227,7 @@ impl Store {
     ) -> Result<Arc<Self>, StoreError> {
         let opening = |source| StoreError::Open { path: path.to_owned(), source };
         let (options, cache) = (database_options(), block_cache());
-        // RocksDB wants to be told of all column families there are; which generation is in force
-        // stands in one of them.
+        // RocksDB must be opened with all existing column families. The current generation is recorded in one of them.
         let found = match Self::exists(path) {
             true => Db::list_cf(&options, path).map_err(opening)?,
             false => Vec::new(),
@@ -240,7 +235,7 @@ impl Store {
         let mut names: BTreeSet<String> = found.into_iter().collect();
         names.remove("default");
         names.extend([LOG.to_owned(), META.to_owned()]);
-        // A log that has lost its end looks like one that ends there, and opening it would make it one.
+        // Check read-only first: opening a truncated write-ahead log for writing would make the loss permanent.
         let mark = DurableMark::open(&path.join(MARK_FILE))?;
         if let Some(durable) = mark.durable() {
             let looked =
@@ -250,8 +245,8 @@ impl Store {
                 return Err(StoreError::Shortened { path: path.to_owned(), durable, found });
             }
         }
-        // All tables are made here, also those of the next generation: for each that is made later, RocksDB writes down
-        // the options of all, and reads them again.
+        // Create both generations now: for each column family created later, RocksDB rewrites and rereads the options
+        // of all.
         let generations: BTreeSet<u64> =
             names.iter().filter_map(|name| generation_of(name)).collect();
         if generations.len() < 2 {
@@ -281,7 +276,7 @@ impl Store {
         let generation = store.meta(Meta::Generation, decode_generation)?.unwrap_or(0);
         let columns = Columns::of(generation);
         store.check_core_version(&columns)?;
-        // Rows that are not in force were being received when the process ended, or were just replaced.
+        // Rows in the other generation are left over from an interrupted or just installed snapshot.
         let next = columns.next();
         for name in names.iter().filter(|name| is_of_tables(name)) {
             let is_spare = next.names.contains(name) && !store.has_rows(name)?;
@@ -296,7 +291,7 @@ impl Store {
         Ok(Arc::new(store))
     }
 
-    /// Notes at the first start whose store this is, and checks it at every later one.
+    /// Records the store's owner at the first start, and verifies it afterwards.
     fn claim(&self, path: &Path, cluster: &ClusterId, member: MemberId) -> Result<(), StoreError> {
         let write = |is_new: bool| {
             let mut batch = WriteBatch::default();
@@ -326,7 +321,7 @@ impl Store {
         if version < FORMAT_VERSION { write(false) } else { Ok(()) }
     }
 
-    /// A program that does not have the version of the state machine in force must not touch the state.
+    /// Rejects a state whose core version this binary does not support.
     fn check_core_version(&self, columns: &Columns) -> Result<(), StoreError> {
         let what = "the version of the state machine";
         let Some(column) = self.db.cf_handle(columns.name(Table::Meta)) else { return Ok(()) };
@@ -342,29 +337,28 @@ impl Store {
         &self.poison
     }
 
-    /// Whether the store began empty and may still lack what was committed before it was made.
+    /// Whether the store started empty and may still lack entries committed before its creation.
     pub(crate) fn is_catching_up(&self) -> Result<bool, StoreError> {
         Ok(self.read("whether the member catches up", key::CATCHING_UP)?.is_some())
     }
 
-    /// Notes durably that the store lacks nothing that was committed before it was made.
+    /// Durably records that the store has caught up.
     pub(crate) fn note_caught_up(&self) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.delete_cf(&self.family(META), key::CATCHING_UP);
         self.write(batch, Sync::Now)
     }
 
-    /// Changes whenever the state of another member has taken the place of this one's.
+    /// Changes whenever a snapshot is installed.
     pub(crate) fn installed(&self) -> watch::Receiver<u64> {
         self.installed.subscribe()
     }
 
-    /// Up to where the tables reflect the log.
     pub(crate) fn applied_index(&self) -> Option<u64> {
         *self.applied.borrow()
     }
 
-    /// One of Raft's own values.
+    /// Reads and decodes a Raft metadata value.
     pub(crate) fn meta<T>(
         &self,
         meta: Meta,
@@ -374,7 +368,7 @@ impl Store {
         read(&bytes).map(Some).map_err(|error| damaged("a Raft value", error))
     }
 
-    /// Adds one of Raft's own values to a batch.
+    /// Adds a Raft metadata value to a batch.
     pub(crate) fn put_meta(&self, batch: &mut WriteBatch, meta: Meta, value: &[u8]) {
         batch.put_cf(&self.family(META), meta.key(), value);
     }
@@ -384,13 +378,13 @@ impl Store {
         batch.put_cf(&self.family(LOG), index.to_be_bytes(), entry);
     }
 
-    /// Adds the removal of the log entries from..to to a batch.
+    /// Adds the removal of the log entries in `from..to` to a batch.
     pub(crate) fn remove_entries(&self, batch: &mut WriteBatch, from: u64, to: u64) {
         batch.delete_range_cf(&self.family(LOG), from.to_be_bytes(), to.to_be_bytes());
     }
 
-    /// Gives back the room of entries that were removed: whole files of them, whatever views of older moments there
-    /// are, for no view looks at the log.
+    /// Reclaims the space of purged entries by deleting whole files. This ignores RocksDB snapshots, which is safe
+    /// because views never read the Raft log.
     pub(crate) fn give_back_entries(&self, upto: u64) -> Result<(), StoreError> {
         self.refuse_if_poisoned()?;
         let (from, to) = (0u64.to_be_bytes(), upto.to_be_bytes());
@@ -398,13 +392,13 @@ impl Store {
         self.guarded(|| self.db.delete_file_in_range_cf(&log, from, to).map_err(Failure::from))
     }
 
-    /// Writes large values anew where too much of what their files hold is of rows that were replaced or removed
-    /// ([`BLOB_GARBAGE_PART`]). It takes as long as writing what is left does, and one of two compactions meanwhile.
+    /// Rewrites the blob files of column families with too much garbage ([`BLOB_GARBAGE_PART`]). Takes as long as
+    /// writing the live data, and occupies one of the two compaction threads.
     ///
-    /// RocksDB would do it by the way, but then it copies values with every compaction of their keys, which is what
-    /// they are kept apart for; or where the oldest files are mostly garbage, which says nothing of the others.
+    /// RocksDB's automatic blob collection either copies values on every compaction, which defeats key-value
+    /// separation, or looks only at the oldest files.
     ///
-    /// Says whether it came to something: not where there is no room for what is written anew.
+    /// Returns false if a rewrite freed nothing, for example for lack of disk space.
     pub(crate) fn collect_garbage(&self) -> Result<bool, StoreError> {
         let mut is_in_vain = false;
         let names = self.columns.read().names.clone();
@@ -419,11 +413,11 @@ impl Store {
                 continue;
             }
             self.refuse_if_poisoned()?;
-            // A table that another state has replaced meanwhile takes no options any more, and needs none.
+            // Setting options fails on a table that a snapshot has replaced meanwhile, which needs no collection.
             let collect = |enabled| {
                 self.db.set_options_cf(&column, &[("enable_blob_garbage_collection", enabled)])
             };
-            tracing::info!(table = name, garbage, all, "large values are written anew");
+            tracing::info!(table = name, garbage, all, "rewriting blob files");
             if collect("true").is_err() {
                 continue;
             }
@@ -432,7 +426,7 @@ impl Store {
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
             self.db.compact_range_cf_opt(&column, None::<&[u8]>, None::<&[u8]>, &options);
             if let Err(error) = collect("false") {
-                tracing::debug!(table = name, %error, "it goes on by itself");
+                tracing::debug!(table = name, %error, "cannot disable blob garbage collection");
             }
             let is_there = self.db.cf_handle(name).is_some();
             is_in_vain |= is_there && bytes(BLOB_GARBAGE_BYTES)? >= garbage;
@@ -440,7 +434,7 @@ impl Store {
         Ok(!is_in_vain)
     }
 
-    /// Ends what RocksDB does by itself, so that nobody has to wait for it when it is closed.
+    /// Cancels flushes and compactions, so that closing does not wait for them.
     pub(crate) fn cancel_background_work(&self) {
         self.db.cancel_all_background_work(false);
     }
@@ -460,8 +454,7 @@ impl Store {
         }
     }
 
-    /// The entries from..to that are there, in order, until `bytes_max` is reached; at least one, if
-    /// there is one.
+    /// The stored entries in `from..to`, limited to `bytes_max` but at least one if any exist.
     pub(crate) fn entries(
         &self,
         from: u64,
@@ -495,7 +488,7 @@ impl Store {
             .map_err(|error| self.unread("the Raft log", error))
     }
 
-    /// How much of the log there is; none if there is nothing.
+    /// The extent of the Raft log; `None` if it is empty.
     pub(crate) fn log_extent(&self) -> Result<Option<LogExtent>, StoreError> {
         let log = self.family(LOG);
         let edge = |mode| -> Result<Option<u64>, StoreError> {
@@ -519,12 +512,12 @@ impl Store {
         Ok(Some(LogExtent { first, last, bytes }))
     }
 
-    /// Tells those who wait that the tables reflect the log up to here.
+    /// Publishes the applied index to waiters.
     pub(crate) fn note_applied(&self, index: u64) {
         self.applied.send_replace(Some(index));
     }
 
-    /// Waits until the tables reflect the log up to here; not for ever.
+    /// Waits, with a timeout, until `index` is applied.
     pub(crate) async fn applied_upto(&self, index: u64) -> Result<(), StoreError> {
         let mut applied = self.applied.subscribe();
         let reached = timeout(APPLIED_TIMEOUT, applied.wait_for(|at| *at >= Some(index)));
@@ -535,8 +528,7 @@ impl Store {
         if reached { Ok(()) } else { Err(StoreError::NotApplied { index }) }
     }
 
-    /// Makes room for a state that is going to be received. Only one may be received at a time: what
-    /// was left of another is removed.
+    /// Prepares the staging tables for a snapshot, removing any leftovers. Only one snapshot may be staged at a time.
     pub(crate) fn begin_staging(self: &Arc<Self>) -> Result<Staging, StoreError> {
         self.drop_other_rows()?;
         let next = self.next_columns();
@@ -544,10 +536,10 @@ impl Store {
         Ok(Staging { store: Arc::clone(self), columns: next })
     }
 
-    /// Removes all rows but those in force: those being received, and those replaced last. Tables without rows stay
-    /// for the next snapshot, as it takes RocksDB long to make and to remove one.
+    /// Drops the other generation's rows. Empty tables are kept for the next snapshot, because creating and dropping
+    /// column families is slow.
     pub(crate) fn drop_other_rows(&self) -> Result<(), StoreError> {
-        // Held, so that what is dropped does not come into force meanwhile.
+        // Held so that the generations cannot swap meanwhile.
         let columns = self.columns.read();
         for name in columns.next().names {
             if self.has_rows(&name)? {
@@ -557,7 +549,7 @@ impl Store {
         Ok(())
     }
 
-    /// Whether there is a column family of this name, and something in it.
+    /// Whether a column family exists and is not empty.
     fn has_rows(&self, name: &str) -> Result<bool, StoreError> {
         let Some(column) = self.db.cf_handle(name) else { return Ok(false) };
         let first = self.db.iterator_cf(&column, IteratorMode::Start).next().transpose();
@@ -585,14 +577,14 @@ impl Store {
         self.columns.read().next()
     }
 
-    /// Writes a batch, all or nothing. With [`Sync::Now`] it and everything written before it is
-    /// durable afterwards. After a failure nothing more is written.
+    /// Writes a batch atomically. With [`Sync::Now`], it and all earlier writes are durable on return. A failure
+    /// poisons the store.
     pub(crate) fn write(&self, batch: WriteBatch, sync: Sync) -> Result<(), StoreError> {
         self.refuse_if_poisoned()?;
         let mut options = WriteOptions::default();
         options.set_sync(sync == Sync::Now);
-        // Each change of the batch gets a number behind this one. Where there is none, nothing is said: the last
-        // number may be of something that is written without the log.
+        // Each change in the batch gets a sequence number after the latest. An empty batch must not raise the mark: the
+        // latest number may belong to a write that bypassed the write-ahead log.
         let changes = batch.len() as u64;
         let durable = self.db.latest_sequence_number().saturating_add(changes);
         self.guarded(|| {
@@ -606,13 +598,13 @@ impl Store {
         })
     }
 
-    /// Has the time of each synced write counted.
+    /// Records the latency of synced writes in a histogram.
     pub(crate) fn time_syncs(&self, syncs: Histogram) {
-        // It is asked for once, when the member starts.
+        // Called once, at startup.
         let _ = self.syncs.set(syncs);
     }
 
-    /// How many bytes the store has on the disk, but for its write-ahead log.
+    /// The store's size on disk, excluding the write-ahead log.
     pub(crate) fn bytes(&self) -> u64 {
         let names = self.columns.read().names.clone();
         let columns = names.iter().map(String::as_str).chain([LOG, META]);
@@ -625,7 +617,7 @@ impl Store {
         bytes.sum()
     }
 
-    /// Makes it durable up to where the store is, so that a power failure leaves the mark little behind the store.
+    /// Syncs the durability mark, so that it lags the store only slightly after a power failure.
     pub(crate) fn sync_mark(&self) -> Result<(), StoreError> {
         self.refuse_if_poisoned()?;
         self.guarded(|| self.mark.sync().map_err(Failure::of_disk))
@@ -637,8 +629,7 @@ impl Store {
         self.guarded(|| self.db.flush_wal(true).map_err(Failure::from))
     }
 
-    /// Hands what is not synced to the system, as a process may at any time, so that a simulated crash can keep
-    /// some of it.
+    /// Flushes the write-ahead log without syncing, so that a simulated crash can keep part of it.
     #[cfg(test)]
     pub(crate) fn write_out(&self) {
         self.db.flush_wal(false).expect("the disk of a test does not fail by itself");
@@ -670,7 +661,7 @@ impl Store {
         })
     }
 
-    /// Something cannot be read: the member must not go on. Gives what went wrong.
+    /// Poisons the store after a read failure, and returns the reason.
     fn read_failed(&self, error: rocksdb::Error) -> String {
         let failure = Failure::from(error);
         let reason = failure.reason.clone();
@@ -706,7 +697,7 @@ impl fmt::Debug for Store {
     }
 }
 
-/// A state that is being received: tables of the next generation, which nobody reads yet.
+/// The next generation's tables, while a snapshot is received into them.
 #[derive(Debug)]
 pub(crate) struct Staging {
     store: Arc<Store>,
@@ -714,8 +705,8 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
-    /// Writes rows. They need no write-ahead log: [`Staging::flush`] makes them durable, and what a
-    /// crash leaves before it is thrown away.
+    /// Writes rows without the write-ahead log. [`Staging::flush`] makes them durable, and a crash before that discards
+    /// them.
     pub(crate) fn put<'a>(
         &self,
         rows: impl Iterator<Item = (Table, &'a [u8], &'a [u8])>,
@@ -740,9 +731,8 @@ impl Staging {
         self.store.guarded(flush)
     }
 
-    /// Makes the received state, which has to be flushed, the member's own, and removes the entries it
-    /// stands for. The tables that were in force are still there for views that were taken of them;
-    /// [`Store::drop_other_rows`] removes them.
+    /// Makes the flushed staging tables current, and purges the entries that they cover. [`Store::drop_other_rows`]
+    /// then removes the previous tables, which existing views keep alive.
     pub(crate) fn swap_in(
         self,
         last: &LogId,
@@ -758,7 +748,7 @@ impl Staging {
         {
             let mut columns = store.columns.write();
             if next.names.iter().any(|name| store.db.cf_handle(name).is_none()) {
-                let reason = "it was removed before it came into force".to_owned();
+                let reason = "it was removed before it was installed".to_owned();
                 return Err(StoreError::Read { what: "the received state", reason });
             }
             // The commit point: a crash before it leaves the old state, one after it the new.
@@ -776,9 +766,9 @@ impl Staging {
 /// When a write is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Sync {
-    /// When it returns.
+    /// Before the write returns.
     Now,
-    /// With the next write that is synced.
+    /// With the next synced write.
     Later,
 }
 
@@ -786,8 +776,7 @@ fn damaged(what: &'static str, error: impl fmt::Display) -> StoreError {
     StoreError::Read { what, reason: error.to_string() }
 }
 
-/// The state as it is now. Only the state machine, which alone changes it, may look at it this way;
-/// everybody else takes a [`View`].
+/// Reads the live state. Only the state machine, the sole writer, may do this; all other readers use a [`View`].
 impl Tables for Store {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         self.db.get_cf(&self.column(table), key).map_err(|error| self.unreadable(error))
@@ -829,8 +818,7 @@ fn scan<'a, D: rocksdb::DBAccess + 'a>(
         .collect()
 }
 
-/// One moment, with the column families of the tables that were in force at it: they live for as long
-/// as somebody holds them.
+/// A RocksDB snapshot, with handles that keep its generation's column families alive.
 struct Pinned<'a> {
     snapshot: SnapshotWithThreadMode<'a, Db>,
     columns: Vec<Column<'a>>,
@@ -841,7 +829,7 @@ impl<'a> Pinned<'a> {
     fn of(store: &'a Store) -> Self {
         let columns = store.columns.read();
         Self {
-            // Within the lock, so that moment and generation go together.
+            // Taken under the lock, so that snapshot and generation match.
             snapshot: store.db.snapshot(),
             columns: columns.names.iter().map(|name| store.family(name)).collect(),
             meta: store.family(META),
@@ -861,16 +849,16 @@ self_cell::self_cell!(
     }
 );
 
-/// The state as it was at one moment. It keeps the store open for as long as it lives.
+/// A consistent point-in-time view of the state. It keeps the store open.
 pub(crate) struct View(PinnedStore);
 
 impl View {
-    /// The state as it is now.
+    /// Takes a view of the current state.
     pub(crate) fn of(store: &Arc<Store>) -> Self {
         Self(PinnedStore::new(Arc::clone(store), |store| Pinned::of(store)))
     }
 
-    /// One of Raft's own values at that moment.
+    /// Reads a Raft metadata value in this view.
     pub(crate) fn meta<T>(
         &self,
         meta: Meta,
@@ -884,8 +872,8 @@ impl View {
         read(&bytes).map(Some).map_err(|error| damaged(what, error))
     }
 
-    /// The rows of a table from `from` on, in order, until `bytes_max` is reached; at least one, if
-    /// there is one. They are read once, to be sent away, so they push nothing out of the cache.
+    /// The rows of a table from `from` onwards, until `bytes_max` is reached; at least one if any exist. Bypasses the
+    /// block cache, because each row is read only once.
     pub(crate) fn rows(
         &self,
         table: Table,
@@ -933,7 +921,7 @@ impl Tables for View {
     }
 }
 
-/// Every row there is, for tests.
+/// All rows of all tables, for tests.
 #[cfg(test)]
 pub(crate) fn all_rows(view: &View) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
     let rows = |table| view.rows(table, &[], usize::MAX).expect("the store can be read");

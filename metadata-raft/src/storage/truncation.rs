@@ -1,9 +1,8 @@
-//! How long the Raft log may become, and what is removed then.
+//! Raft log compaction.
 //!
-//! Each member does it for itself: when its log is too long it makes a snapshot, which costs nothing
-//! (it is a view of the store), and has openraft remove the entries the snapshot stands for, but for a
-//! tail. From the tail a member that was away shortly catches up; one that was away longer is sent the
-//! snapshot. The kept log of bundles is a table of the state and loses nothing by this.
+//! Each member compacts independently. When its log is too long it takes a snapshot, which is only a view of the store,
+//! and has openraft purge the covered entries except for a tail. A member that was briefly down catches up from the
+//! tail; otherwise it is sent the snapshot. The operation log is a table in the state and is not affected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,26 +17,24 @@ use crate::config::LogLimits;
 use crate::storage::log::LogStore;
 use crate::storage::types::Raft;
 
-/// While a member is sent a snapshot, what comes after that is kept for it, up to so many times what the log may
-/// have otherwise; else a group that works hard would have to send it another one, again and again.
+/// While a snapshot is being sent, the log may grow to this multiple of its limits to keep the entries after it. A busy
+/// group would otherwise have to send one snapshot after another.
 const WHILE_SENDING: u64 = 4;
-/// How long a member may take to fetch the entries that came after its snapshot.
+/// How long the entries after a sent snapshot are kept for its receiver.
 const CATCH_UP: Duration = Duration::from_secs(60);
-/// How often the log is looked at. It grows by some tens of megabytes in that time, at most.
+/// How often the log size is checked. It grows by at most some tens of megabytes in that time.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How old a snapshot may become. It is a view of the state, for which the store keeps everything that was changed or
-/// purged since.
+/// Maximum age of a snapshot, which pins everything changed or purged since.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(600);
-/// How long making a snapshot may take. It is a matter of milliseconds; who takes longer is stuck, and
-/// is asked again at the next look.
+/// Building a snapshot takes milliseconds. After this timeout, the next check retries.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sizes are counted for this many entries together,
+/// Maximum entries per span.
 const SPAN_ENTRIES: u64 = 256;
-/// or this many bytes.
+/// Size at which a span is closed.
 const SPAN_BYTES: u64 = 1 << 20;
 
-/// When the log is cut, and how much of it stays.
+/// When the log is truncated, and how much is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogPolicy {
     pub(crate) entries_max: u64,
@@ -51,8 +48,7 @@ impl LogPolicy {
     #[cfg(test)]
     pub(crate) const STANDARD: Self = Self::of(LogLimits::STANDARD);
 
-    /// Half of what there may be is kept of what could be removed: what a member misses that is away for some
-    /// minutes, for an upgrade of its machine say.
+    /// Keeps half of the limit: enough for a member that is down for some minutes, such as during a host upgrade.
     pub(crate) const fn of(limits: LogLimits) -> Self {
         Self {
             entries_max: limits.entries_max,
@@ -64,7 +60,7 @@ impl LogPolicy {
     }
 }
 
-/// Entries that stand next to each other, and their bytes.
+/// A run of consecutive entries and their total size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Span {
     first: u64,
@@ -72,14 +68,14 @@ struct Span {
     bytes: u64,
 }
 
-/// Where in the log how many bytes are. Never less than there are, as far as it was told.
+/// Sizes of ranges of the log. Rounds up when spans are partly removed.
 #[derive(Debug, Default)]
 pub(crate) struct LogSizes {
     spans: VecDeque<Span>,
 }
 
 impl LogSizes {
-    /// A log that was there already, as if all its entries were of one size.
+    /// Estimates an existing log, assuming that its entries are of equal size.
     pub(crate) fn estimated(first: u64, last: u64, bytes: u64) -> Self {
         let count = last.saturating_sub(first).saturating_add(1);
         let mut spans = VecDeque::new();
@@ -95,7 +91,6 @@ impl LogSizes {
         Self { spans }
     }
 
-    /// All of them.
     pub(crate) fn bytes(&self) -> u64 {
         self.spans.iter().map(|span| span.bytes).sum()
     }
@@ -114,7 +109,7 @@ impl LogSizes {
         }
     }
 
-    /// The entries from `index` on were removed.
+    /// Records the removal of the entries from `index` onwards.
     pub(crate) fn truncated(&mut self, index: u64) {
         while self.spans.back().is_some_and(|span| span.first >= index) {
             self.spans.pop_back();
@@ -124,7 +119,7 @@ impl LogSizes {
         }
     }
 
-    /// The entries up to `index` were removed.
+    /// Records the removal of the entries up to `index`.
     pub(crate) fn purged(&mut self, index: u64) {
         while self.spans.front().is_some_and(|span| span.last <= index) {
             self.spans.pop_front();
@@ -134,9 +129,8 @@ impl LogSizes {
         }
     }
 
-    /// Up to where entries are to be removed; none if there is no need. Nothing beyond `applied` ever
-    /// is, and nothing beyond `sent`, the last entry of a snapshot that is on its way, unless the log gets far too
-    /// long.
+    /// The last index to purge, or `None` if the log is within its limits. Never exceeds `applied`, nor `sent`, the
+    /// last entry of a snapshot in flight, unless the log is far over its limits.
     pub(crate) fn cut(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
         let first = self.spans.front()?.first;
         let entries = applied.checked_sub(first)?.saturating_add(1);
@@ -150,7 +144,7 @@ impl LogSizes {
         }
         let sent = sent.filter(|_| is_within(WHILE_SENDING)).unwrap_or(u64::MAX);
         let by_entries = applied.checked_sub(policy.kept_entries);
-        // From the end of the log back, as long as the bytes fit.
+        // Keep as many spans from the end as fit in `kept_bytes`.
         let mut kept = 0u64;
         let too_many = self.spans.iter().rev().find(|span| {
             kept = kept.saturating_add(span.bytes);
@@ -161,8 +155,7 @@ impl LogSizes {
     }
 }
 
-/// Snapshots that are on their way to members, or were a moment ago, by the last entry they stand for. Clones are
-/// the same ones.
+/// The last index of each snapshot that is in flight or was sent recently. Clones share it.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Sent(Arc<Mutex<BTreeMap<MemberId, Sending>>>);
 
@@ -172,7 +165,7 @@ struct Sending {
     ended: Option<Instant>,
 }
 
-/// A snapshot is being sent for as long as this is held.
+/// Marks a snapshot as in flight until dropped.
 #[must_use]
 pub(crate) struct OnItsWay {
     sent: Sent,
@@ -193,7 +186,7 @@ impl Sent {
         OnItsWay { sent: self.clone(), to }
     }
 
-    /// The first of those entries.
+    /// The lowest last index of those snapshots.
     fn first(&self) -> Option<u64> {
         let mut all = self.lock();
         all.retain(|_, sending| sending.ended.is_none_or(|ended| ended.elapsed() < CATCH_UP));
@@ -205,7 +198,7 @@ impl Sent {
     }
 }
 
-/// Keeps the log of one member short.
+/// The log compaction task.
 pub(crate) struct Truncation {
     pub(crate) sent: Sent,
     pub(crate) raft: Raft,
@@ -214,7 +207,7 @@ pub(crate) struct Truncation {
 }
 
 impl Truncation {
-    /// Runs until it is told to stop, or Raft has.
+    /// Runs until cancelled or until Raft stops.
     pub(crate) async fn watch(self, stop: CancellationToken) {
         let mut look = tokio::time::interval(self.policy.look_every);
         let mut renewed = Instant::now();
@@ -238,7 +231,7 @@ impl Truncation {
         }
     }
 
-    /// Has a later snapshot take the place of one there is.
+    /// Replaces an outdated snapshot.
     async fn renew(&self) {
         let (applied, made) = {
             let metrics = self.raft.metrics();
@@ -246,7 +239,7 @@ impl Truncation {
             (metrics.last_applied, metrics.snapshot)
         };
         if made.is_some() && made < applied {
-            // It is asked for again if this came to nothing.
+            // Retried in the next period on failure.
             let _ = self.raft.trigger().snapshot().await;
         }
     }
@@ -256,7 +249,7 @@ impl Truncation {
         let Some(upto) = self.log.cut(applied.index, self.sent.first(), &self.policy) else {
             return;
         };
-        // Raft removes nothing that is not in a snapshot.
+        // Raft purges only entries that a snapshot covers.
         if self.raft.trigger().snapshot().await.is_err() {
             return;
         }
@@ -266,7 +259,7 @@ impl Truncation {
             tracing::warn!(%error, "cannot truncate the Raft log yet");
             return;
         }
-        // On a leader that is just sending these entries it is done a little later.
+        // A leader defers the purge while it is replicating these entries.
         if self.raft.trigger().purge_log(upto).await.is_ok() {
             tracing::info!(upto, applied = applied.index, "the Raft log is cut");
         }
@@ -299,18 +292,18 @@ mod tests {
         for (last, applied, expected) in [
             (999, 999, None),
             (1000, 1000, Some(700)),
-            // Not more than what is applied counts, or goes.
+            // Only applied entries count, or are purged.
             (5000, 999, None),
             (5000, 2000, Some(1700)),
         ] {
             assert_eq!(log(0..=last, 10).cut(applied, None, &POLICY), expected, "{last} {applied}");
         }
         assert_eq!(LogSizes::default().cut(1 << 40, None, &POLICY), None);
-        // Right after a cut there is nothing to do.
+        // Nothing to do right after a purge.
         let mut sizes = log(0..=1000, 10);
         sizes.purged(700);
         assert_eq!(sizes.cut(1000, None, &POLICY), None);
-        // The log begins behind what is applied: a snapshot was installed.
+        // The log starts after the applied index: a snapshot was installed.
         assert_eq!(log(5000..=5010, 10).cut(4999, None, &POLICY), None);
     }
 
@@ -318,12 +311,12 @@ mod tests {
     fn many_bytes_are_cut_and_some_are_kept() {
         let megabytes = |count| log(1..=count, 1 << 20);
         assert_eq!(megabytes(100).cut(100, None, &POLICY), None);
-        // Ten of them stay.
+        // Ten entries are kept.
         assert_eq!(megabytes(101).cut(101, None, &POLICY), Some(91));
-        // Nothing goes that is not applied, however long the log is.
+        // Unapplied entries are never purged, however large the log.
         assert_eq!(megabytes(500).cut(50, None, &POLICY), Some(50));
         assert_eq!(megabytes(500).cut(0, None, &POLICY), None);
-        // One entry that is larger than all that may be kept goes too, once it is applied.
+        // An entry larger than `kept_bytes` is purged once it is applied.
         let mut sizes = megabytes(1);
         sizes.appended(2, 200 << 20);
         assert_eq!(sizes.cut(1, None, &POLICY), Some(1));
@@ -335,10 +328,10 @@ mod tests {
         for (last, sent, expected) in [
             (1200, 100, Some(100)),
             (1200, 5000, Some(900)),
-            // Everything up to there is gone already.
+            // The snapshot's last entry is the log's first.
             (1200, 0, Some(0)),
             (3999, 100, Some(100)),
-            // There is an end to it.
+            // Beyond four times the limit, the snapshot is not waited for.
             (4000, 100, Some(3700)),
         ] {
             assert_eq!(log(0..=last, 10).cut(last, Some(sent), &POLICY), expected, "{last} {sent}");
@@ -362,7 +355,7 @@ mod tests {
         assert_eq!(sizes.spans.back().unwrap().last, 100_099);
         let upto =
             sizes.cut(100_099, None, &LogPolicy { kept_entries: 1 << 40, ..POLICY }).unwrap();
-        // A hundredth of the bytes stays.
+        // A hundredth of the bytes is kept.
         assert!((98_500..100_000).contains(&upto), "{upto}");
         assert_eq!(LogSizes::estimated(5, 5, 7).spans, [Span { first: 5, last: 5, bytes: 7 }]);
     }
@@ -374,7 +367,7 @@ mod tests {
         sizes.truncated(900);
         let ends = (sizes.spans.front().unwrap().first, sizes.spans.back().unwrap().last);
         assert_eq!(ends, (300, 899));
-        // What is appended again goes on there; what goes on elsewhere is a span of its own.
+        // A contiguous append extends the last span; any other starts a new one.
         sizes.appended(900, 1);
         assert_eq!(sizes.spans.back().unwrap().last, 900);
         sizes.purged(5000);

@@ -1,4 +1,4 @@
-//! The types openraft is made concrete with: what an entry carries and what its proposer gets back.
+//! The openraft type configuration, with entry payloads and replies.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::storage::snapshot::SnapshotData;
 
 openraft::declare_raft_types!(
-    /// What our Raft is made of. Nodes carry nothing: addresses stand in the descriptor.
+    /// Nodes carry no data: addresses are in the descriptor.
     pub(crate) TypeConfig:
         D = Proposal,
         R = Replies,
@@ -26,7 +26,7 @@ openraft::declare_raft_types!(
 
 #[cfg(not(test))]
 type AsyncRuntime = openraft::TokioRuntime;
-/// The same, but that elections are timed by the seed of a simulation where there is one.
+/// Tokio, with election timeouts seeded by the simulation if one is running.
 #[cfg(test)]
 type AsyncRuntime = crate::member::simulation::Runtime;
 
@@ -54,7 +54,7 @@ impl Proposal {
         Self(bytes.into())
     }
 
-    /// Takes bytes that came from a disk or another member; they are looked at when they are applied.
+    /// Wraps stored or received bytes, which are validated when applied.
     pub(crate) const fn from_bytes(bytes: Bytes) -> Self {
         Self(bytes)
     }
@@ -81,7 +81,7 @@ impl fmt::Debug for Proposal {
     }
 }
 
-// openraft asks for serde; our own encodings (`codec`) are what goes to disk and wire.
+// openraft requires serde, but disk and wire use `codec`.
 impl Serialize for Proposal {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
@@ -94,8 +94,7 @@ impl<'de> Deserialize<'de> for Proposal {
     }
 }
 
-/// What became of the commands of one entry, in their order. It is for the waiting proposer only and
-/// never leaves the process.
+/// The results of an entry's commands, in order. They go only to the local proposer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replies(pub(crate) Vec<Reply>);
 

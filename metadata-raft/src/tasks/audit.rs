@@ -1,4 +1,4 @@
-//! Bringing lines to the member that leads, and seals to all others.
+//! Delivers audit events to the leader, and seals to all other members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,15 +16,13 @@ use crate::cluster::clock::unix_ms;
 use crate::context::MemberContext;
 use crate::threads::blocking;
 
-/// How often lines are sealed.
 const SEAL_EVERY: Duration = Duration::from_secs(60);
-/// How long a member may take to keep lines.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Nobody took the lines.
+/// The events were not stored.
 pub(crate) struct NotTaken;
 
-/// Brings what this member writes down to whoever leads, until it is told to stop.
+/// Delivers this member's audit events to the leader until cancelled.
 pub(crate) async fn deliver(
     outbox: Outbox,
     events: Arc<Events>,
@@ -49,7 +47,7 @@ pub(crate) async fn deliver(
             let answer = timeout(APPEND_TIMEOUT, contained(client.append_events(request))).await;
             match answer {
                 Ok(Ok(answer)) => Ok(answer.get_ref().clock_ms),
-                // A program of a former release does not take any.
+                // Includes a leader of an older release, which lacks this RPC.
                 _ => Err(NotTaken),
             }
         }
@@ -57,7 +55,7 @@ pub(crate) async fn deliver(
     outbox.deliver(stop, send).await;
 }
 
-/// Keeps the lines of a process; gives the time by this clock.
+/// Stores a process's events and returns the local time.
 async fn keep(events: &Arc<Events>, batches: Vec<Batch>, sender: Sender) -> Result<u64, NotTaken> {
     let (events, now_ms) = (Arc::clone(events), unix_ms());
     let kept =
@@ -66,7 +64,7 @@ async fn keep(events: &Arc<Events>, batches: Vec<Batch>, sender: Sender) -> Resu
 }
 
 impl Events {
-    /// Keeps lines that another process has sent; gives the time by this clock.
+    /// Stores events or seals sent by another process, and returns the local time.
     pub(crate) async fn take(
         self: &Arc<Self>,
         request: pb::AppendEventsRequest,
@@ -86,7 +84,7 @@ impl Events {
     }
 }
 
-/// Seals what has come each minute, and gives the seals to all other members, until it is told to stop.
+/// Seals new lines every minute and sends the seals to all other members, until cancelled.
 pub(crate) async fn seal_each_minute(
     events: Arc<Events>,
     context: MemberContext,
@@ -117,7 +115,7 @@ pub(crate) async fn seal_each_minute(
         for member in context.group.others() {
             let Some(channel) = context.channels.calls(member.id) else { continue };
             let mut client = MemberServiceClient::new(channel);
-            // Who is not there has no such witness of this minute; the next seal covers it as well.
+            // An unreachable member misses this seal, but the next one covers the same lines.
             let _ = timeout(APPEND_TIMEOUT, contained(client.append_events(request.clone()))).await;
         }
     }

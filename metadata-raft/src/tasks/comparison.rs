@@ -1,5 +1,5 @@
-//! Compares this member's tables with those of the others: daily, and after it has installed a snapshot. Each member does this
-//! for itself, so a dishonest leader cannot prevent it. A difference raises an alert and stops nobody.
+//! Anti-entropy check: compares this member's state hash with the others', daily and after installing a snapshot. Each
+//! member does this independently, so a dishonest leader cannot prevent it. A mismatch only raises an alert.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use crate::storage::state_hash::{Hashing, StateHashes};
 use crate::threads::blocking;
 
 const COMPARE_EVERY_MS: u64 = 24 * 60 * 60 * 1000;
-/// How often it is checked whether a comparison is due, and whether a hash is ready.
+/// How often to check whether a comparison is due or a hash is ready.
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// The pause before the first comparison, and after one that nobody answered.
+/// Delay before the first comparison, and after one without responses.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// After a difference, the pause is at least this long, and ten times as long as the comparison took.
 const REPEAT_AFTER_MIN: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! Keeps the detection records of all members equal and on disk, and runs the weekly assessment on the leader.
+//! Replicates and persists detection records, and runs the weekly assessment on the leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const PAGES_MAX: usize = 50;
 const ROUNDS_PER_PROFILE_SAVE: u64 = 60;
 const ASSESS_EVERY_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// Exchanges and saves records until `stop`, and saves them once more then.
+/// Exchanges and saves records until `stop`, then saves them a final time.
 pub(crate) async fn exchange(
     detection: Arc<Detection>,
     context: MemberContext,

@@ -1,8 +1,7 @@
-//! What a leader does for the group without being asked: it raises the version of the state machine once
-//! every member understands the next one, migrates names that were removed before core version 5, and removes history that
-//! is due ([`super::retention`]).
+//! The leader's background work: raises the core version once all members support it, migrates names removed before
+//! core version 5, and purges expired history ([`super::retention`]).
 //!
-//! Nothing of this is remembered: a new leader finds in the state what is still to be done.
+//! No progress is stored separately: a new leader derives the remaining work from the state.
 
 use std::time::Duration;
 
@@ -21,19 +20,18 @@ use crate::raft::read_index::Reads;
 use crate::tasks::retention::Retention;
 use crate::threads::blocking;
 
-/// How often a leader looks whether there is something to do.
+/// How often the leader checks for work.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The same while the group is not at the latest version of the state machine: users of a new cluster should meet nothing
-/// older.
+/// Faster interval until the latest core version is active, so that users of a new cluster do not meet an older one.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
-/// How often it is tried so fast. A member of a former release may be there for days.
+/// Limit on fast checks: a member of an older release may stay for days.
 const FAST_LOOKS_MAX: u32 = 100;
-/// How long a member may take to say which versions it understands.
+/// Timeout for a member to report its supported core version.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long names are migrated between two looks at what else there is to do.
+/// Time slice for migration before other work runs.
 const MIGRATED_FOR: Duration = Duration::from_secs(10);
 
-/// A leader's duties, on every member; they rest while another one leads.
+/// The leader's background work. Runs on every member, but is idle on followers.
 #[derive(Clone)]
 pub(crate) struct Duties {
     pub(crate) context: MemberContext,
@@ -42,7 +40,6 @@ pub(crate) struct Duties {
 }
 
 impl Duties {
-    /// Runs until it is told to stop.
     pub(crate) async fn watch(self, stop: CancellationToken) {
         let mut fast_looks = 0;
         let mut is_latest = false;
@@ -69,7 +66,7 @@ impl Duties {
         }
     }
 
-    /// Does what is to be done; says whether the group has the latest version of the state machine, with all it brings.
+    /// Raises the core version and migrates names as needed. Returns whether both are complete.
     async fn look(&self) -> bool {
         let view = self.reads.local();
         let found = blocking(move || {
@@ -86,7 +83,7 @@ impl Duties {
             }
             Err(_) => return false,
         };
-        // Before there is a cluster there is no version.
+        // The version is 0 before bootstrap.
         let mut in_force = version;
         while (1..CORE_VERSION_MAX).contains(&in_force) && self.raise(in_force + 1).await {
             in_force += 1;
@@ -97,7 +94,7 @@ impl Duties {
         version == CORE_VERSION_MAX && history_since.is_some()
     }
 
-    /// Has names from before history was kept taken over, with as long a pause after each step as it took.
+    /// Migrates names that predate history, pausing after each step for as long as it took.
     async fn take_over(&self) {
         let began = Instant::now();
         while began.elapsed() < MIGRATED_FOR {
@@ -112,7 +109,7 @@ impl Duties {
         }
     }
 
-    /// Raises the version of the state machine, if every member understands it; says whether it is in force.
+    /// Activates a core version if every member supports it. Returns whether it did.
     pub(crate) async fn raise(&self, version: u32) -> bool {
         if !self.context.core_version_max(self.reads.local()).await.is_ok_and(|max| max >= version)
         {

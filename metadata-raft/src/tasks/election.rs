@@ -1,11 +1,11 @@
-//! From one leader to the next without a stall.
+//! Faster leader changes.
 //!
-//! - A leader that stops asks a follower with all of its log to campaign, and votes for it.
-//! - A member that starts campaigns only once it has heard the leader, or a majority that knows of none.
-//! - A voter that rejects a candidate because its log is too short campaigns itself.
+//! - A stopping leader asks an up-to-date follower to campaign, and votes for it.
+//! - A starting member campaigns only after hearing from the leader, or from a majority that knows of none.
+//! - A voter that rejects a candidate for a shorter log campaigns itself.
 //!
-//! All of it only saves time. Who leads is decided by votes as ever: if the follower that was asked does not win, the next
-//! election begins when the leader falls silent.
+//! These are only optimisations. Votes still decide the leader: if the chosen follower loses, a normal election follows
+//! once heartbeats stop.
 
 use std::time::Duration;
 
@@ -20,40 +20,40 @@ use crate::context::MemberContext;
 use crate::storage::types::Vote;
 use crate::tasks::probe::Greeter;
 
-/// How long a stopping leader tries to have another member elected. After that it falls silent, which costs as much.
+/// How long a stopping leader tries to hand over. It then stops heartbeats, and the resulting election takes about as
+/// long.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 10_000 } else { 1500 });
 /// The pause between two attempts to hand over.
 const RETRY_EVERY: Duration = Duration::from_millis(50);
-/// After so many surveys in a row without a majority a stopping leader gives up; others may be busy for a moment.
+/// Consecutive surveys without a majority before a stopping leader gives up. More than one, because others may be
+/// briefly busy.
 const SURVEYS_WITHOUT_MAJORITY_MAX: u32 = 2;
-/// How often a stopping leader looks whether a follower has all of the log.
+/// How often a stopping leader checks for an up-to-date follower.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// How long a follower may take to answer, and then to be elected, before the next attempt. An entry may have come in
-/// between, so that it lacks it.
+/// Timeout for a follower to respond, and then to be elected. It can lose if another entry was appended meanwhile.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 5000 } else { 300 });
 
-/// How often a member that starts asks the others whether somebody leads.
+/// How often a starting member asks the others for the leader.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// How long their answers may take.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a member that starts waits for a leader or a majority before it campaigns like any other.
+/// How long a starting member waits for a leader or a majority before it enables elections anyway.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What came of handing over.
+/// The outcome of a leadership transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HandOver {
-    /// Another member leads.
+    /// Another member is the leader.
     Done,
-    /// None has been elected yet.
+    /// No successor has been elected yet.
     Pending,
-    /// Nobody can be elected: even with this member there is no majority.
+    /// No majority is reachable, even counting this member.
     NoMajority,
 }
 
-/// Has another member elected. The caller leads and takes no more work.
+/// Transfers leadership. The caller must be the leader and accept no more work.
 ///
-/// Voters reject every candidate for as long as they have lately heard from a leader; the leader itself does not. In a
-/// group of three the votes of the candidate and of the leader are enough.
+/// Followers reject all candidates while the leader's lease lasts, but the leader does not. In a group of three, the
+/// candidate's and the leader's votes are enough.
 pub(crate) async fn hand_over(greeter: &Greeter) -> HandOver {
     let context = greeter.context();
     let trying = async {
@@ -66,7 +66,7 @@ pub(crate) async fn hand_over(greeter: &Greeter) -> HandOver {
             sleep(RETRY_EVERY).await;
         }
     };
-    // Where the whole cluster is stopped, no member need wait for the others.
+    // When the whole cluster is stopping, do not wait for a successor.
     let no_majority = async {
         let mut failed = 0;
         while failed < SURVEYS_WITHOUT_MAJORITY_MAX {
@@ -85,7 +85,7 @@ pub(crate) async fn hand_over(greeter: &Greeter) -> HandOver {
     }
 }
 
-/// Waits until another member leads; says whether that came in time.
+/// Waits for another leader. Returns false on timeout.
 async fn another_leads(context: &MemberContext, within: Duration) -> bool {
     let me = context.group.me.as_u64();
     let is_another = |leader: &u64| *leader != me;
@@ -95,7 +95,7 @@ async fn another_leads(context: &MemberContext, within: Duration) -> bool {
     led.await.is_ok()
 }
 
-/// A voter that can be reached and has all of the log; with each attempt the next one, if there are several.
+/// Waits for a reachable, up-to-date voter, rotating between them by attempt.
 async fn follower_with_all(context: &MemberContext, attempt: usize) -> MemberId {
     loop {
         let mut candidates = context.followers_with_all();
@@ -107,7 +107,7 @@ async fn follower_with_all(context: &MemberContext, attempt: usize) -> MemberId 
     }
 }
 
-/// Has a follower campaign, and waits until another member leads.
+/// Asks a follower to campaign, and waits for another leader.
 async fn elect(context: &MemberContext, follower: MemberId) -> Result<(), &'static str> {
     let channel = context.channels.calls(follower).ok_or("it has no address")?;
     let mut client = MemberServiceClient::new(channel);
@@ -118,7 +118,7 @@ async fn elect(context: &MemberContext, follower: MemberId) -> Result<(), &'stat
 }
 
 impl MemberContext {
-    /// Voters whose log is known to be as long as this leader's.
+    /// Voters known to have the leader's whole log.
     fn followers_with_all(&self) -> Vec<MemberId> {
         let metrics = self.leadership.raft.metrics();
         let metrics = metrics.borrow();
@@ -134,10 +134,10 @@ impl MemberContext {
     }
 }
 
-/// What the other members say about who leads.
+/// What the other members report about the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LeaderSurvey {
-    /// Some member leads, and its heartbeat is about to arrive.
+    /// There is a leader, whose heartbeat will arrive soon.
     Led,
     /// A majority answered, and knows of no leader.
     NotLed,
@@ -146,9 +146,9 @@ enum LeaderSurvey {
 }
 
 impl LeaderSurvey {
-    /// Each answer names the leader, if the member knows of one; there is none from a member that did not answer.
+    /// Each answer is `None` if the member did not respond, and otherwise the leader that it knows of, if any.
     fn of(me: MemberId, answers: &[Option<Option<u64>>]) -> Self {
-        // Whoever still names this member means the time before its start.
+        // A report that names this member predates its restart.
         let leads =
             |answer: &Option<Option<u64>>| answer.flatten().is_some_and(|id| id != me.as_u64());
         let answered = answers.iter().flatten().count();
@@ -162,9 +162,9 @@ impl LeaderSurvey {
     }
 }
 
-/// Lets a member that has just started campaign, once it has heard from the leader, or from a majority that there is
-/// none: a candidate that the leader has only not reached yet would raise the term and cause another election. From then
-/// on it also campaigns where it has rejected a candidate.
+/// Enables elections on a starting member once it has heard from the leader, or from a majority that there is none.
+/// Campaigning earlier would raise the term and disrupt a healthy leader. Afterwards, campaigns whenever it has
+/// rejected a candidate.
 pub(crate) async fn watch(greeter: Greeter, stop: CancellationToken) {
     let context = greeter.context().clone();
     let watching = async {
@@ -185,11 +185,10 @@ pub(crate) async fn watch(greeter: Greeter, stop: CancellationToken) {
     }
 }
 
-/// Campaigns in the place of a candidate that this member has rejected because its log is too short.
+/// Campaigns in place of a candidate that this member rejected for a shorter log.
 ///
-/// A leader that is killed at work may leave followers with logs of different lengths. If the timer of the shorter one
-/// runs out first, the longer one would wait for its own timer; and once more if its vote is rejected, as happens where
-/// the other has voted for itself in the same term.
+/// A crashed leader may leave followers with logs of different lengths. If the shorter one times out first, the longer
+/// one would wait for its own timeout, and again if the other has already voted for itself in that term.
 async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) {
     let (leadership, me) = (&context.leadership, context.group.me);
     let vote = || leadership.raft.metrics().borrow().vote;
@@ -206,9 +205,9 @@ async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) 
     if has_another || leadership.heartbeats.last() != heard || leadership.is_mine() {
         return;
     }
-    // A second time only if the candidate has voted for itself again.
+    // Retry once, only if the candidate has voted for itself again.
     for _ in 0..2 {
-        // This member's own timer may have been faster.
+        // This member's own election timer may have fired first.
         let campaigns = is_for(&now, me);
         if !campaigns
             && (context.here().is_err() || leadership.raft.trigger().elect().await.is_err())
@@ -240,7 +239,7 @@ async fn wait_until_electable(greeter: &Greeter) {
     }
 }
 
-/// Which member each of the others takes for the leader, where it answers.
+/// The leader according to each other member; `None` for those that do not respond.
 async fn who_leads(greeter: &Greeter) -> Vec<Option<Option<u64>>> {
     let answers = greeter.greet_all(ASK_TIMEOUT).await;
     answers.into_iter().map(|answer| answer.map(|answer| answer.leader_id)).collect()
@@ -261,7 +260,7 @@ mod tests {
             (&[None, None], LeaderSurvey::TooFew),
             (&[none, Some(Some(2))], LeaderSurvey::Led),
             (&[None, Some(Some(2))], LeaderSurvey::Led),
-            // It led itself before it was started again.
+            // This member was the leader before its restart.
             (&[none, Some(Some(1))], LeaderSurvey::NotLed),
             (&[None], LeaderSurvey::TooFew),
             (&[none], LeaderSurvey::NotLed),

@@ -1,9 +1,7 @@
-//! From the descriptor to the Raft group. The log brings a later descriptor; every member then knows who
-//! belongs and where they are, and the leader makes the Raft group the descriptor's members: who is new
-//! learns first, and votes once it has caught up; who is not named any more leaves in the same step.
+//! Reconciles Raft membership with the descriptor. Every member adopts new descriptors from the log. The leader adds
+//! new members as learners, and once they have caught up, promotes them and removes unlisted voters in one step.
 //!
-//! A step that fails is taken again at the next look, by whoever leads then, so nothing here has to end
-//! well the first time.
+//! A failed step is retried at the next check, by whichever member then leads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,30 +22,28 @@ use crate::raft::read_index::Reads;
 use crate::storage::types::Membership;
 use crate::threads::blocking;
 
-/// How often the descriptor is looked at. Nothing waits for it but what an administrator does by hand.
+/// How often the descriptor is checked. Only manual administration waits for this.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How many entries a learner may lack when it becomes a voter: what it fetches in a moment.
+/// Maximum lag, in entries, at which a learner is promoted.
 const BEHIND_MAX: u64 = 200;
-/// How long one step of changing the group may take.
+/// Timeout for one membership change.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A member that hears of no leader for this long asks the others whether it still belongs.
+/// After this long without a leader, a member asks the others for newer descriptors.
 const ALONE_MAX: Duration = Duration::from_secs(3);
-/// How long one of them may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a member that is not named any more waits to hear that the group goes on without it. Who was
-/// away while that happened never does.
+/// How long a removed member waits to see its removal from the Raft group. One that was down at the time never sees it.
 const FAREWELL: Duration = Duration::from_secs(8);
 
-/// Keeps the group of one member what the descriptor says.
+/// The task that keeps membership in line with the descriptor.
 pub(crate) struct Following {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
-    /// Cancelled when this member does not belong any more.
+    /// Cancelled when this member has been removed.
     pub(crate) dismissed: CancellationToken,
 }
 
 impl Following {
-    /// Runs until it is told to stop, or Raft has, or this member does not belong any more.
+    /// Runs until cancelled, until Raft stops, or until this member is removed.
     pub(crate) async fn watch(self, stop: CancellationToken) {
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -65,7 +61,7 @@ impl Following {
             let mut latest =
                 if looked_at == metrics.last_applied { None } else { self.latest().await };
             looked_at = metrics.last_applied;
-            // A leader that nobody answers any more goes on taking itself for one.
+            // An isolated leader still reports itself as the leader.
             let is_heard = match metrics.current_leader {
                 Some(leader) if leader == self.context.group.me.as_u64() => {
                     metrics.millis_since_quorum_ack.is_some() && self.context.leadership.is_mine()
@@ -112,7 +108,7 @@ impl Following {
         }
     }
 
-    /// A later descriptor by the word of the other members, if one has any.
+    /// Asks the other members for a newer descriptor.
     async fn ask_around(&self) -> Option<Descriptor> {
         let known = self.context.group.descriptor();
         for member in self.context.group.others() {
@@ -147,12 +143,12 @@ impl Following {
         }
     }
 
-    /// How many entries each of the others lacks, as the leader knows.
+    /// Each other member's lag in entries, as known to the leader.
     fn progress(&self) -> BTreeMap<u64, u64> {
         let metrics = self.context.leadership.raft.metrics().borrow().clone();
         let last = metrics.last_log_index.unwrap_or(0);
         let replication = metrics.replication.unwrap_or_default();
-        // One that does not vote yet counts as one that is not known: with it, too few may be left to elect anybody.
+        // Omit members that may not vote yet: promoting them could leave too few voters for an election.
         let votes = |id: &u64| self.context.channels.votes(MemberId::from_u64(*id));
         let matched = replication
             .into_iter()
@@ -179,19 +175,18 @@ impl Following {
     }
 }
 
-/// What is done to the Raft group next.
+/// The next Raft membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Step {
-    /// These get the log, and do not count yet.
+    /// Add these members as learners.
     Learn(BTreeSet<u64>),
-    /// These, and only these, are the voters.
+    /// Replace the voters with exactly this set.
     Vote(BTreeSet<u64>),
-    /// These learners are not named any more.
+    /// Remove these learners, which the descriptor does not list.
     Forget(BTreeSet<u64>),
 }
 
-/// The next step from the Raft group there is to the members of the descriptor; none if it is them, or if
-/// a new one has to catch up first.
+/// The next step towards the descriptor's membership. `None` if it is reached, or a learner must catch up first.
 fn step(
     descriptor: &Descriptor,
     membership: &Membership,
@@ -206,7 +201,7 @@ fn step(
     }
     let is_theirs = membership.get_joint_config().len() == 1 && voters == wanted;
     if !is_theirs {
-        // A new one that never comes is an administrator's to take back, in a descriptor without it.
+        // If a new member never arrives, an administrator must remove it with another descriptor.
         let ready = |id: &&u64| {
             voters.contains(*id) || behind.get(*id).is_some_and(|behind| *behind <= BEHIND_MAX)
         };
@@ -264,7 +259,7 @@ mod tests {
         assert_eq!(step(&wanted, &learning, &BTreeMap::from([(4, 5000)])), None, "far behind");
         let caught_up = BTreeMap::from([(4, 7)]);
         assert_eq!(step(&wanted, &learning, &caught_up), Some(Step::Vote(set([1, 2, 4]))));
-        // A leader that was lost in the middle leaves a joint config; the next one goes on.
+        // A leader lost mid-change leaves a joint configuration, which its successor completes.
         let joint = raft(&[set([1, 2, 3]), set([1, 2, 4])], set([]));
         assert_eq!(step(&wanted, &joint, &caught_up), Some(Step::Vote(set([1, 2, 4]))));
         assert_eq!(step(&wanted, &raft(&[set([1, 2, 4])], set([])), &caught_up), None);

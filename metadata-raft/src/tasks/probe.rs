@@ -1,5 +1,5 @@
-//! Members greet each other, again and again. With each greeting both sides learn that the other is there, how its
-//! process does, how far it has come, and whether it has the same log.
+//! Periodic probes between members (the `Greet` RPC). Each probe exchanges liveness, process status and log position,
+//! and checks for log divergence.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,22 +26,20 @@ use crate::raft::read_index::Reads;
 use crate::storage::store::TreeError;
 use crate::threads::blocking;
 
-/// How often each member greets all others.
 const GREET_EVERY: Duration = Duration::from_secs(1);
-/// How long a new group is given until all members have found out that it is new.
+/// How long a new group waits for all members to start voting.
 const ALL_VOTE_WITHIN: Duration = Duration::from_secs(5);
-/// The pause between two looks for that.
+/// Poll interval during that wait.
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
-/// How long the answer may take.
 const GREET_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Greets, and answers greetings. Clones are of the same member.
+/// Sends and answers probes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Greeter {
     context: MemberContext,
     reads: Reads,
     process: Arc<ProcessWatch>,
-    /// Cancelled once most members have another log than this one.
+    /// Cancelled once a majority's log is known to differ from this member's.
     outnumbered: CancellationToken,
 }
 
@@ -54,12 +52,12 @@ impl Greeter {
         &self.context
     }
 
-    /// Completes once most members are known to have another log than this one.
+    /// Completes once a majority's log is known to differ from this member's.
     pub(crate) async fn outnumbered(&self) {
         self.outnumbered.cancelled().await;
     }
 
-    /// Greets all others until it is told to stop.
+    /// Probes all other members periodically until cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut tick = interval(GREET_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -77,16 +75,16 @@ impl Greeter {
         }
     }
 
-    /// Lets the others elect another leader where they cannot reach this one.
+    /// Mutes this leader if the others cannot reach it, so that they elect another.
     fn fall_silent_if_unreached(&self, answers: &[Option<pb::GreetResponse>]) {
         let leadership = &self.context.leadership;
-        // Twice as long as it takes to find out that there is no leader.
+        // Twice the time needed to detect that there is no leader.
         if leadership.is_mine() && leadership.silence.heed(answers, leadership.patience * 2) {
             tracing::warn!("the other members cannot reach this leader; stepping down");
         }
     }
 
-    /// Notes how much room the members' volumes have, this one's and those that were told.
+    /// Updates the disk space status from this member's volume and the others' reports.
     fn look_at_room(&self) {
         let own = self.process.look();
         let own = Volume { size_bytes: own.volume_size_bytes, free_bytes: own.volume_free_bytes };
@@ -101,7 +99,7 @@ impl Greeter {
         }
     }
 
-    /// Greets all others at once; gives the answer of each that is there.
+    /// Probes all other members concurrently; `None` for those that do not respond.
     pub(crate) async fn greet_all(&self, within: Duration) -> Vec<Option<pb::GreetResponse>> {
         let others: Vec<MemberId> = self.context.group.others().iter().map(|it| it.id).collect();
         let answers = join_all(others.iter().map(|member| self.greet(*member, within))).await;
@@ -111,7 +109,7 @@ impl Greeter {
         answers
     }
 
-    /// Waits until all others vote, but not for long.
+    /// Waits, with a timeout, until all other members vote.
     pub(crate) async fn until_all_vote(&self) {
         let votes = |it: &Option<pb::GreetResponse>| it.as_ref().is_some_and(|it| !it.votes_later);
         let waiting = async {
@@ -119,11 +117,11 @@ impl Greeter {
                 sleep(AGAIN_AFTER).await;
             }
         };
-        // Who is late has to be given the log first.
+        // A late member must catch up from the log first.
         let _ = timeout(ALL_VOTE_WITHIN, waiting).await;
     }
 
-    /// Greets one; gives its answer, if it is there.
+    /// Probes one member and records the result.
     pub(crate) async fn greet(
         &self,
         member: MemberId,
@@ -139,7 +137,7 @@ impl Greeter {
         };
         let answer = match timeout(within, self.call(channel, request)).await {
             Ok(Ok(answer)) => answer,
-            // A member of a release that knows no greetings is there as well.
+            // A member whose release lacks probes is still reachable.
             Ok(Err(status)) if status.code() == Code::Unimplemented => pb::GreetResponse::default(),
             Ok(Err(status)) => {
                 self.context.channels.note_missed(member, &cause_of(&status));
@@ -159,7 +157,7 @@ impl Greeter {
         Some(answer)
     }
 
-    /// Greets, and once more with the descriptors that name this member, where an older one is known.
+    /// Sends a probe. If the receiver does not know this member, retries with the descriptors that it lacks.
     async fn call(
         &self,
         channel: Channel,
@@ -180,15 +178,15 @@ impl Greeter {
         Ok(contained(client.greet(request)).await?.into_inner())
     }
 
-    /// Whether who answered has the same log as this member; none if the store cannot be read.
+    /// Whether the responder's log matches this member's; `None` if the store cannot be read.
     async fn is_same(&self, own: Option<&pb::LogMark>, answer: &pb::GreetResponse) -> Option<bool> {
         if answer.other_log {
             return Some(false);
         }
         match (own, &answer.mark) {
-            // A log without entries is the beginning of any. Members of a release without marks say nothing either.
+            // An empty log is a prefix of any log. Older releases send no mark either.
             (None, _) | (_, None) => Some(true),
-            // Theirs is as long, and has our newest entry.
+            // The responder's log is at least as long, and it has verified our mark.
             (Some(own), Some(theirs)) if theirs.sequence >= own.sequence => Some(true),
             (Some(_), Some(theirs)) => {
                 Some(self.compare(theirs.clone()).await.ok()? != Comparison::Other)
@@ -196,7 +194,7 @@ impl Greeter {
         }
     }
 
-    /// Answers a greeting of another member.
+    /// Answers another member's probe.
     pub(crate) async fn answer(
         &self,
         member: MemberId,
@@ -224,7 +222,8 @@ impl Greeter {
         match compared {
             Some(Comparison::Same) | None => self.note(member, true),
             Some(Comparison::Other) => self.note(member, false),
-            // Only the caller's log is long enough to tell. Until it has, it is asked before it may speak in Raft's name.
+            // Only the caller's log is long enough to compare. Without its result, `admit` probes it before accepting
+            // Raft messages.
             Some(Comparison::Beyond) => match request.same_log {
                 Some(is_same) => self.note(member, is_same),
                 None => self.context.histories.forget(member),
@@ -233,8 +232,7 @@ impl Greeter {
         Ok(answer)
     }
 
-    /// Whether a member may speak to this one in Raft's name: not if it has another log. Who was not compared since
-    /// the start is compared first.
+    /// Rejects Raft messages from a member whose log has diverged. Probes it first if the logs have not been compared.
     pub(crate) async fn admit(&self, member: MemberId) -> Result<(), Status> {
         if self.context.histories.is_same(member).is_none() {
             self.greet(member, GREET_TIMEOUT).await;
@@ -263,7 +261,6 @@ impl Greeter {
         }
     }
 
-    /// How this process does.
     pub(crate) fn process_status(&self) -> pb::ProcessStatus {
         let status = self.process.look();
         pb::ProcessStatus {

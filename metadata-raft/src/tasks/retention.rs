@@ -22,7 +22,7 @@ use crate::threads::blocking;
 
 /// Ops in one round: as many as one Raft entry holds.
 const ROUND_OPS: usize = 64;
-/// How long one kind of work runs before the others get their turn.
+/// Time slice for each kind of work.
 const TURN: Duration = Duration::from_secs(10);
 /// The pause after a scan of the rules, as a multiple of its duration, and its bounds.
 const REST_FACTOR: u32 = 100;
@@ -64,7 +64,7 @@ impl Retention {
         }
     }
 
-    /// Gives each kind of work one turn. A scan whose proposal fails starts again.
+    /// Gives each kind of work one time slice. A scan whose proposal fails starts again.
     pub(super) async fn work(&mut self) {
         if self.read(is_purging_suspended).await != Some(false) {
             return;
@@ -95,7 +95,7 @@ impl Retention {
             .await?;
         let request_due = request.map(|request| request.due(policy.hold_ms));
         let lag_limit = has_rules.then(|| now.plus_ms(policy.retention_ms.min(LAG_MS_MAX)));
-        // Log time stands still while nobody works.
+        // Log time does not advance in an idle cluster.
         let clock_ms = self.context.group.clock.unix_ms();
         let mut deadlines = [next_purge, request_due, lag_limit].into_iter().flatten();
         if deadlines.any(|due| (now.unix_ms()..=clock_ms).contains(&due.unix_ms())) {
@@ -110,7 +110,7 @@ impl Retention {
         Some(())
     }
 
-    /// Takes steps of the purges and collections that are due or in progress.
+    /// Advances the purges and collections that are due or in progress.
     async fn continue_removals(&self) -> Option<()> {
         let began = Instant::now();
         while began.elapsed() < TURN {
@@ -125,7 +125,7 @@ impl Retention {
         Some(())
     }
 
-    /// Continues a scan for one turn; none if it failed.
+    /// Continues a scan for one time slice; `None` if it failed.
     async fn run(&self, mut progress: Progress) -> Option<Progress> {
         let began = Instant::now();
         while !progress.scan.is_done() && began.elapsed() < TURN {
@@ -134,7 +134,7 @@ impl Retention {
             (ops, progress.scan) =
                 self.read(move |view| Ok((scan.advance(view, ROUND_OPS)?, scan))).await?;
             if matches!(ops[..], [SystemOp::FinishPurge { .. }]) {
-                // Users take the end of a request to mean that the space is free.
+                // Users expect the space to be free when their request finishes.
                 self.continue_removals().await?;
             }
             self.propose(ops).await?;

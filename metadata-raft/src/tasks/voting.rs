@@ -1,4 +1,4 @@
-//! Finds out when a member with a new store may vote; [`crate::raft::voting`] has the rules.
+//! Determines when a member with a new store may vote; [`crate::raft::voting`] has the rules.
 
 use std::time::Duration;
 
@@ -15,20 +15,18 @@ use crate::context::MemberContext;
 use crate::storage::store::Store;
 use crate::tasks::probe::Greeter;
 
-/// How often it is looked whether the member may vote.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A member that knows of no others waits so long for them before it begins a log: it may have been founded alone, and
-/// its volume may have been replaced since others came. They greet it every second.
+/// A member that knows of no others waits this long before starting a log: it may have been bootstrapped alone, and had
+/// its volume reset since others joined. They would probe it every second.
 const ALONE_FOR: Duration = Duration::from_secs(2);
-/// How long the others may take to say how far they have come.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often the log says what is waited for.
+/// How often to log that the member is still waiting.
 const SAY_EVERY: Duration = Duration::from_secs(10);
 
 impl MemberContext {
-    /// What this member has of the group's log.
+    /// This member's catch-up stage.
     pub(crate) fn stage(&self) -> MemberStage {
-        // The first entry only names the members, and each founding has the same one.
+        // The first entry only lists the members, and is the same in every bootstrap.
         let has_entries =
             self.leadership.raft.metrics().borrow().last_log_index.is_some_and(|last| last > 0);
         match (has_entries, self.voting.is_voter()) {
@@ -39,7 +37,7 @@ impl MemberContext {
     }
 }
 
-/// What a member with a new store does until it votes.
+/// The task that enables voting on a member with a new store.
 #[derive(Clone)]
 pub(crate) struct Candidacy {
     pub(crate) context: MemberContext,
@@ -47,7 +45,7 @@ pub(crate) struct Candidacy {
 }
 
 impl Candidacy {
-    /// Looks until the member votes, or it is told to stop.
+    /// Polls until the member votes, or until cancelled.
     pub(crate) async fn watch(self, stop: CancellationToken) {
         let mut said = Instant::now();
         let looking = async {
@@ -68,7 +66,7 @@ impl Candidacy {
         }
     }
 
-    /// Looks whether the member may vote now.
+    /// Enables voting if that is now safe. Returns whether the member votes.
     async fn look(&self) -> bool {
         if self.is_all_new().await {
             return self.begin("all members are new").await;
@@ -90,7 +88,7 @@ impl Candidacy {
         self.context.voting.is_voter()
     }
 
-    /// Whether no member, this one included, has anything of a log.
+    /// Whether every member, including this one, has an empty log.
     async fn is_all_new(&self) -> bool {
         let is_alone = self.context.group.others().is_empty();
         if self.context.stage() != MemberStage::New
@@ -102,7 +100,7 @@ impl Candidacy {
         answers.iter().all(|it| it.as_ref().is_some_and(|it| it.stage() == MemberStage::New))
     }
 
-    /// Whether at least half of all members follow a leader: it, and those others that have heard from it lately.
+    /// Whether at least half of all members, counting the leader itself, follow `leader`.
     async fn is_followed(&self, leader: MemberId) -> bool {
         let others = self.context.group.others();
         let asked = others.iter().filter(|member| member.id != leader);
@@ -113,7 +111,7 @@ impl Candidacy {
         (followers + 1) * 2 > others.len()
     }
 
-    /// Whether this member has everything that was committed before some moment since its start, as a leader says.
+    /// Whether this member has applied a commit index obtained from a leader since startup.
     async fn has_all(&self) -> bool {
         let voting = &self.context.voting;
         let known = voting.state().goal;
@@ -127,7 +125,7 @@ impl Candidacy {
         timeout(LOOK_EVERY, self.store().applied_upto(goal)).await.is_ok_and(|it| it.is_ok())
     }
 
-    /// The entry up to which all is committed, confirmed by a majority for the leader.
+    /// The leader's commit index, confirmed by a majority.
     async fn committed(&self) -> Option<u64> {
         let leader = self.context.leadership.leader()?;
         let mut client = self.context.channels.raft(leader)?;
@@ -140,7 +138,7 @@ impl Candidacy {
         &self.context.voting.store
     }
 
-    /// Refuses where this member does not vote yet. Asked by the first candidate of a new group, it looks at once.
+    /// Fails if this member may not vote yet. Rechecks immediately, for the first candidate of a new group.
     pub(crate) async fn check(&self) -> Result<(), Status> {
         let is_voter = self.context.voting.is_voter();
         if is_voter || self.is_all_new().await && self.begin("all members are new").await {

@@ -1,4 +1,4 @@
-//! What members refuse of administrators' records before it costs a place in the log.
+//! Tests that invalid descriptors, layouts and orders are rejected before they reach the log.
 
 use coffer_metadata_core::layout;
 use coffer_model::id::NodeId;
@@ -10,7 +10,7 @@ use super::*;
 
 type Answer = Result<u64, Status>;
 
-/// A group with somebody who speaks to its administrators' service.
+/// A one-member group and an admin service client.
 struct Office {
     group: TestGroup,
     client: AdminServiceClient<coffer_service::grpc::channel::Channel>,
@@ -31,7 +31,7 @@ impl Office {
         Layout::verify(&signed, &self.group.id, administrators).unwrap()
     }
 
-    /// The next descriptor with a change, signed by the administrator of the first.
+    /// Submits the next descriptor with `change` applied, signed by the original administrator.
     async fn descriptor(&self, change: impl FnOnce(&mut Descriptor)) -> Answer {
         let former = &self.group.latest;
         let mut next = former.clone();
@@ -73,7 +73,7 @@ impl Office {
         status.unwrap().into_inner().revision
     }
 
-    /// The answer is this refusal, and nothing has gone into the log.
+    /// Asserts the error and that the revision is unchanged.
     async fn check_refused(&self, before: u64, answer: Answer, code: Code, expected: &str) {
         let refused = answer.unwrap_err();
         assert_eq!((refused.code(), reason(&refused).as_str()), (code, expected), "{refused}");
@@ -82,8 +82,8 @@ impl Office {
     }
 }
 
-/// Goal: a descriptor that would put chunks or layouts out of reach is refused. Method: one leaves out a node
-/// that has a share, one the administrator who signed the layout, and one adds more members than vote.
+/// Rejects removing a node that holds data, removing the layout's signer, and adding more members than there are
+/// voters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_descriptor_that_would_lose_something_is_refused() {
     let mut office = Office::opened().await;
@@ -104,9 +104,8 @@ async fn a_descriptor_that_would_lose_something_is_refused() {
     office.group.stop_all().await;
 }
 
-/// Goal: a layout is refused that does not follow the one in force, or gives chunks to a node nobody has named.
-/// Method: one of a version too many, one of other partitions, one with a stranger among its nodes, one a
-/// stranger signed; the next one is taken, and again when it is repeated, and then does not follow any more.
+/// Rejects a layout that skips a version, lists an unknown node, has an unknown signer or is outdated. Resubmitting the
+/// current one is idempotent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layout_that_does_not_follow_is_refused() {
     let mut office = Office::opened().await;
@@ -134,8 +133,7 @@ async fn a_layout_that_does_not_follow_is_refused() {
     office.group.stop_all().await;
 }
 
-/// Goal: an order counts once, in its place, by administrators only. Method: one by nobody, by a stranger, by
-/// an administrator twice under a number too many, and of one that was given already.
+/// An order needs an administrator's signature and the next number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_order_out_of_place_is_refused() {
     let mut office = Office::opened().await;
@@ -157,8 +155,7 @@ async fn an_order_out_of_place_is_refused() {
     office.group.stop_all().await;
 }
 
-/// Goal: what a home uses and may use is told to its user and to nobody else, while an order can still name
-/// it. Method: the same question by a stranger, by another user, by the user, and with a session that has ended.
+/// Other callers can resolve a home's ID, which orders need, but do not see its usage or quota.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_its_user_is_told_what_a_home_uses() {
     let mut office = Office::opened().await;

@@ -1,4 +1,4 @@
-//! Members compare their logs and their state.
+//! Tests of log and state comparison between members.
 
 use std::fs;
 
@@ -80,7 +80,7 @@ async fn a_snapshot_that_only_its_sender_vouches_for_leaves_a_member_unchecked()
     group.start(away).await.unwrap();
     assert!(group.state_of(away).unchecked_seconds.is_some(), "a restart does not clear the mark");
 
-    // The other follower is given the same snapshot. Two copies of one member's word confirm nothing.
+    // The other follower gets a snapshot from the same sender. Two copies from one source do not confirm each other.
     let sender = group.leader().await;
     let other = leader + third - sender;
     let last = group.running_member(other).raft.metrics().borrow().last_log_index.unwrap();

@@ -1,4 +1,4 @@
-//! Lost volumes are replaced by the standing policy: who is refused, and why, and what comes of it.
+//! Tests of automatic replacement of lost volumes under the replacement policy.
 
 use coffer_join::volume::init_member;
 use coffer_model::descriptor::{Followed, Replaced, ReplacementPolicy, join_token_hash};
@@ -10,7 +10,7 @@ use coffer_service::grpc::channel::Channel;
 use super::*;
 use crate::member::tests::kit::{Key, TestGroup, eventually, member_client, node_id};
 
-/// An hour: nobody is silent for so long in a test.
+/// A required downtime that no test reaches.
 const LONG_SILENCE_MS: u64 = 3_600_000;
 
 struct Scene {
@@ -32,7 +32,7 @@ fn new_node(number: u8) -> NewNode {
 }
 
 impl Scene {
-    /// Three members that understand replacements, with audit logs and a policy.
+    /// Three members with audit logs and a replacement policy.
     async fn with_policy(silent_ms_min: u64) -> Self {
         let mut scene = Self::without_policy().await;
         scene.set_policy(silent_ms_min).await;
@@ -72,7 +72,7 @@ impl Scene {
         .await;
     }
 
-    /// The request of a node for the place of another, with one thing changed.
+    /// A request by `new` to replace node `lost`, with `change` applied to the descriptor.
     fn request(
         &self,
         lost: usize,
@@ -115,7 +115,7 @@ impl Scene {
             .map(|answer| answer.lost)
     }
 
-    /// The group's descriptors and the layouts, as somebody follows them who knows the first.
+    /// Fetches and verifies the descriptor chain, and returns it with the signed layouts.
     async fn followed(&self) -> (Followed, Vec<Vec<u8>>) {
         let channel = self.group.channel(self.group.any());
         let answer = eventually(async || {
@@ -129,7 +129,7 @@ impl Scene {
         (followed, layouts.map(Into::into).collect())
     }
 
-    /// Ends the group, and gives the events of all audit logs about these calls: decision and reason.
+    /// Stops the group and returns the decision and reason of every audit event for `method`.
     async fn audited(mut self, method: &str) -> BTreeSet<(String, String)> {
         self.group.stop_all().await;
         let text: String = (0..3)
@@ -148,7 +148,7 @@ impl Scene {
     }
 }
 
-/// What comes of a call once the group has a leader and does not find the caller too hasty.
+/// Retries a call while the group has no leader or is busy.
 async fn settled<T, F>(call: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -164,8 +164,8 @@ where
 
 /// Proves S42 of docs/semantics.md.
 ///
-/// Goal: a replacement needs the token, an allowed change, the newcomer's own certificate, and silence; and
-/// every refusal is in the audit log. Method: each is missing once.
+/// A replacement needs the token, a permitted change, the new server's own certificate and enough downtime. Every
+/// rejection is audited.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_policy_does_not_allow_is_refused_and_audited() {
     let mut scene = Scene::without_policy().await;
@@ -185,7 +185,7 @@ async fn what_the_policy_does_not_allow_is_refused_and_audited() {
     let other = JoinToken::random().unwrap();
     let wrong = scene.request(0, &new, &other, |_| {});
     assert_eq!(refused(scene.join(&new.peer, &wrong).await), "WRONG_TOKEN");
-    // The right key over other bytes.
+    // A valid signature over different bytes.
     let another = scene.request(1, &new, &scene.token, |_| {});
     let forged =
         internal_pb::JoinRequest { token_signature: another.token_signature, ..request.clone() };
@@ -196,7 +196,7 @@ async fn what_the_policy_does_not_allow_is_refused_and_audited() {
     assert_eq!(refused(scene.join(&new.peer, &moved).await), "NOT_A_REPLACEMENT");
     let later = scene.request(0, &new, &scene.token, |next| next.number += 1);
     assert_eq!(refused(scene.join(&new.peer, &later).await), "NOT_NEXT");
-    // Nobody asks for another.
+    // A server cannot join on behalf of another.
     assert_eq!(refused(scene.join(&new_node(1).peer, &request).await), "NOT_YOURS");
     let gateway = ProcessId::new("gateway", *new.id.as_bytes()).unwrap();
     assert_eq!(refused(scene.join(&gateway, &request).await), "NOT_YOURS");
@@ -218,8 +218,8 @@ async fn what_the_policy_does_not_allow_is_refused_and_audited() {
 
 /// Proves S43 of docs/semantics.md.
 ///
-/// Goal: a node that was silent is replaced, the layout names the newcomer, everybody who follows accepts
-/// both, and the old volume stays out. Method: a silence of a millisecond; the nodes of the test never speak.
+/// The descriptor and layout list the new node, and the old volume cannot rejoin. The test's nodes never report, so
+/// they are all unreachable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_node_is_replaced_and_stays_out() {
     let mut scene = Scene::with_policy(1).await;
@@ -235,10 +235,10 @@ async fn a_silent_node_is_replaced_and_stays_out() {
     let layout = followed.verify_layout(&layouts[0], &scene.group.id).unwrap();
     assert_eq!((layout.version(), layouts.len()), (2, 2));
     assert!(layout.nodes().contains(&new.id) && !layout.nodes().contains(&lost));
-    // The answer of the first time may be lost.
+    // A retry returns the same descriptor.
     assert_eq!(scene.join(&new.peer, &request).await.unwrap(), signed);
 
-    // The newcomer speaks for itself from now on, and the lost one no more.
+    // The new node is now accepted, and the lost one rejected.
     scene.group.latest = next;
     scene.group.nodes[1] = new.key;
     let number = scene.group.any();
@@ -248,13 +248,13 @@ async fn a_silent_node_is_replaced_and_stays_out() {
         member_client(channel).greet(internal_pb::GreetRequest::default()).await
     };
     eventually(async || match greet(&new.peer).await {
-        // Each member takes up the descriptor in its own time.
+        // Members adopt the descriptor asynchronously.
         Err(status) if reason(&status) == "NOT_IN_DESCRIPTOR" => Err(Status::unavailable("yet")),
         other => other,
     })
     .await;
     assert_eq!(reason(&greet(&old).await.unwrap_err()), "NOT_IN_DESCRIPTOR");
-    // It does not come back with the token either, into whichever place.
+    // The lost node cannot rejoin with the token, even as a replacement for another.
     let back = NewNode { id: lost, key: Key::of("node 1"), peer: old };
     let request = scene.request(0, &back, &scene.token, |_| {});
     assert_eq!(reason(&scene.join(&back.peer, &request).await.unwrap_err()), "DISMISSED");
@@ -263,8 +263,7 @@ async fn a_silent_node_is_replaced_and_stays_out() {
     assert!(audited.contains(&("denied".to_owned(), "DISMISSED".to_owned())), "{audited:?}");
 }
 
-/// Goal: what one member has heard, it does not vouch against, whatever the leader says. Method: a node
-/// greets one follower, which is then asked as the leader would ask it.
+/// A member co-signs a replacement only if its own failure detector agrees, whatever the leader claims.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_vouches_by_what_it_has_heard_itself() {
     let mut scene = Scene::with_policy(LONG_SILENCE_MS).await;
@@ -307,7 +306,7 @@ async fn a_member_vouches_by_what_it_has_heard_itself() {
     scene.group.stop_all().await;
 }
 
-/// As [`settled`], of a member that answers from its own state and may be behind.
+/// Retries a call while the member's local state is behind.
 async fn settled_here<T, F>(call: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -327,8 +326,7 @@ fn process_of_member(scene: &Scene, member: MemberId) -> ProcessId {
     process_of_certificate(&read_certificates(&config.tls.certificate).unwrap()).unwrap()
 }
 
-/// Goal: which place a newcomer is told of. Method: the nodes of the test never speak, so all of them are
-/// silent; one has reported an address.
+/// The test's nodes send no heartbeats, so all are unreachable; one has reported an address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_place_is_found_by_name_by_address_or_by_silence() {
     let mut scene = Scene::with_policy(1).await;
@@ -362,13 +360,13 @@ async fn a_place_is_found_by_name_by_address_or_by_silence() {
     assert_eq!(found, node_id(1).to_string());
     let found = scene.find(&new.peer, &node("node-1:7400", "", "")).await.unwrap();
     assert_eq!(found, node_id(1).to_string());
-    // Who names an address nobody reported gets no place, though others are silent.
+    // An unknown address matches nothing, even though other nodes are unreachable.
     assert_eq!(refused(node("node-9:7400", "", "node-1:7400")).await, "NO_SUCH_SEAT");
     scene.group.stop_all().await;
 }
 
-/// Goal: a member that lost its volume gets in, forms no group of its own though it is the one that formed
-/// the first, votes, and is known after a restart. Method: the bootstrapping member's files are removed.
+/// The bootstrap member loses its volume. Its replacement joins without forming a new group, votes and survives a
+/// restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_a_new_volume_takes_the_old_one_s_place() {
     let mut scene = Scene::with_policy(500).await;
@@ -389,7 +387,7 @@ async fn a_member_with_a_new_volume_takes_the_old_one_s_place() {
 
     let config = config.clone();
     assert!(join_if_new(&config, &Shutdown::new()).await.unwrap());
-    // Started twice before it has anything of the log.
+    // A second start before it has received any log entries.
     assert!(join_if_new(&config, &Shutdown::new()).await.unwrap());
     scene.group.start(0).await.unwrap();
     let channel: Channel = scene.group.channel(1);
@@ -405,14 +403,14 @@ async fn a_member_with_a_new_volume_takes_the_old_one_s_place() {
     .await;
     scene.group.crash(0).await;
     scene.group.start(0).await.unwrap();
-    // There is a majority only with it.
+    // The quorum now needs the new member.
     scene.group.crash(1).await;
     scene.group.log_time().await;
     scene.group.stop_all().await;
 }
 
 impl Scene {
-    /// Who wants to stop does not wait for the cluster.
+    /// Asserts that shutdown interrupts waiting to join.
     async fn stops_waiting(&self, config: &Config) {
         let shutdown = Shutdown::new();
         let waiting = join_if_new(config, &shutdown);

@@ -1,4 +1,4 @@
-//! A group of members in one process, over real connections, and users who act in it.
+//! Test fixtures: an in-process Raft group over real connections, and test users.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -59,10 +59,10 @@ use crate::config::{Config, LogLimits, Timing};
 use crate::member::{ListenSocket, MemberError, Running};
 use crate::storage::truncation::LogPolicy;
 
-/// Long enough for anything that is not stuck.
+/// A timeout that only a hung test reaches.
 pub(crate) const LONG: Duration = Duration::from_secs(120);
 
-/// A secret key.
+/// A deterministic test signing key.
 #[derive(Clone)]
 pub(crate) struct Key(SigningKey);
 
@@ -98,7 +98,7 @@ pub(crate) fn chunk_id(number: u64) -> ChunkId {
     ChunkId::from_bytes(*Hash::of("test chunk", &number.to_le_bytes()).as_bytes())
 }
 
-/// A group with its files, and those of its members that run.
+/// A group's files and its running members.
 pub(crate) struct TestGroup {
     pub(crate) dir: TempDir,
     pub(crate) id: ClusterId,
@@ -108,16 +108,16 @@ pub(crate) struct TestGroup {
     pub(crate) configs: Vec<Config>,
     pub(crate) policy: LogPolicy,
     pub(crate) members: Vec<Option<Running>>,
-    /// The descriptors after the first, signed, and the last of them.
+    /// The signed descriptors after the first.
     pub(crate) successors: Vec<Vec<u8>>,
     pub(crate) latest: Descriptor,
-    /// Members that have not started yet find their ports here.
+    /// Pre-bound listeners of members that have not started yet.
     listeners: parking_lot::Mutex<Vec<Option<TcpListener>>>,
     peer: ProcessId,
 }
 
 impl TestGroup {
-    /// The files of a group; nobody runs yet.
+    /// Creates a group's files without starting any member.
     pub(crate) async fn founded(members: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = OneBoxCa::ephemeral().unwrap();
@@ -189,7 +189,7 @@ impl TestGroup {
         }
     }
 
-    /// The files of one more member; no descriptor names it yet.
+    /// Creates the files of another member, which no descriptor lists yet.
     pub(crate) async fn new_member(&mut self) -> Member {
         let number = self.configs.len();
         let (id, key) = init_member(&self.dir.path().join(format!("data-{number}"))).unwrap();
@@ -205,7 +205,7 @@ impl TestGroup {
         Member { id, key, address: address.to_string() }
     }
 
-    /// Signs the next descriptor, which from then on is what new members are given.
+    /// Signs the next descriptor and adds it to the successors file for new members.
     pub(crate) fn next_descriptor(&mut self, change: impl FnOnce(&mut Descriptor)) -> Vec<u8> {
         let mut next = self.latest.clone();
         next.number += 1;
@@ -218,7 +218,7 @@ impl TestGroup {
         signed
     }
 
-    /// A group whose members all run.
+    /// Creates a group and starts all members.
     pub(crate) async fn running(members: usize) -> Self {
         let mut group = Self::founded(members).await;
         for number in 0..members {
@@ -235,8 +235,8 @@ impl TestGroup {
         Ok(())
     }
 
-    /// The port of a member: the first time the one that was chosen for it, then the same again, which
-    /// nobody else is given in so short a time.
+    /// Takes a member's pre-bound listener, or binds the same port again on a restart. The port is unlikely to be
+    /// reused that quickly.
     pub(crate) async fn listen_as(&self, number: usize) -> TcpListener {
         let first = self.listeners.lock()[number].take();
         match first {
@@ -249,7 +249,7 @@ impl TestGroup {
         self.channel_as(number, &self.peer)
     }
 
-    /// A channel to a member, with a certificate for somebody.
+    /// A channel to a member, authenticated as `peer`.
     pub(crate) fn channel_as(&self, number: usize, peer: &ProcessId) -> Channel {
         let name = peer.to_string().replace(['/', ':'], "-");
         let files = self.authority.issue_into(&self.dir.path().join(name), &[], peer).unwrap();
@@ -271,7 +271,7 @@ impl TestGroup {
         self.channel_as(number, &peer)
     }
 
-    /// The member that leads, by the word of one that runs and has it confirmed.
+    /// The leader's index, from a quorum-confirmed status call.
     pub(crate) async fn leader(&self) -> usize {
         let channel = self.channel(self.any());
         let status = eventually(async || {
@@ -283,7 +283,7 @@ impl TestGroup {
         self.configs.iter().position(place).unwrap()
     }
 
-    /// A member that runs.
+    /// The index of any running member.
     pub(crate) fn any(&self) -> usize {
         self.members.iter().position(Option::is_some).unwrap()
     }
@@ -357,7 +357,7 @@ async fn bind_again(address: SocketAddr) -> TcpListener {
     tokio::time::timeout(LONG, bind).await.unwrap()
 }
 
-/// Calls until it goes well; failures that do not pass are the test's.
+/// Retries a call until it succeeds. Panics on a non-retryable error.
 pub(crate) async fn eventually<T, F>(call: impl Fn() -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,
@@ -374,7 +374,7 @@ where
     tokio::time::timeout(LONG, calls).await.unwrap()
 }
 
-/// The client's side of OPAQUE, without the stretching that makes it slow.
+/// The OPAQUE cipher suite without slow key stretching.
 pub(crate) struct Suite;
 
 impl CipherSuite for Suite {
@@ -395,7 +395,7 @@ pub(crate) struct User {
     requests: std::cell::Cell<u64>,
 }
 
-/// Ops on their way into a bundle.
+/// Builder for a bundle's ops and payloads.
 #[derive(Default)]
 pub(crate) struct Draft {
     ops: Vec<Op>,
@@ -415,7 +415,7 @@ impl Draft {
         Change { key: inode, expected: None, leaf: AttrsLeaf { payload, generation: 0 } }
     }
 
-    /// A new file of this name, with a chunk in each of its first slots and a payload of this length.
+    /// Adds an op that creates a file with the given chunks and payload length.
     pub(crate) fn file(
         mut self,
         directory: InodeId,
@@ -593,7 +593,7 @@ impl User {
         encode(&Submission { bundle, payloads: draft.payloads })
     }
 
-    /// A submission by the session, good for a minute by this machine's clock.
+    /// A submission signed by the session, valid for one minute.
     pub(crate) fn submission(&self, draft: Draft) -> Vec<u8> {
         let not_after = LogTime::from_unix_ms(unix_ms() + 60_000);
         self.sign(draft, Author::Session(self.certificate.hash()), not_after)
@@ -612,12 +612,12 @@ impl User {
         self.proof(unix_ms() + 50_000).sign(&self.session)
     }
 
-    /// A request with a good session proof.
+    /// A request with a valid session proof.
     pub(crate) fn request<M>(&self, message: M) -> Request<M> {
         with_header(message, &self.header())
     }
 
-    /// Submits until it is answered: the outcomes and the revision.
+    /// Submits with retries. Returns the outcomes and the revision.
     pub(crate) async fn send(&self, channel: &Channel, submission: Vec<u8>) -> (Outcomes, u64) {
         let answer = eventually(async || {
             let submission = submission.clone().into();
@@ -628,7 +628,7 @@ impl User {
         (decode("outcomes", &answer.outcomes).unwrap(), answer.revision)
     }
 
-    /// Creates a file and expects it to go well; gives the revision.
+    /// Creates a file, asserts success and returns the revision.
     pub(crate) async fn create(&self, channel: &Channel, name: &str, chunks: &[u64]) -> u64 {
         let draft = Draft::default().file(self.home, name, chunks, 0);
         let (outcomes, revision) = self.send(channel, self.submission(draft)).await;
@@ -650,7 +650,7 @@ impl User {
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     }
 
-    /// Reads one name of the home.
+    /// Looks up a name in the user's home.
     pub(crate) async fn walk(&self, channel: &Channel, name: &str) -> pb::ReadResponse {
         eventually(async || {
             let request = self.request(self.walk_request(name, 0));
@@ -688,7 +688,7 @@ impl User {
         }
     }
 
-    /// Logs in with a password; what the server gives, if it is the right one.
+    /// Logs in, starting on the first channel and finishing on the second.
     pub(crate) async fn login(
         &self,
         channels: (&Channel, &Channel),
@@ -707,7 +707,7 @@ impl User {
         let parameters = ClientLoginFinishParameters::new(Some(context), identifiers, None);
         let message = match started.state.finish(&mut OsRng, password, response, parameters) {
             Ok(finished) => finished.message.serialize().to_vec(),
-            // The client knows already; the server is told rubbish to see that it does too.
+            // The client has detected the wrong password. Send garbage to check that the server rejects it too.
             Err(_) => vec![0; 64],
         };
         let request = pb::FinishLoginRequest { attempt: answer.attempt, message: message.into() };
@@ -754,8 +754,7 @@ fn config_of(
         opaque_setup: path("opaque.setup"),
         bootstrap: number == 0,
         tls: tls.unwrap(),
-        // On a busy machine a leader that syncs is silent for longer than where it has all to itself, and entries take longer
-        // to arrive.
+        // Longer timeouts, because syncs and replication are slower on a busy test machine.
         timing: Timing {
             heartbeat: Duration::from_millis(500),
             election_min: Duration::from_millis(1500),

@@ -1,14 +1,12 @@
-//! Listings of large directories that change, and page tokens that are not what they should be.
+//! Tests of listing pagination, page tokens, shared tickets and digests.
 
 use super::*;
 
-/// Entries that stand throughout: more than any page holds, and as many as bundles of the largest size.
+/// Entries that exist throughout the test: several pages, created in 16 full bundles.
 const STANDING: usize = 16 * 256;
 const PAGE: u32 = 250;
 
-/// Goal: while a directory changes, a listing of it has every entry that stood throughout, once, and
-/// nothing of what came later; or it fails with "list again". Method: names are made between any two
-/// pages; another listing goes on at the same time.
+/// Two interleaved listings each return every pre-existing entry once, and none created between their pages.
 /// Proves S9 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_directory_is_listed_while_it_changes() {
@@ -52,15 +50,14 @@ async fn a_large_directory_is_listed_while_it_changes() {
             alice.create(&channel, &format!("later {turn}"), &[]).await;
         }
     }
-    // The second listing began after the first name that came later.
+    // The second listing started after the first extra entry was created.
     assert_eq!([seen[0].len(), seen[1].len()], [STANDING, STANDING + 1]);
     assert!(seen[0].is_subset(&seen[1]));
     assert!(revisions.iter().all(|of| of.len() == 1), "{revisions:?}");
     group.stop_all().await;
 }
 
-/// Goal: a page token gives nothing that the session does not have, whatever stands in it. Method: one
-/// that is good, spoiled in each way there is.
+/// No modification of a valid token gives access beyond the session's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spoiled_page_tokens_are_refused_with_a_reason() {
     let mut group = TestGroup::running(1).await;
@@ -77,31 +74,31 @@ async fn spoiled_page_tokens_are_refused_with_a_reason() {
     let parts: Vec<&str> = good.split('.').collect();
     let [form, member, listing, tag] = parts[..] else { panic!("{good}") };
 
-    // Another's session, with the right directory; and with one of their own.
+    // Another user's session, with the original directory and with their own.
     let refused = list(&bob, alice.list_request(1, &good)).await.unwrap_err();
     assert_eq!((refused.code(), reason(&refused).as_str()), (Code::InvalidArgument, "PAGE_TOKEN"));
     let refused = list(&bob, bob.list_request(1, &good)).await.unwrap_err();
     assert_eq!(reason(&refused), "PAGE_TOKEN");
-    // Another question.
+    // A different request.
     let more = pb::ListRequest { want: Some(pb::Want::default()), ..alice.list_request(1, &good) };
     assert_eq!(reason(&list(&alice, more).await.unwrap_err()), "PAGE_TOKEN");
 
     let other = |digits: &str| digits.replace(|_: char| true, "9");
     let rows = [
-        // Cut off anywhere.
+        // Truncated.
         (good[..good.len() - 1].to_owned(), "PAGE_TOKEN"),
         (good[..good.len() / 2].to_owned(), "PAGE_TOKEN"),
         (format!("{form}.{member}.{listing}"), "PAGE_TOKEN"),
         (form.to_owned(), "PAGE_TOKEN"),
         (".".to_owned(), "PAGE_TOKEN"),
-        // Too much of it.
+        // Extra characters.
         (format!("{good}0"), "PAGE_TOKEN"),
         (format!(" {good}"), "PAGE_TOKEN"),
         (good.repeat(1000), "PAGE_TOKEN"),
         (good.to_uppercase() + "\u{0}", "PAGE_TOKEN"),
-        // A form that is to come.
+        // An unknown format version.
         (format!("2.{member}.{listing}.{tag}"), "PAGE_TOKEN"),
-        // Well made, of a listing or a member that is not there.
+        // Well-formed, but for an unknown listing or member.
         (format!("{form}.{member}.{}.{tag}", other(listing)), "SNAPSHOT_GONE"),
         (format!("{form}.{}.{listing}.{tag}", other(member)), "SNAPSHOT_GONE"),
     ];
@@ -109,14 +106,14 @@ async fn spoiled_page_tokens_are_refused_with_a_reason() {
         let refused = list(&alice, alice.list_request(1, &token)).await.unwrap_err();
         assert_eq!(reason(&refused), expected, "{token}");
     }
-    // The place in the listing is the caller's own business: it is their listing.
+    // The caller may choose any position within their own listing.
     let last = format!("{form}.{member}.{listing}.{}", "f".repeat(tag.len()));
     let page = list(&alice, alice.list_request(1, &last)).await.unwrap();
     assert!(page.entries.is_empty() && page.next_page_token.is_empty());
-    // After all of this the good one is still good.
+    // The original token is still valid.
     assert_eq!(list(&alice, alice.list_request(10, &good)).await.unwrap().entries.len(), 2);
 
-    // Versions: the token names the file.
+    // Version tokens are bound to their file.
     let file = kit::inode(&format!("{}/one", alice.home));
     let versions = async |token: String| {
         let request = pb::ListVersionsRequest {
@@ -144,7 +141,6 @@ async fn spoiled_page_tokens_are_refused_with_a_reason() {
     group.stop_all().await;
 }
 
-/// Whoever reads many small files is given one ticket for all of them, and only where that is asked for.
 #[tokio::test]
 async fn small_files_share_tickets_where_that_is_asked_for() {
     let mut group = TestGroup::running(1).await;
@@ -165,13 +161,13 @@ async fn small_files_share_tickets_where_that_is_asked_for() {
     };
     let shared = list(true, 1024).await;
     let tickets = shared.proofs.unwrap().tickets;
-    // 150 chunks do not fit into one, and no file's chunks are split.
+    // 150 chunks exceed one ticket, and a file's chunks are never split across tickets.
     assert_eq!(tickets.len(), 2);
     let mut named = BTreeSet::new();
     for entry in &shared.entries {
         match (entry.pages.len(), entry.shared_ticket) {
             (0, number) => assert!(number == 0 && entry.ticket.is_empty()),
-            // Up to 64 slots on a page, and one above them where there are more.
+            // A manifest page holds up to 64 slots; larger files add a parent page.
             (1..=3, number) => {
                 assert!(entry.ticket.is_empty());
                 named.insert(number);
@@ -196,7 +192,7 @@ async fn small_files_share_tickets_where_that_is_asked_for() {
     group.stop_all().await;
 }
 
-/// A listing that gives digests says of every name which leaves it has, and no more.
+/// A digest listing returns only each entry's tag and leaf hashes.
 #[tokio::test]
 async fn digests_tell_which_leaves_names_have() {
     let mut group = TestGroup::running(1).await;
@@ -212,7 +208,6 @@ async fn digests_tell_which_leaves_names_have() {
     };
     let entries = list(10, "", false).await;
     assert!(entries.digests.is_empty());
-    // Page by page.
     let first = list(2, "", true).await;
     let second = list(2, &first.next_page_token, true).await;
     assert!(first.entries.is_empty() && first.proofs.unwrap().ops.is_empty());
@@ -222,10 +217,10 @@ async fn digests_tell_which_leaves_names_have() {
     names.sort_unstable();
     let tags: Vec<_> = names.iter().map(|tag| tag.as_bytes().to_vec()).collect();
     assert_eq!(digests.iter().map(|digest| digest.tag.to_vec()).collect::<Vec<_>>(), tags);
-    // Entry and current version.
+    // Two hashes: the entry and the current version.
     assert!(digests.iter().all(|digest| digest.leaves.len() == 64));
     assert_eq!(list(10, "", true).await.digests, digests);
-    // Another listing begins behind a name that its caller has had.
+    // A new listing can resume after a given tag.
     let behind = async |after: &bytes::Bytes| {
         let (after, digests) = (after.clone(), true);
         let request = pb::ListRequest { after, digests, ..alice.list_request(10, "") };

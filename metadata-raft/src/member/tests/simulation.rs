@@ -1,23 +1,21 @@
-//! The metadata group and its clients in one thread, over a network and disks whose faults come from a
-//! seed, in a time that passes as fast as there is nothing to do.
+//! Deterministic simulation of the metadata group and its clients: one thread, virtual time, and seeded network and
+//! disk faults.
 //!
-//! What is real: the whole of a member as [`Running::start`] makes it (openraft, batching, read index,
-//! forwarding, the services, RocksDB on files), gRPC with its encoding between all of them, and bundles
-//! signed by session keys. What is simulated: connections, which have no TCP and no TLS below them
-//! (`tests/simulation`); how long a disk takes; the clock; and crashes ([`group`]), which lose what was not synced.
+//! Real: the complete member as [`Running::start`] builds it (openraft, batching, read index, forwarding, services,
+//! RocksDB on files), gRPC encoding and signed bundles. Simulated: connections, without TCP or TLS
+//! (`tests/simulation`), disk latency, clocks, and crashes ([`group`]), which lose unsynced data.
 //!
-//! Time is tokio's, paused: it goes on when every task waits. So work for the disk runs in its place
-//! ([`on_disk`]) instead of on a thread of its own, which the simulated time would have to wait for.
+//! Tokio's clock is paused and advances when all tasks are idle. Disk work therefore runs inline ([`on_disk`]) rather
+//! than on blocking threads.
 //!
-//! What a seed decides: what clients want and when, which fault comes when and whom it meets, how each
-//! message between two hosts fares, how long the disk takes, and how elections are timed. Each part draws
-//! from numbers of its own, so that one more message between two hosts changes nothing between others.
-//! The seed also drives tokio's scheduling. It does not decide the ids and keys of a group, which are random (members are
-//! numbered in the order of their ids, so no order changes), or the remaining threads: RocksDB's own, closing a dead member's
-//! store, and reloading certificates. `a_seed_repeats_its_run` shows that these do not change a run.
+//! The seed determines client operations, faults, message delivery, disk latency, election timeouts and tokio's
+//! scheduling. Each component has its own random stream, so an extra message on one link does not affect the others.
+//! The seed does not determine IDs and keys (members are numbered in ID order, so ordering is stable) or the remaining
+//! threads: RocksDB's, store closing and certificate reloading. `a_seed_repeats_its_run` checks that these do not
+//! affect a run.
 //!
-//! Each member has a clock of its own ([`clocks`]); disks fill up, fail to sync, and keep only a part of what
-//! was not synced; and administrators change the group in the middle of it all ([`administrator`]).
+//! Each member has its own clock ([`clocks`]). Disks fill up, fail to sync and keep only part of the unsynced data,
+//! while an [`administrator`] changes the membership.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -57,29 +55,28 @@ mod shrink;
 mod signed;
 mod tests;
 
-/// A promise that is broken on purpose, to see that it is noticed.
+/// A deliberately injected bug, to check that the simulation detects it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flaw {
-    /// Entries count as durable when they are written, and are lost in a crash.
+    /// Entries are acknowledged before they are synced.
     AcknowledgesTooEarly,
-    /// Reads are answered without asking who leads.
+    /// Reads skip leadership confirmation.
     ReadsUnconfirmed,
-    /// A repeated request is carried out again.
+    /// A retried request is applied again.
     ForgetsRepeats,
-    /// A change that expects what stood under a name before it was deleted is carried out, and brings back
-    /// what was deleted.
+    /// A change that expects an entry's state from before its deletion is applied, resurrecting the entry.
     ForgetsTombstones,
 }
 
-/// How much of what goes wrong is noted: it often goes on doing so.
+/// Maximum violations recorded, as they tend to repeat.
 const WRONG_MAX: usize = 5;
-/// When a simulation begins, in milliseconds since the Unix epoch.
+/// Simulated start time.
 const BEGIN_UNIX_MS: u64 = 1_700_000_000_000;
 
-/// Rows of entries, by their keys and what stood there.
+/// Entry rows by key and leaf hash.
 type Former = BTreeMap<(Vec<u8>, LeafHash), Vec<u8>>;
 
-/// What the product's hooks find while a simulation runs on their thread.
+/// Thread-local state used by the simulation hooks in production code.
 struct Simulation {
     flaw: Option<Flaw>,
     clocks: Arc<Clocks>,
@@ -87,11 +84,11 @@ struct Simulation {
     hosts: BTreeMap<MemberId, Host>,
     elections: Mutex<Numbers>,
     disk: Mutex<Numbers>,
-    /// How much longer the disks take than usual.
+    /// Extra disk latency.
     disk_slow_ms: AtomicU64,
-    /// What was seen that must not happen.
+    /// Invariant violations observed so far.
     wrong: Mutex<Vec<String>>,
-    /// What stood under names, by what it was: for the flaw that brings it back.
+    /// Earlier entry rows, which `Flaw::ForgetsTombstones` restores.
     former: Mutex<Former>,
 }
 
@@ -108,12 +105,12 @@ pub(crate) fn is_on() -> bool {
     present().is_some()
 }
 
-/// Whether this promise is to be broken.
+/// Whether this flaw is injected.
 pub(crate) fn flawed(flaw: Flaw) -> bool {
     present().is_some_and(|simulation| simulation.flaw == Some(flaw))
 }
 
-/// What time it is where a simulation runs: what its clients go by.
+/// The true simulated time, which clients use. `None` outside a simulation.
 pub(crate) fn unix_ms() -> Option<u64> {
     present().map(|simulation| simulation.clocks.true_unix_ms())
 }
@@ -127,7 +124,7 @@ pub(crate) fn clock() -> Option<MemberClock> {
     }
 }
 
-/// Looks at what a member has come to by applying: log time is bounded by a majority of the clocks.
+/// Hook after apply: checks that log time is not ahead of a majority of the clocks.
 pub(crate) fn applied(tables: &impl Tables) {
     let Some(simulation) = present() else { return };
     let time = query::log_time(tables).expect("the store can be read").unix_ms();
@@ -138,8 +135,7 @@ pub(crate) fn applied(tables: &impl Tables) {
     }
 }
 
-/// The flaw of a state machine that looks past tombstones: what a command expects under a name, and what was
-/// deleted since, stands there again.
+/// Injects `Flaw::ForgetsTombstones`: restores deleted entries that the command expects to exist.
 pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared) {
     let Some(simulation) = present() else { return };
     let Prepared::Submission(submission) = command else { return };
@@ -153,7 +149,7 @@ pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared
         let stands = |table| tables.get(table, &key).expect("the store can be read");
         let row = stands(Table::Entries).or_else(|| stands(Table::Removed));
         let Some(bytes) = row else { continue };
-        let standing: Row<EntryLeaf> = decode("entry", &bytes).expect("an entry is one");
+        let standing: Row<EntryLeaf> = decode("entry", &bytes).expect("the entry row decodes");
         if standing.leaf.state != EntryState::Deleted {
             former.insert((key, standing.hash), bytes);
         } else if let Some(before) = change.expected
@@ -174,7 +170,7 @@ impl Simulation {
     }
 }
 
-/// A simulated member, as the place that its messages come from.
+/// A simulated member as the source of connections.
 #[derive(Clone)]
 pub(crate) struct Origin {
     net: Arc<Net>,
@@ -190,15 +186,14 @@ pub(crate) fn starting() -> Option<Origin> {
 }
 
 impl Origin {
-    /// The line to another member.
+    /// The simulated link to another member.
     pub(crate) fn line_to(&self, member: MemberId) -> Option<Line> {
         let to = present()?.hosts.get(&member).copied()?;
         Some(Line::new(&self.net, self.host, self.alive.clone(), to))
     }
 }
 
-/// Runs work for the disk in its place. It takes a moment before and after, in which a crash can come;
-/// now and then a long one.
+/// Runs disk work inline, with a random, occasionally long delay before and after, during which a crash can occur.
 pub(crate) async fn on_disk<T>(work: impl FnOnce() -> T) -> T {
     let simulation = present().expect("it is only called while a simulation runs");
     let (before, after) = {
@@ -218,7 +213,7 @@ pub(crate) async fn on_disk<T>(work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Hands on the messages of a snapshot as they are taken.
+/// Simulated snapshot reader: sends the messages as the receiver accepts them.
 pub(crate) async fn read_ahead<M>(
     header: Header,
     view: Arc<View>,
@@ -248,7 +243,7 @@ async fn pause(ms: u64) {
     }
 }
 
-/// tokio, but for the randomness of elections.
+/// The tokio runtime with seeded election timeouts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runtime;
 
@@ -308,8 +303,7 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// Where openraft draws how long it waits for a leader: from the seed, or, in a test that is no
-/// simulation, from the system.
+/// Random source for election timeouts: seeded in a simulation, otherwise the system's.
 pub(crate) struct Elections;
 
 impl RngCore for Elections {

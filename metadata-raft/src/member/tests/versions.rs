@@ -1,4 +1,4 @@
-//! The version of the state machine: when it is raised, and what a program does that does not have it.
+//! Tests of core version upgrades, and of members that do not support the current version.
 
 use std::path::Path;
 
@@ -13,10 +13,10 @@ use coffer_model::time::LogTime;
 
 use super::*;
 
-/// How much later log time has to be for leaders to have looked a few times.
+/// Enough log time for the leader to run several upgrade checks.
 const SOME_LOOKS_MS: u64 = 5000;
 
-/// Every row of a database that nobody has open, as it is.
+/// The raw rows of a closed database.
 type Rows = Vec<(String, Vec<u8>, Vec<u8>)>;
 
 pub(super) fn open_bare(path: &Path) -> (rocksdb::DB, Vec<String>) {
@@ -37,7 +37,7 @@ fn bare_rows(path: &Path) -> Rows {
     rows
 }
 
-/// Writes the version in force into the store of a member that does not run.
+/// Overwrites the core version in a stopped member's store.
 fn set_version(group: &TestGroup, number: usize, version: u32) {
     let (db, _) = open_bare(&group.configs[number].store_dir());
     db.put_cf(&db.cf_handle("core.meta").unwrap(), meta::CORE_VERSION, encode(&version)).unwrap();
@@ -47,8 +47,8 @@ fn version_at(group: &TestGroup, number: usize) -> u32 {
     query::core_version(&View::of(&group.running_member(number).store)).unwrap()
 }
 
-/// Waits until the version all have is in force, with all it brings: from then on the members put nothing but time into
-/// the log by themselves.
+/// Waits until the latest core version is active and history has started. After that, members append only ticks by
+/// themselves.
 pub(super) async fn settled(group: &TestGroup, number: usize) {
     let keeps_history = || {
         let view = View::of(&group.running_member(number).store);
@@ -58,14 +58,13 @@ pub(super) async fn settled(group: &TestGroup, number: usize) {
     until("the version all have", || is_latest() && keeps_history()).await;
 }
 
-/// Goal: a later version comes into force by itself, on all members, and only when each of them has said that
-/// it has it. Method: the state of three members is made that of a release which had version 1 only; two of
-/// them run for a while, then the third starts. And one version more is asked for, which no member has.
+/// The core version rises automatically, but only once every member reports support for it. Starts two of three members
+/// at version 1, then the third.
 /// Proves S47 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_version_is_raised_when_every_member_has_it() {
     let mut group = TestGroup::running(3).await;
-    // A member that came to the entry which raises it only after its next start would be ahead of the others.
+    // A member that applied the upgrade only after its restart would be ahead of the others.
     for number in 0..3 {
         settled(&group, number).await;
     }
@@ -85,7 +84,7 @@ async fn a_version_is_raised_when_every_member_has_it() {
         alice.create(&group.channel(0), &format!("file {files}"), &[files]).await;
         files += 1;
     }
-    assert_eq!((version_at(&group, 0), version_at(&group, 1)), (1, 1), "one was not asked");
+    assert_eq!((version_at(&group, 0), version_at(&group, 1)), (1, 1), "the third member has not reported its version");
 
     group.start(2).await.unwrap();
     let everywhere = |version| (0..3).all(|number| version_at(&group, number) == version);
@@ -101,9 +100,7 @@ async fn a_version_is_raised_when_every_member_has_it() {
     group.stop_all().await;
 }
 
-/// Goal: an older program does not touch the state of a newer one, says what to do, and harms nothing. Method:
-/// one member's state is made that of a later version; its start is refused and every row is as before; with
-/// the version of before it goes on.
+/// A member refuses to start on a state with a later core version, says what to do and changes nothing.
 /// Proves S47 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_program_refuses_the_state_of_a_newer_one() {
@@ -127,7 +124,7 @@ async fn an_older_program_refuses_the_state_of_a_newer_one() {
     for part in [version.as_str(), "or a newer one", "nothing was changed"] {
         assert!(text.contains(part), "{text}");
     }
-    assert!(before.len() > 20 && bare_rows(&path) == before, "it was touched");
+    assert!(before.len() > 20 && bare_rows(&path) == before, "the store was modified");
 
     set_version(&group, 0, in_force);
     group.start(0).await.unwrap();
@@ -135,16 +132,15 @@ async fn an_older_program_refuses_the_state_of_a_newer_one() {
     group.stop_all().await;
 }
 
-/// Goal: a member whose program is older than what its group goes on to stops where it stands, again at every
-/// start, and says so; it never comes to another state than the others. Method: the version after the last
-/// known one is put into the log.
+/// A member stops before the log entry that activates an unknown core version, at every start, so its state cannot
+/// diverge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_before_a_version_it_does_not_have() {
     let mut group = TestGroup::running(1).await;
     let alice = User::registered(&group, 0, "alice").await;
     alice.create(&group.channel(0), "before", &[1]).await;
     let proposer = group.running_member(0).duties.proposer.clone();
-    // One after the other; the leader may have brought some of them already, which changes nothing then.
+    // Versions must be activated in order. Repeating one that the leader has activated is harmless.
     for version in CORE_VERSION_FIRST + 1..=CORE_VERSION_MAX {
         let op = SystemOp::CoreVersion { version };
         proposer.propose(Command::System(op)).await.unwrap();
@@ -155,7 +151,7 @@ async fn a_member_stops_before_a_version_it_does_not_have() {
     drop(proposer);
     let path = group.configs[0].store_dir();
     for _ in 0..2 {
-        // At a start it may stop as early as that.
+        // After a restart, it may already fail during startup.
         let started = match group.members[0] {
             Some(_) => Ok(()),
             None => group.start(0).await,
@@ -176,8 +172,7 @@ async fn a_member_stops_before_a_version_it_does_not_have() {
     }
 }
 
-/// Goal: what a later client signs that is not known here is refused whole, as what it is, and the member goes
-/// on. Method: a bundle of another suite, and one with an op of a kind that does not exist, both well signed.
+/// Validly signed bundles with an unknown suite or op kind are rejected, and the member keeps running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bundles_of_a_later_release_are_refused() {
     let mut group = TestGroup::running(1).await;

@@ -1,25 +1,25 @@
-//! Volumes that are not what the group left on them: of the founding, or of another time.
+//! Tests with volumes that were reset to their bootstrap state or restored from an old copy.
 
 use std::path::{Path, PathBuf};
 
 use super::*;
 use crate::raft::divergence::{Comparison, compare, newest};
 
-/// Puts a folder in the place of a member's volume.
+/// Replaces a member's volume with a copy of a directory.
 pub(super) fn replace_volume(group: &TestGroup, number: usize, with: &Path) {
     let volume = &group.configs[number].data_dir;
     std::fs::remove_dir_all(volume).unwrap();
     copy_dir(with, volume);
 }
 
-/// A copy of a member's volume, which does not run.
+/// Copies a stopped member's volume.
 pub(super) fn copy_of_volume(group: &TestGroup, number: usize, name: &str) -> PathBuf {
     let copy = group.dir.path().join(format!("{name}-{number}"));
     copy_dir(&group.configs[number].data_dir, &copy);
     copy
 }
 
-/// The store of a member that does not run.
+/// Opens a stopped member's store.
 fn open_store(group: &TestGroup, number: usize) -> Arc<Store> {
     let member = group.descriptor.members[number].id;
     Store::open(&group.configs[number].store_dir(), &group.id, member).unwrap()
@@ -33,7 +33,7 @@ fn is_led(group: &TestGroup, number: usize) -> bool {
     group.running_member(number).raft.metrics().borrow().current_leader.is_some()
 }
 
-/// A user who registers once there is log time.
+/// Waits for log time to start, then registers a user.
 async fn first_user(group: &TestGroup, number: usize) -> User {
     while group.log_time().await == 0 {}
     User::registered(group, number, "alice").await
@@ -45,9 +45,8 @@ async fn holds(user: &User, channel: &Channel, name: &str) -> bool {
     !walk.steps.is_empty()
 }
 
-/// Goal: an empty member never votes where the group has gone beyond its founding. Method: a file is acknowledged while
-/// one member is off. Then the volume of another one is that of the founding again, and these two are alone: they would
-/// be a majority, and neither has the file.
+/// A file is acknowledged while one member is down, and another is reset to its bootstrap volume. These two form a
+/// majority without the file, so the empty one must not vote.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_founding_folder_copied_again_elects_nobody_who_lacks_a_file() {
@@ -70,7 +69,7 @@ async fn a_founding_folder_copied_again_elects_nobody_who_lacks_a_file() {
         .await;
     assert!(!is_led(&group, 2), "the empty member has given its vote to one that lacks a file");
 
-    // With the one that has the file all three go on, and the new volume is filled.
+    // Once the member with the file returns, the group continues and the empty member catches up.
     group.start(1).await.unwrap();
     assert!(holds(&alice, &group.channel(2), "acknowledged").await);
     until("the empty member votes", || group.running_member(0).context.voting.is_voter()).await;
@@ -79,8 +78,8 @@ async fn a_founding_folder_copied_again_elects_nobody_who_lacks_a_file() {
     group.stop_all().await;
 }
 
-/// Goal: a member that has forgotten all and a leader that nobody else follows acknowledge nothing: another leader may
-/// have done so. Method: the other follower is off while a volume is replaced.
+/// An emptied member and a leader without other followers must not commit: another leader may have committed other
+/// entries.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_emptied_member_is_no_majority_with_a_leader() {
@@ -107,8 +106,8 @@ async fn an_emptied_member_is_no_majority_with_a_leader() {
     group.stop_all().await;
 }
 
-/// Goal: a group that was founded with one member and has more now takes that one back with the volume of the founding,
-/// which knows of no others. Method: it would begin another log.
+/// A member bootstrapped alone is reset to a volume that knows no other members. It must rejoin the grown group instead
+/// of starting a new log.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_founded_alone_finds_the_others_again() {
@@ -131,7 +130,7 @@ async fn a_member_that_was_founded_alone_finds_the_others_again() {
     for number in 1..3 {
         until("the new one votes", || group.running_member(number).context.voting.is_voter()).await;
         let raft = group.running_member(number).raft.clone();
-        // In between, a majority of the two before is needed as well, and the one that is emptied would be one of them.
+        // A joint configuration would also need a majority of the previous two members, including the emptied one.
         let is_complete = || {
             let metrics = raft.metrics().borrow().clone();
             let groups = metrics.membership_config.membership().get_joint_config();
@@ -149,8 +148,8 @@ async fn a_member_that_was_founded_alone_finds_the_others_again() {
     group.stop_all().await;
 }
 
-/// Goal: a leader sends a member everything anew whose volume it knew to be full. Method: the leader stays, and once the
-/// other follower has vouched for it, that one is off, so that nothing can be acknowledged without the emptied one.
+/// A leader resends its log to a follower that returns empty. The other follower then stops, so that commits need the
+/// emptied one.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_fills_a_follower_that_comes_back_empty() {
@@ -181,8 +180,7 @@ async fn a_leader_fills_a_follower_that_comes_back_empty() {
     group.stop_all().await;
 }
 
-/// Goal: two histories never live side by side. Method: two of three members are set back to an earlier time and go on
-/// from there; the third has the volume of the time in between.
+/// Two of three members are rolled back and continue. The third, whose log has diverged, must exit.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_another_log_ends_and_changes_nothing() {
@@ -212,7 +210,7 @@ async fn a_member_with_another_log_ends_and_changes_nothing() {
     let ended = tokio::time::timeout(LONG, member.until(&Shutdown::new())).await.unwrap();
     assert!(matches!(ended, Err(MemberError::OtherLog { .. })), "{ended:?}");
 
-    // The others are well, and the volume still has what only it had.
+    // The others are unaffected, and the volume keeps its diverged entries.
     assert!(holds(&alice, &group.channel(2), "in the second history").await);
     assert!(!holds(&alice, &group.channel(2), "in the first history").await);
     group.stop_all().await;

@@ -1,4 +1,4 @@
-//! `ListEvents`: the lines of this member's log, as far as the caller may see them.
+//! `ListEvents`: searches this member's audit log, filtered by what the caller may see.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::rpc::directory::questions::inode;
 use crate::rpc::login::throttle::Guesses;
 use crate::storage::store::View;
 
-/// Lines on a page where the caller does not say.
+/// Default page size.
 const PAGE_SIZE: u32 = 500;
 
 /// The user and group IDs in an event.
@@ -95,7 +95,7 @@ impl Audit {
                 None => None,
                 Some(name) => {
                     let found = query::home_of(view, &name).map_err(store_failed)?;
-                    // Lines about a name that nobody has are those of attempts to use it.
+                    // An unregistered name matches the attempts to use it.
                     let principal = found.map(|(principal, _)| principal.to_string());
                     let objects = objects(&name, &guesses);
                     let principal = principal.unwrap_or_else(|| objects[0].clone());
@@ -151,7 +151,7 @@ impl Audit {
         Ok(Response::new(answer.await?))
     }
 
-    /// The other member whose lines are asked for.
+    /// The member whose log is requested, unless it is this one.
     fn asked(&self, member: &str) -> Result<Option<MemberId>, Status> {
         let group = &self.context.group;
         if member.is_empty() || group.me.to_string() == member {
@@ -166,12 +166,12 @@ impl Audit {
     }
 }
 
-/// What the log calls a name, with and without anybody who has it.
+/// The plain and hashed forms of a user name in the audit log.
 fn objects(name: &UserName, guesses: &Guesses) -> [String; 2] {
     [format!("user {name}"), guesses.hidden(name)]
 }
 
-/// A user as the one who asks.
+/// Builds the viewer for a logged-in user.
 fn user(view: &View, principal: PrincipalId, guesses: &Guesses) -> Result<Viewer, Status> {
     let (name, homes) = overseen_by(view, principal)?;
     Ok(Viewer::User {

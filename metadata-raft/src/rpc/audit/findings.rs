@@ -1,4 +1,4 @@
-//! Findings, expectations, decoys and the reports of clients.
+//! RPCs for findings, expectations, decoys and client reports.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -253,7 +253,7 @@ impl Reader {
         let is_about_files =
             matches!(finding.rule, Rule::Watched | Rule::MassRead | Rule::MassChange);
         if finding.subject == self.user {
-            // A guest who opens a decoy is not told that it was one.
+            // A guest who opens a decoy must not learn that it is one.
             return (is_in_home || finding.rule != Rule::Watched).then(|| finding.clone());
         }
         // The count of a mass operation includes other homes.

@@ -1,4 +1,4 @@
-//! Calls between members about the audit log and the detection records.
+//! Member-to-member RPCs that flush audit events and exchange detection records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl Audit {
         if !self.context.leadership.is_mine() {
             return;
         }
-        // Anyone can sign a proof. Only a caller with an open session may put all members to work.
+        // Anyone can sign a proof, so only an open session may trigger a flush on all members.
         if let Some(proof) = proof {
             let view = self.reads.local();
             let user = reading(move || {

@@ -21,7 +21,7 @@ use crate::context::status::{invalid, store_failed, tree_failed};
 use crate::context::{authorised, reading};
 use crate::storage::store::View;
 
-/// One check at this member.
+/// Evaluates the claims of one cross-check.
 struct Checker {
     directory: Directory,
     present: Arc<View>,
@@ -93,7 +93,7 @@ impl Checker {
         let recent = &self.directory.recent;
         let superseded_ms = recent.superseded_for(size).as_millis().try_into().unwrap_or(u64::MAX);
         let then = if size == current { Some(Arc::clone(&self.present)) } else { recent.at(size) };
-        // A repetition is not audited, so it needs a read that was, or else a session that may read now.
+        // Repeating a read is not audited, so require a signed original that was, or else a session that is still open.
         let key = group.descriptor().member_key(claim.signed.member);
         let is_signed = key.is_some_and(|key| claim.signed.verify(&group.cluster(), &key).is_ok());
         let is_open = |proof| authorised(&*self.present, proof, &Note::default()).is_ok();

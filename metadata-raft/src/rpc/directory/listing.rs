@@ -1,5 +1,5 @@
-//! Listings under way: the pages of one listing are all from one moment, so the view of its first page
-//! is kept for the next ones, a few at a time and not for long.
+//! Snapshots for paginated listings. All pages of a listing are read from the view of its first page, which is kept in
+//! a small LRU cache with expiry.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,14 +16,14 @@ use tonic::{Code, Status};
 use crate::context::status::invalid;
 use crate::storage::store::View;
 
-/// Views kept for listings. Each keeps compaction from dropping what it still sees.
+/// Maximum cached views. Each pins data that compaction could otherwise drop.
 const LISTINGS_MAX: usize = 32;
-/// A listing that nobody continued for this long is forgotten.
+/// Idle timeout of a listing.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// A listing is forgotten after this long, however busy it is.
+/// Maximum lifetime of a listing.
 const AGE_MAX: Duration = Duration::from_secs(600);
 
-/// One listing: what is listed for whom, at which moment.
+/// A listing's snapshot and request parameters.
 #[derive(Debug)]
 pub(crate) struct Listing {
     pub(crate) view: Arc<View>,
@@ -32,12 +32,12 @@ pub(crate) struct Listing {
     pub(crate) directory: InodeId,
     pub(crate) want: Want,
     pub(crate) deleted: bool,
-    /// The revision that is read; 0: that of the view.
+    /// The revision to read; 0 means the view's.
     pub(crate) at: u64,
 }
 
-/// Where to go on: `1.<member>.<listing>.<tag>`, hexadecimal. It grants nothing, so it needs no
-/// signature: the caller's session and the listing's own content are checked with every page.
+/// A page token: `1.<member>.<listing>.<tag>`, in hexadecimal. It needs no signature, because every page checks the
+/// caller's session and the listing's parameters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Token {
     pub(crate) member: MemberId,
@@ -67,12 +67,12 @@ impl Token {
             listing: number(listing)?,
             after: after.parse().map_err(|_| refused())?,
         };
-        // One token, one text.
+        // Accept only the canonical encoding.
         if token.to_string() == text { Ok(token) } else { Err(refused()) }
     }
 }
 
-/// The listings under way at one member.
+/// One member's open listings.
 #[derive(Debug)]
 pub(crate) struct Listings {
     me: MemberId,
@@ -95,13 +95,12 @@ struct Kept {
 }
 
 impl Listings {
-    /// `first` is the number of the first listing; a random one makes tokens of an earlier run
-    /// strangers.
+    /// `first` is the first listing ID. A random value invalidates tokens from earlier runs.
     pub(crate) fn new(me: MemberId, first: u64) -> Self {
         Self { me, state: Mutex::new(State { next: first, kept: VecDeque::new() }) }
     }
 
-    /// Keeps a listing for its next page, which begins after `after`.
+    /// Caches a listing and returns the token for the page after `after`.
     pub(crate) fn keep(&self, listing: Arc<Listing>, after: NameTag) -> Token {
         self.keep_at(listing, after, Instant::now())
     }
@@ -137,7 +136,7 @@ impl Listings {
         Ok(listing)
     }
 
-    /// Forgets what is too old, so that its views do not outlive their time by much.
+    /// Drops expired listings to release their views.
     pub(crate) fn sweep(&self) {
         self.state.lock().forget_old(Instant::now());
     }
@@ -152,7 +151,7 @@ impl State {
     }
 }
 
-/// A listing cannot go on, but a new one can begin.
+/// The error that tells the client to restart a listing.
 pub(crate) fn snapshot_gone() -> Status {
     let text = "the listing's snapshot has expired; restart from the first page";
     status(Code::Aborted, Reason::SnapshotGone, text, &[])
@@ -193,7 +192,7 @@ mod tests {
         let tokens: Vec<Token> =
             (1..32).map(|number| listings.keep_at(listing(&store, number), after, at(0))).collect();
         assert_eq!(listings.find_at(&first, at(1)).unwrap().revision, 0);
-        // One more pushes out the least recently used, which is not the first any more.
+        // Evicts the least recently used listing, which is now the second.
         listings.keep_at(listing(&store, 32), after, at(1));
         assert_eq!(listings.find_at(&tokens[0], at(1)).unwrap_err().code(), Code::Aborted);
         assert_eq!(listings.find_at(&tokens[1], at(1)).unwrap().revision, 2);

@@ -23,18 +23,18 @@ use crate::context::status::{invalid, query_refused, store_failed};
 use crate::rpc::acts;
 use crate::storage::store::View;
 
-/// Answers are cut, or refused where they cannot be cut, at about this size.
+/// Approximate response size limit. Larger responses are paginated if possible, and otherwise rejected.
 pub(crate) const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// A page of versions is cut this much earlier: it is filled in steps.
+/// Headroom for a page of versions, which is filled in batches.
 const STEP_BYTES: usize = 1 << 20;
-/// The server's choice of a page size.
+/// Default page size.
 const PAGE_SIZE: usize = 256;
-/// Entries, or versions, read from the store at a time while a page is filled.
+/// Entries or versions read from the store per batch.
 const LIST_STEP: usize = 32;
-/// The same where only their hashes are told, which do not fill an answer.
+/// Batch size for digests, which are too small to fill a response.
 const DIGEST_STEP: usize = 256;
 
-/// One call that only reads.
+/// The context of one read-only call.
 pub(super) struct Lookup {
     pub(super) group: Arc<Group>,
     pub(super) listings: Arc<Listings>,
@@ -94,11 +94,11 @@ impl Lookup {
             ),
         };
         let principal = match (&self.repeats_in, token) {
-            // The session of a later page may be younger than the listing. If it has ended since, nothing can be compared.
+            // A later page's session may be newer than the listing. If it has since ended, nothing can be compared.
             (Some(present), Some(_)) => {
                 authorised(&**present, &self.proof, note).map_err(|_| snapshot_gone())?
             }
-            // The session has to be open now, whatever moment the pages are from.
+            // The session must be open now, regardless of the listing's snapshot.
             _ => authorised(view, &self.proof, note)?,
         };
         let revision = fresh_enough(view, message.min_revision)?;
@@ -230,8 +230,8 @@ impl Lookup {
     }
 }
 
-/// The revision of a view, which has to be the caller's highest at least. A confirmed view that is
-/// older means that an acknowledged write was lost or never committed, so the read fails.
+/// Returns the view's revision, which must be at least `min_revision`. A confirmed view that is older means that an
+/// acknowledged write was lost or never committed, so the read fails.
 fn fresh_enough(
     view: &impl coffer_metadata_core::Tables,
     min_revision: u64,
@@ -246,7 +246,7 @@ fn fresh_enough(
     Err(status_with_retry(Code::Unavailable, Reason::Behind, text, &facts, retry))
 }
 
-/// What has changed since a listing began whose next page is asked for, where the caller has lost access to something.
+/// The current state, kept if the caller has lost access to anything since the listing began.
 struct Later {
     present: Arc<View>,
     principal: PrincipalId,
@@ -263,7 +263,7 @@ impl Later {
         Ok(Some(Self { present, principal, void_until_ms }))
     }
 
-    /// Whether the caller may not see any more what a name led to then.
+    /// Whether the caller has since lost access to an entry of the listing.
     fn is_lost(&self, then: &View, entry: &FoundEntry) -> Result<bool, Status> {
         let inode = query::inode_of(then, &entry.key).map_err(store_failed)?;
         let denied = inode.map(|inode| query::is_denied(&*self.present, self.principal, &inode));

@@ -1,4 +1,4 @@
-//! This member's signature under the revision of an answer, by which clients remember how far the log has come.
+//! Signs the revision of each response, so that clients can record how far the log has advanced.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::group::Group;
 
-/// Signs revisions. Many answers have the same one; it is signed once.
+/// Signs revisions, caching the latest signature.
 pub(crate) struct Positions {
     group: Arc<Group>,
     latest: Mutex<(u64, Bytes)>,
@@ -20,7 +20,7 @@ impl Positions {
         Self { group, latest: Mutex::default() }
     }
 
-    /// The encoded position of a revision.
+    /// The encoded, signed position of a revision.
     pub(crate) fn of(&self, revision: u64) -> Bytes {
         let latest = || self.latest.lock();
         let (known, position) = latest().clone();

@@ -1,4 +1,5 @@
-//! Building answers: every leaf with the op that set it, each header and each op once an answer.
+//! Builds read responses: each leaf with the signed op that set it, and read tickets. Headers and ops are deduplicated
+//! per response.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -21,9 +22,9 @@ use crate::cluster::group::Group;
 use crate::context::status::{invalid, store_failed};
 use crate::rpc::acts;
 
-/// What a leaf or an entry costs in an answer beside its bytes, generously.
+/// Generous estimate of the encoding overhead of a leaf or entry.
 const OVERHEAD_BYTES: usize = 64;
-/// Chunks that one shared ticket names. It goes with each call, so more of them do not pay.
+/// Maximum chunks per shared ticket. The ticket is sent with every chunk call, so larger ones do not pay off.
 const SHARED_CHUNKS_MAX: usize = 128;
 
 /// Signs tickets for one caller.
@@ -34,12 +35,12 @@ pub(crate) struct TicketOffice {
     pub(crate) proof: SessionProof,
 }
 
-/// Looked up once for each answer that has tickets.
+/// The time up to which the caller's tickets are revoked, looked up once per response.
 type VoidUntil = OnceCell<u64>;
 
 impl TicketOffice {
-    /// Signs a ticket. Storage nodes take none for good that was given before its user lost access to something, so this one
-    /// lasts longer than those.
+    /// Signs a ticket. Storage nodes reject tickets issued before their user last lost access, by expiry time, so this
+    /// one expires after those.
     pub(crate) fn issue(
         &self,
         tables: &impl Tables,
@@ -66,14 +67,14 @@ impl TicketOffice {
     }
 }
 
-/// An answer in the making.
+/// Builder for one response.
 pub(crate) struct Answers<'a, T> {
     tables: &'a T,
     office: &'a TicketOffice,
     proofs: pb::Proofs,
     headers: HashMap<u64, u32>,
     ops: HashMap<OpRef, u32>,
-    /// What the next shared ticket names so far.
+    /// Chunks collected for the next shared ticket.
     shared: Vec<ChunkId>,
     void_until: VoidUntil,
     bytes: usize,
@@ -95,22 +96,22 @@ impl<'a, T: Tables> Answers<'a, T> {
         }
     }
 
-    /// About how long the answer is so far.
+    /// Approximate size of the response so far.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Says that the content of a file was asked for by its name.
+    /// Records a content read by path, for the audit log.
     pub(crate) fn read(&mut self, file: &FoundEntry) {
         self.read = Some(acts::read_in(&file.key.directory, vec![*file.inode.as_bytes()]));
     }
 
-    /// The file that was last read by its name, since this was last asked.
+    /// Takes the act recorded by [`Self::read`].
     pub(crate) fn take_read(&mut self) -> Option<Act> {
         self.read.take()
     }
 
-    /// Says up to when tickets of the caller are void, where the tables are of an earlier moment.
+    /// Overrides the ticket revocation time, for reads from an older view.
     pub(crate) fn tickets_after(&mut self, void_until_ms: u64) {
         self.void_until = VoidUntil::from(void_until_ms);
     }
@@ -133,13 +134,13 @@ impl<'a, T: Tables> Answers<'a, T> {
         Ok(pb::ProvenLeaf { op: self.op(found.at)?, payload: found.payload.into() })
     }
 
-    /// An op that sets no leaf.
+    /// Adds the proof of an op that sets no leaf.
     pub(crate) fn op_alone(&mut self, at: OpRef) -> Result<pb::ProvenLeaf, Status> {
         self.bytes += OVERHEAD_BYTES;
         Ok(pb::ProvenLeaf { op: self.op(at)?, payload: bytes::Bytes::new() })
     }
 
-    /// An entry; `share` says whether it may share its ticket with others.
+    /// Adds an entry. With `share`, it may use a shared ticket.
     pub(crate) fn entry(&mut self, found: FoundEntry, share: bool) -> Result<pb::Entry, Status> {
         let attrs = found.attrs.map(|attrs| self.leaf(attrs)).transpose()?;
         let head = found.head.map(|head| self.leaf(head)).transpose()?;
@@ -162,7 +163,7 @@ impl<'a, T: Tables> Answers<'a, T> {
         })
     }
 
-    /// A shared vault, with its root key as it is sealed to the caller.
+    /// Adds a share, with its root key as encrypted to the caller.
     pub(crate) fn vault(&mut self, found: FoundVault) -> Result<pb::Vault, Status> {
         let keys = found.keys_of(self.tables(), self.principal()).map_err(store_failed)?;
         let (group, group_epoch) = keys.group.unzip();
@@ -193,7 +194,7 @@ impl<'a, T: Tables> Answers<'a, T> {
         keys.into_iter().map(key).collect()
     }
 
-    /// Which of the shared tickets will name these chunks.
+    /// Adds chunks to the current shared ticket and returns its one-based index.
     fn shared_ticket(&mut self, chunks: &[ChunkId]) -> Result<u32, Status> {
         if self.shared.len() + chunks.len() > SHARED_CHUNKS_MAX {
             self.end_shared_ticket()?;

@@ -1,4 +1,4 @@
-//! The questions of a read: parsed, and answered from the tables.
+//! Parses the queries of a `Read` call and answers them from the tables.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ use crate::context::status::{invalid, query_refused, store_failed};
 use crate::rpc::directory::lookup::ANSWER_BYTES_MAX;
 use crate::rpc::directory::proofs::Answers;
 
-/// A user or group that is asked for.
+/// Identifies a user or group.
 pub(crate) enum Named {
     Id(PrincipalId),
     Name(String),
@@ -183,7 +183,7 @@ impl Question {
                     at => query::walk_at(tables, principal, &directory, &tags, &want, at),
                 };
                 let steps = steps.map_err(query_refused)?;
-                // Where the path ends earlier, the last step is no file.
+                // If the walk stops early, its last step is not a file.
                 if let Some(file) =
                     steps.last().filter(|file| want.to_slot > 0 && file.head.is_some())
                 {
@@ -260,7 +260,7 @@ impl Question {
                     let (since_ms, inode) = (found.access.time.unix_ms(), found.vault.vault);
                     let vault = Some(answers.vault(found.vault)?);
                     shared.push(pb::SharedVault { vault, since_ms });
-                    // Long lists of members fill an answer sooner than vaults do.
+                    // Long access lists can fill the response before the limit is reached.
                     if answers.bytes() > ANSWER_BYTES_MAX / 2 {
                         next = Some(inode);
                         break;
@@ -370,7 +370,7 @@ fn timed_ops<T: Tables>(
     events.into_iter().map(timed).collect()
 }
 
-/// A vault that is requested for its list; its previous keys are optional.
+/// A share requested for its access list, optionally with its previous keys.
 fn listed<T: Tables>(
     mut vault: query::FoundVault,
     without_keys: bool,
@@ -382,7 +382,7 @@ fn listed<T: Tables>(
     answers.vault(vault)
 }
 
-/// An access record with up to `earlier` of those before it, as far as they fit into the answer.
+/// An access record and up to `earlier` predecessors, as far as they fit into the response.
 fn records<T: Tables>(
     hash: &LeafHash,
     earlier: u32,
@@ -406,7 +406,7 @@ fn records<T: Tables>(
     Ok(pb::RecordAnswer { earlier: records.collect(), ..requested })
 }
 
-/// The time for which a name held something, as it is told.
+/// Converts a period during which a name referred to an inode.
 fn holding<T: Tables>(
     name: EntryKey,
     held: Holding,
@@ -475,7 +475,7 @@ fn slot_range(from: u64, to: u64) -> Result<(), Status> {
     Ok(())
 }
 
-/// What is wanted, and whether tickets may be shared.
+/// Returns the requested parts, and whether tickets may be shared.
 pub(crate) fn parse_want(want: Option<pb::Want>) -> Result<(Want, bool), Status> {
     let pb::Want { attrs, head, from_slot, to_slot, share_tickets } = want.unwrap_or_default();
     slot_range(from_slot, to_slot)?;

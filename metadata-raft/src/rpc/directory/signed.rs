@@ -1,4 +1,4 @@
-//! `Ask`: answers a wrapped call, and signs the answer or the refusal together with the request and the head of the log.
+//! `Ask`: serves a wrapped call, and signs the response or error together with the request and the log head.
 
 use std::sync::atomic::Ordering;
 
@@ -25,7 +25,7 @@ use crate::storage::store::View;
 /// A reply that is not signed yet.
 pub(super) struct Draft {
     pub(super) reply: pb::AskResponse,
-    /// The revision that was read, where that may not be the current one.
+    /// The revision that was read, if it may differ from the current one.
     pub(super) revision: Option<u64>,
     pub(super) logged: Option<Logged>,
     /// False if honest members may answer differently. The statement then has format 0, which nobody compares.
@@ -42,7 +42,7 @@ impl Draft {
         Self { revision, ..Self::new(reply_with(response)) }
     }
 
-    /// A refusal is signed only if it is final. Otherwise the gateway or the client tries again.
+    /// Only final errors are signed. The gateway or client retries the others.
     fn of_refusal(refusal: Status, note: &Note) -> Result<Self, Status> {
         if is_retryable(&refusal) || refusal.code() == Code::Internal {
             return Err(refusal);
@@ -53,7 +53,7 @@ impl Draft {
         Ok(Self::new(pb::AskResponse { answer, refused: true, refusal_text, ..Default::default() }))
     }
 
-    /// `view` contains everything that the answer does.
+    /// Signs the reply. `view` must be at least as recent as the answer.
     pub(super) fn sign(
         self,
         context: &MemberContext,
@@ -171,8 +171,8 @@ impl Directory {
         }
     }
 
-    /// The caller's session, if the request names one. A gateway must not get a signed refusal by withholding or replacing the
-    /// session's proof.
+    /// The caller's session, if the request names one. A gateway must not obtain a signed error by withholding or
+    /// replacing the proof.
     fn named_session(
         &self,
         request: &Request<pb::AskRequest>,
@@ -210,7 +210,8 @@ impl Directory {
         Ok(reply)
     }
 
-    /// Fails until the cluster signs. A member that is merely behind must not deny that it does.
+    /// Fails until the cluster signs answers. Checks a confirmed view first, so that a lagging member does not wrongly
+    /// deny it.
     async fn require_signing(&self) -> Result<(), Status> {
         if self.is_signing.load(Ordering::Relaxed) {
             return Ok(());

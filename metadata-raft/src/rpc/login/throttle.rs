@@ -1,10 +1,10 @@
-//! Counting guesses: first steps of logins, and keyrings that were fetched. Each lets whoever made it try one password.
+//! Login rate limiting. Each first login step or keyring fetch counts as one password guess.
 //!
-//! Everybody's guesses at a name are bounded, and so are those from one network, at a name and in all. So nobody
-//! can lock a user out from elsewhere, nor try a password on everybody. From where a user has logged in before, only
-//! that network's own share counts.
+//! Guesses are limited per name, per network, and per pair of both. An attacker can thus neither lock a user out from
+//! another network nor try one password on all users. On a network from which the user has logged in before, only the
+//! limit for the pair applies.
 //!
-//! The leader counts. The other members ask it for its counts, so that they hold when another one leads.
+//! The leader counts. Followers poll its counts, so that the limits survive a change of leader.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -23,47 +23,47 @@ use tonic::{Code, Status};
 
 use crate::context::MemberContext;
 
-/// Guesses at one name from one network within a minute.
+/// Guesses per minute for one name from one network.
 const SHARE_MAX: u16 = 10;
-/// Guesses at one name from all networks.
+/// Guesses per minute for one name from all networks.
 const NAME_MAX: u16 = 30;
-/// Guesses from one network at all names.
+/// Guesses per minute from one network for all names.
 const NETWORK_MAX: u16 = 100;
 const MINUTE_MS: u64 = 60_000;
-/// Places of each table. Who is counted has a place by a keyed hash, so the tables never grow and nobody can push
-/// anybody out; two that share a place only have to wait for each other.
+/// Buckets per table. Keys are mapped by a keyed hash, so tables never grow and entries cannot be evicted. A collision
+/// only shares a limit.
 const PLACES: usize = 1 << 16;
-/// How often members ask the leader for its counts.
+/// How often followers poll the leader's counts.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where a guess is counted.
+/// The buckets in which a guess is counted.
 struct Places {
     share: usize,
     name: usize,
     network: usize,
-    /// Tells apart who shares a place in the table of familiar networks; never zero.
+    /// Non-zero fingerprint that distinguishes collisions in the table of familiar networks.
     mark: u16,
 }
 
-/// The guesses of this minute, and from which networks users have logged in.
+/// The current minute's guess counts, and the networks from which users have logged in.
 pub(crate) struct Guesses {
     key: Hash,
     counts: Mutex<Counts>,
 }
 
 struct Counts {
-    /// Since the Unix epoch.
+    /// Minutes since the Unix epoch.
     minute: u64,
     shares: Vec<u16>,
     names: Vec<u16>,
     networks: Vec<u16>,
-    /// The mark of the user and network that logged in last of all that share the place; zero: nobody has.
+    /// Per bucket, the fingerprint of the last user and network to log in; zero if none.
     familiar: Vec<u16>,
 }
 
 impl Guesses {
-    /// Nothing counted yet. All members have the same key, and nobody else has it.
+    /// `key` is a secret shared by all members.
     pub(crate) fn new(key: Hash) -> Self {
         let table = || vec![0; PLACES];
         let counts = Counts {
@@ -76,7 +76,7 @@ impl Guesses {
         Self { key, counts: Mutex::new(counts) }
     }
 
-    /// Counts a guess, or refuses it.
+    /// Counts a guess, or fails if a limit is reached.
     pub(crate) fn count(
         &self,
         name: &UserName,
@@ -109,7 +109,7 @@ impl Guesses {
         Ok(())
     }
 
-    /// The password was right: it was no guess.
+    /// Refunds a guess after a successful login, and marks the network as familiar.
     pub(crate) fn forgive(&self, name: &UserName, from: Option<IpAddr>) {
         let at = self.places(name, from);
         let mut counts = self.counts.lock();
@@ -119,7 +119,7 @@ impl Guesses {
         counts.familiar[at.share] = at.mark;
     }
 
-    /// What the other members are told.
+    /// Exports the counts for other members.
     pub(crate) fn told(&self) -> pb::GetGuessesResponse {
         let counts = self.counts.lock();
         pb::GetGuessesResponse {
@@ -131,7 +131,7 @@ impl Guesses {
         }
     }
 
-    /// Takes over what the leader told.
+    /// Merges the leader's counts.
     pub(crate) fn learn(&self, told: &pb::GetGuessesResponse) {
         let mut counts = self.counts.lock();
         for (place, mark) in dense(&told.familiar) {
@@ -152,7 +152,7 @@ impl Guesses {
         }
     }
 
-    /// Asks the leader for its counts, again and again, while another member leads.
+    /// Polls the leader's counts while this member is a follower.
     pub(crate) async fn follow(&self, context: MemberContext, stop: CancellationToken) {
         let mut turn = interval(ASK_EVERY);
         turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -165,14 +165,14 @@ impl Guesses {
             let Some(channel) = context.channels.calls(leader) else { continue };
             let mut client = MemberServiceClient::new(channel);
             let answer = contained(client.get_guesses(pb::GetGuessesRequest {}));
-            // An older program does not know the question; then a new leader begins to count anew.
+            // Older releases lack this RPC; a new leader then starts from zero.
             if let Ok(Ok(told)) = timeout(ASK_TIMEOUT, answer).await {
                 self.learn(told.get_ref());
             }
         }
     }
 
-    /// What the audit log calls a name that nobody may have: people type passwords there.
+    /// The hashed form of a name for the audit log. Unknown names may be mistyped passwords.
     pub(crate) fn hidden(&self, name: &UserName) -> String {
         let named = [self.key.as_bytes().as_slice(), name.as_str().as_bytes()].concat();
         let hash = Hash::of("coffer/v1/member/audit-name", &named).to_string();
@@ -186,7 +186,7 @@ impl Guesses {
             *Hash::of("coffer/v1/member/guess", &counted).as_bytes()
         };
         let place = |hash: &[u8; 32]| usize::from(u16::from_le_bytes([hash[0], hash[1]]));
-        // Neither a name nor a network has a space in it.
+        // The separator is unambiguous: names and networks contain no spaces.
         let share = hash(&format!("{name} {network}"));
         Places {
             share: place(&share),
@@ -198,7 +198,7 @@ impl Guesses {
 }
 
 impl Counts {
-    /// Forgets the counts of another minute.
+    /// Resets the counts when the minute changes.
     fn begin(&mut self, minute: u64) {
         if self.minute != minute {
             self.minute = minute;
@@ -213,13 +213,13 @@ impl Counts {
     }
 }
 
-/// The places of a table that are not zero: place, value, place, value, and so on.
+/// Encodes the non-zero buckets as alternating indices and values.
 fn sparse(table: &[u16]) -> Vec<u32> {
     let filled = (0u32..).zip(table).filter(|(_, value)| **value != 0);
     filled.flat_map(|(place, value)| [place, u32::from(*value)]).collect()
 }
 
-/// The places and values of [`sparse`]; those that cannot be are left out.
+/// Decodes the output of [`sparse`], skipping out-of-range pairs.
 fn dense(told: &[u32]) -> impl Iterator<Item = (usize, u16)> {
     told.chunks_exact(2).filter_map(|pair| {
         let place = usize::try_from(pair[0]).ok().filter(|place| *place < PLACES)?;
@@ -234,7 +234,7 @@ mod tests {
 
     use super::*;
 
-    /// A time at which a minute begins.
+    /// The start of a minute.
     const NOW: u64 = 1_000 * MINUTE_MS;
 
     fn guesses() -> Guesses {
@@ -249,7 +249,7 @@ mod tests {
         Some(text.parse().unwrap())
     }
 
-    /// How many of `tries` guesses are let through.
+    /// How many of `tries` guesses are allowed.
     fn through(guesses: &Guesses, name: &UserName, from: Option<IpAddr>, tries: usize) -> usize {
         (0..tries).filter(|_| guesses.count(name, from, NOW).is_ok()).count()
     }
@@ -268,8 +268,7 @@ mod tests {
         guesses.count(&alice, home, NOW + MINUTE_MS).unwrap();
     }
 
-    /// Goal: strangers cannot lock a user out by the name alone, and all of them together get no more than a few
-    /// guesses at it.
+    /// Attackers cannot lock a user out by name alone, and together get only a few guesses.
     #[test]
     fn strangers_lock_nobody_out() {
         let (guesses, alice) = (guesses(), name("alice"));
@@ -277,7 +276,7 @@ mod tests {
         guesses.count(&alice, home, NOW).unwrap();
         guesses.forgive(&alice, home);
         assert_eq!(through(&guesses, &alice, from("198.51.100.1"), 50), usize::from(SHARE_MAX));
-        // From somewhere new she gets in beside one stranger, and from home beside any number.
+        // A new network still works alongside one attacker, and a familiar one alongside any number.
         guesses.count(&alice, away, NOW).unwrap();
         let crowd = (0..100).map(|at| from(&format!("10.0.{at}.1")));
         let sum: usize = crowd.map(|from| through(&guesses, &alice, from, 20)).sum();
@@ -286,7 +285,7 @@ mod tests {
         guesses.count(&alice, home, NOW).unwrap();
     }
 
-    /// Goal: nobody collects the keyrings of everybody.
+    /// One network cannot collect all users' keyrings.
     #[test]
     fn one_network_gets_few_names() {
         let (guesses, bob) = (guesses(), name("bob"));
@@ -297,7 +296,7 @@ mod tests {
             tried.filter(|name| guesses.count(name, from("198.51.100.1"), NOW).is_ok()).count();
         assert_eq!(answered, usize::from(NETWORK_MAX));
         guesses.count(&name("carol"), from("192.0.2.1"), NOW).unwrap();
-        // His neighbour who has logged in from there before is not hindered.
+        // A user who has logged in from that network before is unaffected.
         guesses.count(&bob, from("198.51.100.9"), NOW).unwrap();
     }
 
@@ -314,7 +313,7 @@ mod tests {
         let sum: usize = crowd.map(|from| through(&next, &alice, from, 20)).sum();
         assert_eq!(sum, usize::from(NAME_MAX - SHARE_MAX));
         next.count(&alice, home, NOW).unwrap();
-        // What cannot be is passed over.
+        // Out-of-range values are ignored.
         let wrong = vec![u32::MAX, 1, 3, u32::MAX, 5];
         next.learn(&pb::GetGuessesResponse {
             minute: u64::MAX,

@@ -1,5 +1,5 @@
-//! What people's machines ask of the leader, and who may see which of them: a machine is there for its own user, for everybody
-//! to whom that user gives access to something, and, if it is visible, for all.
+//! The peers service and its access control. A peer is visible to its own user, to users with whom that user shares
+//! anything, and to all users if it is marked visible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,24 +36,20 @@ use crate::raft::read_index::Reads;
 use crate::rpc::placement::look_up;
 use crate::storage::store::View;
 
-/// The longest name of a machine.
 const DEVICE_BYTES_MAX: usize = 64;
-/// The longest address.
 const ADDRESS_BYTES_MAX: usize = 64;
-/// The longest certificate.
 const CERTIFICATE_BYTES_MAX: usize = 2048;
-/// Machines beyond those that fetch a file which are named because they have it whole.
+/// Maximum peers with a complete copy returned per file.
 const WHOLE_MAX: usize = 4;
-/// Changes are told no more often than this.
+/// Minimum interval between updates on a watch stream.
 const TELL_EVERY: Duration = Duration::from_millis(200);
-/// Who watches is looked at so often, also where nothing changes: the session may have ended, or access been lost.
+/// How often to recheck a watcher even without changes: its session or access may have ended.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How long a member that is to stop, or leads no more, may go on with a stream.
+/// Maximum time for a stream to notice shutdown or loss of leadership.
 const STOP_WITHIN: Duration = Duration::from_millis(500);
-/// People who can watch at a time.
+/// Maximum concurrent watch streams.
 const WATCHERS_MAX: usize = 10_000;
 
-/// The peers service of one member.
 #[derive(Clone)]
 pub(crate) struct PeerCalls {
     context: MemberContext,
@@ -61,7 +57,7 @@ pub(crate) struct PeerCalls {
     presence: Arc<Presence>,
 }
 
-/// Who calls, as of a view of the state.
+/// An authenticated caller and the view in which it was checked.
 struct Caller {
     view: View,
     principal: PrincipalId,
@@ -96,7 +92,7 @@ impl PeerCalls {
         Moment { term, now: Instant::now() }
     }
 
-    /// The session of a call, which is open.
+    /// Authenticates a call against a confirmed view.
     async fn caller(&self, proof: SessionProof, note: Note) -> Result<Caller, Status> {
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
@@ -107,7 +103,7 @@ impl PeerCalls {
         .await
     }
 
-    /// The machines that the session may see, by what names them.
+    /// The peers visible to a session, by ID, and whether the list may be incomplete.
     async fn seen_by(
         &self,
         proof: SessionProof,
@@ -129,7 +125,7 @@ impl PeerCalls {
         Ok((seen.await?, incomplete))
     }
 
-    /// Tells what changes, until nobody listens or this member does not lead.
+    /// Streams peer changes and message notifications until the caller disconnects or leadership is lost.
     async fn tell(
         self,
         (proof, note): (SessionProof, Note),
@@ -166,7 +162,7 @@ impl PeerCalls {
                 };
                 let mut news = difference(&known, &seen);
                 if looked.is_none() {
-                    // So that who watches knows that this is all.
+                    // An empty event marks the end of the initial list.
                     news.push(pb::WatchPeersResponse::default());
                 }
                 (known, looked) = (seen, Some(Instant::now()));
@@ -188,7 +184,7 @@ impl PeerCalls {
                        };
             let from = match news {
                 Ok(Ok((from, recipient))) if recipient == own => from,
-                // Some were missed; whoever looks finds them.
+                // Notifications were dropped: send one, so that the client checks for messages.
                 Ok(Err(RecvError::Lagged(_))) => own,
                 Ok(_) | Err(_) => continue,
             };
@@ -228,10 +224,10 @@ fn difference(
     news
 }
 
-/// Whose machines somebody sees.
+/// Decides which peers a user can see.
 struct Sight {
     own: PrincipalId,
-    /// Who gives them access to something, or publishes.
+    /// Users who share with this user or publish.
     sharers: BTreeSet<PrincipalId>,
 }
 
@@ -297,7 +293,7 @@ impl PeersService for PeerCalls {
         let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
         let (session, session_key) = (proof.certificate, *proof.key.as_bytes());
         if !message.leaving && !names_session(&message.certificate, &session) {
-            // Otherwise somebody could pass off the machine of another user as the own one.
+            // Otherwise a user could claim another user's peer.
             let text = "the peer's certificate must be issued for its session";
             return Err(invalid(Reason::ArgumentInvalid, text));
         }
@@ -352,7 +348,7 @@ impl PeersService for PeerCalls {
                 "the page token belongs to a different listing",
             ));
         }
-        // What is given out is in one order, and the token says where to go on.
+        // The order is stable, and the token is the last key returned.
         let place = |peer: &pb::Peer| format!("{}/{}/{}", peer.user, peer.device, peer.id);
         let mut peers: Vec<pb::Peer> = seen.into_values().collect();
         peers.sort_by_cached_key(place);
@@ -375,7 +371,7 @@ impl PeersService for PeerCalls {
         &self,
         request: Request<pb::WatchPeersRequest>,
     ) -> Result<Response<Self::WatchPeersStream>, Status> {
-        // A stream is not passed on: whoever asks goes to the leader.
+        // Streams are not forwarded: the caller must retry at the leader.
         match self.context.to_leader(&request)? {
             Route::Here => {}
             Route::At(leader) => return Err(self.context.not_leader(Some(leader))),
@@ -477,7 +473,7 @@ impl PeersService for PeerCalls {
         if !self.presence.may_tell(from, Instant::now()) {
             return Err(busy());
         }
-        // Only who has shared something with somebody may have them disturbed.
+        // A sender may notify only users with whom they share something.
         let told = reading(move || {
             let home = query::home_of(&caller.view, &name).map_err(store_failed)?;
             let Some((to, _)) = home else { return Ok(Vec::new()) };
@@ -536,8 +532,8 @@ impl PeersService for PeerCalls {
     }
 }
 
-/// Whether somebody may be told that a machine has a file: its user may read it. Who may do so only because everybody may is
-/// named only if the machine is there for all.
+/// Whether a peer may be disclosed as a source of a file: its user must be able to read it. If that is only through
+/// public access, the peer must also be marked visible.
 fn serves(view: &View, who: PrincipalId, peer: &Peer, file: &InodeId) -> Result<bool, Status> {
     if !is_logged_in(view, peer)? {
         return Ok(false);
@@ -555,7 +551,7 @@ fn serves(view: &View, who: PrincipalId, peer: &Peer, file: &InodeId) -> Result<
     })
 }
 
-/// The places of some machines in an answer, as far as the caller may know them.
+/// Adds up to `most` disclosable peers to `sources` and returns their indices.
 fn named(
     sources: &mut Vec<pb::Source>,
     places: &mut BTreeMap<coffer_model::session::CertificateHash, u32>,

@@ -18,7 +18,7 @@ fn sessions(peers: &[Peer]) -> Vec<CertificateHash> {
     peers.iter().map(|peer| peer.session).collect()
 }
 
-/// Goal: who is killed or falls asleep is gone after three heartbeats, and a new leader begins with nothing and says so.
+/// A peer expires after three missed heartbeats. A new leader starts empty and reports its list as incomplete.
 #[test]
 fn machines_are_there_for_as_long_as_they_say_so() {
     let (presence, began) = (Presence::default(), Instant::now());
@@ -36,7 +36,7 @@ fn machines_are_there_for_as_long_as_they_say_so() {
     assert_eq!(whole(at(18)), [session(1)]);
     let (left, incomplete) = presence.all(at(19));
     assert_eq!((sessions(&left), incomplete), (vec![session(2)], false));
-    assert!(whole(at(19)).is_empty(), "who is gone has nothing");
+    assert!(whole(at(19)).is_empty(), "an expired peer is not a source");
     presence.leave(at(19), &session(2));
     assert!(presence.all(at(19)).0.is_empty());
     beat(at(20), 1, Some(vec![FILE]));
@@ -60,7 +60,7 @@ fn one_user_cannot_fill_the_table() {
     beat(most, 2).unwrap();
 }
 
-/// Goal: a thousand machines that fetch one file are told of few others each, and all of a block of the same ones.
+/// Peers that fetch one file each learn only of the others in their block.
 #[test]
 fn who_fetches_a_file_together_is_told_of_each_other() {
     let (presence, began) = (Presence::default(), Instant::now());
@@ -76,12 +76,12 @@ fn who_fetches_a_file_together_is_told_of_each_other() {
         let others: Vec<_> = block.iter().copied().filter(|it| *it != session(number)).collect();
         assert_eq!(told(number), others);
     }
-    // Who has no machine of its own is told of the newest ones.
+    // A caller without a peer gets the newest block.
     assert_eq!(
         sessions(&presence.sources(at, &session(500), FILE, true).fetching),
         (96..100).map(session).collect::<Vec<_>>()
     );
-    // Whoever has finished long ago is not named any more.
+    // Fetches expire.
     let later = Moment { term: 1, now: began + FETCHING_FOR };
     assert!(presence.sources(later, &session(32), FILE, true).fetching.is_empty());
 }

@@ -1,4 +1,4 @@
-//! Takes a state from the leader, and hashes this member's for another one.
+//! The snapshot service: receives snapshots from the leader, and hashes the local state for other members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use crate::storage::store::Store;
 use crate::storage::types::Snapshot;
 use crate::tasks::probe::Greeter;
 
-/// How long the next message of a snapshot may take to come.
+/// Timeout for the next message of a snapshot.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long installing a snapshot may take that is all here: it is one write.
+/// Timeout for installing a fully received snapshot, which takes one write.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// When to come back where another snapshot is being received.
+/// Retry hint while another snapshot is being received.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
 type Pieces = Streaming<pb::StreamSnapshotRequest>;
@@ -34,7 +34,6 @@ fn cut_off() -> Status {
     snapshot_refused(&SnapshotError::Damaged("truncated"))
 }
 
-/// The snapshot service of one member.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     pub(super) greeter: Greeter,
@@ -42,7 +41,7 @@ pub(crate) struct Snapshots {
     store: Arc<Store>,
     recent: Arc<Recent>,
     hashes: Arc<StateHashes>,
-    /// One snapshot is received at a time: there is one place for it.
+    /// Limits reception to one snapshot, because there is one staging area.
     turn: Arc<Semaphore>,
 }
 
@@ -57,7 +56,7 @@ impl SnapshotService for Snapshots {
         let revision = request.get_ref().revision;
         let unchecked_from = self.context.integrity.unchecked_from().map(|it| it.as_u64());
         let mut response = pb::HashStateResponse { unchecked_from, ..Default::default() };
-        // A member that is behind starts with a later call.
+        // A member that is behind starts hashing on a later call.
         if unchecked_from.is_none() && (1..=self.recent.latest()).contains(&revision) {
             let gone =
                 || status(Code::Aborted, Reason::StateGone, "that state is not retained", &[]);
@@ -90,7 +89,7 @@ impl SnapshotService for Snapshots {
             return Err(denied("only the leader can send snapshots, under its own ID"));
         }
         let metrics = self.context.leadership.raft.metrics().borrow().clone();
-        // What is known already need not come again, and of who leads no more nothing is taken.
+        // Ignore a snapshot from a deposed leader, or one that is already applied.
         if metrics.vote > header.vote || metrics.last_applied >= Some(header.last) {
             let message = encode_vote(&metrics.vote).into();
             return Ok(Response::new(pb::StreamSnapshotResponse { message }));
@@ -104,8 +103,7 @@ impl SnapshotService for Snapshots {
         if let Err(status) = &answer {
             tracing::warn!(%member, %status, "cannot install a snapshot");
         }
-        // Whatever of it did not come into force is removed, before another may begin; unless somebody
-        // still has it, and may yet install it.
+        // Remove leftover staged rows before the next snapshot, unless Raft still holds this one and may install it.
         if let Some(turn) = Arc::into_inner(turn) {
             let store = Arc::clone(&self.store);
             storing(move || {
@@ -198,7 +196,7 @@ fn snapshot_refused(error: &SnapshotError) -> Status {
     status(code, reason, &error.to_string(), &[])
 }
 
-/// Runs a step of receiving, which may wait for the disk, off the async threads.
+/// Runs a step of snapshot reception on a blocking thread.
 async fn storing<T: Send + 'static>(
     step: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, Status> {

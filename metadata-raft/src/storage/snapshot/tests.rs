@@ -1,4 +1,4 @@
-//! A stream from one store to another, whole and broken.
+//! Tests of snapshot streaming, including corruption and crashes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -42,8 +42,7 @@ fn write(store: &Store, changes: Changes, applied: u64) {
     store.write(batch, Sync::Now).unwrap();
 }
 
-/// A store with rows in many tables: small ones, more than fit into a piece, one that is longer than
-/// three pieces, an empty key and an empty value.
+/// A store with several pieces of small rows, a row longer than three pieces, an empty key and an empty value.
 fn sender(dir: &Path) -> Arc<Store> {
     let store = Store::open(dir, &CLUSTER, SENDER).unwrap();
     let mut changes = Changes::new();
@@ -69,8 +68,6 @@ fn messages(store: &Arc<Store>) -> Vec<Vec<u8>> {
     messages
 }
 
-/// Goal: a member that does not have the version of the state machine a snapshot is of leaves it. Method: one
-/// row of the sender's says a later one; the receiver stays as it was.
 #[test]
 fn a_state_of_a_later_version_is_not_taken() {
     let dir = tempfile::tempdir().unwrap();
@@ -89,7 +86,7 @@ fn a_state_of_a_later_version_is_not_taken() {
     assert_eq!(all_rows(&View::of(&receiver.store)), receiver.rows);
 }
 
-/// A store with another state and a log, which is to receive.
+/// A receiving store with its own state and log.
 struct Receiver {
     dir: TempDir,
     store: Arc<Store>,
@@ -130,12 +127,12 @@ impl Receiver {
         receiving.finish()
     }
 
-    /// What is in a store that was closed, or of which this is a copy as a crash leaves it.
+    /// Opens a closed store or crash image and returns its contents.
     fn found(path: &Path) -> Found {
         let store = Store::open(path, &CLUSTER, RECEIVER).unwrap();
         let found = Found::of(&store);
         drop(store);
-        // What was half done is gone: there are no rows but those in force.
+        // No staged or replaced rows remain.
         let options = rocksdb::Options::default();
         let families = rocksdb::DB::list_cf(&options, path).unwrap();
         let db = rocksdb::DB::open_cf_for_read_only(&options, path, &families, false).unwrap();
@@ -147,7 +144,7 @@ impl Receiver {
         found
     }
 
-    /// What is in the store, as a crash at this moment would leave it.
+    /// The store's contents after a simulated crash now.
     fn after_crash(&self) -> Found {
         let image = tempfile::tempdir().unwrap();
         copy_dir(self.dir.path(), image.path());
@@ -188,9 +185,8 @@ impl Found {
     }
 }
 
-/// Goal: after a stream the receiver has, byte for byte, the state of the sender, and again after a
-/// restart; pieces are of bounded size, whatever the rows are; later changes of the sender are not in
-/// it, and a view that was taken of the receiver before still sees what it saw.
+/// The receiver ends up with the sender's exact state, also after a restart. The sender's later writes are excluded,
+/// and the receiver's earlier views are unaffected.
 #[test]
 fn a_stream_carries_the_whole_state_in_bounded_pieces() {
     let dir = tempfile::tempdir().unwrap();
@@ -199,13 +195,13 @@ fn a_stream_carries_the_whole_state_in_bounded_pieces() {
     write(&sender, Changes::from([((Table::Heads, b"later".to_vec()), Some(vec![1]))]), 101);
     let mut sent = Vec::new();
     let take = |message: Vec<u8>| {
-        // The version, the part's number and its length stand before a piece.
+        // Six bytes of framing: version, variant and length.
         assert!(message.len() <= PIECE_BYTES + 6);
         sent.push(message);
         true
     };
     stream(&header(), &view, take).unwrap();
-    // More than four megabytes of rows, a header and an end.
+    // Five pieces, a header and a trailer.
     assert_eq!(sent.len(), 7);
 
     for round in 0..2 {
@@ -223,11 +219,11 @@ fn a_stream_carries_the_whole_state_in_bounded_pieces() {
         assert_eq!(before.scan(Table::Users, &[], &[0xff], 100).unwrap().len(), 10);
         drop(before);
         if round == 1 {
-            // A second one on top of it.
+            // Install a second snapshot on top.
             receiver.receive(&sent).unwrap().swap_in().unwrap();
             assert_eq!(Found::of(&receiver.store), Found::new(expected.clone()));
         }
-        // The new tables take changes as the old did.
+        // The new tables accept writes.
         let change = Changes::from([((Table::Heads, b"new".to_vec()), Some(vec![1]))]);
         write(&receiver.store, change, 100);
         assert_eq!(receiver.store.get(Table::Heads, b"new").unwrap(), Some(vec![1]));
@@ -237,7 +233,7 @@ fn a_stream_carries_the_whole_state_in_bounded_pieces() {
         drop(store);
         assert_eq!(Receiver::found(dir.path()), Found::new(expected.clone()));
     }
-    // Nobody wants more: it ends.
+    // The stream stops when `send` returns false.
     let mut count = 0;
     let stop = |_| {
         count += 1;
@@ -256,8 +252,7 @@ fn an_empty_state_is_a_state() {
     assert_eq!(Found::of(&receiver.store), Found::new(Vec::new()));
 }
 
-/// Goal: whatever is wrong with a stream, it is refused, and the old state is whole: in the process,
-/// and after a crash right then.
+/// Every damaged stream is rejected and leaves the old state intact, also across a crash.
 #[test]
 fn a_stream_that_is_not_right_leaves_the_old_state() {
     let dir = tempfile::tempdir().unwrap();
@@ -273,7 +268,7 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
         let expected = matches!(error, SnapshotError::Damaged(_) | SnapshotError::Malformed(_));
         assert!(expected, "{what}: {error}");
     };
-    // Each attempt makes and drops tables, so a few places stand for all.
+    // Each attempt creates and drops tables, so sample only a few positions.
     let end = good.len() - 1;
     for count in [1, 3, end] {
         damaged(&format!("cut after {count} messages"), &good[..count]);
@@ -282,8 +277,7 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
     later[2][0] = VERSION + 1;
     let error = refused("another version", &later);
     assert!(matches!(error, SnapshotError::Version(2)), "{error}");
-    // One bit anywhere: in a piece's number, its length, in a row's head, key and value, in a row that
-    // is cut, in the count and the hash of the end.
+    // Flip single bits in the framing, in row headers, keys and values, in a row that spans pieces, and in the trailer.
     let bits = [(0, 1), (0, 12), (0, 40), (1, 1), (1, 3), (1, 6), (1, 20), (1, 700_000), (4, 9)];
     for (number, place) in bits.into_iter().chain([(end, 1), (end, 2), (end, 30)]) {
         let mut flipped = good.clone();
@@ -321,7 +315,7 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
     let error = refused("another cluster", &foreign);
     assert!(matches!(error, SnapshotError::Foreign(_)), "{error}");
 
-    // Streams that are whole, with the right hash, of rows that are not right.
+    // Complete streams with a valid hash but invalid rows.
     let row = |table: u8, key: &[u8], value: u32| {
         let mut row = vec![table];
         row.extend_from_slice(&u32::try_from(key.len()).unwrap().to_le_bytes());
@@ -346,13 +340,12 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
     let large = vec![vec![0; PIECE_BYTES + 1]];
     damaged("a piece that is too long", &whole(&large, 1));
     assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));
-    // After all of this a good one is taken.
+    // A valid stream is still accepted.
     receiver.receive(&whole(&[a, b], 2)).unwrap().swap_in().unwrap();
     assert_eq!(receiver.after_crash().rows.len(), 2);
 }
 
-/// Goal: a crash at any step leaves the old state or the new one. Method: after each step a copy of
-/// the files is opened as the next start would.
+/// After each step, opens a copy of the files as a restart would.
 #[test]
 fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
     let dir = tempfile::tempdir().unwrap();
@@ -372,14 +365,14 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
     receiver.store.drop_other_rows().unwrap();
     assert_eq!(receiver.after_crash(), new);
 
-    // The swap fails, before anything is written or after all is.
+    // The swap fails, before or after reaching the disk.
     for fault in [WriteFault::NotDone, WriteFault::DoneButReported] {
         let receiver = Receiver::new();
         let received = receiver.receive(&good).unwrap();
         *receiver.store.fault.lock() = Some(fault);
         received.swap_in().unwrap_err();
         assert!(receiver.store.poison().reason().is_some());
-        // In the process the old state stays, so that nobody sees what may not be durable.
+        // The process keeps the old state, so that it serves nothing that may not be durable.
         assert_eq!(all_rows(&View::of(&receiver.store)), receiver.rows);
         let expected = match fault {
             WriteFault::NotDone => &Found::old(&receiver.rows),
@@ -390,7 +383,7 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
         drop(store);
         assert_eq!(&Receiver::found(dir.path()), expected, "{fault:?}");
     }
-    // Each step before it fails.
+    // A write fails during staging.
     let receiver = Receiver::new();
     let mut receiving = receiver.begin(&good[0]).unwrap();
     receiving.take(&good[1]).unwrap();
@@ -400,7 +393,6 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
     assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));
 }
 
-/// A state that was removed meanwhile does not come into force.
 #[test]
 fn what_was_removed_is_not_swapped_in() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Why the store cannot be used, and that nothing is written any more once it has failed.
+//! Store errors, and the poisoning that stops all writes after a failure.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,14 +11,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::{FORMAT_VERSION, FORMAT_VERSION_MIN};
 
-/// Why the store cannot be used.
+/// A failure to open, read or write the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("cannot open the metadata store {}", path.display())]
     Open {
-        /// The directory.
         path: PathBuf,
-        /// What RocksDB said.
         #[source]
         source: rocksdb::Error,
     },
@@ -28,15 +26,14 @@ pub enum StoreError {
         path.display()
     )]
     Foreign {
-        /// The directory.
         path: PathBuf,
-        /// The cluster this process serves.
+        /// The configured cluster.
         cluster: ClusterId,
-        /// The member this process is.
+        /// This process's member ID.
         member: MemberId,
-        /// The cluster the store was made for.
+        /// The cluster recorded in the store.
         found_cluster: ClusterId,
-        /// The member that made it.
+        /// The member recorded in the store.
         found_member: MemberId,
     },
     #[error(
@@ -45,9 +42,7 @@ pub enum StoreError {
         path.display()
     )]
     UnknownVersion {
-        /// The directory.
         path: PathBuf,
-        /// The version it says it has.
         found: u16,
     },
     #[error(
@@ -55,7 +50,7 @@ pub enum StoreError {
          run the release that ran here before, or a newer one (nothing was changed)"
     )]
     LaterState {
-        /// The version in force.
+        /// The store's core version.
         found: u32,
     },
     #[error(
@@ -64,18 +59,15 @@ pub enum StoreError {
         path.display()
     )]
     Shortened {
-        /// The directory.
         path: PathBuf,
-        /// The last change that was known to be durable, by number.
+        /// The last sequence number known to be durable.
         durable: u64,
-        /// The last change that is there.
+        /// The last sequence number in the store.
         found: u64,
     },
     #[error("cannot read {what} from the metadata store: {reason}")]
     Read {
-        /// What was being read.
         what: &'static str,
-        /// What went wrong.
         reason: String,
     },
     #[error("cannot truncate the Raft log up to entry {index}: it is not applied yet")]
@@ -91,7 +83,7 @@ pub enum StoreError {
     Damaged(String),
 }
 
-/// What RocksDB could not do.
+/// A failed storage operation.
 pub(super) struct Failure {
     pub(super) reason: String,
     is_damage: bool,
@@ -105,13 +97,13 @@ impl From<rocksdb::Error> for Failure {
 }
 
 impl Failure {
-    /// The disk failed, and says nothing of what is on it.
+    /// An I/O failure that does not imply corruption.
     pub(super) fn of_disk(reason: impl fmt::Display) -> Self {
         Self { reason: reason.to_string(), is_damage: false }
     }
 }
 
-/// Remembers that the store can no longer be trusted, and tells the member to stop.
+/// Records that the store cannot be trusted, and signals the member to stop.
 #[derive(Default)]
 pub(crate) struct Poison {
     pub(super) failure: OnceLock<Failure>,
@@ -119,12 +111,12 @@ pub(crate) struct Poison {
 }
 
 impl Poison {
-    /// Notes the first failure; later ones change nothing.
+    /// Records the first failure; later ones are ignored.
     pub(crate) fn set(&self, reason: String) {
         self.fail(Failure::of_disk(reason));
     }
 
-    /// Notes that what the store holds cannot be gone on from.
+    /// Records that the store is corrupt, so that a restart will not help.
     pub(crate) fn set_damaged(&self, reason: String) {
         self.fail(Failure { reason, is_damage: true });
     }
@@ -140,7 +132,7 @@ impl Poison {
         self.failure.get().map(|failure| failure.reason.as_str())
     }
 
-    /// What to tell of it, if it is.
+    /// The error to report, if the store is poisoned.
     pub(crate) fn error(&self) -> Option<StoreError> {
         self.failure.get().map(|Failure { reason, is_damage }| match is_damage {
             true => StoreError::Damaged(reason.clone()),

@@ -1,12 +1,12 @@
-//! The first keys of tables that lose their first rows all the time.
+//! Scan hints for tables that are used as queues.
 
 use std::collections::BTreeMap;
 
 use coffer_metadata_core::Table;
 use parking_lot::{Mutex, MutexGuard};
 
-/// The first keys of tables that lose their first rows all the time; no row stands before them. A scan from the beginning
-/// would pass all removed rows that are not compacted yet, and the state machine reads the first rows with every bundle.
+/// A lower bound on the first key of each queue-like table. The state machine reads their first rows for every bundle,
+/// and would otherwise scan all uncompacted tombstones each time.
 #[derive(Debug, Default)]
 pub(super) struct FirstKeys(Mutex<BTreeMap<Table, Vec<u8>>>);
 
@@ -23,7 +23,7 @@ impl FirstKeys {
         self.lock().get(&table).cloned()
     }
 
-    /// A scan from the beginning of the table to `to` found `first` first.
+    /// Raises the bound after a scan from the start of the table to `to`, whose first result was `first`.
     pub(super) fn found(&self, table: Table, first: Option<&[u8]>, to: &[u8]) {
         let first = first.unwrap_or(to);
         let mut all = self.lock();
@@ -32,7 +32,7 @@ impl FirstKeys {
         }
     }
 
-    /// A row is going to be written.
+    /// Lowers the bound for a key that is about to be written.
     pub(super) fn put(&self, table: Table, key: &[u8]) {
         let mut all = self.lock();
         if let Some(known) = all.get_mut(&table).filter(|known| key < known.as_slice()) {
@@ -40,7 +40,7 @@ impl FirstKeys {
         }
     }
 
-    /// Nothing is known of other tables.
+    /// Clears all bounds after the tables were replaced.
     pub(super) fn forget(&self) {
         self.lock().clear();
     }

@@ -1,13 +1,12 @@
-//! Up to which change the store is known to be durable, in a file of its own.
+//! The durability mark: a separate file with the last sequence number known to be durable.
 //!
-//! A write-ahead log that has lost its end cannot be told from one that ends there, and a member that has forgotten
-//! what it promised would have others lose what was acknowledged. So the number of the last change is written down
-//! after each synced write. The file itself is synced every few seconds: after a power failure it may say a little less
-//! than is there, never more.
+//! A truncated write-ahead log looks like a shorter one, and a member that has forgotten synced writes could cause
+//! acknowledged data to be lost. So the sequence number is recorded after each synced write. The file itself is synced
+//! every few seconds: after a power failure it may lag the store, but never lead it.
 //!
 //! ```text
-//!  0  number      8  little-endian
-//!  8  complement  8  of the number, so that a damaged file is noticed; it then says nothing
+//! 0  number      8  little-endian
+//! 8  complement  8  of the number; on a mismatch the mark is ignored
 //! ```
 
 use std::fs::File;
@@ -22,7 +21,7 @@ use super::{StoreError, damaged};
 
 const BYTES: usize = 16;
 
-/// The file, and what it says.
+/// The mark file and its current value.
 #[derive(Debug)]
 pub(super) struct DurableMark {
     file: Mutex<(File, u64)>,
@@ -30,7 +29,7 @@ pub(super) struct DurableMark {
 }
 
 impl DurableMark {
-    /// Opens the mark of a store; makes one that says nothing where there is none.
+    /// Opens the mark, creating an empty one if there is none.
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
         let opened = || -> io::Result<(File, Option<u64>)> {
             if let Some(folder) = path.parent() {
@@ -52,12 +51,12 @@ impl DurableMark {
         Ok(Self { file: Mutex::new((file, found.unwrap_or(0))), found })
     }
 
-    /// What it said when it was opened.
+    /// The value at the time of opening.
     pub(super) const fn durable(&self) -> Option<u64> {
         self.found
     }
 
-    /// Everything up to this change is durable.
+    /// Records that all changes up to `durable` are synced.
     pub(super) fn raise(&self, durable: u64) -> io::Result<()> {
         let mut held = self.file.lock();
         if durable > held.1 {
@@ -70,9 +69,8 @@ impl DurableMark {
         Ok(())
     }
 
-    /// Makes it durable.
     pub(super) fn sync(&self) -> io::Result<()> {
-        // Writers do not wait for it.
+        // Clone the handle, so that writers do not wait for the sync.
         let file = self.file.lock().0.try_clone()?;
         file.sync_data()
     }

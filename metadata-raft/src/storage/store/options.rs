@@ -1,4 +1,4 @@
-//! How RocksDB is set up, and why.
+//! RocksDB tuning.
 
 use coffer_metadata_core::Table;
 use coffer_service::process::memory::cache_bytes;
@@ -8,38 +8,37 @@ use rocksdb::{
 
 use super::{LOG, is_of_tables};
 
-/// Blocks of all column families share one cache, index and filter blocks included. Less where memory is
-/// short, as is the write buffer.
+/// One cache for all column families, including index and filter blocks. Reduced when memory is short, as is the write
+/// buffer.
 const BLOCK_CACHE_BYTES: usize = 128 << 20;
-/// What is written and not yet in files, over all column families. Each file that is made of it is merged with what
-/// is older later, so the larger they are the less is copied.
+/// Total memtable budget. Larger memtables mean less write amplification.
 const WRITE_BUFFER_BYTES: usize = 128 << 20;
-/// One column family's share of it before it goes to a file.
+/// Memtable size per column family.
 const MEMTABLE_BYTES: usize = 32 << 20;
 /// Memtables grow in steps of this size; the default would cost each of the many small column
 /// families a megabyte.
 const ARENA_BLOCK_BYTES: usize = 64 << 10;
-/// Parts of a file's index and filter.
+/// Partition size of indexes and filters.
 const METADATA_BLOCK_BYTES: usize = 4096;
-/// How much of a memtable is a filter of its keys, where names are looked for that are not there yet.
+/// Share of a memtable used for its Bloom filter, in tables with mostly negative lookups.
 const MEMTABLE_FILTER_PART: f64 = 0.01;
 /// File descriptors RocksDB may hold.
 const OPEN_FILES_MAX: i32 = 512;
-/// A write-ahead log longer than this makes the column families that hold it back go to files. A start reads all
-/// of it back, at some hundred MiB a second.
+/// Beyond this size, the column families that pin the write-ahead log are flushed. Startup replays it at a few hundred
+/// MiB/s.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 #[cfg(test)]
 const SIMULATED_WAL_BYTES_MAX: u64 = 1 << 20;
-/// RocksDB's threads: one for flushing, and two for compaction, of which collecting garbage takes one for minutes.
+/// One flush thread and two compaction threads; garbage collection occupies one of those for minutes.
 const BACKGROUND_JOBS: i32 = 3;
-/// Values from this size on go to blob files, so that compaction does not copy them again and again.
+/// Values of at least this size go to blob files, so that compaction does not copy them repeatedly.
 const BLOB_BYTES_MIN: u64 = 2 << 10;
-/// Neighbouring rows of a file that are checked together for removals. With too many of them the file is compacted early:
-/// removed rows would otherwise stay on the disk, and slow down every scan, until enough is written next to them.
+/// Sliding window for deletion-triggered compaction. Tombstones would otherwise slow down scans until enough is written
+/// near them.
 const REMOVED_WINDOW: usize = 16_384;
-/// Removals in such a window from which the file is compacted early.
+/// Tombstones in the window that trigger compaction.
 const REMOVED_ROWS: usize = 8_192;
-/// The part of all rows of a file that are removals, from which it is compacted early.
+/// Tombstone ratio of a file that triggers compaction.
 const REMOVED_PART: f64 = 0.5;
 /// RocksDB's own text log.
 const INFO_LOG_BYTES_MAX: usize = 4 << 20;
@@ -51,20 +50,20 @@ pub(super) fn database_options() -> Options {
     options.create_missing_column_families(true);
     options.set_db_write_buffer_size(cache_bytes(WRITE_BUFFER_BYTES));
     options.set_max_open_files(OPEN_FILES_MAX);
-    // More would be made anew for each column family at every start, and have a few files to open.
+    // More threads would be spawned for each column family at every start, to open only a few files.
     options.set_max_file_opening_threads(1);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_background_jobs(BACKGROUND_JOBS);
     options.set_paranoid_checks(true);
-    // What is not synced stays out of the files, so that a simulated crash loses it.
+    // Buffer unsynced writes in memory, so that a simulated crash loses them.
     #[cfg(test)]
     if crate::member::simulation::is_on() {
         options.set_manual_wal_flush(true);
-        // So much is set aside for each file, which costs more than all that a short run writes.
+        // RocksDB preallocates this much per file, which costs more than a short run's writes.
         options.set_max_total_wal_size(SIMULATED_WAL_BYTES_MAX);
     }
-    // After a power failure what was not synced may have holes, for pages reach the disk in any order. What follows
-    // the first hole is dropped; that nothing durable is among it is checked by the mark before the store is opened.
+    // Pages reach the disk in any order, so unsynced data may have holes after a power failure. Recovery stops at the
+    // first one; the mark has already verified that no synced write is lost.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
     options.set_keep_log_file_num(INFO_LOG_FILES);
@@ -72,20 +71,19 @@ pub(super) fn database_options() -> Options {
     options
 }
 
-/// Whether the values of a column family may be large: those of the log, and of some tables. Versions hold the
-/// content of small files.
+/// Whether a column family may hold large values. Versions include the content of small files.
 pub(super) fn has_large_values(name: &str) -> bool {
     let large = [Table::Log, Table::LogOps, Table::Pages, Table::Heads, Table::Versions];
     let table = name.rsplit_once('.').map_or(name, |(_, table)| table);
     name == LOG || (is_of_tables(name) && large.iter().any(|large| large.name() == table))
 }
 
-/// One that looks wait for no lock in: each look asks it for parts of the indexes and filters of several files.
+/// A lock-free cache, because each lookup reads index and filter partitions of several files.
 pub(super) fn block_cache() -> Cache {
     Cache::new_hyper_clock_cache(cache_bytes(BLOCK_CACHE_BYTES), 0)
 }
 
-/// Whether most looks at a column family are for keys that it does not have: those of what is being created.
+/// Whether most lookups in a column family are for absent keys, as when creating objects.
 fn is_searched_in_vain(name: &str) -> bool {
     let searched = [Table::Inodes, Table::Entries, Table::Heads, Table::Repeats, Table::Removed];
     let table = name.rsplit_once('.').map_or(name, |(_, table)| table);
@@ -98,7 +96,8 @@ pub(super) fn column_options(cache: &Cache, name: &str) -> Options {
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
     blocks.set_bloom_filter(10.0, false);
-    // In parts: that of a large file would have the cache to itself, and be read anew for every look.
+    // Partition indexes and filters: those of a large file would otherwise fill the cache and be reread for every
+    // lookup.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     blocks.set_partition_filters(true);
     blocks.set_metadata_block_size(METADATA_BLOCK_BYTES);
@@ -117,7 +116,7 @@ pub(super) fn column_options(cache: &Cache, name: &str) -> Options {
         options.set_enable_blob_files(true);
         options.set_min_blob_size(BLOB_BYTES_MIN);
         options.set_blob_compression_type(DBCompressionType::Lz4);
-        // Where it is enabled, every compaction copies all values it meets (`collect_garbage`).
+        // If enabled, every compaction would copy all blobs it meets. See `collect_garbage`.
         options.set_enable_blob_gc(false);
         options.set_blob_gc_age_cutoff(1.0);
     }

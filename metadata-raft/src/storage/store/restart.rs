@@ -1,4 +1,4 @@
-//! Turns a store into that of a Raft group of one, for a recovery.
+//! Converts a store into that of a single-member Raft group, for a recovery.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -43,7 +43,7 @@ impl Store {
         self.write(batch, Sync::Now)
     }
 
-    /// Makes a copy of the store in a new directory, of hard links where it can.
+    /// Creates a RocksDB checkpoint in a new directory, using hard links where possible.
     pub(crate) fn copy_to(&self, path: &Path) -> Result<(), StoreError> {
         self.sync()?;
         let copied = Checkpoint::new(&self.db).and_then(|copy| copy.create_checkpoint(path));

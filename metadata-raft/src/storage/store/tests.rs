@@ -1,4 +1,4 @@
-//! The store against openraft's own suite, and what the suite does not look at.
+//! Runs openraft's storage test suite, and tests what it does not cover.
 #![allow(clippy::result_large_err)]
 
 use std::fmt::Debug;
@@ -35,8 +35,7 @@ fn stores(dir: &TempDir) -> (Arc<Store>, LogStore, Machine) {
     (store, log, machine)
 }
 
-/// The log, but that it removes entries which were never applied: the suite asks for that, and the
-/// log itself would wait for ever.
+/// A log wrapper that purges unapplied entries, as the suite requires. The real log would wait for them to be applied.
 struct ContractLog(LogStore);
 
 impl RaftLogReader<TypeConfig> for ContractLog {
@@ -114,8 +113,8 @@ impl StoreBuilder<TypeConfig, ContractLog, Machine, TempDir> for Builder {
 
 type Contract = Suite<TypeConfig, ContractLog, Machine, Builder, TempDir>;
 
-/// Every part of the suite but `transfer_snapshot`, which takes the sender's own handle on a snapshot
-/// for one that can be installed elsewhere; `snapshot::tests` does that over the stream.
+/// Runs the whole suite except `transfer_snapshot`, which assumes that a local snapshot handle can be installed
+/// elsewhere. `snapshot::tests` covers transfers.
 #[tokio::test]
 async fn the_store_keeps_openrafts_contract() {
     macro_rules! check {
@@ -184,11 +183,11 @@ async fn everything_is_there_after_a_restart() {
         log.save_vote(&vote).await.unwrap();
         log.blocking_append(entries()).await.unwrap();
         let replies = machine.apply(entries()[..2].to_vec()).await.unwrap();
-        // What no replica can apply is answered, not logged.
+        // An invalid command gets a reply but is not logged.
         assert_eq!(replies.iter().map(|replies| replies.0.len()).collect::<Vec<_>>(), [0, 1]);
     }
     let (_store, mut log, mut machine) = stores(&dir);
-    // It has not forgotten whom it voted for, but nobody leads by that any more.
+    // The vote is restored, but as uncommitted.
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(1, 7)));
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_log_id.map(|id| id.index), Some(2));
@@ -199,7 +198,6 @@ async fn everything_is_there_after_a_restart() {
     }
 }
 
-/// What a crash took from the state machine is applied again from the log, at the start.
 #[tokio::test]
 async fn what_was_committed_and_not_applied_is_applied_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -225,8 +223,8 @@ async fn one_message_takes_what_fits_and_at_least_one_entry() {
     assert_eq!(log.limited_get_log_entries(3, 3).await.unwrap().len(), 0);
 }
 
-/// Goal: an entry that was not acknowledged may or may not be there after a restart, but a failed
-/// write is never followed by another, and never acknowledged.
+/// An unacknowledged entry may or may not survive a restart, but a failed write is never acknowledged or followed by
+/// another.
 #[tokio::test]
 async fn a_failed_write_poisons_the_store() {
     for (fault, there) in [(WriteFault::NotDone, 1), (WriteFault::DoneButReported, 2)] {
@@ -251,7 +249,7 @@ async fn a_failed_write_poisons_the_store() {
     }
 }
 
-/// Writes a row, flips a byte of its file behind the store's back, and has it read, which has to fail for good.
+/// Writes a row, corrupts its file, and checks that reading it fails and poisons the store.
 fn damage(family: &str, fails: impl Fn(&Arc<Store>, &[u8]) -> bool) {
     let key = 0u64.to_be_bytes();
     let dir = tempfile::tempdir().unwrap();
@@ -271,8 +269,7 @@ fn damage(family: &str, fails: impl Fn(&Arc<Store>, &[u8]) -> bool) {
     assert!(matches!(store.poison().error(), Some(StoreError::Damaged(_))), "{family}");
 }
 
-/// Goal: a member that finds its store damaged while it runs does not go on, and says that another start would not help.
-/// Method: a row of the tables and an entry of the log are damaged, and read in each way there is.
+/// Corruption found by any kind of read is reported as damage, which a restart would not fix.
 #[test]
 fn damage_that_is_read_poisons_the_store() {
     let columns = Columns::of(0);
@@ -291,8 +288,7 @@ async fn an_entry_that_is_not_ours_stops_the_machine() {
     assert_eq!(machine.applied_state().await.unwrap().0, None);
 }
 
-/// Goal: what a log keeps in memory of its end answers as the disk does. Method: after each change of the log, and of
-/// its end and its beginning, every range is read from it and from one that has only just been opened.
+/// After each append, truncation and purge, compares range reads with those of a freshly opened log.
 #[tokio::test]
 async fn entries_in_memory_are_those_on_the_disk() {
     async fn same_on_disk(store: &Arc<Store>, log: &mut LogStore, last: u64) {
@@ -314,7 +310,7 @@ async fn entries_in_memory_are_those_on_the_disk() {
     let log_id = |index| entry(index, EntryPayload::Blank).log_id;
     log.blocking_append((0..40).map(|index| commands(index, 10))).await.unwrap();
     same_on_disk(&store, &mut log, 39).await;
-    // Some are too large for one message together, and all of them for the memory.
+    // Entries that exceed the message limit and the cache's byte limit.
     let large = (40..60).map(|index| commands(index, 700 << 10));
     log.blocking_append(large).await.unwrap();
     same_on_disk(&store, &mut log, 59).await;
@@ -327,7 +323,7 @@ async fn entries_in_memory_are_those_on_the_disk() {
     same_on_disk(&store, &mut log, 69).await;
     log.truncate(log_id(58)).await.unwrap();
     same_on_disk(&store, &mut log, 69).await;
-    // More than are kept, by their number.
+    // More entries than the cache holds.
     log.blocking_append((58..400).map(|index| commands(index, 1))).await.unwrap();
     same_on_disk(&store, &mut log, 399).await;
     log.remove_upto(log_id(399)).await.unwrap();
@@ -336,8 +332,7 @@ async fn entries_in_memory_are_those_on_the_disk() {
     same_on_disk(&store, &mut log, 409).await;
 }
 
-/// Goal: no entry is removed that is not applied, even where openraft asks for it, as it does when it
-/// has handed over a snapshot that is not installed yet.
+/// openraft requests a purge before the snapshot is installed; it must wait until the entries are applied.
 #[tokio::test]
 async fn entries_are_removed_once_they_are_applied_and_durable() {
     let dir = tempfile::tempdir().unwrap();
@@ -356,7 +351,7 @@ async fn entries_are_removed_once_they_are_applied_and_durable() {
         purge.await.unwrap();
     }
     assert_eq!(reader.try_get_log_entries(..).await.unwrap().len(), 2);
-    // What a crash leaves has what the removed entries led to. The files are copied as they are.
+    // A crash image has the state that the purged entries produced.
     let image = tempfile::tempdir().unwrap();
     coffer_simulation::copy_dir(dir.path(), image.path());
     let (_copy, mut copied_log, mut copied_machine) = stores(&image);
@@ -364,15 +359,14 @@ async fn entries_are_removed_once_they_are_applied_and_durable() {
     assert_eq!(state.last_purged_log_id, Some(entries[7].log_id));
     assert!(copied_machine.applied_state().await.unwrap().0 >= state.last_purged_log_id);
 
-    // A store that failed removes nothing, and does not wait.
+    // A poisoned store fails the purge immediately.
     store.poison().set("no more".to_owned());
     log.purge(entries[9].log_id).await.unwrap_err();
     assert_eq!(reader.try_get_log_entries(..).await.unwrap().len(), 2);
 }
 
-/// Goal: a store of the first version opens, with all that is in it, and belongs to this version from
-/// then on. Method: `testdata/store-v1` was written by that version; a member had ended in it as in a
-/// crash, after registering a user who made three files.
+/// A version 1 store opens intact and is upgraded. `testdata/store-v1` is the crash image of a member with one user and
+/// three files.
 #[tokio::test]
 async fn a_store_of_the_first_version_opens() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/store-v1");
@@ -427,8 +421,7 @@ fn a_store_is_its_members_only() {
     assert!(matches!(refused, StoreError::UnknownVersion { found: 3, .. }), "{refused}");
 }
 
-/// Goal: the tables behave as the core's own in memory do. Method: the same changes to both, then
-/// every look at both, also through a view taken before later changes.
+/// Applies the same changes to the store and to `MemoryTables` and compares reads, also through an earlier view.
 #[test]
 fn tables_and_views_answer_as_tables_in_memory() {
     use coffer_metadata_core::MemoryTables;
@@ -472,8 +465,7 @@ fn tables_and_views_answer_as_tables_in_memory() {
     }
 }
 
-/// Goal: where it is remembered where a table begins, it is remembered right. Method: rows come, mostly at the end,
-/// and go, mostly from the beginning, as in memory; every look at both is the same, also after a restart.
+/// Uses a table as a queue and compares scans with `MemoryTables`, also across restarts.
 #[test]
 fn tables_that_lose_their_first_rows_are_scanned_as_any_other() {
     use coffer_metadata_core::MemoryTables;
@@ -492,7 +484,7 @@ fn tables_that_lose_their_first_rows_are_scanned_as_any_other() {
     for round in 1..400 {
         let mut changes = Changes::new();
         for _ in 0..random(5) {
-            // Now and then one comes before all others.
+            // Occasionally insert before all existing keys.
             let number = if random(20) == 0 { random(round * 10) } else { round * 10 + random(10) };
             changes.insert((table, key(number)), Some(Vec::new()));
         }
@@ -532,15 +524,13 @@ fn a_tick_alone_changes_nothing_before_there_is_a_cluster() {
     assert!(tables.into_changes().is_empty());
 }
 
-/// The newest file of the write-ahead log in a folder.
+/// The newest write-ahead log file in a directory.
 fn newest_log(dir: &Path) -> PathBuf {
     let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
     files.filter(|path| path.extension().is_some_and(|it| it == "log")).max().unwrap()
 }
 
-/// Goal: what a crash leaves of a write that was not synced is cut off, and what was synced before is there, or the
-/// store is refused. Method: the write-ahead log ends at places within its last record; or has zeros from the middle of
-/// it on, or from the middle of what was synced.
+/// A torn unsynced record is dropped and synced ones survive. Damage to synced records is rejected.
 #[test]
 fn a_torn_end_of_the_write_ahead_log_is_cut_off() {
     let dir = tempfile::tempdir().unwrap();
@@ -575,14 +565,13 @@ fn a_torn_end_of_the_write_ahead_log_is_cut_off() {
     for end in (synced..written).step_by(29) {
         assert_eq!(open(end, false).unwrap(), 1, "{end} of {written}");
     }
-    // A file system may keep the length of what was not synced and lose the bytes.
+    // A file system may keep the length of unsynced data but lose its bytes.
     assert_eq!(open(synced.midpoint(written), true).unwrap(), 1);
     assert!(matches!(open(synced / 2, true), Err(StoreError::Shortened { .. })), "it was synced");
 }
 
-/// Goal: a member that has lost the end of its log is refused, and has changed nothing by looking; with its bytes back
-/// it starts. Method: the write-ahead log is cut by one change, and by more; then put back. A mark that is damaged
-/// says nothing.
+/// A store with a truncated write-ahead log is rejected unchanged, and opens once the log is restored. A damaged mark
+/// is ignored.
 #[test]
 fn a_store_that_has_lost_its_end_is_refused() {
     let dir = tempfile::tempdir().unwrap();
@@ -619,8 +608,7 @@ fn a_store_that_has_lost_its_end_is_refused() {
     }
 }
 
-/// Goal: large values that were removed give their room back, and those that are left stay. Method: content of small
-/// files is written and two thirds of it removed; what the files hold is measured before and after.
+/// Deletes two thirds of the blobs and checks that their space is reclaimed while the rest survive.
 #[tokio::test]
 async fn values_that_were_removed_give_their_room_back() {
     const FILES: u64 = 3000;
@@ -631,7 +619,7 @@ async fn values_that_were_removed_give_their_room_back() {
         store.put_changes(&mut batch, changes);
         store.write(batch, Sync::Later).unwrap();
     };
-    // Nothing that a compression makes smaller.
+    // Incompressible content.
     let content = |file: u64| -> Vec<u8> {
         (0..64u64)
             .flat_map(|at| {

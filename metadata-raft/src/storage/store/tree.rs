@@ -18,13 +18,13 @@ use super::{META, Store, StoreError, Sync, View, damaged};
 const FRONTIER_KEY: &[u8] = b"tree";
 /// Lower nodes cost at most 16 lookups, and would be 15/16 of the index.
 const STORED_HEIGHT_MIN: u32 = 4;
-/// Nodes are stored once this many entries have none.
+/// Indexing runs once this many entries are unindexed.
 pub(crate) const INDEX_STEP: u64 = 1024;
 /// Entries that one call of [`Store::index_log`] reads.
 const INDEXED_AT_ONCE_MAX: u64 = 16 * INDEX_STEP;
 /// With more entries than this beyond the stored nodes, one proof would take too long.
 const UNINDEXED_MAX: u64 = 64 * INDEX_STEP;
-/// Proofs between recent sizes read nothing from the disk.
+/// Large enough that proofs between recent sizes need no disk reads.
 const CACHED_NODES: usize = 1 << 15;
 
 pub(super) type NodeCache = BoundedCache<(u32, u64), TreeHash>;
@@ -53,7 +53,7 @@ impl Store {
         Ok(stored.transpose().map_err(|error| damaged(what, error))?.unwrap_or_default())
     }
 
-    /// Stores the nodes of further entries. Returns how many entries are indexed.
+    /// Indexes the next batch of entries. Returns the total number indexed.
     pub(crate) fn index_log(&self) -> Result<u64, StoreError> {
         let mut frontier = self.indexed()?;
         let (from, to) = (frontier.size(), frontier.size() + INDEXED_AT_ONCE_MAX);

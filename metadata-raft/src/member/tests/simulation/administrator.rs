@@ -1,5 +1,4 @@
-//! An administrator, who sets how long deleted files are kept, and changes who is in the group: adds a
-//! member, removes one, and puts a new one in the place of one whose volume is lost.
+//! The simulated administrator: sets the retention period, and adds, removes and replaces members.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,37 +27,35 @@ use super::pause;
 use crate::member::tests::kit::Key;
 use crate::member::tests::reason;
 
-/// How long deleted files are kept.
 pub(super) const RETENTION_MS: u64 = 1000;
-/// How long one attempt may take.
+/// Timeout per attempt.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// How long the administrator waits before the next.
+/// Delay between attempts.
 const PAUSE_MS: u64 = 200;
 
-/// A change of the group.
+/// A membership change.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change {
-    /// One more member.
     Add,
-    /// One less; one more where there are too few.
+    /// Removes a member, or adds one if the group is at its minimum size.
     Remove(usize),
-    /// The volume of one is lost, and a new member takes its place.
+    /// Destroys a member's volume and replaces the member.
     ReplaceLost(usize),
 }
 
-/// What the administrator sends to the group.
+/// A signed administrative request.
 enum Letter {
     Descriptor(Vec<u8>),
     Order(Vec<u8>, Vec<pb::AdministratorSignature>),
 }
 
-/// Where the administrator decides; what is decided is sent by a task of its own, in order.
+/// Signs administrative changes, which a background task sends in order.
 pub(super) struct Office {
     latest: Descriptor,
     signed: Vec<Vec<u8>>,
     successors: PathBuf,
     listed: Vec<Member>,
-    /// The place of the next one who joins.
+    /// Host index of the next member to join.
     next: usize,
     has_lost: bool,
     roster: Roster,
@@ -112,11 +109,11 @@ impl Office {
     }
 
     fn send(&self, letter: Letter) {
-        // Who sends has ended only if something was refused, which is told at the end.
+        // The sender exits only after a rejection, which `close` reports.
         let _ = self.letters.send(letter);
     }
 
-    /// Decides on a change, starts who is new, and has the group told.
+    /// Signs and queues a membership change, and starts any new member.
     pub(super) async fn change(
         &mut self,
         change: Change,
@@ -135,7 +132,7 @@ impl Office {
                 });
                 Ok(())
             }
-            // Where a volume was lost already another might be one too many.
+            // Losing a second volume could lose the quorum.
             Change::ReplaceLost(pick) if !self.has_lost => {
                 let lost = there[pick % there.len()];
                 self.has_lost = true;
@@ -146,7 +143,7 @@ impl Office {
         }
     }
 
-    /// Has the next one join, in somebody's place or beside all others.
+    /// Adds the next member, replacing `lost` if given.
     async fn join(
         &mut self,
         lost: Option<usize>,
@@ -188,14 +185,14 @@ impl Office {
         self.send(Letter::Descriptor(signed));
     }
 
-    /// Waits until the group has taken everything.
+    /// Waits until the group has accepted all requests.
     pub(super) async fn close(self) -> Result<(), String> {
         drop(self.letters);
         self.sending.await.map_err(|error| error.to_string())?
     }
 }
 
-/// Sends what is decided until it is taken.
+/// Retries each request until it is accepted.
 struct Sender {
     channels: Vec<Channel>,
     roster: Roster,
@@ -212,9 +209,9 @@ impl Sender {
                 match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("it is late"))) {
                     Ok(()) => break,
                     Err(status) if is_retryable(&status) => {}
-                    // Before there is a cluster nobody can change it.
+                    // The cluster is not bootstrapped yet.
                     Err(status) if reason(&status) == "NOT_FORMED" => {}
-                    // It was taken, and the answer was lost.
+                    // An earlier attempt succeeded, but its response was lost.
                     Err(status) if repeated && reason(&status) == "NOT_NEXT" => break,
                     Err(status) => return Err(format!("an administrator was refused: {status:?}")),
                 }

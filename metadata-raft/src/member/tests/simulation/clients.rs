@@ -1,5 +1,5 @@
-//! Clients: several sessions of one user at a few names of one home. Each looks, thinks, and then changes
-//! what it saw; what gets no answer it sends again, as it was, to any member.
+//! Simulated clients: several sessions of one user contend for a few names in one home. Each reads, pauses, then writes
+//! based on what it read. Unanswered requests are resent unchanged to a random member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,20 +40,20 @@ use super::{pause, present};
 use crate::cluster::clock::unix_ms;
 use crate::member::tests::kit::{Key, directory, inode, tag, with_header};
 
-/// Clients that work at once; one more prepares, and looks at the end.
+/// Concurrent clients. One more does the setup and the final reads.
 pub(super) const CLIENTS: usize = 4;
-/// Names they work at.
+/// Names that the clients contend for.
 pub(super) const NAMES: usize = 3;
-/// Which of the clients the administrator is.
+/// The administrator's client index.
 pub(super) const ADMINISTRATOR: usize = CLIENTS + 1;
-/// How long a client tries to get an answer. The impatient never know what became of a change.
+/// Range of the overall retry timeout. A client that times out never learns the outcome of its write.
 const PATIENCE_MS_MIN: u64 = 500;
 const PATIENCE_MS_MAX: u64 = 10_000;
-/// How long one attempt may take.
+/// Range of the timeout per attempt.
 const ATTEMPT_MS_MIN: u64 = 300;
 const ATTEMPT_MS_MAX: u64 = 2500;
 
-/// Whom clients take for members.
+/// The host indices that clients treat as members.
 #[derive(Clone)]
 pub(super) struct Roster(Arc<Mutex<Vec<usize>>>);
 
@@ -76,16 +76,16 @@ impl Roster {
     }
 }
 
-/// What became of a submission, by an answer to it.
+/// A submission's outcomes and revision.
 pub(super) type Answer = (Outcomes, u64);
 
-/// One change or look of one client. Times are in nanoseconds since the run began.
+/// One client read or write. Times are nanoseconds since the start of the run.
 #[derive(Clone, Debug)]
 pub(super) enum Record {
     Wrote {
         client: usize,
         request: RequestId,
-        /// What it set, if it was not refused.
+        /// The leaves that the write sets if it succeeds.
         set: Vec<(Object, LeafHash)>,
         began: u64,
         ended: Option<u64>,
@@ -93,19 +93,19 @@ pub(super) enum Record {
     },
     Saw {
         client: usize,
-        /// The latest revision the client had seen before.
+        /// The highest revision the client had seen before.
         least: u64,
         revision: u64,
         found: Vec<(Object, Option<LeafHash>)>,
         began: u64,
         ended: u64,
     },
-    /// Something that must not happen at all.
+    /// A violation detected by the client.
     Wrong(String),
 }
 
 impl Record {
-    /// The record in a line, for people.
+    /// A one-line, human-readable description.
     pub(super) fn tell(&self) -> String {
         let ms = |nanos: u64| nanos / 1_000_000;
         match self {
@@ -139,7 +139,7 @@ impl Record {
     }
 }
 
-/// An object by the beginning of its name.
+/// An abbreviated name for an object.
 fn short(object: &Object) -> String {
     match object {
         Object::Entry(key) => format!("name {:.6}", hex::encode(key.tag.as_bytes())),
@@ -258,7 +258,7 @@ fn request_id(client: usize, number: u64) -> RequestId {
     RequestId::from_bytes(*hash.as_bytes().first_chunk().unwrap())
 }
 
-/// What stands under a name.
+/// The current entry and head under a name.
 #[derive(Clone, Debug)]
 struct Standing {
     hash: LeafHash,
@@ -266,10 +266,9 @@ struct Standing {
     head: Option<(LeafHash, HeadLeaf)>,
 }
 
-/// One client.
 pub(super) struct Client {
     number: usize,
-    /// Which host and session it uses.
+    /// Index of its host and session.
     seat: usize,
     account: Arc<Account>,
     channels: Vec<Channel>,
@@ -278,10 +277,10 @@ pub(super) struct Client {
     began: Instant,
     requests: u64,
     seen: u64,
-    /// What it believes of the names.
+    /// The last state read for each name.
     believes: BTreeMap<usize, Option<Standing>>,
     records: Vec<Record>,
-    /// For a client that asks for signed answers.
+    /// Set if this client requests signed answers.
     auditor: Option<Auditor>,
 }
 
@@ -321,27 +320,27 @@ impl Client {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap()
     }
 
-    /// Makes the user and the sessions.
+    /// Registers the user and opens the sessions.
     pub(super) async fn prepare(&mut self) -> Vec<Record> {
         let (request, submission) = self.account.registration();
         self.submit(request, Vec::new(), submission, false).await;
         std::mem::take(&mut self.records)
     }
 
-    /// Does what there is to do, but for what is left out; gives what it did and saw.
+    /// Runs the workload, skipping the rounds in `left_out`, and returns the history.
     pub(super) async fn work(mut self, length: Length, left_out: BTreeSet<usize>) -> Vec<Record> {
         let session = self.account.sessions[self.seat].1.hash();
         self.auditor = (length.crowd > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
         let mut all = self.numbers.clone();
         for round in 0..length.rounds {
-            // Numbers of its own, so that leaving one out does not change the others.
+            // Each round has its own random stream, so skipping one does not affect the others.
             self.numbers = all.split();
             pause(self.numbers.below(length.think_ms_max)).await;
             if left_out.contains(&round) {
                 continue;
             }
             let (one, other) = (self.any_name(), self.any_name());
-            // Now and then on old knowledge, which makes conflicts.
+            // Sometimes skip the read, so that stale state causes conflicts.
             if self.numbers.below(4) > 0 || !self.believes.contains_key(&one) {
                 let member = self.any_member();
                 if !self.look(&[one, other], member).await {
@@ -358,13 +357,13 @@ impl Client {
         self.records
     }
 
-    /// Looks at all names at one member.
+    /// Reads all names from one member.
     pub(super) async fn look_at_all(&mut self, member: usize) -> bool {
         let names: Vec<usize> = (0..NAMES).collect();
         self.look(&names, member).await
     }
 
-    /// Changes something at the end, so that it is known to go on.
+    /// Performs a final write to check liveness. Returns whether it was answered.
     pub(super) async fn change_once(&mut self) -> bool {
         let before = self.records.len();
         let member = self.any_member();
@@ -403,7 +402,7 @@ impl Client {
         Duration::from_millis(ATTEMPT_MS_MIN + more)
     }
 
-    /// Until when to try, in nanoseconds since the run began.
+    /// The retry deadline, in nanoseconds since the start of the run.
     fn deadline(&mut self) -> u64 {
         let more = self.numbers.below(PATIENCE_MS_MAX - PATIENCE_MS_MIN);
         self.now() + (PATIENCE_MS_MIN + more) * 1_000_000
@@ -452,13 +451,13 @@ impl Client {
         self.auditor = Some(auditor);
     }
 
-    /// Whether to try again after a failure.
+    /// Backs off after a failure and returns whether to retry.
     async fn is_to_repeat(&mut self, status: &Status, deadline: u64) -> bool {
-        // By a clock that was set a session's proof is too old or too new, until that is noticed.
+        // A member whose clock was stepped rejects session proofs until it notices.
         let is_clock = status.code() == Code::Unauthenticated
             && present().is_some_and(|simulation| simulation.clocks.was_set());
         if !is_retryable(status) && status.code() != Code::Unknown && !is_clock {
-            let text = format!("client {}: an answer that cannot be: {status:?}", self.number);
+            let text = format!("client {}: unexpected error: {status:?}", self.number);
             self.records.push(Record::Wrong(text));
             return false;
         }
@@ -466,7 +465,7 @@ impl Client {
         self.now() < deadline
     }
 
-    /// Looks at names; false if nobody answered.
+    /// Reads names with retries. Returns false on timeout.
     async fn look(&mut self, names: &[usize], mut member: usize) -> bool {
         let (began, least, deadline) = (self.now(), self.seen, self.deadline());
         let answer = loop {
@@ -515,7 +514,7 @@ impl Client {
         pb::ReadRequest { queries: names.iter().map(query).collect(), min_revision: self.seen }
     }
 
-    /// What an answer says of each name, by the signed ops in it.
+    /// Extracts each name's state from the signed ops in a response.
     fn parse(&self, names: &[usize], answer: pb::ReadResponse) -> Vec<Option<Standing>> {
         let proofs = answer.proofs.unwrap();
         let leaf = |leaf: &pb::ProvenLeaf, object: &Object| {
@@ -528,11 +527,11 @@ impl Client {
             let step = walk.steps.first()?;
             let object = Object::Entry(self.account.name(*name));
             let (hash, Leaf::Entry(entry)) = leaf(step.entry.as_ref().unwrap(), &object) else {
-                panic!("an entry has the leaf of one")
+                panic!("expected an entry leaf")
             };
             let head = step.head.as_ref().map(|head| {
                 let (hash, Leaf::Head(head)) = leaf(head, &Object::Head(entry.inode)) else {
-                    panic!("a version has the leaf of one")
+                    panic!("expected a head leaf")
                 };
                 (hash, head)
             });
@@ -541,7 +540,7 @@ impl Client {
         names.iter().zip(&answer.answers).map(standing).collect()
     }
 
-    /// Changes something about the first name, by what the client believes.
+    /// Creates, overwrites, renames or removes `name`, based on the cached state.
     async fn change(&mut self, name: usize, other: usize) {
         let standing = self.believes.get(&name).cloned().flatten();
         let target = self.believes.get(&other).cloned();
@@ -590,7 +589,7 @@ impl Client {
                     }
                 }
             }
-            // A new file, also where a tombstone is.
+            // Create a file, possibly over a tombstone.
             standing => {
                 let file = inode(&format!("file {word}"));
                 let leaf = EntryLeaf {
@@ -632,14 +631,14 @@ impl Client {
         let payloads = Payloads { blobs, slots: Vec::new() };
         let again = self.numbers.below(6) == 0;
         self.submit(request, set, encode(&Submission { bundle, payloads }), again).await;
-        // What it knew is old now, whatever became of it.
+        // The cached state may be stale now, whatever the outcome.
         if self.numbers.below(2) == 0 {
             self.believes.remove(&name);
         }
     }
 
-    /// Submits until it is answered, or too late. With `again` the answered request is sent once more,
-    /// and has to get the same answer.
+    /// Submits with retries until the deadline. With `again`, resends an answered request and checks that the answer is
+    /// the same.
     async fn submit(
         &mut self,
         request: RequestId,

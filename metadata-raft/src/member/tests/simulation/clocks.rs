@@ -1,5 +1,5 @@
-//! The members' clocks: each has an offset, runs a little too fast or too slow, and may be set. One member of
-//! a run, the stray one, has a clock that may be hours wrong; those of the others are nearly right.
+//! Simulated member clocks with offset and drift. One faulty clock per run may be stepped by hours; the others stay
+//! nearly correct.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,12 +11,11 @@ use tokio::time::Instant;
 use super::BEGIN_UNIX_MS;
 use super::group::HOSTS;
 
-/// How far a clock that nobody sets is off when a run begins, at most.
+/// Maximum initial offset.
 const OFFSET_MS_MAX: u64 = 1500;
-/// How much too fast or too slow it runs, at most, in millionths.
+/// Maximum drift.
 const DRIFT_PPM_MAX: u64 = 500;
 
-/// One clock.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     offset_ms: i64,
@@ -31,12 +30,12 @@ impl Clock {
     }
 }
 
-/// The clocks of a run.
+/// All member clocks in a run.
 pub(super) struct Clocks {
     began: Instant,
     stray: usize,
     clocks: Mutex<[Clock; HOSTS]>,
-    /// The moments at which the stray clock was set, in milliseconds of the run: proofs are refused then.
+    /// When the faulty clock was stepped, in milliseconds since the start of the run.
     set: Mutex<BTreeSet<u64>>,
 }
 
@@ -57,7 +56,6 @@ impl Clocks {
         u64::try_from(self.began.elapsed().as_millis()).unwrap()
     }
 
-    /// What time it really is.
     pub(super) fn true_unix_ms(&self) -> u64 {
         BEGIN_UNIX_MS + self.passed_ms()
     }
@@ -66,19 +64,19 @@ impl Clocks {
         self.clocks.lock()[member].unix_ms(self.passed_ms())
     }
 
-    /// Sets the stray clock forward or back.
+    /// Steps the faulty clock forward or back.
     pub(super) fn set_stray(&self, by_ms: i64) {
         self.clocks.lock()[self.stray].offset_ms += by_ms;
         self.set.lock().insert(self.passed_ms());
     }
 
-    /// Whether the stray clock was ever set: callers may be refused by it until it is noticed.
+    /// Whether the faulty clock was ever stepped, which can make its member reject callers for a while.
     pub(super) fn was_set(&self) -> bool {
         !self.set.lock().is_empty()
     }
 
-    /// The latest time that log time may have come to: what the latest of the clocks says that are nearly
-    /// right. They never go back, so this was the latest at all times before.
+    /// Upper bound on log time: the latest of the correct clocks. They are monotonic, so it also bounds all earlier
+    /// ticks.
     pub(super) fn latest_of_majority_ms(&self) -> u64 {
         let passed = self.passed_ms();
         let clocks = self.clocks.lock().into_iter().enumerate();
@@ -87,7 +85,6 @@ impl Clocks {
     }
 }
 
-/// The clock of one member.
 #[derive(Clone)]
 pub(crate) struct MemberClock {
     clocks: Arc<Clocks>,
@@ -99,7 +96,6 @@ impl MemberClock {
         Self { clocks: Arc::clone(clocks), member }
     }
 
-    /// What it says, in milliseconds since the Unix epoch.
     pub(crate) fn unix_ms(&self) -> u64 {
         self.clocks.unix_ms(self.member)
     }

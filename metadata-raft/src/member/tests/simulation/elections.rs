@@ -1,4 +1,4 @@
-//! How long a group is without a leader when it loses the one it has.
+//! Measures failover time after the leader crashes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,37 +14,35 @@ use super::play::{begin, formed, in_simulated_time};
 use crate::config::Timing;
 use crate::storage::truncation::LogPolicy;
 
-/// Seeds, each with other waits before members campaign.
+/// Each seed gives different election timeouts.
 const SEEDS: u64 = 16;
-/// What an election takes besides waiting for it: messages, disks, and the moment at which it is looked.
+/// Allowance for messages, disk writes and polling, in addition to the election timeout.
 const ELECTED_WITHIN: Duration = Duration::from_millis(250);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// Who is elected leads for longer than this.
+/// The new leader must stay in place for this long.
 const LASTS: Duration = Duration::from_secs(2);
 
-/// What is left when the leader is lost.
+/// The state of the group after the leader crashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Left {
-    /// Two followers, of which one lacks the last entries.
+    /// One of the two followers lacks the last entries.
     Uneven,
-    /// The same, and that one lost the leader long before the other.
+    /// As `Uneven`, and that follower lost contact with the leader much earlier.
     UnevenAndLate,
-    /// The same as the first, and the leader, which is back at once.
+    /// As `Uneven`, and the leader restarts immediately.
     All,
 }
 
 /// Proves S23 of docs/semantics.md.
 ///
-/// Goal: a leader that is lost at work costs one wait for an election, though it leaves followers of which one can
-/// win and the other campaigns first; and who wins stays.
-/// Method: one follower does not get the last entries before the leader crashes; the time without a leader is that
-/// of the simulation.
+/// Failover takes one election timeout, even if a lagging follower that cannot win campaigns first. The new leader is
+/// stable.
 #[test]
 fn a_leader_lost_at_work_costs_one_election() {
     let files = Files::founded();
     let Timing { heartbeat, election_max, .. } = Timing::STANDARD;
-    // Voters hold to a leader for the longest wait, and then wait for their own; they look at each heartbeat, and
-    // give another candidate a heartbeat's time.
+    // Voters honour the leader's lease (`election_max`), then wait for their own timeout. They poll once per heartbeat,
+    // and defer to another candidate for one more.
     let most = election_max * 2 + heartbeat * 2 + ELECTED_WITHIN;
     for left in [Left::Uneven, Left::UnevenAndLate, Left::All] {
         let times: Vec<Duration> = (1..=SEEDS).map(|seed| leaderless(&files, seed, left)).collect();

@@ -1,5 +1,5 @@
-//! What goes wrong in a run, and when: decided by the seed before the run begins. Only who leads at that
-//! moment is found out when a fault is for the leader.
+//! Fault schedules, derived from the seed before a run. Only the target of a leader fault is resolved at injection
+//! time.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -14,25 +14,24 @@ use super::play::Length;
 use super::present;
 use crate::storage::store::WriteFault;
 
-/// How often the power fails in a run of outages.
+/// Power failures in an outage run.
 const OUTAGES: u32 = 8;
-/// The longest the stray clock is set by: longer than anything that proofs and sessions allow for.
+/// Maximum clock step, which exceeds the validity of proofs and sessions.
 const CLOCK_MS_MAX: u64 = 2 * 3_600_000;
-/// How much longer slow disks take.
+/// Maximum extra disk latency.
 const DISK_SLOW_MS_MAX: u64 = 400;
 
-/// Which members a fault meets.
+/// The members that a fault affects.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Victims {
-    /// The one that leads then, or this one where nobody does.
+    /// The current leader, or this member if there is none.
     Leader(usize),
     One(usize),
-    /// All but this one.
     AllBut(usize),
     All,
 }
 
-/// Which way nothing arrives any more.
+/// The blocked directions of a partition.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Ways {
     Out,
@@ -43,31 +42,31 @@ pub(super) enum Ways {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fault {
     Crash(Victims),
-    /// Between the victim and the other members, not between it and clients.
+    /// Partitions the victim from the other members, but not from clients.
     Part {
         victim: Victims,
         ways: Ways,
         cut: bool,
     },
     Weather(Weather),
-    /// The stray clock is set, and set right again.
+    /// Steps the faulty clock, and steps it back afterwards.
     Clock {
         by_ms: i64,
     },
-    /// What a member writes fails: the member ends by itself, and is started again.
+    /// Fails a member's writes, so that it exits and is restarted.
     Disk {
         victim: Victims,
         how: WriteFault,
     },
-    /// All disks take so much longer.
+    /// Adds latency to all disks.
     SlowDisks {
         ms: u64,
     },
-    /// An administrator changes the group.
+    /// A membership change.
     Change(Change),
 }
 
-/// One fault, when it comes and how long it lasts.
+/// A fault with its start time and duration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Planned {
     pub(super) at: Duration,
@@ -75,16 +74,16 @@ pub(super) struct Planned {
     pub(super) fault: Fault,
 }
 
-/// Which faults a run has.
+/// The kind of fault schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// Of everything.
+    /// All fault types.
     Mixed,
-    /// The power fails everywhere, again and again, and is soon back.
+    /// Repeated short power failures of all members.
     Outages,
 }
 
-/// The faults of a seed, in the order in which they come.
+/// Generates a fault schedule, ordered by start time.
 pub(super) fn plan(kind: Kind, length: &Length, numbers: &mut Numbers) -> Vec<Planned> {
     match kind {
         Kind::Mixed => mixed(length, numbers),
@@ -141,7 +140,7 @@ fn fault(numbers: &mut Numbers, changes: &mut u64) -> Fault {
         }
         11..13 => {
             let by = 1 + numbers.below(CLOCK_MS_MAX);
-            // As often by little, which nobody notices, as by much.
+            // Half of the steps are small enough to go unnoticed.
             let by = if numbers.below(2) == 0 { by } else { by % 90_000 };
             let by_ms = i64::try_from(by).unwrap();
             Fault::Clock { by_ms: if numbers.below(2) == 0 { by_ms } else { -by_ms } }
@@ -172,7 +171,7 @@ fn fault(numbers: &mut Numbers, changes: &mut u64) -> Fault {
     }
 }
 
-/// A fault that has come, for when it goes.
+/// An injected fault, with what is needed to undo it.
 pub(super) enum Present {
     Crashed(Vec<usize>),
     Parted(Vec<(Host, Host)>),
@@ -180,7 +179,7 @@ pub(super) enum Present {
     ClockSet(i64),
     DiskFails(Vec<usize>),
     DisksSlow,
-    /// What administrators do lasts.
+    /// Membership changes are not undone.
     Changed,
 }
 

@@ -1,12 +1,10 @@
-//! The members: started, crashed, started again from what was on their disks.
+//! Starts, crashes and restarts simulated members.
 //!
-//! A crash is a point in time. What of the member's files was synced, and what happened to be written
-//! besides, is copied at that point, and the next start is made from the copy; connections break; calls
-//! under way end. The tasks of the dead member are ended as well, but whatever they still do reaches
-//! nobody and nothing. Of what was written and not synced a crash leaves nothing, all, or a part that ends at
-//! any byte ([`Tail`]).
+//! A crash copies the member's files at that instant, and the next start uses the copy. Connections break and calls in
+//! flight end; whatever the dead member's tasks still do has no effect. Unsynced data is lost, kept, or torn at an
+//! arbitrary byte ([`Tail`]).
 //!
-//! There are places for a few members more than a group begins with, who may join it.
+//! Spare hosts allow new members to join.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
@@ -34,32 +32,32 @@ use crate::member::{Opened, Running};
 use crate::storage::store::{Store, WriteFault};
 use crate::storage::truncation::LogPolicy;
 
-/// How many members there are when a run begins.
+/// Initial number of members.
 pub(super) const MEMBERS: usize = 3;
-/// How many there may be in all, those included who are gone.
+/// Total number of hosts, including spare and removed members.
 pub(super) const HOSTS: usize = MEMBERS + 2;
 /// How long a member may take to start, in simulated time.
 const START_MAX: Duration = Duration::from_secs(30);
-/// How long a member whose disk failed may go on before it has ended.
+/// Maximum delay between a disk failure and the member's exit.
 const DYING_MS_MAX: u64 = 150;
 
 tokio::task_local! {
-    /// Who is being started, and until when it lives.
+    /// The host being started, and the token that is cancelled when it crashes.
     static STARTING: (Host, CancellationToken);
 }
 
-/// Whose channels are being made.
+/// The host that the current task is starting, if any.
 pub(super) fn starting() -> Option<(Host, CancellationToken)> {
     STARTING.try_with(Clone::clone).ok()
 }
 
-/// The files of a group in which nobody has run yet: many runs can begin with them.
+/// The files of a group that has never run, as a template for many runs.
 pub(super) struct Files {
     _group: TestGroup,
     pub(super) cluster: ClusterId,
     pub(super) descriptor: Descriptor,
     configs: Vec<Config>,
-    /// All who may ever be members, in the order of their places.
+    /// All potential members, by host index.
     pub(super) listed: Vec<Listed>,
     pub(super) members: Vec<(MemberId, ProcessId)>,
 }
@@ -76,10 +74,10 @@ impl Files {
         let mut places: Vec<(Listed, Config)> =
             listed.into_iter().zip(group.configs.clone()).collect();
         for (_, config) in &places {
-            // Making the tables of a store takes longer than all else, and need not be done for each run.
+            // Creating a store's column families is slow, so do it once for all runs.
             drop(Opened::open(config).unwrap());
         }
-        // Ids decide elections between equals, so the places go by them, and not by chance.
+        // IDs break ties in elections, so order hosts by ID to keep runs deterministic.
         places[..MEMBERS].sort_by_key(|(member, _)| member.id);
         places[MEMBERS..].sort_by_key(|(member, _)| member.id);
         let (listed, mut configs): (Vec<Listed>, Vec<Config>) = places.into_iter().unzip();
@@ -102,13 +100,13 @@ impl Files {
 }
 
 impl Files {
-    /// Who is where on the network.
+    /// The host of each member.
     pub(super) fn hosts(&self) -> BTreeMap<MemberId, Host> {
         let members = self.members.iter().enumerate();
         members.map(|(number, (id, _))| (*id, Host::Member(number))).collect()
     }
 
-    /// By which identity the others know each host.
+    /// The identity of each host.
     pub(super) fn channels(&self) -> BTreeMap<Host, ProcessId> {
         let gateway = ProcessId::new("gateway", [9; 16]).unwrap();
         let clients = (0..=ADMINISTRATOR).map(|number| (Host::Client(number), gateway.clone()));
@@ -120,12 +118,12 @@ impl Files {
     }
 }
 
-/// Whether there is somebody in a place.
+/// Whether a host has a member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     Free,
     Taken,
-    /// Its volume is lost, or it does not belong any more.
+    /// The member lost its volume or was removed.
     Given,
 }
 
@@ -135,16 +133,15 @@ struct Member {
     place: Place,
     running: Option<Running>,
     alive: CancellationToken,
-    /// How often it was started.
     starts: usize,
 }
 
-/// What a crash leaves of the part of a write-ahead log that was not synced.
+/// How much of the unsynced write-ahead log survives a crash.
 #[derive(Clone, Copy, Debug)]
 enum Tail {
     Nothing,
     Everything,
-    /// It ends at some byte, which this number decides.
+    /// It is torn at a byte derived from this number.
     Part(u64),
 }
 
@@ -168,9 +165,9 @@ pub(super) struct Group {
     numbers: Numbers,
     members: Vec<Member>,
     ending: Vec<JoinHandle<()>>,
-    /// How often a crash left a part of something.
+    /// Number of crashes that tore the write-ahead log.
     pub(super) torn: u64,
-    /// How often a member ended by itself because its disk failed.
+    /// Number of exits caused by disk failures.
     pub(super) poisoned: u64,
 }
 
@@ -205,18 +202,18 @@ impl Group {
         }
     }
 
-    /// Where this run may keep files.
+    /// The run's scratch directory.
     pub(super) fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Who there is, running or not.
+    /// The hosts that have a member, running or not.
     pub(super) fn present(&self) -> BTreeSet<usize> {
         let members = self.members.iter().enumerate();
         members.filter(|(_, it)| it.place == Place::Taken).map(|(number, _)| number).collect()
     }
 
-    /// Gives a new member its volume, and the descriptors up to the one that names it.
+    /// Creates a new member's volume and configures the descriptors that list it.
     pub(super) fn add(&mut self, files: &Files, number: usize, successors: PathBuf) {
         let member = &mut self.members[number];
         copy_dir(&files.configs[number].data_dir, &member.config.data_dir);
@@ -224,7 +221,7 @@ impl Group {
         member.place = Place::Taken;
     }
 
-    /// The volume of a member is lost.
+    /// Crashes a member and destroys its volume.
     pub(super) fn lose(&mut self, number: usize) {
         self.crash(number);
         let member = &mut self.members[number];
@@ -232,7 +229,7 @@ impl Group {
         let _ = std::fs::remove_dir_all(&member.config.data_dir);
     }
 
-    /// Starts a member, if there is one that does not run; says what went wrong.
+    /// Starts a member, unless it is running or the host has none.
     pub(super) async fn start(&mut self, number: usize) -> Result<(), String> {
         let dying_ms = self.numbers.below(DYING_MS_MAX);
         let member = &mut self.members[number];
@@ -265,7 +262,7 @@ impl Group {
                 member.starts += 1;
                 Ok(())
             }
-            // It was taken out while it was away.
+            // The member was removed while it was down.
             Err(_) if !self.roster.members().contains(&number) => {
                 member.place = Place::Given;
                 Ok(())
@@ -280,7 +277,7 @@ impl Group {
     /// Crashes a member, if it runs.
     pub(super) fn crash(&mut self, number: usize) {
         let tail = Tail::draw(&mut self.numbers);
-        // What is acknowledged too early is to be lost.
+        // Drop all unsynced data, so that the flaw has an effect.
         let tail = if flawed(Flaw::AcknowledgesTooEarly) { Tail::Nothing } else { tail };
         let member = &mut self.members[number];
         let Some(running) = member.running.take() else { return };
@@ -304,14 +301,14 @@ impl Group {
         }));
     }
 
-    /// From now on what a member writes fails, or does so no more.
+    /// Sets or clears a member's write fault.
     pub(super) fn fail_writes(&self, number: usize, how: Option<WriteFault>) {
         if let Some(running) = &self.members[number].running {
             *running.store.fault.lock() = how;
         }
     }
 
-    /// The disk of a member is well again; a member that has ended for it is started.
+    /// Clears a member's write fault, and restarts it if it has failed.
     pub(super) async fn mend_disk(&mut self, number: usize) -> Result<(), String> {
         self.fail_writes(number, None);
         if self.fault(number).is_some() {
@@ -320,12 +317,12 @@ impl Group {
         self.start(number).await
     }
 
-    /// Who leads by its own word, in the latest term.
+    /// The member that claims leadership in the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         self.led().map(|(_, number)| number)
     }
 
-    /// The latest term in which somebody leads.
+    /// The highest term that has a leader.
     pub(super) fn term(&self) -> Option<u64> {
         self.led().map(|(term, _)| term)
     }
@@ -343,7 +340,7 @@ impl Group {
         self.members[number].running.as_ref().map(|running| &running.store)
     }
 
-    /// What ended a member that nobody crashed, if something did.
+    /// The fatal error of a member that stopped by itself.
     pub(super) fn fault(&self, number: usize) -> Option<String> {
         let running = self.members[number].running.as_ref()?;
         let raft = running.raft.metrics().borrow().running_state.clone();
@@ -351,7 +348,7 @@ impl Group {
         poisoned.or(raft.err().map(|error| error.to_string()))
     }
 
-    /// Ends those who know that they do not belong any more; says who does not know it yet.
+    /// Stops the members that have learnt of their removal. Returns those that have not yet.
     pub(super) fn see_off(&mut self) -> BTreeSet<usize> {
         let belong = self.roster.members();
         for number in self.present() {
@@ -364,12 +361,11 @@ impl Group {
         self.present().into_iter().filter(|number| !belong.contains(number)).collect()
     }
 
-    /// How often members were started again.
     pub(super) fn restarts(&self) -> usize {
         self.members.iter().map(|member| member.starts.saturating_sub(1)).sum()
     }
 
-    /// Ends everything, and waits until nothing of it is left.
+    /// Stops all members and waits for their tasks.
     pub(super) async fn end(mut self) {
         for number in 0..HOSTS {
             self.crash(number);
@@ -380,7 +376,7 @@ impl Group {
     }
 }
 
-/// A process whose store is poisoned ends by itself, soon.
+/// Simulates the exit of a process shortly after its store is poisoned.
 async fn ends_with_its_disk(store: Arc<Store>, alive: CancellationToken, dying_ms: u64) {
     tokio::select! {
         () = alive.cancelled() => {}
@@ -391,20 +387,20 @@ async fn ends_with_its_disk(store: Arc<Store>, alive: CancellationToken, dying_m
     }
 }
 
-/// How long the files of the write-ahead log are.
+/// The lengths of the write-ahead log files.
 fn log_lengths(config: &Config) -> BTreeMap<PathBuf, u64> {
     let files = std::fs::read_dir(config.store_dir()).into_iter().flatten().map(Result::unwrap);
     let logs = files.filter(|file| file.path().extension().is_some_and(|it| it == "log"));
-    // RocksDB may remove one that it needs no more.
+    // RocksDB may delete an obsolete file concurrently.
     logs.filter_map(|file| Some((PathBuf::from(file.file_name()), file.metadata().ok()?.len())))
         .collect()
 }
 
-/// A page of the system's cache.
+/// Page cache granularity.
 const PAGE_BYTES: u64 = 4096;
 
-/// Takes away a part of what the write-ahead log has beyond what was synced: its end, or, as a power failure may, a page
-/// before the end. Says whether there was any.
+/// Damages the unsynced part of the write-ahead log as a power failure could: truncates it, or zeroes one page. Returns
+/// whether there was such a part.
 fn tear(config: &Config, synced: &BTreeMap<PathBuf, u64>, end: u64) -> bool {
     let mut torn = false;
     for (name, length) in log_lengths(config) {

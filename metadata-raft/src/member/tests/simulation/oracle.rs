@@ -1,5 +1,5 @@
-//! Whether what clients did and saw is what a group that keeps its promises can have answered. The log
-//! that all members agree on at the end is the judge: it says what was carried out, and in which order.
+//! Checks the clients' histories against the final replicated log, which defines which ops were applied and in which
+//! order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,32 +20,32 @@ use super::clients::Record;
 /// The rows of a member's tables.
 pub(super) type Rows = Vec<(Table, Vec<u8>, Vec<u8>)>;
 
-/// What the log says of one request.
+/// A request's position and outcomes in the log.
 struct Logged {
     sequence: u64,
     outcomes: Outcomes,
 }
 
-/// What stood under an object from the sequence of a log entry on.
+/// An object's state from one log sequence onwards.
 #[derive(Clone, Debug)]
 struct Stood {
     sequence: u64,
-    /// None: nothing any more, after a purge.
+    /// `None` after a purge.
     hash: Option<LeafHash>,
-    /// Of an entry: which inode it is of, and whether that still has this name.
+    /// For an entry: its inode and state.
     entry: Option<(InodeId, EntryState)>,
 }
 
-/// The log, as one member has it.
+/// A model of one member's log.
 struct Log {
     requests: BTreeMap<RequestId, Vec<Logged>>,
-    /// What was set in which order.
+    /// The successive states of each object.
     chains: BTreeMap<Object, Vec<Stood>>,
-    /// Since when inodes have no name, by log time.
+    /// The log time at which each inode lost its name.
     nameless: BTreeMap<InodeId, LogTime>,
     /// Inodes that were replaced or renamed. Only these can be kept as a previous version of another file.
     displaced: BTreeSet<InodeId>,
-    /// What does not follow from what was there.
+    /// Log entries that are inconsistent with the preceding state.
     broken: Vec<String>,
 }
 
@@ -105,7 +105,7 @@ impl Log {
                 Some(EntryState::Deleted) => {
                     format!("op at {sequence} brought back what was deleted")
                 }
-                _ => format!("op at {sequence} set what was not as it expected"),
+                _ => format!("op at {sequence} was applied despite a failed precondition"),
             });
         }
         let entry = match &change.leaf {
@@ -114,7 +114,7 @@ impl Log {
         };
         let replaced = former.and_then(|former| former.entry);
         match (entry, replaced) {
-            // Deleted, or its name was taken by another.
+            // The inode was deleted or replaced.
             (Some((inode, EntryState::Deleted)), _) => drop(self.nameless.insert(inode, time)),
             (Some((inode, EntryState::Live)), Some((former, EntryState::Live)))
                 if former != inode =>
@@ -129,8 +129,7 @@ impl Log {
         chain.push(Stood { sequence, hash, entry });
     }
 
-    /// A purge takes away the versions of an inode that has had no name for long enough, and the tombstones of all names
-    /// that it had.
+    /// Applies a purge, which removes an inode's versions and tombstones. The retention period must have passed.
     fn purge(&mut self, sequence: u64, inode: InodeId, time: LogTime) {
         let since = self.nameless.get(&inode);
         if since.is_none_or(|since| time < since.plus_ms(RETENTION_MS)) {
@@ -152,7 +151,7 @@ impl Log {
         }
     }
 
-    /// What stood under an object at a revision: what the entries before it had set.
+    /// An object's state at a revision.
     fn at(&self, object: &Object, revision: u64) -> Option<&Stood> {
         let chain = self.chains.get(object)?;
         let before = chain.partition_point(|stood| stood.sequence < revision);
@@ -160,7 +159,7 @@ impl Log {
     }
 }
 
-/// What is wrong with a run: `records` of clients, and what the members have at the end.
+/// Returns the violations in the clients' `records`, given the members' final `rows`.
 pub(super) fn judge(records: &[Record], rows: &Rows, cluster: &ClusterId) -> Vec<String> {
     let log = Log::read(rows, cluster);
     let mut wrong = log.broken.clone();
@@ -198,7 +197,7 @@ pub(super) fn judge(records: &[Record], rows: &Rows, cluster: &ClusterId) -> Vec
                 for (object, hash) in found {
                     if log.at(object, *revision).and_then(|stood| stood.hash) != *hash {
                         wrong.push(format!(
-                            "client {client} saw at {revision} what never stood there: {object:?}"
+                            "client {client} saw at {revision} a value that never existed: {object:?}"
                         ));
                     }
                 }
@@ -226,17 +225,17 @@ pub(super) fn purges(rows: &Rows) -> BTreeMap<InodeId, u64> {
     purges.filter(|(inode, _)| !existing.contains(&inode.as_bytes()[..])).collect()
 }
 
-/// A number for a leaf that no other has.
+/// A register value that identifies a leaf.
 fn value(hash: &LeafHash) -> u64 {
     u64::from_le_bytes(*hash.as_hash().as_bytes().first_chunk().unwrap())
 }
 
-/// The version that a bundle made: 1 is that nothing is there yet.
+/// The register version written by a bundle. Version 1 is the initial, empty state.
 fn version(sequence: u64) -> u64 {
     sequence + 2
 }
 
-/// The records as a history of registers: each name is one, and the content of each file.
+/// Converts the records to a register history, with one register per name and per file content.
 fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BTreeMap<u64, u64>>) {
     let mut registers: BTreeMap<&Object, usize> = BTreeMap::new();
     for record in records {
@@ -260,7 +259,7 @@ fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BT
         for stood in chain {
             let value = match &stood.hash {
                 Some(hash) => value(hash),
-                // A purge is a write that nobody is told of.
+                // A purge is modelled as an unacknowledged write.
                 None => {
                     let action = Action::Write { value: stood.sequence, version: None };
                     let ended = None;
@@ -279,11 +278,11 @@ fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BT
                 let done = |outcomes: &Outcomes| outcomes.iter().all(Result::is_ok);
                 let acknowledged = answer.as_ref().filter(|(outcomes, _)| done(outcomes));
                 let was_done = logged.is_some_and(|logged| done(&logged.outcomes));
-                // A change that nobody was told of counts only if it was made.
+                // An unacknowledged write counts only if it was applied.
                 if acknowledged.is_none() && !was_done {
                     continue;
                 }
-                // An answer that says otherwise than the log was noticed already.
+                // Answers that contradict the log were reported above.
                 let acknowledged = acknowledged.map(|(_, revision)| version(revision - 1));
                 let ended = acknowledged.and(*ended);
                 for (object, hash) in set {
@@ -301,7 +300,7 @@ fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BT
                         (Some(hash), _) => {
                             let chain = log.chains.get(object).into_iter().flatten();
                             let mut set = chain.filter(|stood| stood.hash == Some(*hash));
-                            // What never stood there was noticed already.
+                            // Reads of values that never existed were reported above.
                             let Some(stood) = set.next() else { continue };
                             (version(stood.sequence), value(hash))
                         }

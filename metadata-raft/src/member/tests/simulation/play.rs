@@ -1,4 +1,5 @@
-//! One run: a group, clients, faults, calm, and the verdict.
+//! Executes one simulation run: starts the group and clients, injects faults, waits for convergence and checks the
+//! result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,29 +25,28 @@ use crate::storage::store::{Meta, View, all_rows};
 use crate::storage::truncation::LogPolicy;
 use crate::storage::types::LogId;
 
-/// With a flaw a run may get stuck for good, which is not waited for.
+/// Timeout for runs with an injected flaw, which may hang.
 const FLAWED_RUN_MAX: Duration = Duration::from_secs(30);
-/// How long the group may take to be formed, and to agree once there are no more faults.
+/// Timeout for bootstrap, and for convergence after the last fault.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
-/// How often is looked whether it does.
 const SETTLE_LOOK: Duration = Duration::from_millis(50);
-/// How often is looked whether the group is formed: so often that nothing comes between.
+/// Short, so that the run continues immediately after bootstrap.
 const FORMED_LOOK: Duration = Duration::from_millis(1);
 
-/// How long a run is, and how much happens in it.
+/// The size of a run's workload and fault schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Length {
     pub(super) name: &'static str,
-    /// What each client does.
+    /// Rounds per client.
     pub(super) rounds: usize,
-    /// The longest a client thinks.
+    /// Maximum pause before each round.
     pub(super) think_ms_max: u64,
     pub(super) faults_min: u64,
     pub(super) faults_max: u64,
-    /// How long a fault lasts at most, and how much later the next one comes at most.
+    /// Maximum duration of a fault, and maximum gap between faults.
     pub(super) lasts_ms_max: u64,
     pub(super) gap_ms_max: u64,
-    /// How often administrators change the group, at most.
+    /// Maximum number of membership changes.
     pub(super) changes_max: u64,
     /// The run's timeout, in simulated time.
     pub(super) time_max: Duration,
@@ -79,7 +79,7 @@ impl Length {
         crowd: 28,
         ..Self::LONG
     };
-    /// So short that thousands can be run.
+    /// Short enough to run thousands of seeds.
     pub(super) const SHORT: Self = Self {
         name: "short",
         rounds: 5,
@@ -93,15 +93,15 @@ impl Length {
     };
 }
 
-/// What is left out of a run that its seed decides: to find out what it takes for it to go wrong.
+/// The faults and client rounds that shrinking has removed from a run.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct LeftOut {
     pub(super) faults: BTreeSet<usize>,
-    /// What clients do: who, and which in turn.
+    /// Pairs of client and round.
     pub(super) rounds: BTreeSet<(usize, usize)>,
 }
 
-/// What is played.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Script {
     pub(super) seed: u64,
@@ -112,20 +112,19 @@ pub(super) struct Script {
 }
 
 impl Script {
-    /// A run of a seed with faults of all kinds.
+    /// A run with mixed faults.
     pub(super) fn of(seed: u64, length: Length) -> Self {
         Self { seed, length, kind: Kind::Mixed, flaw: None, left_out: LeftOut::default() }
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub(super) struct Verdict {
     pub(super) wrong: Vec<String>,
-    /// Over all messages and what became of them, the faults, what clients did and saw, and what the
-    /// members have at the end.
+    /// Hash of all messages, faults, client records and final rows, for checking determinism.
     pub(super) trace: Hash,
-    /// What happened, for people.
+    /// Human-readable event log.
     pub(super) story: Vec<String>,
     pub(super) faults: usize,
     pub(super) restarts: usize,
@@ -139,13 +138,13 @@ pub(super) struct Verdict {
     pub(super) simulated: Duration,
 }
 
-/// Runs something in a time of its own, which goes on when every task waits.
+/// Runs a future on a seeded runtime whose clock advances only when all tasks are idle.
 pub(super) fn in_simulated_time<T>(seed: u64, work: impl Future<Output = T>) -> T {
     let runtime = seeded_runtime(seed).start_paused(true).build().unwrap();
     runtime.block_on(work)
 }
 
-/// Makes what the product's hooks find on this thread, until it is taken away again.
+/// Installs the thread-local simulation state. The caller must clear it afterwards.
 pub(super) fn begin(files: &Files, numbers: &mut Numbers, flaw: Option<Flaw>) -> Arc<Simulation> {
     let net = Net::new(numbers.split(), files.channels());
     let stray = usize::try_from(numbers.below(MEMBERS as u64)).unwrap();
@@ -165,7 +164,7 @@ pub(super) fn begin(files: &Files, numbers: &mut Numbers, flaw: Option<Flaw>) ->
     simulation
 }
 
-/// Plays a script.
+/// Runs a script and checks the result.
 pub(super) fn play(files: &Files, script: &Script) -> Verdict {
     in_simulated_time(script.seed, async {
         let Script { seed, flaw, .. } = *script;
@@ -174,7 +173,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
         let simulation = begin(files, &mut numbers, flaw);
         let net = Arc::clone(&simulation.net);
         let policy = log_policy(&mut numbers);
-        // A member that the flaw has ended would be sent snapshots all the time, which is slow and shows nothing.
+        // A member stopped by the flaw would be sent snapshots endlessly, which only slows the run.
         let policy = if flaw.is_some() { LogPolicy::STANDARD } else { policy };
         let roster = Roster::new((0..MEMBERS).collect());
         let group = Group::new(files, &net, policy, &roster, numbers.split());
@@ -198,7 +197,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
             Err(_) => wrong.push("the run does not end".to_owned()),
         }
         if wrong.is_empty() || flaw.is_some() {
-            // A flaw is to be noticed by what it leads to, and not only because the group does not go on.
+            // A flaw must be detected by its effects, not only by a stalled group.
             if !wrong.is_empty() {
                 run.rows = run.latest_rows();
             }
@@ -208,7 +207,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
     })
 }
 
-/// Some groups keep all of their log, others so little that who was away needs a snapshot.
+/// Half of the runs truncate the log aggressively, so that lagging members need snapshots.
 fn log_policy(numbers: &mut Numbers) -> LogPolicy {
     if numbers.below(2) == 0 {
         return LogPolicy::STANDARD;
@@ -221,7 +220,7 @@ fn log_policy(numbers: &mut Numbers) -> LogPolicy {
     }
 }
 
-/// Waits until a member has what founds the cluster: from then on it takes submissions.
+/// Waits until a member has applied the genesis entry and accepts submissions.
 pub(super) async fn formed(group: &Group) -> Result<(), String> {
     let is_formed = |member: usize| {
         let store = group.store(member);
@@ -235,7 +234,7 @@ pub(super) async fn formed(group: &Group) -> Result<(), String> {
     timeout(SETTLE_MAX, formed).await.map_err(|_| "the group is not formed".to_owned())
 }
 
-/// What one member has.
+/// One member's state and log.
 struct Held {
     applied: Option<LogId>,
     rows: Rows,
@@ -298,7 +297,7 @@ impl Run {
         slow_disks(0);
         for member in self.group.present() {
             if let Some(fault) = self.group.fault(member) {
-                return Err(format!("member {member} has ended by itself: {fault}"));
+                return Err(format!("member {member} stopped unexpectedly: {fault}"));
             }
             self.group.start(member).await?;
         }
@@ -318,7 +317,7 @@ impl Run {
         self.agree().await
     }
 
-    /// Waits until those who were taken out have ended, and all others are in the Raft group.
+    /// Waits until all removed members have stopped.
     async fn see_off(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + SETTLE_MAX;
         loop {
@@ -327,7 +326,7 @@ impl Run {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(format!("members {left:?} do not belong any more, and go on"));
+                return Err(format!("members {left:?} were removed but are still running"));
             }
             sleep(SETTLE_LOOK).await;
         }
@@ -337,7 +336,7 @@ impl Run {
         self.story.push(format!("{:>6} ms  {text}", self.began.elapsed().as_millis()));
     }
 
-    /// Has faults come and go as they are planned.
+    /// Injects and clears faults according to the plan.
     async fn disturb(
         &mut self,
         files: &Files,
@@ -346,7 +345,7 @@ impl Run {
     ) -> Result<(), String> {
         self.faults = plan.len();
         let began = Instant::now();
-        // What is to go, in the order in which it does; the number keeps two of one moment apart.
+        // Active faults by end time; the fault number breaks ties.
         let mut going: BTreeMap<(Duration, usize), Present> = BTreeMap::new();
         let mut coming = plan.into_iter().peekable();
         loop {
@@ -393,7 +392,7 @@ impl Run {
         }
     }
 
-    /// The rows that all members have, if they agree.
+    /// The members' rows, if they all agree.
     fn compare(&self) -> Result<Rows, String> {
         let mut members = self.roster.members().into_iter();
         let first = self.held(members.next().unwrap_or(0))?;
@@ -405,7 +404,7 @@ impl Run {
             if held.rows != first.rows {
                 return Err(format!("member {member} has another state than others"));
             }
-            // Each keeps as much of the log as it likes.
+            // Members truncate independently, so compare only common entries.
             let differs = |(index, entry): (&u64, &Vec<u8>)| {
                 first.entries.get(index).is_some_and(|there| there != entry)
             };
@@ -416,7 +415,7 @@ impl Run {
         Ok(first.rows)
     }
 
-    /// The rows of the member that is furthest, of those that run.
+    /// The rows of the running member that has applied the most.
     fn latest_rows(&self) -> Rows {
         let stores = (0..HOSTS).filter_map(|member| self.group.store(member));
         let views = stores.map(View::of).map(|view| {
@@ -429,7 +428,7 @@ impl Run {
 
     fn held(&self, member: usize) -> Result<Held, String> {
         if let Some(fault) = self.group.fault(member) {
-            return Err(format!("member {member} has ended by itself: {fault}"));
+            return Err(format!("member {member} stopped unexpectedly: {fault}"));
         }
         let store = self.group.store(member).ok_or(format!("member {member} is down"))?;
         let view = View::of(store);

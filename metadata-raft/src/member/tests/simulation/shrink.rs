@@ -1,5 +1,4 @@
-//! What it takes for a run to go wrong: faults and what clients do are left out, some at a time, for as long
-//! as it still goes wrong.
+//! Shrinks a failing run by removing faults and client rounds for as long as it still fails.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +6,17 @@ use super::clients::CLIENTS;
 use super::group::Files;
 use super::play::{LeftOut, Script, Verdict, play};
 
-/// How often a run is played again for that, at most.
+/// Maximum number of replays.
 const TRIES_MAX: usize = 80;
 
-/// A part of a run that can be left out.
+/// A removable part of a run.
 #[derive(Clone, Copy, Debug)]
 enum Part {
     Fault(usize),
     Round(usize, usize),
 }
 
-/// The shortest run that was found to go wrong as well, and what comes of it. The search ends at one that `is_short`.
+/// Returns the shortest failing script found, and its verdict. Stops early once `is_short` holds.
 pub(super) fn shrink(
     files: &Files,
     script: &Script,
@@ -29,7 +28,7 @@ pub(super) fn shrink(
     parts.extend(rounds.map(|(client, at)| Part::Round(client, at)));
     let mut shortest = (script.clone(), verdict);
     let mut tries = 0;
-    // Much at a time first, then less, and one by one in the end.
+    // Remove large blocks first, halving their size down to single parts.
     let mut size = parts.len().div_ceil(2);
     while size > 0 {
         let mut at = 0;

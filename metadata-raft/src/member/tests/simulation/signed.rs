@@ -32,7 +32,7 @@ pub(super) struct Attempt {
     pub(super) time: Duration,
 }
 
-/// What one client has been told, and has yet to check.
+/// A client's signed answers that await cross-checking.
 pub(super) struct Auditor {
     session: CertificateHash,
     calls: u128,
@@ -80,7 +80,7 @@ impl Auditor {
         Ok(response_of(&reply).unwrap())
     }
 
-    /// Shows the collected claims to one member, which may be any.
+    /// Sends the collected claims to one member for confirmation.
     pub(super) async fn cross_check(&mut self, at: &Attempt) {
         let (claims, sent): (Vec<_>, Vec<_>) = std::mem::take(&mut self.claims).into_iter().unzip();
         let check = encode(&Check { claims: claims.clone() }).into();

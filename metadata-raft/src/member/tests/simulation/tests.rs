@@ -1,4 +1,4 @@
-//! The simulation is run for many seeds, and shown to notice what it is there to notice.
+//! Runs the simulation for many seeds, and checks that it detects injected flaws.
 #![allow(clippy::print_stdout)]
 
 use std::ops::Range;
@@ -16,18 +16,18 @@ use super::signed::CONFIRMED;
 const QUICK_SEEDS: u64 = 10;
 /// Seeds of `make test-extended`.
 const SEEDS: u64 = 200;
-/// One seed in so many is a long run, and another one a run of outages; all others are short.
+/// Of this many seeds, one is a long run and one an outage run; the rest are short.
 const LONG_EVERY: u64 = 50;
 /// Seeds of runs with outages.
 const OUTAGE_SEEDS: u64 = 4;
-/// Seeds within which a flaw is noticed.
+/// Each flaw must be detected within this many seeds.
 const FLAW_SEEDS: u64 = 16;
 /// Seeds that are run twice.
 const REPEATED_SEEDS: u64 = 20;
-/// How many of the seeds that failed are looked at more closely.
+/// Maximum number of failed seeds to shrink.
 const SHRUNK_MAX: usize = 3;
 
-/// What a seed stands for.
+/// The script for a seed.
 fn script(seed: u64) -> Script {
     let script = Script::of(seed, Length::SHORT);
     match seed % LONG_EVERY {
@@ -51,7 +51,7 @@ fn describe(script: &Script, verdict: &Verdict) -> String {
     )
 }
 
-/// Tells of a run that went wrong, and of the shortest one that was found to go wrong as well.
+/// Shrinks a failed run and prints both results.
 fn tell(files: &Files, script: &Script, verdict: Verdict) {
     println!("COFFER_SEED={}: {:#?}", script.seed, verdict.wrong);
     let (shortest, verdict) = shrink(files, script, verdict, |_| false);
@@ -63,21 +63,17 @@ fn tell(files: &Files, script: &Script, verdict: Verdict) {
 
 /// Proves S3, S6, S7, S19, S23 of docs/semantics.md.
 ///
-/// Goal: whatever the network, disks, clocks, crashes and changes of the group do, the group loses nothing it
-/// acknowledged, carries out no request twice, answers no read from the past, purges nothing early, and its
-/// members agree once it is over.
-/// Method: for each seed, clients change and read a few names while faults come and go; what they were
-/// told is compared with the log the members agree on, and as a history with real time.
+/// Under network, disk, clock and crash faults and membership changes, the group loses no acknowledged write, applies
+/// no request twice, serves no stale read, purges nothing early and converges.
 #[test]
 fn random_faults_keep_all_guarantees() {
     let (count, met) = play_seeds(seeds(QUICK_SEEDS, SEEDS), script, "group");
-    // One seed need not have all of them.
+    // A full set of seeds must cover every kind of event; a single seed need not.
     let is_mild = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
     assert!(!is_mild, "something never happened: {met:?}");
 }
 
-/// Goal: no fault makes honest members contradict each other, so a client raises no false alarm.
-/// Method: long runs in which every client checks every answer with a second member.
+/// Every client cross-checks every answer under faults, and none may raise a false alarm.
 #[test]
 fn honest_members_never_contradict_each_other() {
     // Seed 1 is part of every test run, and is shorter.
@@ -131,10 +127,8 @@ fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u
 
 /// Proves S6, S19 of docs/semantics.md.
 ///
-/// Goal: a leader that was without power does not answer reads from before what it had acknowledged,
-/// though it comes back so soon that nobody was elected instead of it.
-/// Method: all members lose their power at once, some times in a run, and what was not synced with it:
-/// how far the leader had committed, for one.
+/// All members repeatedly lose power, and with it the unsynced commit index. A leader that returns before any election
+/// must not serve reads older than what it acknowledged.
 #[test]
 fn a_leader_that_lost_its_power_forgets_nothing_it_acknowledged() {
     let files = Files::founded();
@@ -146,7 +140,7 @@ fn a_leader_that_lost_its_power_forgets_nothing_it_acknowledged() {
     }
 }
 
-/// A script that notices the flaw by what it leads to, of as few seeds as are run anyway.
+/// Returns the first run in which the flaw causes a violation containing `by`.
 fn noticed(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict) {
     for seed in 1..=FLAW_SEEDS {
         let script = Script { kind, flaw: Some(flaw), ..Script::of(seed, Length::LONG) };
@@ -159,9 +153,7 @@ fn noticed(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict)
     panic!("{flaw:?} is not noticed within {FLAW_SEEDS} seeds");
 }
 
-/// Goal: the simulation notices that something is acknowledged before it is durable.
-/// Method: appends to the log are not synced any more, and all members lose what was not when the power
-/// fails; where only some did, openraft would mostly notice first, and end.
+/// Log appends are not synced and all members lose power. If only some did, openraft would usually fail first.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_acknowledgement_before_sync_is_detected() {
@@ -169,8 +161,7 @@ fn injected_acknowledgement_before_sync_is_detected() {
     noticed(&Files::founded(), Kind::Outages, Flaw::AcknowledgesTooEarly, by);
 }
 
-/// Goal: the simulation notices reads that nobody confirmed.
-/// Method: every member answers from what it has.
+/// Members serve reads from local state without confirmation.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_read_without_read_index_is_detected() {
@@ -182,17 +173,14 @@ fn injected_read_without_read_index_is_detected() {
     );
 }
 
-/// Goal: the simulation notices that a request is carried out a second time.
-/// Method: the state machine forgets its answers before each command.
+/// The state machine forgets its idempotency records before each command.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_duplicate_apply_is_detected() {
     noticed(&Files::founded(), Kind::Mixed, Flaw::ForgetsRepeats, "carried out more than once");
 }
 
-/// Goal: the simulation notices that a deleted entry is brought back; and what it takes for that is found out.
-/// Method: the state machine looks past tombstones. The run is then made shorter, goes wrong in the same way,
-/// and does so whenever it is played.
+/// The state machine ignores tombstones. The shrunk run must fail reproducibly.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_resurrection_is_detected_and_shrunk() {
@@ -211,9 +199,7 @@ fn injected_resurrection_is_detected_and_shrunk() {
     assert_eq!((again.trace, &again.wrong), (verdict.trace, &verdict.wrong));
 }
 
-/// Goal: a seed repeats its run, so that what it found can be looked at again.
-/// Method: seeds are played twice from the same files of a group; all messages and what became of them, with
-/// the times, what clients did and saw, and every row the members have at the end are the same.
+/// Two runs of a seed from the same files have identical messages, timing, client records and final rows.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn a_seed_repeats_its_run() {
@@ -232,5 +218,5 @@ fn a_seed_repeats_its_run() {
             differ.push(seed);
         }
     }
-    assert!(differ.is_empty(), "{} seeds went two ways: {differ:?}", differ.len());
+    assert!(differ.is_empty(), "{} seeds are not deterministic: {differ:?}", differ.len());
 }
