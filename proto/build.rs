@@ -21,7 +21,7 @@ const FILES: [&str; 16] = [
     "coffer/internal/v1/storage.proto",
 ];
 
-/// Messages with passwords, tokens or content in them. They are printed without what they hold.
+/// Messages that contain passwords, tokens or content. Their `Debug` output omits all fields.
 const PRIVATE: [&str; 22] = [
     "coffer.v1.RegisterRequest",
     "coffer.v1.RegisterResponse",

@@ -1,13 +1,13 @@
-//! The wire: code generated from `coffer/v1` (the sealed API) and `coffer/internal/v1` (what the
-//! processes say to each other), and the one mapping between our errors and gRPC statuses.
+//! Generated gRPC code for `coffer/v1` (the public API) and `coffer/internal/v1` (between servers), with message limits
+//! and reason codes.
 
-/// The sealed API.
+/// The public API.
 #[allow(clippy::all, unreachable_pub)]
 pub mod v1 {
     tonic::include_proto!("coffer.v1");
 }
 
-/// Messages with passwords, tokens or content in them (`PRIVATE` in build.rs), printed without.
+/// Implements `Debug` without fields for messages that contain passwords, tokens or content (`PRIVATE` in build.rs).
 macro_rules! printed_by_name_only {
     ($($message:ident),*) => {$(
         impl std::fmt::Debug for v1::$message {
@@ -43,7 +43,7 @@ printed_by_name_only!(
     Message
 );
 
-/// What the processes of a cluster say to each other.
+/// The internal API between servers.
 #[allow(clippy::all, unreachable_pub)]
 pub mod internal {
     tonic::include_proto!("coffer.internal.v1");
@@ -57,48 +57,48 @@ pub use pieces::InPieces;
 /// The encoded descriptors of all files, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The largest message either side takes: 4 MiB of payload and what stands around it.
+/// Maximum message size: 4 MiB of payload plus overhead.
 pub const MESSAGE_BYTES_MAX: usize = 6 << 20;
-/// The most chunk bytes in one call.
+/// Maximum chunk bytes per call.
 pub const CHUNK_BYTES_PER_CALL: usize = 4 << 20;
-/// The most chunks in one call.
+/// Maximum chunks per call.
 pub const CHUNKS_PER_CALL: usize = 256;
-/// The most chunk ids in one `RenewReceipts` call.
+/// Maximum chunk IDs per `RenewReceipts` call.
 pub const RENEWALS_PER_CALL: usize = 4096;
-/// The most queries in one `Read`.
+/// Maximum queries per `Read`.
 pub const QUERIES_PER_READ: usize = 64;
-/// The most rows of a name's history, or of the trash, in one answer.
+/// Maximum rows of a name's history, or of the trash, per response.
 pub const PAST_ROWS_PER_QUERY: usize = 256;
-/// The most earlier access records that come with the requested one.
+/// Maximum earlier access records returned with the requested one.
 pub const EARLIER_RECORDS_MAX: u32 = 1024;
-/// The most names in one `EndingsQuery`.
+/// Maximum names per `EndingsQuery`.
 pub const NAMES_PER_ENDINGS: usize = 1024;
-/// The most slots in one range of a query.
+/// Maximum slots per range in a query.
 pub const SLOTS_PER_QUERY: u64 = 1024;
-/// The most entries in one page.
+/// Maximum entries per page.
 pub const PAGE_SIZE_MAX: u32 = 1000;
-/// The most sessions a node asks about along with the feed.
+/// Maximum sessions that a node checks per feed request.
 pub const SESSIONS_PER_FEED: usize = 1024;
-/// The most events in one page.
+/// Maximum audit events per page.
 pub const EVENTS_PER_PAGE: u32 = 1000;
-/// The most files, directories or actions that events are asked for by.
+/// Maximum files, directories or actions in an audit event filter.
 pub const EVENT_FILTERS_MAX: usize = 64;
-/// The most files that a peer says it has.
+/// Maximum files that a peer advertises.
 pub const FILES_PER_PEER: usize = 1024;
-/// The most addresses of one peer.
+/// Maximum addresses per peer.
 pub const ADDRESSES_PER_PEER: usize = 8;
-/// The most files that sources are asked for in one call.
+/// Maximum files per `FindSources` call.
 pub const FILES_PER_FIND: usize = 64;
-/// The most bytes one write ticket allows.
+/// Maximum bytes that one write ticket allows.
 pub const TICKET_BYTES_MAX: u64 = 1 << 30;
 
-/// The most bytes of plain content in one call of the files API.
+/// Maximum plaintext bytes per call of the files API.
 pub const CONTENT_BYTES_MAX: usize = 4 << 20;
 
-/// Every method there is, as it stands in a call (`/package.Service/Method`), with its kind as metrics call it.
+/// The path (`/package.Service/Method`) of every method, with its streaming kind as a metric label.
 pub fn methods() -> Vec<(String, &'static str)> {
     use prost::Message;
-    // The bytes are made by our own build.
+    // The descriptors come from the build script, so they always decode.
     let files = prost_types::FileDescriptorSet::decode(DESCRIPTORS).unwrap_or_default();
     let mut methods = vec![("/grpc.health.v1.Health/Check".to_owned(), "unary")];
     for file in &files.file {

@@ -1,5 +1,5 @@
-//! Messages with chunks in them, encoded in pieces: what is large stays where it is and is only pointed
-//! to. The pieces one after the other are the message as prost would encode it.
+//! Zero-copy encoding of messages that carry chunks. Large payloads are referenced instead of copied, and the
+//! concatenated pieces equal prost's encoding.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
@@ -7,10 +7,10 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, k
 use crate::internal::PullChunksResponse;
 use crate::v1::{Fetched, GetChunksResponse, PutChunksRequest};
 
-/// Smaller payloads are copied: a piece of its own costs more than that.
+/// Smaller payloads are copied, which is cheaper than a separate piece.
 const OWN_PIECE_BYTES_MIN: usize = 16 << 10;
 
-/// A message that can be encoded without copying what is large in it.
+/// A message that can be encoded without copying its large payloads.
 pub trait InPieces {
     /// The encoded message.
     fn in_pieces(&self) -> Vec<Bytes>;
@@ -19,7 +19,7 @@ pub trait InPieces {
 #[derive(Default)]
 struct Pieces {
     whole: Vec<Bytes>,
-    /// What follows on `whole`.
+    /// Buffered bytes that follow the finished pieces.
     small: BytesMut,
 }
 
@@ -39,7 +39,7 @@ impl Pieces {
         self.whole.push(bytes.clone());
     }
 
-    /// As [`Pieces::bytes`]; what is empty is left out.
+    /// Like [`Pieces::bytes`], but omits an empty field.
     fn bytes_if_any(&mut self, tag: u32, bytes: &Bytes) {
         if !bytes.is_empty() {
             self.bytes(tag, bytes);
