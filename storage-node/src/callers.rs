@@ -1,5 +1,5 @@
-//! Who brings chunk calls: gateways, or clients by themselves. Both pass the same authorizer; clients have bounds
-//! of their own, so that they do not take what gateways and siblings need, and each kind is counted.
+//! Admission control and metrics by caller type: gateways or direct clients. Both pass the same authoriser, but clients
+//! have their own limits so that they cannot starve gateways and other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use coffer_service::observe::metrics::{IntCounter, Metrics, MetricsError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
 
-/// What may be under way of clients at a time, in bytes.
+/// Limit on client bytes in flight.
 const IN_FLIGHT_BYTES: usize = 64 << 20;
-/// What may wait here for clients to take it, in bytes.
+/// Limit on response bytes that clients have not read yet.
 const UNTAKEN_BYTES: usize = 128 << 20;
-/// A call costs at least this much of what may be under way, however little it carries.
+/// Minimum charge of a call against a limit.
 const CALL_BYTES_MIN: usize = 4 << 10;
-/// What a client is told to wait when too much is under way.
+/// Retry hint when the node is overloaded.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
 
-/// The bounds of the server for clients: a small share of what the one for processes takes.
+/// Server limits for the client port, a small fraction of those for the internal port.
 pub(crate) fn client_limits() -> ServerLimits {
     ServerLimits {
         connections_max: 1024,
@@ -32,7 +32,7 @@ pub(crate) fn client_limits() -> ServerLimits {
     }
 }
 
-/// A kind of callers.
+/// The limits and metrics of one caller type.
 #[derive(Clone)]
 pub(crate) struct Callers {
     bounds: Option<Bounds>,
@@ -45,7 +45,6 @@ struct Bounds {
     untaken: Arc<Semaphore>,
 }
 
-/// What is counted of one kind.
 #[derive(Clone)]
 struct Meters {
     calls: IntCounter,
@@ -53,11 +52,11 @@ struct Meters {
     served: IntCounter,
 }
 
-/// Room that a call has while it is under way.
+/// A call's share of a byte limit; `None` for callers without limits.
 pub(crate) type Room = Option<OwnedSemaphorePermit>;
 
 impl Callers {
-    /// Gateways and clients.
+    /// Returns the instances for gateways and for clients.
     pub(crate) fn both(metrics: &Metrics) -> Result<(Self, Self), MetricsError> {
         let counters = |name, help| metrics.counters(name, help, "caller", ["gateway", "client"]);
         let [gateway_calls, client_calls] =
@@ -78,12 +77,12 @@ impl Callers {
         Ok((gateways, clients))
     }
 
-    /// Room for a call of so many bytes, or a refusal with a hint.
+    /// Reserves `bytes` of the in-flight limit, or fails with a retry hint.
     pub(crate) fn room(&self, bytes: usize) -> Result<Room, Status> {
         self.bounds.as_ref().map(|it| room_in(&it.in_flight, bytes)).transpose()
     }
 
-    /// Room for an answer of up to so many bytes, until it is taken.
+    /// Reserves `bytes` for a response until the client has read it.
     pub(crate) fn untaken(&self, bytes: usize) -> Result<Room, Status> {
         self.bounds.as_ref().map(|it| room_in(&it.untaken, bytes)).transpose()
     }
@@ -101,7 +100,7 @@ impl Callers {
     }
 }
 
-/// Gives back what an answer of so many bytes does not need of its room.
+/// Releases the part of a permit that exceeds the response's actual size.
 pub(crate) fn shrink(room: &mut Room, bytes: usize) {
     if let Some(room) = room {
         let spare = room.num_permits().saturating_sub(bytes.max(CALL_BYTES_MIN));
@@ -135,7 +134,7 @@ mod tests {
         gateways.room(usize::MAX).unwrap();
         drop(held);
         clients.room(1).unwrap();
-        // What an answer turned out not to need is there for others.
+        // Capacity that a response did not need is released.
         let mut answers: Vec<Room> = (0..32).map(|_| clients.untaken(4 << 20).unwrap()).collect();
         assert!(clients.untaken(1).is_err());
         answers.iter_mut().for_each(|room| shrink(room, 4096));

@@ -1,19 +1,19 @@
-//! When a node that was started is ready: once it has what it lacked at its start, so that who replaces one node after
-//! the other waits for the copies. It serves before that, too.
+//! Startup readiness: a node is ready once it has fetched the replicas that it missed, so that a rolling restart waits
+//! for repair. It serves requests before that.
 //!
-//! The wait has an end whatever happens: what nobody can give any more keeps no cluster from starting.
+//! The wait is bounded, so unrecoverable chunks cannot keep a cluster from starting.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest time without a copy that comes: more than a missing chunk is left alone for (`settle`).
+/// Maximum time without repair progress. Longer than the grace period for a missing chunk (`settle`).
 const PAUSE_MAX: Duration = Duration::from_secs(120);
-/// The longest wait. A node with a new volume may take longer to fill it; it goes on with that.
+/// Maximum total wait. A node with a new volume may need longer, and continues in the background.
 const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// Whether all that a comparison found lacking has come since the start.
+/// Set once all chunks that reconciliation found missing since startup have been fetched.
 #[derive(Default)]
 pub(crate) struct CaughtUp(AtomicBool);
 
@@ -27,10 +27,10 @@ impl CaughtUp {
     }
 }
 
-/// Waiting for copies, from the first answer of a member on.
+/// Deadline for catching up, measured from the first response of a member.
 pub(crate) struct Wait {
     began: Instant,
-    /// When a copy came last.
+    /// When a chunk was last fetched.
     came: Instant,
     fetched: u64,
 }
@@ -40,7 +40,7 @@ impl Wait {
         Self { began: now, came: now, fetched: 0 }
     }
 
-    /// Whether to wait no longer. So many chunks were fetched since the start.
+    /// Whether to stop waiting. `fetched` is the number of chunks fetched since startup.
     pub(crate) fn is_over(&mut self, fetched: u64, now: Instant) -> bool {
         if fetched > self.fetched {
             (self.fetched, self.came) = (fetched, now);
@@ -53,7 +53,6 @@ impl Wait {
 mod tests {
     use super::*;
 
-    /// Goal: a node waits for as long as copies come, and neither for what nobody has nor for ever.
     #[test]
     fn a_start_waits_for_copies_and_not_for_ever() {
         let began = Instant::now();

@@ -1,12 +1,11 @@
-//! Log time, as far as this node knows it: what the metadata group said last, moved on by the
-//! node's own monotonic clock. And what time it is for what was signed for a while.
+//! The node's estimate of log time: the last value from the metadata group, advanced by the local monotonic clock.
 
 use coffer_model::time::LogTime;
 use coffer_tickets::Present;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a chunk is kept without a commit that names it, where the configuration says nothing else.
+/// Default for how long an uncommitted chunk is kept.
 pub(crate) const HOLD_MS: u64 = 60 * 60 * 1000;
 
 pub(crate) struct LogClock {
@@ -15,17 +14,16 @@ pub(crate) struct LogClock {
 }
 
 impl LogClock {
-    /// A clock for a node that keeps chunks for so long without a commit that names them.
     pub(crate) const fn new(hold_ms: u64) -> Self {
         Self { known: Mutex::new(None), hold_ms }
     }
 
-    /// How long a chunk is kept without a commit that names it.
+    /// How long an uncommitted chunk is kept.
     pub(crate) const fn hold_ms(&self) -> u64 {
         self.hold_ms
     }
 
-    /// Takes up what the metadata group said. An older saying changes nothing.
+    /// Records a log time from the metadata group. The estimate never goes back.
     pub(crate) fn learn(&self, time: LogTime) {
         let mut known = self.known.lock();
         if time > LogTime::ZERO && known.is_none_or(|(since, at)| time > moved_on(since, at)) {
@@ -33,13 +31,13 @@ impl LogClock {
         }
     }
 
-    /// Log time now; none before it was ever learnt.
+    /// The estimated log time; `None` until a member has reported one.
     pub(crate) fn now(&self) -> Option<LogTime> {
         let known = *self.known.lock();
         known.map(|(since, at)| moved_on(since, at))
     }
 
-    /// What time it is, by both clocks there are.
+    /// The current time by both the wall clock and log time.
     pub(crate) fn present(&self) -> Present {
         Present { own_unix_ms: now_unix_ms(), log_unix_ms: self.now().map(LogTime::unix_ms) }
     }

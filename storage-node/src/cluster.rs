@@ -1,10 +1,9 @@
-//! What the node knows of its cluster, which changes while it runs: the descriptor in force, the
-//! layout in force and the former ones that are not retired.
+//! The node's view of the cluster: the current descriptor, the current layout and the previous layouts that are not
+//! retired.
 //!
-//! A descriptor counts only if the one before it vouches for it, from the first one on, which the
-//! configuration names. Those that follow it stand on the volume, one file each, so that a start knows
-//! them. What a file holds that does not check out is left out: the members say it again. Layouts are
-//! asked for after each start.
+//! Each descriptor is verified against its predecessor, starting from the configured first one. Successors are stored
+//! on the volume, one file each. An invalid file is ignored and fetched again from the members. Layouts are fetched
+//! after each start.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,12 +23,12 @@ use coffer_service::grpc::moved::Moved;
 use coffer_tickets::MemberKeys;
 use parking_lot::{Mutex, RwLock};
 
-/// Where the descriptors after the first stand on the volume.
+/// The directory on the volume for the descriptors after the first.
 pub(crate) const FOLDER: &str = DESCRIPTORS;
-/// Descriptors in one report.
+/// Maximum descriptors per report.
 const SUCCESSORS_MAX: usize = 64;
 
-/// Why something that members said of the cluster was not taken up.
+/// Errors from applying descriptors or layouts sent by a member.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterError {
     #[error("a member sent a descriptor that is not a valid successor of the previous one")]
@@ -40,11 +39,11 @@ pub(crate) enum ClusterError {
     Folder(#[from] io::Error),
 }
 
-/// What is known at one moment.
+/// A snapshot of the descriptor and layouts.
 #[derive(Clone)]
 pub(crate) struct View {
     pub(crate) descriptor: Arc<Descriptor>,
-    /// The one in force, and the former ones, newest first; none before a member has answered.
+    /// The current layout, then previous ones, newest first. Empty until a member has responded.
     layouts: Arc<[Layout]>,
 }
 
@@ -53,17 +52,17 @@ impl View {
         self.layouts.first()
     }
 
-    /// Version of the layout in force, as far as is known; 0 if none is.
+    /// The version of the current layout, or 0 if none is known.
     pub(crate) fn layout_version(&self) -> u64 {
         self.layout().map_or(0, Layout::version)
     }
 
-    /// All that are not retired: the one in force, and the former ones, newest first.
+    /// All layouts that are not retired, newest first.
     pub(crate) fn layouts(&self) -> &[Layout] {
         &self.layouts
     }
 
-    /// Whether any layout that is not retired gives the chunk to the node.
+    /// Whether any layout that is not retired assigns the chunk to the node.
     pub(crate) fn gives(&self, node: NodeId, chunk: &ChunkId) -> bool {
         self.layouts.iter().any(|layout| layout.nodes_of(chunk).any(|holder| holder == node))
     }
@@ -79,22 +78,22 @@ impl MemberKeys for Cluster {
     }
 }
 
-/// What the node knows of its cluster. One task learns, everybody reads.
+/// Shared cluster state. One task updates it, and all others read it.
 pub(crate) struct Cluster {
     id: ClusterId,
     folder: PathBuf,
     followed: Mutex<Followed>,
     view: RwLock<View>,
-    /// No member takes this node for one of the cluster's.
+    /// Set if the members do not recognise this node.
     is_unknown: AtomicBool,
-    /// Members that are elsewhere than the descriptor says.
+    /// Address overrides for members that have moved.
     moved: Moved,
     /// A restored member that the descriptor may not list yet.
     restored: Option<String>,
 }
 
 impl Cluster {
-    /// Goes on from the last descriptor in `folder` to which those before it lead from the first.
+    /// Loads the chain of descriptors in `folder`, up to the last valid one.
     pub(crate) fn open(
         id: ClusterId,
         first: Descriptor,
@@ -126,12 +125,11 @@ impl Cluster {
         })
     }
 
-    /// The same cluster, with members that are elsewhere than the descriptor says.
+    /// Sets address overrides and the address of a restored member.
     pub(crate) fn with_addresses(self, moved: Moved, restored: Option<String>) -> Self {
         Self { moved, restored, ..self }
     }
 
-    /// The addresses at which members are asked.
     pub(crate) fn member_addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> =
             self.view().descriptor.members.iter().map(|it| it.address.clone()).collect();
@@ -162,7 +160,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Where the member is that the descriptor names at `address`.
+    /// The current address of the member that the descriptor lists at `address`.
     pub(crate) fn present<'a>(&'a self, address: &'a str) -> &'a str {
         self.moved.present(address)
     }
@@ -175,24 +173,23 @@ impl Cluster {
         self.view.read().clone()
     }
 
-    /// Whether the members did not take this node for one of the cluster's when they were asked last.
+    /// Whether the members rejected this node as unknown on the last call.
     pub(crate) fn is_unknown(&self) -> bool {
         self.is_unknown.load(Ordering::Relaxed)
     }
 
-    /// Notes whether the members know this node as one of the cluster's. Says whether that is news.
+    /// Records whether the members reject this node as unknown. Returns whether that changed.
     pub(crate) fn set_unknown(&self, is_unknown: bool) -> bool {
         self.is_unknown.swap(is_unknown, Ordering::Relaxed) != is_unknown
     }
 
-    /// Takes up descriptors that follow the one in force, in order. Those before one that does not
-    /// check out count.
+    /// Verifies and applies successor descriptors in order. Those before an invalid one stay applied.
     pub(crate) fn learn_descriptors(&self, signed: &[Bytes]) -> Result<(), ClusterError> {
         for bytes in signed {
             let mut followed = self.followed.lock().clone();
             step(&mut followed, bytes, &self.id)?;
             let next = followed.descriptor.clone();
-            // First on the volume: a node that was taken out must not serve again after a restart.
+            // Persist first: a removed node must not serve again after a restart.
             write_atomically(&self.folder.join(descriptor_name(next.number)), bytes, PRIVATE_FILE)?;
             tracing::info!(number = next.number, "descriptor updated");
             *self.followed.lock() = followed;
@@ -206,8 +203,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes up the layouts that a member says are in force and not retired. A member that is behind
-    /// changes nothing.
+    /// Applies the current and previous layouts reported by a member. Stale reports are ignored.
     pub(crate) fn learn_layouts(
         &self,
         current: &[u8],
@@ -219,7 +215,7 @@ impl Cluster {
         let version = current.version();
         let mut layouts = vec![current];
         for signed in former {
-            // One that cannot be checked, as its administrator has gone, costs the others nothing.
+            // Skip a layout that cannot be verified because its signer is not an administrator any more.
             let Ok(layout) = followed.verify_layout(signed, &self.id) else { continue };
             if layouts.last().is_some_and(|newer| layout.version() < newer.version()) {
                 layouts.push(layout);

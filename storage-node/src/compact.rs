@@ -1,16 +1,14 @@
-//! Compaction: the room of what was forgotten, or written anew elsewhere, is given back.
+//! Compaction: reclaims the space of deleted and relocated shards.
 //!
-//! Segments are only appended to, so that room is given back a whole segment at a time: what is still
-//! good in one of which enough is dead is written anew to the end of the store, read back, and then the
-//! index points there; what a shard is promised for, and only a record of that segment says, is written
-//! anew too. **A segment is removed when the synced index points to nothing in it**, as a look at the
-//! whole index says; until then all of it is where it was, so that a crash at any point loses nothing.
+//! Segments are append-only, so space is reclaimed a segment at a time. The live shards of a mostly dead segment are
+//! appended to the store, read back, and then repointed in the index. Leases that are recorded only in that segment are
+//! rewritten too. **A segment is removed only when a full scan of the synced index finds no reference to it**, so a
+//! crash at any point loses nothing.
 //!
-//! What is written anew needs room before any is given back, so some is kept back for it
-//! ([`Room`](crate::disk::Room)). Where there is no other, one segment is compacted after the other: each gives back
-//! at least what it took.
+//! Rewriting needs space before it frees any, so some is reserved for it (see `crate::disk`). When only the reserve is
+//! left, segments are compacted one at a time; each frees at least what it used.
 //!
-//! [`choose`] and [`fitting`] decide which ones, from values; the rest carries it out.
+//! [`choose`] and [`fitting`] are the pure selection policy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,25 +28,25 @@ use crate::record::RECORD_HEADER_BYTES;
 use crate::scrub::yield_to_callers;
 use crate::store::{Space, Store, StoreError, Taker, Usage, off_the_async_threads};
 
-/// Segments that are compacted in one pass: each pass looks through the index three times.
+/// Maximum segments per pass. Each pass scans the index three times.
 const SEGMENTS_PER_PASS: usize = 256;
-/// Shards that are looked at in one piece.
+/// Shards per index scan batch.
 const SHARDS_PER_LOOK: usize = 16_384;
-/// What is moved in one flush, if shards are smaller.
+/// Target bytes moved per flush.
 const MOVED_BYTES: usize = 1 << 20;
-/// Promises that are repeated in one flush.
+/// Leases rewritten per flush.
 const PROMISES_PER_FLUSH: usize = 4096;
-/// How much of a segment has to be dead at most where there will soon be no room. So what was deleted is given back
-/// before callers are refused, and not one segment at a time.
+/// Upper bound on the dead-space threshold when space is scarce, so that space is reclaimed in batches before writes
+/// are rejected.
 const DEAD_PERCENT_SCARCE: u64 = 20;
-/// The same where the disk is full. Less is not worth that all else in it is written anew.
+/// Upper bound on the dead-space threshold when the disk is full. Less does not justify rewriting a segment.
 const DEAD_PERCENT_TIGHT: u64 = 5;
-/// How often it is looked whether the disk is full. While it is, that is how long a pass waits for the next one.
+/// Interval of the free-space check, and between passes while the disk is full.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// How long to wait after a failure of the disk or the index, or while the disk has no room at all.
+/// Backoff after a disk or index error, or when there is no space to compact into.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
-/// When and how fast.
+/// Compaction interval, threshold and rate limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
     pub(crate) every: Duration,
@@ -65,18 +63,17 @@ impl Pace {
         }
     }
 
-    /// How long what was moved may take at least.
+    /// The minimum time that moving `bytes` takes under the rate limit.
     fn time_for(&self, bytes: usize) -> Duration {
         let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.max(1));
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 }
 
-/// What compaction says of itself.
 pub(crate) struct Meters {
     dead_bytes: IntGauge,
     is_full: IntGauge,
-    /// By the name that counters should have, and by the one it had first.
+    /// The same count under its conventional name and its legacy alias.
     moved_bytes: [IntCounter; 2],
     given_back: IntCounter,
 }
@@ -108,7 +105,7 @@ impl Meters {
     }
 }
 
-/// The task that compacts.
+/// The background compaction task.
 pub(crate) struct Compactor<D: Disk> {
     store: Store<D>,
     clock: Arc<LogClock>,
@@ -121,7 +118,7 @@ impl<D: Disk> Compactor<D> {
         Self { store, clock, pace, meters }
     }
 
-    /// Runs until shutdown. A part of a pass that was not done is done by the next one.
+    /// Runs until shutdown. The next pass completes an interrupted one.
     pub(crate) async fn run(self, shutdown: Shutdown) {
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -132,7 +129,7 @@ impl<D: Disk> Compactor<D> {
     async fn go_on(&self) {
         loop {
             match self.pass().await {
-                // There may be more of them.
+                // More segments may be eligible.
                 Ok(given_back) if given_back > 0 => continue,
                 Ok(_) => {}
                 Err(error) => {
@@ -144,33 +141,32 @@ impl<D: Disk> Compactor<D> {
         }
     }
 
-    /// Waits until it is time for the next pass. Where room is scarce it is soon: what was forgotten meanwhile is
-    /// what others wait for.
+    /// Waits for the next pass. Returns early if the disk is full, because writers are waiting for space.
     async fn wait(&self) {
         let begin = Instant::now();
         while begin.elapsed() < self.pace.every {
             sleep(LOOK_EVERY.min(self.pace.every.saturating_sub(begin.elapsed()))).await;
-            // Neighbours on the volume may have taken room since, so that it is time to keep some back.
+            // Other processes on the volume may have used space, so the reserve may be due.
             let kept = self.store.keep_back().await;
             match kept.and_then(|()| self.space()) {
                 Ok(space) if space.is_tight => return,
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "how much room there is cannot be said"),
+                Err(error) => tracing::debug!(%error, "cannot reserve or measure compaction space"),
             }
         }
     }
 
-    /// What room there is, which is shown too.
+    /// Measures free space and updates the gauge.
     fn space(&self) -> Result<Space, StoreError> {
         let space = self.store.space()?;
         self.meters.is_full.set(i64::from(space.is_tight));
         Ok(space)
     }
 
-    /// Compacts some segments. Says how many were given back.
+    /// Runs one pass, and returns the number of segments removed.
     async fn pass(&self) -> Result<u64, StoreError> {
         if self.store.poison().is_some() {
-            // Nobody knows what the disk keeps; what it holds is left as it is.
+            // The disk's state is unknown after a failure, so leave it untouched.
             return Ok(0);
         }
         let mut usage = self.usage().await?;
@@ -191,7 +187,7 @@ impl<D: Disk> Compactor<D> {
                 chosen = choose(&usage, dead_percent);
             }
         }
-        // First those that need no room elsewhere.
+        // Remove empty segments first, which needs no space.
         let (empty, left): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|it| it.live_bytes == 0);
         let mut given_back = self.give_back(&empty).await?;
         if !left.is_empty() {
@@ -207,7 +203,7 @@ impl<D: Disk> Compactor<D> {
         Ok(given_back)
     }
 
-    /// Counts the promises in the segment that is written to as live: they would be written anew.
+    /// Counts the leases in the active segment as live bytes, since they would be rewritten.
     async fn count_promises(&self, usage: &mut [Usage]) -> Result<(), StoreError> {
         if let Some(end) = usage.iter_mut().find(|it| !it.is_sealed) {
             let promises = self.promises_in(end.segment).await?.len();
@@ -216,9 +212,9 @@ impl<D: Disk> Compactor<D> {
         Ok(())
     }
 
-    /// The promises that stand in a segment and nowhere else, and bind the node still.
+    /// The unexpired leases that are recorded only in this segment.
     async fn promises_in(&self, segment: u64) -> Result<Vec<ShardKey>, StoreError> {
-        // One that ran out this long ago binds nobody: every member is later than that.
+        // Allow a margin of one hold period, after which a lease has expired on every member.
         let now = self.clock.now().map_or(0, LogTime::unix_ms).saturating_sub(self.clock.hold_ms());
         let store = self.store.clone();
         let look = move || store.promises_in(segment, LogTime::from_unix_ms(now));
@@ -230,8 +226,8 @@ impl<D: Disk> Compactor<D> {
         off_the_async_threads(move || store.usage()).await?
     }
 
-    /// Writes anew what is good in the segments. If that takes what is kept back for one, several are left for the
-    /// next pass.
+    /// Relocates the live shards of `segments`. If that starts to use the reserve and there are several, leaves the
+    /// rest to the next pass.
     async fn move_out(&self, segments: &BTreeSet<u64>) -> Result<(), StoreError> {
         let mut after = None;
         loop {
@@ -275,7 +271,7 @@ impl<D: Disk> Compactor<D> {
         }
     }
 
-    /// Removes segments in which nothing lies that is good. Says how many.
+    /// Removes segments without live shards, after rewriting their leases. Returns how many.
     async fn give_back(&self, segments: &[Usage]) -> Result<u64, StoreError> {
         let mut given_back = 0;
         for &Usage { segment, .. } in segments {
@@ -285,13 +281,13 @@ impl<D: Disk> Compactor<D> {
             self.store.give_back(segment).await?;
             self.meters.given_back.inc();
             given_back += 1;
-            tracing::debug!(segment, "the room of a segment is given back");
+            tracing::debug!(segment, "segment removed");
         }
         Ok(given_back)
     }
 }
 
-/// Which segments to compact: those of which so much is dead, the emptiest first.
+/// Selects sealed segments that are at least `dead_percent` dead, emptiest first.
 fn choose(usage: &[Usage], dead_percent: u64) -> Vec<Usage> {
     let is_worth_it = |it: &&Usage| {
         it.is_sealed
@@ -303,13 +299,13 @@ fn choose(usage: &[Usage], dead_percent: u64) -> Vec<Usage> {
     chosen
 }
 
-/// Whether some bytes are at least so much of all.
+/// Whether `bytes` is non-zero and at least `percent` of `all`.
 fn is_part(bytes: u64, percent: u64, all: u64) -> bool {
     bytes > 0 && u128::from(bytes) * 100 >= u128::from(all) * u128::from(percent)
 }
 
-/// Whether to compact the segment that is written to. That is so where all else is in use, and enough of it is dead
-/// to make up for what is left of it, which nobody writes to afterwards.
+/// Whether to seal and compact the active segment: the disk is full, and its dead bytes justify giving up its unused
+/// remainder.
 fn is_end_worth_it(usage: &[Usage], dead_percent: u64, space: &Space) -> bool {
     let end = usage.iter().find(|it| !it.is_sealed);
     space.is_tight
@@ -319,9 +315,9 @@ fn is_end_worth_it(usage: &[Usage], dead_percent: u64, space: &Space) -> bool {
         })
 }
 
-/// Of the chosen ones, the emptiest first, those that are compacted together: what is good in them finds room beside
-/// what callers write. They are emptied in the order of ids, so that the first of them is given back when all are
-/// nearly empty. So where there is no such room, it is one after the other, into what is kept back for that.
+/// Selects the chosen segments, emptiest first, whose live data fits in the space available to writers. Shards move in
+/// ID order, so a batch frees nothing until it is nearly done. Without such space, selects one segment, which moves
+/// into the reserve.
 fn fitting(chosen: &[Usage], space: &Space) -> BTreeSet<u64> {
     let mut left_bytes = if space.is_lent { 0 } else { space.for_chunks };
     let find_room = chosen.iter().take_while(|it| {

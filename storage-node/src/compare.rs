@@ -1,20 +1,18 @@
-//! Comparing: all that is kept, against all that commits have named and the layouts give to this node.
+//! Reconciliation (anti-entropy): compares the stored chunks with the committed chunks that the layouts assign to this
+//! node.
 //!
-//! The feed says what is new; comparing says the rest: what a layout that came into force gives to the
-//! node, what a crash or a damaged segment took from it, and what nothing needs here any more. It is
-//! done at each start, when the layout changes, and on a schedule, which is much shorter on a nearly full node:
-//! nothing else tells a node about purged chunks. Rows come in the order of their ids,
-//! as the index is ordered, so that two lists are merged, a piece at a time.
+//! The feed covers new commits. Reconciliation finds the rest: chunks assigned by a new layout, chunks lost to a crash
+//! or a damaged segment, and surplus chunks. It runs at startup, on layout changes and periodically, more often on a
+//! nearly full node, because nothing else reports purged chunks. Rows and index are both ordered by chunk ID and are
+//! merged in batches.
 //!
-//! When the layout stayed the same meanwhile, and all that was found lacking has come and was read
-//! back, the node proves its share. A proof of position *p* says that every chunk of a row made up to
-//! *p* is here; rows that were made since come with the feed.
+//! If the layout is unchanged and every missing chunk has been fetched and read back, the node proves its share. A
+//! proof for feed position *p* states that the node holds every chunk committed up to *p*.
 //!
-//! Where the members went back to an older state, the feed is followed from there, and all is compared anew
-//! (`history.rs`).
+//! After a metadata rollback, the feed cursor is reset and reconciliation restarts (`history.rs`).
 //!
-//! What is surplus may be forgotten, if the members give leave to (`forget.rs`). That is never done
-//! while a comparison is under way: what it has found here is still here when it ends.
+//! Surplus chunks are garbage collected (`gc.rs`), but never during a sweep, so chunks that a sweep has seen are still
+//! present when it ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,41 +39,38 @@ use crate::index::Proven;
 use crate::members::{Failure, Members};
 use crate::store::{Store, StoreError, off_the_async_threads};
 
-/// Rows asked for at a time.
+/// Rows per `ReadRows` call.
 const ROWS_PER_CALL: u32 = 4096;
-/// Chunks of the index looked at in one piece.
+/// Index entries compared per batch.
 const PIECE_CHUNKS: usize = if cfg!(test) { 4 } else { 4096 };
-/// What is lacking and waited for is remembered up to so many. Where it is more, they are fetched
-/// first, and then all is compared again.
+/// Maximum missing chunks tracked for a proof. If there are more, they are fetched first and the sweep is repeated.
 const AWAITED_MAX: usize = if cfg!(test) { 64 } else { 65_536 };
 
-/// A nearly full node compares again after this many polling intervals (30 s by default),
+/// A nearly full node reconciles again after this many polling intervals (30 s by default).
 const LOOKS_WHEN_FULL: u32 = 60;
-/// but spends at most this fraction of its time on comparing.
+/// A nearly full node spends at most 1/n of its time reconciling.
 const TIME_PART_WHEN_FULL: u32 = 20;
 
-/// How often things are done.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
     pub(crate) compare_every: Duration,
-    /// How often it is looked whether there is something to do.
     pub(crate) look_every: Duration,
     pub(crate) keep_purged: Duration,
 }
 
-/// What a member answered, checked for what can be checked.
+/// A validated page of rows from a member.
 #[derive(Debug, PartialEq, Eq)]
 struct Page {
-    /// Ascending.
+    /// In ascending order.
     rows: Vec<ChunkId>,
-    /// Up to where it says all; none: to the end.
+    /// The page is complete up to this chunk ID; `None` on the last page.
     end: Option<ChunkId>,
     position: u64,
     layout: u64,
 }
 
 impl Page {
-    /// None if it is no answer to what was asked: the rows behind `after`.
+    /// Returns `None` unless the response contains ascending rows after `after`.
     fn parse(answer: &wire::ReadRowsResponse, after: Option<&ChunkId>) -> Option<Self> {
         let end = match answer.next_chunk.as_ref() {
             [] => None,
@@ -97,23 +92,23 @@ impl Page {
     }
 }
 
-/// A comparison that is under way.
+/// A reconciliation pass in progress.
 #[derive(Debug, Default)]
 struct Sweep {
-    /// Layout and position of the first answer.
+    /// The layout version and feed position of the first page.
     began: Option<Proven>,
-    /// Everything up to this chunk was compared.
+    /// The last chunk ID covered so far.
     after: Option<ChunkId>,
     lacking: Vec<ChunkId>,
     lacks_too_much: bool,
 }
 
-/// What comes of an answer.
+/// What to do with a page.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// The members are behind what was answered first: they went back, and all begins anew.
+    /// The feed position is lower than on the first page: the members were rolled back, so restart.
     Behind,
-    /// The layout is another one: all begins anew.
+    /// The layout has changed, so restart.
     Anew,
     Compare,
 }
@@ -141,14 +136,14 @@ impl Sweep {
     }
 }
 
-/// A share that is proven once `lacking` has come and was read back.
+/// A share to prove once all of `lacking` has been fetched and read back.
 #[derive(Debug)]
 struct Claim {
     share: Proven,
     lacking: Vec<ChunkId>,
 }
 
-/// What the task needs from its node.
+/// The reconciler's dependencies.
 pub(crate) struct Parts<D: Disk> {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) node: NodeId,
@@ -156,28 +151,27 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) store: Store<D>,
     pub(crate) clock: Arc<LogClock>,
     pub(crate) history: Arc<History>,
-    /// Told once all that was lacking at the start has come.
+    /// Set once all chunks missing at startup have been fetched.
     pub(crate) caught_up: Arc<CaughtUp>,
 }
 
-/// The task that compares, proves and forgets.
+/// The background task that reconciles, proves the node's share and collects garbage.
 pub(crate) struct Comparer<D: Disk> {
     parts: Parts<D>,
     schedule: Schedule,
     members: Members,
     forgetter: Forgetter,
-    /// The one under way.
     sweep: Option<Sweep>,
-    /// When the next one is due; at once after a start, whether the end was clean or not.
+    /// When the next sweep is due: immediately after every start, clean or not.
     due: Instant,
-    /// The same for a nearly full node.
+    /// When the next sweep is due if the node is nearly full.
     due_when_full: Instant,
     began: Instant,
-    /// The layout as it was known when the last one began.
+    /// The layout version when the last sweep began.
     layout_version: u64,
-    /// For the sake of which change of the members' log the last one began.
+    /// The history epoch when the last sweep began.
     turn: u64,
-    /// Too much was lacking: the next one is due when most of it has come.
+    /// The last sweep found too many missing chunks. The next is due once most have been fetched.
     lacks_too_much: bool,
     claim: Option<Claim>,
 }
@@ -200,14 +194,13 @@ impl<D: Disk> Comparer<D> {
         }
     }
 
-    /// Runs until shutdown.
     pub(crate) async fn run(mut self, shutdown: Shutdown) {
         loop {
             let pause = match self.step().await {
                 Ok(true) => Duration::ZERO,
                 Ok(false) => self.schedule.look_every,
                 Err(Failure::Call(error)) => {
-                    tracing::debug!(error = error.message(), "cannot compare for now");
+                    tracing::debug!(error = error.message(), "reconciliation failed; will retry");
                     self.schedule.look_every
                 }
                 Err(Failure::Store(error)) => {
@@ -222,7 +215,7 @@ impl<D: Disk> Comparer<D> {
         }
     }
 
-    /// Says whether there is more to do at once.
+    /// Returns whether more work is ready.
     async fn step(&mut self) -> Result<bool, Failure> {
         let layout_version = self.parts.cluster.view().layout_version();
         if layout_version == 0 {
@@ -230,7 +223,7 @@ impl<D: Disk> Comparer<D> {
         }
         let turn = self.parts.history.turn();
         if turn != self.turn {
-            // What was found before is of another log.
+            // Earlier results refer to a different log.
             (self.turn, self.claim, self.sweep) = (turn, None, Some(Sweep::default()));
             self.began = Instant::now();
         }
@@ -242,7 +235,7 @@ impl<D: Disk> Comparer<D> {
             return self.go_on(sweep).await;
         }
         let proven = self.prove().await;
-        // What keeps the share from being proven does not keep the node from forgetting.
+        // A failed proof must not block garbage collection.
         let Parts { cluster, node, store, clock, history, .. } = &self.parts;
         let forgot =
             self.forgetter.step(cluster, *node, store, clock, &self.members, history).await?;
@@ -262,7 +255,7 @@ impl<D: Disk> Comparer<D> {
         Instant::now() >= self.due || is_full() || self.lacks_too_much && most_came()
     }
 
-    /// Compares what one answer says. A sweep that could not go on is gone on with the next time.
+    /// Compares the next page. After an error, the next step resumes the sweep.
     async fn go_on(&mut self, mut sweep: Sweep) -> Result<bool, Failure> {
         let followed = self.parts.store.index().cursor().map_err(StoreError::from)?;
         let page = match self.page(sweep.after).await {
@@ -273,7 +266,7 @@ impl<D: Disk> Comparer<D> {
             }
         };
         if page.position < followed {
-            // A member answers only what a majority has confirmed, so none is merely behind what it said before.
+            // Reads are confirmed by a majority, so a lower position means a rollback, not a lagging member.
             self.parts.history.go_back(page.position, &self.parts.store)?;
             return Ok(true);
         }
@@ -336,17 +329,17 @@ impl<D: Disk> Comparer<D> {
         self.due_when_full = Instant::now() + pause.max(self.began.elapsed() * TIME_PART_WHEN_FULL);
         self.lacks_too_much = sweep.lacks_too_much;
         let lacking = sweep.lacking;
-        tracing::debug!(lacking = lacking.len(), "all was compared with what commits have named");
+        tracing::debug!(lacking = lacking.len(), "reconciliation complete");
         self.claim =
             sweep.began.filter(|_| !sweep.lacks_too_much).map(|share| Claim { share, lacking });
     }
 
-    /// Proves the share once all of it is here, until a member has taken the proof.
+    /// Submits the share proof once all chunks are present. Retried until a member accepts it.
     async fn prove(&mut self) -> Result<(), Failure> {
         let Parts { cluster, node, identity, store, .. } = &self.parts;
         let Some(claim) = &mut self.claim else { return Ok(()) };
         if cluster.view().layout().is_some_and(|layout| !layout.holders_all().contains(node)) {
-            // Who was given nothing has nothing to prove, and would be refused.
+            // A node without partitions has nothing to prove, and its proof would be rejected.
             self.claim = None;
             self.parts.caught_up.note();
             return Ok(());
@@ -385,20 +378,20 @@ impl<D: Disk> Comparer<D> {
     }
 }
 
-/// How long to wait after a failure of the disk or the index.
+/// Backoff after a disk or index error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
-/// What missing chunks are that no row names.
+/// How to treat missing chunks that no row references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rest {
-    /// Nobody needs them any more.
+    /// Stop fetching them.
     Unneeded,
-    /// The members may not know of them: they are looked for all the same.
+    /// Keep fetching them, because the members may have been rolled back.
     Unknown,
 }
 
-/// Compares what is kept behind `after` with an answer: what is not here is noted as missing, what no
-/// row names as surplus. Gives what is missing.
+/// Merges the index entries after `after` with a page. Marks absent chunks as missing and unreferenced ones as surplus,
+/// and returns the missing ones.
 fn compare<D: Disk>(
     store: &Store<D>,
     after: Option<ChunkId>,
@@ -427,7 +420,7 @@ fn compare<D: Disk>(
     }
 }
 
-/// Those of `held` that are not among `rows`; both ascend.
+/// The elements of `held` that are not in `rows`. Both are sorted.
 fn missing_from(held: &[ChunkId], rows: &[ChunkId]) -> Vec<ChunkId> {
     let mut rows = rows.iter().peekable();
     let is_surplus = |chunk: &&ChunkId| {

@@ -1,12 +1,11 @@
-//! The completing loop: what commits have named and this node should hold, it gets.
+//! Replica repair: fetches committed chunks that are assigned to this node but missing.
 //!
-//! The node reports where it is and learns log time, descriptors, layouts and its siblings. It follows
-//! the feed of committed chunks from a durable cursor, notes what is not here, and fetches that from
-//! siblings that hold it. A chunk that was just committed may still be on its way from a gateway, so a
-//! missing one is left alone for a while. One that came counts as missing until it was read back from
-//! the disk.
+//! The worker sends the node's report to the members and receives log time, descriptors, layouts and the addresses of
+//! the other nodes (siblings). It follows the feed of committed chunks from a durable cursor, marks absent ones as
+//! missing and pulls them from siblings. A new chunk may still be in flight from a gateway, so it gets a grace period.
+//! A fetched chunk counts as missing until it has been read back from disk.
 //!
-//! [`plan()`] decides what to ask whom, from values; the rest carries it out.
+//! [`plan()`] is the pure policy that chooses a source for each chunk.
 
 mod lost;
 mod plan;
@@ -53,59 +52,59 @@ use crate::members::{Connections, Failure, Members};
 use crate::run::ROLE;
 use crate::store::{Store, StoreError, off_the_async_threads};
 
-/// While nobody has answered yet.
+/// Minimum retry interval after a failed report.
 const FIRST_REPORT_EVERY: Duration = Duration::from_millis(200);
-/// Rows asked for at a time.
+/// Rows per `ReadFeed` call.
 const ROWS_PER_CALL: u32 = 4096;
-/// Chunks asked of one sibling in one round; with 4 MiB an answer, large ones take several calls.
+/// Chunks requested from one sibling per round. A response holds 4 MiB, so large chunks take several calls.
 const PULLS_PER_CALL: usize = 64;
-/// Calls to one sibling at a time: one answer is on its way while another is written.
+/// Concurrent calls per sibling, so that one response is in transit while another is written.
 const STREAMS_PER_SIBLING: usize = 2;
-/// Missing chunks asked for in one round.
+/// Missing chunks listed per batch.
 const ROUND_CHUNKS: usize = 512;
-/// How many times so many of them are looked through in one round for those whose turn it is.
+/// Each round scans at most this multiple of `ROUND_CHUNKS`.
 const ROUND_LOOKS: usize = 64;
-/// More than this is reported as this.
+/// Cap on the reported counts of missing and surplus chunks.
 const COUNTED_MAX: usize = 1_000_000;
-/// Chunks of partitions with so many live holders or more are fetched last.
+/// Chunks with at least this many live holders have the lowest priority.
 const HOLDERS_COUNTED_MAX: usize = 3;
 
-/// A sibling as the members told of it.
+/// Another storage node, as reported by the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Sibling {
     address: String,
     reachable: bool,
 }
 
-/// What the loop works with.
+/// The background task that reports to the members and repairs replicas.
 pub(crate) struct Completer<D: Disk> {
     parts: Parts<D>,
     members: Members,
     connections: Connections,
     siblings: BTreeMap<NodeId, Sibling>,
     turn: Turn,
-    /// Chunks that came from siblings since the start.
+    /// Chunks fetched since startup.
     fetched: u64,
     lost: Lost,
-    /// The number of the last report, or of a later one that members know.
+    /// The number of the last report, or a higher one that the members have seen.
     reported: u64,
-    /// The latest descriptor of a restored member, if one has refused the last report.
+    /// The latest descriptor number of a restored member, if one rejected the last report.
     restored_knows: Option<u64>,
-    /// For copies that the node lacked when it was started; none before a member has answered.
+    /// The catch-up deadline; `None` until a member has responded.
     wait: Option<Wait>,
 }
 
-/// Where the next round of pulls begins.
+/// The position in the missing list at which the next round starts.
 #[derive(Clone, Copy, Debug, Default)]
 struct Turn {
-    /// How often all that is missing was gone through.
+    /// Completed passes over the missing list.
     pass: usize,
-    /// Now it is the turn of chunks of partitions with so many live holders.
+    /// The current priority class: chunks with this many live holders.
     holders: usize,
     from: Option<ChunkId>,
 }
 
-/// What the loop needs from its node.
+/// The repair worker's dependencies.
 pub(crate) struct Parts<D: Disk> {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) node: NodeId,
@@ -117,11 +116,11 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) history: Arc<History>,
     pub(crate) caught_up: Arc<CaughtUp>,
     pub(crate) process: ProcessWatch,
-    /// None in simulations.
+    /// `None` in simulations.
     pub(crate) audit: Option<AuditLog>,
 }
 
-/// What the node says of its store in its metrics, as of its last report.
+/// Store metrics, updated with each report.
 pub(crate) struct Gauges {
     capacity_bytes: IntGauge,
     used_bytes: IntGauge,
@@ -188,8 +187,8 @@ impl<D: Disk> Completer<D> {
         }
     }
 
-    /// Runs until shutdown, or until the cluster has taken the node out: then it stops the node. The
-    /// node is ready once a member has answered and what it lacked at its start has come (`catch_up.rs`).
+    /// Runs until shutdown, or stops the node if it is removed from the cluster. Reports readiness once a member has
+    /// responded and the node has caught up (`catch_up.rs`).
     pub(crate) async fn run(mut self, health: Health, node: Shutdown) {
         let (report_every, poll_every) =
             (self.parts.config.report_every, self.parts.config.poll_every);
@@ -213,7 +212,7 @@ impl<D: Disk> Completer<D> {
                         report_every
                     }
                     Err(error) => {
-                        tracing::debug!(error = error.message(), "no member took the report");
+                        tracing::debug!(error = error.message(), "no member accepted the report");
                         FIRST_REPORT_EVERY.max(report_every / 10)
                     }
                 };
@@ -231,12 +230,12 @@ impl<D: Disk> Completer<D> {
                 Ok(true) => Duration::ZERO,
                 Ok(false) => poll_every,
                 Err(Failure::Call(error)) => {
-                    tracing::debug!(error = error.message(), "cannot follow the feed for now");
+                    tracing::debug!(error = error.message(), "cannot read the feed; will retry");
                     poll_every
                 }
                 Err(Failure::Store(error)) => {
                     tracing::warn!(%error, "cannot fetch missing chunks");
-                    // A full disk, or one that keeps something else, stays so for a while; siblings are not to send in vain.
+                    // A full or faulty disk will not recover at once. Back off to avoid useless transfers.
                     poll_every.max(report_every)
                 }
             };
@@ -260,8 +259,8 @@ impl<D: Disk> Completer<D> {
         caught_up.is_so() && store.poison().is_none() && !cluster.is_unknown()
     }
 
-    /// A member's bare word takes no node out, but while no other member says otherwise, nobody is
-    /// served: a node that was away learns in no other way that its place was given to another.
+    /// Suspends serving while the members reject this node as unknown. Their unsigned claim does not remove the node,
+    /// but it is the only way for a node that was offline to learn that it was replaced.
     fn note_whether_known(&self, reported: &Result<(), Status>) {
         let is_unknown = match reported {
             Ok(()) => false,
@@ -281,8 +280,8 @@ impl<D: Disk> Completer<D> {
         }
     }
 
-    /// One step: follow the feed, then fetch some of what is missing, also where no member answers.
-    /// Says whether there is more to do at once.
+    /// Follows the feed, then fetches some missing chunks, even if no member responds. Returns whether more work is
+    /// ready.
     async fn round(&mut self) -> Result<bool, Failure> {
         if self.parts.cluster.view().layout().is_none() {
             return Ok(false);
@@ -292,7 +291,7 @@ impl<D: Disk> Completer<D> {
             followed => followed,
         };
         if self.parts.store.poison().is_some() {
-            // It could not be kept.
+            // A poisoned store could not store fetched chunks.
             return followed;
         }
         let pulled = self.pull().await?;
@@ -300,7 +299,7 @@ impl<D: Disk> Completer<D> {
     }
 
     async fn report(&mut self) -> Result<(), Status> {
-        // Wall time rises over restarts, but for a clock that was ahead and has been set right.
+        // The wall clock keeps numbers increasing across restarts, unless it was ahead and has been corrected.
         self.reported = now_unix_ms().max(self.reported.saturating_add(1));
         let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let Parts { store, gauges, config, cluster, history, process, .. } = &self.parts;
@@ -310,7 +309,7 @@ impl<D: Disk> Completer<D> {
         let keep = Keep::now(config.keep_purged, cluster, self.parts.node, store);
         let (surplus_bytes, surplus_held_until_ms) =
             store.index().measure_surplus(surplus, |chunk| keep.ms_of(chunk)).unwrap_or_default();
-        // What cannot be looked up stays; the next report looks again.
+        // Keep entries whose lookup fails; the next report checks again.
         self.lost.retain(|chunk| store.index().is_missing(chunk).unwrap_or(true));
         let others = self.siblings.keys().copied().filter(|other| *other != self.parts.node);
         let (lost, lost_ids) = self.lost.count(&others.collect());
@@ -369,7 +368,7 @@ impl<D: Disk> Completer<D> {
                 .map(|chunk| Bytes::copy_from_slice(chunk.as_bytes()))
                 .collect(),
         };
-        // One member may know a later report where the next one is not there.
+        // Collect these hints from every member's error, since only the last error is returned.
         let (later, restored_knows) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
         let answer = self
             .members
@@ -395,7 +394,7 @@ impl<D: Disk> Completer<D> {
             return Err(Status::unavailable("the member is from before the latest recovery"));
         }
         if timeline > cluster.timeline() {
-            // Before the descriptor is stored, so that a crash in between repeats this.
+            // Do this before storing the descriptor, so that it is repeated after a crash.
             history.follow_recovery(store).map_err(|error| Status::internal(error.to_string()))?;
             tracing::warn!(
                 timeline,
@@ -403,11 +402,11 @@ impl<D: Disk> Completer<D> {
             );
         }
         self.parts.clock.learn(LogTime::from_unix_ms(answer.log_time_ms));
-        // Before the layouts: without one, nothing is compared or forgotten.
+        // Check the log before applying layouts, which enable reconciliation and garbage collection.
         if let Err(error) = history.learn(&answer, store).await {
             tracing::warn!(%error, "cannot save the metadata log position");
         }
-        // Descriptors first: layouts are checked by the administrators of the one in force.
+        // Descriptors first: layouts are verified against the current administrators.
         for learnt in [
             cluster.learn_descriptors(&answer.descriptors),
             cluster.learn_layouts(&answer.layout, &answer.former_layouts),
@@ -429,7 +428,7 @@ impl<D: Disk> Completer<D> {
         Ok(())
     }
 
-    /// Takes up new rows of the feed and notes what is not here.
+    /// Reads new feed rows and marks absent chunks as missing.
     async fn follow(&mut self) -> Result<bool, Failure> {
         let cursor = self.parts.store.index().cursor().map_err(StoreError::from)?;
         let request = wire::ReadFeedRequest {
@@ -462,7 +461,7 @@ impl<D: Disk> Completer<D> {
         Ok(answer.more)
     }
 
-    /// Fetches some of what is missing. Says whether anything came.
+    /// Fetches a batch of missing chunks, and returns whether any arrived.
     async fn pull(&mut self) -> Result<bool, Failure> {
         let Wanted { here, wanted, next } = self.list_wanted()?;
         if !here.is_empty() {
@@ -472,7 +471,7 @@ impl<D: Disk> Completer<D> {
         let view = self.parts.cluster.view();
         let Plan { asked, rest } =
             plan(view.layouts(), self.parts.node, &self.siblings, &wanted, self.turn.pass);
-        // The next round goes on where this one ends.
+        // The next round resumes where this one ends.
         self.turn = rest.map_or(next, |rest| Turn { from: Some(rest), ..self.turn });
         let streams = asked.iter().flat_map(|(sibling, chunks)| {
             let part = chunks.len().div_ceil(STREAMS_PER_SIBLING).max(1);
@@ -488,7 +487,7 @@ impl<D: Disk> Completer<D> {
                     self.lost.note(sibling, &of_stream.absent);
                 }
                 Err(Failure::Call(error)) => {
-                    tracing::debug!(%sibling, error = error.message(), "a sibling gave no copies");
+                    tracing::debug!(%sibling, error = error.message(), "cannot fetch chunks from another node");
                 }
                 Err(error) => failure = Some(error),
             }
@@ -500,12 +499,12 @@ impl<D: Disk> Completer<D> {
         }
     }
 
-    /// Missing chunks that are to be asked for now, of those whose turn it is. Where there are none,
-    /// it is the turn of those with more live holders.
+    /// Lists the missing chunks to fetch now. If the current priority class has none, moves on to chunks with more live
+    /// holders.
     fn list_wanted(&mut self) -> Result<Wanted, StoreError> {
         let Parts { store, config, cluster, node, .. } = &self.parts;
         let view = cluster.view();
-        // Room for what is quarantined has been counted before; that is fetched all the same.
+        // Quarantined chunks already count towards the capacity, so they are fetched even when it is used up.
         let is_at_capacity = store.is_at_capacity();
         let (now, settle_ms) = (now_unix_ms(), as_ms(config.settle));
         let (mut here, mut wanted) = (Vec::new(), Vec::new());
@@ -534,7 +533,7 @@ impl<D: Disk> Completer<D> {
         Ok(Wanted { here, wanted, next })
     }
 
-    /// Fetches what one sibling has of these chunks, call by call.
+    /// Fetches those of `chunks` that one sibling has, in as many calls as needed.
     async fn pull_from(&self, sibling: NodeId, chunks: &[ChunkId]) -> Result<Pulled, Failure> {
         let mut pulled = Pulled::default();
         let Some(Sibling { address, .. }) = self.siblings.get(&sibling) else { return Ok(pulled) };
@@ -547,7 +546,7 @@ impl<D: Disk> Completer<D> {
             let chunk_ids = left.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
             let request = wire::PullChunksRequest { chunk_ids, grant: Bytes::new() };
             let answer = contained(client.pull_chunks(request)).await?.into_inner();
-            // Behind the last one that came the answer was full, or there is nothing.
+            // Empty entries after the last returned chunk may only mean that the response was full.
             let Some(last) = answer.chunks.iter().rposition(|bytes| !bytes.is_empty()) else {
                 pulled.absent.extend(left);
                 break;
@@ -561,7 +560,7 @@ impl<D: Disk> Completer<D> {
         Ok(pulled)
     }
 
-    /// Keeps what a sibling gave for these chunks, and reads it back.
+    /// Verifies and stores chunks from a sibling, and reads them back.
     async fn keep(
         &self,
         sibling: NodeId,
@@ -607,27 +606,26 @@ fn told(status: ProcessStatus) -> wire::ProcessStatus {
     }
 }
 
-/// What came of asking one sibling.
+/// The result of pulling from one sibling.
 #[derive(Default)]
 struct Pulled {
-    /// How many chunks are here now.
+    /// Chunks stored and read back.
     verified: u64,
-    /// What it does not have.
+    /// Chunks that the sibling does not have.
     absent: Vec<ChunkId>,
 }
 
-/// What one round found.
+/// The missing chunks selected for one round.
 struct Wanted {
-    /// They came, and are to be read back.
+    /// Already stored, but not yet read back.
     here: Vec<ChunkId>,
     wanted: Vec<ChunkId>,
-    /// Where the round after it begins.
+    /// Where the next round starts.
     next: Turn,
 }
 
 impl Turn {
-    /// The turn after this one, which ended with `end`; with none, all that is missing was looked
-    /// through for it.
+    /// The cursor after a batch that ended at `end`. `None` means that the priority class is exhausted.
     fn after(self, end: Option<ChunkId>) -> Self {
         match end {
             Some(_) => Self { from: end, ..self },
@@ -639,19 +637,19 @@ impl Turn {
     }
 }
 
-/// Whether whoever writes a chunk has had the time to bring it here since it was noticed as missing. What was noticed
-/// by a clock that was ahead is not to wait until it is as late as that.
+/// Whether the grace period since a chunk was found missing has passed. The absolute difference keeps a timestamp from
+/// a fast clock from delaying the repair.
 fn is_settled(noticed_unix_ms: u64, now_unix_ms: u64, settle_ms: u64) -> bool {
     noticed_unix_ms.abs_diff(now_unix_ms) >= settle_ms
 }
 
-/// The number of the later report for whose sake one was refused. A member may say any; from half of all numbers on
-/// there would soon be none left to go on with.
+/// The newer report number in a `STALE_REPORT` error. Values in the upper half of the range are ignored, so that a
+/// member cannot exhaust the numbers.
 fn later_report(refusal: &Status) -> Option<u64> {
     number_in(refusal, Reason::StaleReport).filter(|number| *number < u64::MAX / 2)
 }
 
-/// The fact `number` of a refusal for this reason.
+/// The `number` in the metadata of an error with this reason code.
 fn number_in(refusal: &Status, code: Reason) -> Option<u64> {
     reason_of(refusal).filter(|reason| reason.code == code)?.metadata.get("number")?.parse().ok()
 }

@@ -12,7 +12,6 @@ use crate::clock::HOLD_MS;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// What a storage node reads at its start.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `listen`: Accepts connections from gateways and other nodes.
@@ -76,7 +75,7 @@ pub struct Config {
     pub wait_until_named: bool,
 }
 
-/// Where a storage node takes calls of clients.
+/// The listener for direct client transfers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPort {
     /// `clients.listen`: Accepts chunk transfers directly from clients, bypassing gateways.

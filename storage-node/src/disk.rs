@@ -1,4 +1,4 @@
-//! The few things the store asks of a file system, so that tests can put one under it that fails.
+//! The store's file system interface, abstracted so that tests can inject faults.
 
 use std::io;
 
@@ -14,37 +14,33 @@ pub(crate) use room::Room;
 #[cfg(test)]
 pub(crate) use room::SPARE_BYTES;
 
-/// What an owner of many files takes at most of those that the process may have open. The others are for
-/// connections, and for what nobody has counted.
+/// Each cache of open files may use 1/n of the descriptor limit. The rest is for connections and other uses.
 const FILES_PART: usize = 4;
-/// With fewer nothing goes on.
+/// The minimum number of open files needed to make progress.
 const FILES_MIN: usize = 4;
 
-/// A folder of segment files.
+/// A directory of segment files.
 pub(crate) trait Disk: Send + Sync + 'static {
-    /// An open segment.
     type Segment: Segment;
     /// The numbers of all segments, ascending.
     fn segments(&self) -> io::Result<Vec<u64>>;
-    /// Makes a segment of `bytes` bytes that begins with `header`, and zeros behind it. All of it is
-    /// durable when this returns. If it fails for want of room or of files, no segment has the number.
+    /// Durably creates a zero-filled segment of `bytes` bytes that starts with `header`. If space or file descriptors
+    /// run out, the segment does not exist.
     fn create(&self, number: u64, bytes: u64, header: &[u8]) -> io::Result<Self::Segment>;
-    /// How much room there is.
     fn room(&self) -> io::Result<Room>;
-    /// Keeps so many bytes back, in all, that nobody else on the volume can take.
+    /// Sets the compaction reserve to `bytes`, allocated so that other processes cannot use it.
     fn keep_back(&self, bytes: u64) -> io::Result<()>;
-    /// Gives what is kept back to the next segment that is made. Until something is kept back again, it counts
-    /// as lent, also after a restart.
+    /// Hands the reserve to the next segment created. It counts as lent until it is reserved again, even across
+    /// restarts.
     fn lend(&self) -> io::Result<()>;
-    /// Fails where the process or the system can hardly open any more files.
+    /// Fails if the process or the system is nearly out of file descriptors.
     fn spare_files(&self) -> io::Result<()>;
     /// How many segments may be kept open.
     fn open_max(&self) -> usize;
-    /// Opens a segment.
     fn open(&self, number: u64) -> io::Result<Self::Segment>;
-    /// Gives a segment another name, under which it is not found any more, and keeps all of it.
+    /// Renames a segment so that it is not listed any more, keeping its content.
     fn set_aside(&self, number: u64) -> io::Result<()>;
-    /// Removes a segment and gives its room back. Who has it open still reads it.
+    /// Removes a segment and frees its space. Open handles can still read it.
     fn remove(&self, number: u64) -> io::Result<()>;
 }
 
@@ -52,8 +48,7 @@ pub(crate) trait Disk: Send + Sync + 'static {
 pub(crate) trait Segment: Send + Sync + 'static {
     /// Writes all of `bytes` at `offset`.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Writes pieces one after the other, the first at `offset`. Only one thread may write to a segment at a
-    /// time.
+    /// Writes `pieces` contiguously from `offset`. Only one thread may write to a segment at a time.
     fn write_pieces(&self, mut offset: u64, pieces: &[Bytes]) -> io::Result<()> {
         for piece in pieces {
             self.write(offset, piece)?;
@@ -63,35 +58,33 @@ pub(crate) trait Segment: Send + Sync + 'static {
     }
     /// Reads exactly `length` bytes at `offset`.
     fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>>;
-    /// Asks the system to forget what it keeps of these bytes in memory, so that the next read is one
-    /// of the disk. It may not heed that; what is not durable yet it does not forget.
+    /// Advises the kernel to drop these bytes from the page cache, so that the next read hits the disk. Best effort;
+    /// dirty pages stay.
     fn uncache(&self, offset: u64, length: u64);
     /// Makes everything written so far durable.
     fn sync(&self) -> io::Result<()>;
-    /// The file's length.
     fn length(&self) -> io::Result<u64>;
 }
 
-/// Whether a read failed because of the bytes that were asked for, and not of the disk as a whole: a
-/// bad sector, a checksum of the file system's own that does not match, or a file that has lost its
-/// end.
+/// Whether a read error concerns only the requested bytes rather than the whole disk: a bad sector, a file system
+/// checksum mismatch or a truncated file.
 pub(crate) fn is_damage(error: &io::Error) -> bool {
     let system = error.raw_os_error().map(Errno::from_raw_os_error);
     error.kind() == io::ErrorKind::UnexpectedEof
         || matches!(system, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
 }
 
-/// What there is too little of for now. Nothing is in doubt then, and it passes.
+/// A temporary resource shortage. Unlike a disk failure, it leaves no data in doubt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shortage {
-    /// On the volume.
+    /// Free space on the volume.
     Room,
-    /// That may be open at a time, in the process or in the system.
+    /// File descriptors, in the process or the system.
     Files,
 }
 
 impl Shortage {
-    /// What was lacking, if it was that.
+    /// The shortage that caused `error`, if any.
     pub(crate) fn of(error: &io::Error) -> Option<Self> {
         match error.raw_os_error().map(Errno::from_raw_os_error) {
             Some(Errno::MFILE | Errno::NFILE) => Some(Self::Files),
@@ -101,7 +94,7 @@ impl Shortage {
     }
 }
 
-/// How many files somebody may keep open who would like to have `wanted`.
+/// Caps `wanted` open files at one cache's share of the descriptor limit.
 pub(crate) fn share_of_files(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let part = usize::try_from(limit).unwrap_or(usize::MAX) / FILES_PART;

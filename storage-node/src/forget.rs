@@ -1,16 +1,15 @@
-//! Forgetting: what nothing needs here any more is given up, and only if the members say so.
+//! Garbage collection: deletes surplus chunks once a majority of members has released them.
 //!
-//! The node asks about surplus chunks whose last receipt has run out. Each member answers for itself
-//! with a signed release (docs/formats/layout.md). A chunk that more than half of the members of the
-//! descriptor in force release is forgotten, if the time that a majority has reached lies behind every
-//! receipt given for it **at the moment of forgetting**: the store looks at that itself, so that no put
-//! and no renewal comes in between.
+//! The node asks about surplus chunks whose last receipt has expired. Each member returns its own signed release
+//! (docs/formats/layout.md). A chunk released by a majority of the current members is deleted if the log time that a
+//! majority has reached is past all its receipts **at the moment of deletion**. The store's writer checks that, so no
+//! put or renewal can intervene.
 //!
-//! While the members have another log than the one that the node has followed, nothing is forgotten (`history.rs`).
+//! Nothing is deleted while the members' log differs from the one that the node has followed (`history.rs`).
 //!
-//! A chunk that no file refers to is kept for `keep_purged`, because a backup may still refer to it ([`Keep`]).
+//! An unreferenced chunk is kept for `keep_purged`, because a backup may still refer to it ([`Keep`]).
 //!
-//! [`agreed`] decides, from values; the rest carries it out.
+//! [`agreed`] is the pure quorum rule.
 
 use std::time::Duration;
 
@@ -33,14 +32,14 @@ use crate::history::History;
 use crate::members::Members;
 use crate::store::{Store, StoreError};
 
-/// How many looks to wait after one that brought nothing, and after all that is surplus was gone
-/// through. What is not released now mostly waits for others to prove their share.
+/// Polling intervals to wait after a step that deleted nothing or finished the surplus list. Unreleased chunks usually
+/// wait for other nodes to prove their share.
 const LOOKS_AFTER_NOTHING: u32 = 10;
 
-/// Surplus chunks are kept for the whole time above this much free space, and not at all below the second, in per mille.
+/// Free space in per mille above which surplus chunks get the full grace period, and below which they get none.
 const KEEP_FREE: (u128, u128) = (200, 50);
 
-/// How long surplus chunks are kept at the moment.
+/// The current grace period for surplus chunks.
 pub(crate) struct Keep {
     view: View,
     node: NodeId,
@@ -62,13 +61,13 @@ impl Keep {
         Self { view: cluster.view(), node, ms }
     }
 
-    /// A chunk that has moved to other nodes is not kept.
+    /// Chunks that have moved to other nodes get no grace period.
     pub(crate) fn ms_of(&self, chunk: &ChunkId) -> u64 {
         if self.ms > 0 && self.view.gives(self.node, chunk) { self.ms } else { 0 }
     }
 }
 
-/// The time in ms shrinks with the free space, so that deleting always leads out of a full disk.
+/// The grace period in ms. It shrinks with the free space, so that deletion always relieves a full disk.
 fn shortened(keep: Duration, used_bytes: u64, capacity_bytes: u64) -> u64 {
     let (whole, none) = KEEP_FREE;
     let free = u128::from(capacity_bytes.saturating_sub(used_bytes)) * 1000
@@ -77,11 +76,10 @@ fn shortened(keep: Duration, used_bytes: u64, capacity_bytes: u64) -> u64 {
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
 
-/// Where forgetting stands.
 pub(crate) struct Forgetter {
     look_every: Duration,
     keep_purged: Duration,
-    /// The last chunk that was asked about.
+    /// Cursor in the surplus list.
     after: Option<ChunkId>,
     next: Instant,
 }
@@ -91,8 +89,8 @@ impl Forgetter {
         Self { look_every, keep_purged, after: None, next: Instant::now() }
     }
 
-    /// Asks about some of what is surplus, and forgets what the members release. Says whether there is
-    /// more to do at once.
+    /// Requests releases for a batch of surplus chunks and deletes the released ones. Returns whether more work is
+    /// ready.
     pub(crate) async fn step<D: Disk>(
         &mut self,
         cluster: &Cluster,
@@ -111,7 +109,7 @@ impl Forgetter {
         let (keep, mut asked) = (Keep::now(self.keep_purged, cluster, node, store), Vec::new());
         for chunk in listed {
             let location = store.index().location(&ShardKey::replica(chunk))?;
-            // A time from a clock that was far ahead must not keep a chunk until then.
+            // The absolute difference keeps a timestamp from a fast clock from pinning a chunk.
             let surplus_ms =
                 store.index().surplus_since(&chunk)?.unwrap_or(0).abs_diff(now_unix_ms());
             if location.is_some_and(|location| location.keep_until < now)
@@ -123,7 +121,7 @@ impl Forgetter {
         let mut forgotten = 0;
         if !asked.is_empty() && store.poison().is_none() {
             let descriptor = cluster.view().descriptor;
-            // Each member looks whether its log has this entry: one that was set back a moment ago releases nothing.
+            // Each member checks that its log contains this mark, so one that was just rolled back releases nothing.
             let mark = history.mark();
             let request = wire::ReleaseChunksRequest {
                 node_id: Bytes::copy_from_slice(node.as_bytes()),
@@ -138,20 +136,20 @@ impl Forgetter {
                         tracing::debug!(
                             member = %member.id,
                             error = error.message(),
-                            "a member gave no release"
+                            "cannot get a chunk release from a member"
                         );
                     }
                 }
             }
             let agreed = agreed(descriptor.members.len(), &releases, &asked);
-            // Those of another descriptor's members are no majority of this one's.
+            // A majority under an older descriptor does not count.
             let is_current = cluster.view().descriptor.number == descriptor.number;
             if !agreed.is_empty() && is_current && history.may_forget() {
                 forgotten = store.forget(agreed).await?;
-                tracing::debug!(chunks = forgotten, "chunks were forgotten");
+                tracing::debug!(chunks = forgotten, "surplus chunks deleted");
             }
         }
-        // Chunks that are still kept do not hold up those behind them.
+        // Chunks in their grace period must not delay the chunks after them.
         let is_skipping = asked.is_empty() && self.after.is_some();
         if !is_skipping && (forgotten == 0 || self.after.is_none()) {
             self.next = Instant::now() + self.look_every * LOOKS_AFTER_NOTHING;
@@ -179,7 +177,7 @@ async fn release_of(
     release.ok_or_else(|| Status::internal("the chunk release failed verification"))
 }
 
-/// The release, if it is this member's, for this node, and as it should be.
+/// Returns the release if it is well-formed, signed by `member` and addressed to `node`.
 fn checked(
     answer: &wire::ReleaseChunksResponse,
     cluster: &ClusterId,
@@ -196,8 +194,7 @@ fn checked(
     is_good.then_some(release)
 }
 
-/// What more than half of the members release, of what they were asked about, each with the latest
-/// log time that more than half have reached.
+/// The chunks in `asked` that a majority released, each with the latest log time that a majority has reached.
 fn agreed(members: usize, releases: &[Release], asked: &[ChunkId]) -> Vec<(ChunkId, LogTime)> {
     let mut agreed = Vec::new();
     for chunk in asked {

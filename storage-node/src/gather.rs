@@ -1,15 +1,14 @@
-//! What one write brings to a segment: headers by copy, chunks where they lie.
+//! A buffer for vectored segment writes: headers are copied, large chunks are referenced.
 
 use bytes::Bytes;
 
-/// Smaller payloads are copied: a piece of its own costs more than that.
+/// Smaller payloads are copied, which is cheaper than a separate piece.
 const OWN_PIECE_BYTES_MIN: usize = 4 << 10;
 
-/// Bytes to be written one after the other.
 #[derive(Default)]
 pub(crate) struct Gathered {
     pieces: Vec<Bytes>,
-    /// What follows on the pieces.
+    /// Buffered bytes that follow the pieces.
     small: Vec<u8>,
 }
 
@@ -22,7 +21,7 @@ impl Gathered {
         self.small.extend_from_slice(bytes);
     }
 
-    /// As [`Gathered::add`], of bytes that can be shared.
+    /// Like [`Gathered::add`], but references large payloads instead of copying them.
     pub(crate) fn add_shared(&mut self, bytes: &Bytes) {
         if bytes.len() < OWN_PIECE_BYTES_MIN {
             self.add(bytes);
@@ -32,7 +31,7 @@ impl Gathered {
         self.pieces.push(bytes.clone());
     }
 
-    /// Everything, in order. No piece is empty.
+    /// Returns the pieces in order. None is empty.
     pub(crate) fn into_pieces(mut self) -> Vec<Bytes> {
         self.end_small();
         self.pieces

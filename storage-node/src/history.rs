@@ -1,14 +1,14 @@
-//! The log that this node has followed, and whether the members still have it.
+//! Rollback detection: checks that the members still have the log that this node has followed.
 //!
-//! Members that were set back to an older state, or began anew, do not know of all that the node keeps, and would have
-//! it forget that. So the node keeps a **mark**: the newest entry of the log that it was told of. A log is never cut, so
-//! a member that has followed the same one can confirm any mark.
+//! Members that were rolled back or bootstrapped again do not know all of the node's chunks and would release them. The
+//! node therefore keeps a **mark**, the newest log entry that it has seen. The log is never truncated, so any member
+//! with the same log can confirm any mark.
 //!
-//! While the members have another log, the node serves and fetches as ever, and **forgets nothing**. Its mark stays what
-//! it is, however long the other log grows and however often the node is started: only an answer that confirms the mark
-//! replaces it, or a recovery that administrators have signed. Members of releases that know of no marks change nothing.
+//! While the logs differ, the node serves and repairs as usual but **deletes nothing**. The mark survives restarts and
+//! any growth of the other log. Only a response that confirms it, or a recovery signed by administrators, replaces it.
+//! Responses from releases without marks change nothing.
 //!
-//! [`said`] decides what an answer means, from values; the rest carries it out.
+//! [`said`] is the pure function that interprets a response.
 
 use std::time::Duration;
 
@@ -22,11 +22,11 @@ use crate::disk::Disk;
 use crate::index::{Index, IndexError, Proven};
 use crate::store::{Store, StoreError, off_the_async_threads};
 
-/// A member whose log is too short may be a little behind, and then says the same as one that was set back. Nothing is
-/// forgotten meanwhile, but nobody is called before it has gone on for so long.
+/// A lagging member looks like one that was rolled back. Garbage collection stops at once, but the alert waits this
+/// long.
 const BEHIND_MAX: Duration = Duration::from_secs(15);
 
-/// An entry of the log.
+/// Identifies an entry of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Mark {
     pub(crate) sequence: u64,
@@ -47,20 +47,20 @@ impl From<Mark> for wire::LogMark {
     }
 }
 
-/// What a member says of the node's mark.
+/// A member's verdict on the node's mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Said {
-    /// Nothing that could be relied upon.
+    /// No reliable information.
     Nothing,
-    /// The log has it, and goes on to this entry.
+    /// The log contains the mark and extends to this entry.
     Confirms(Mark),
-    /// The log has another entry there.
+    /// The log has a different entry at that sequence.
     Denies,
-    /// The log does not reach so far.
+    /// The log ends before the mark.
     IsShorter,
 }
 
-/// What an answer says of `own`: with the newest entry of the member's log, and whether it calls that another log.
+/// Interprets a response for the mark `own`, given the member's newest entry and whether it reported a different log.
 fn said(own: Option<Mark>, newest: Option<Mark>, other_log: bool) -> Said {
     let Some(own) = own else { return newest.map_or(Said::Nothing, Said::Confirms) };
     match newest {
@@ -75,52 +75,52 @@ fn said(own: Option<Mark>, newest: Option<Mark>, other_log: bool) -> Said {
     }
 }
 
-/// What is known of the log. One task learns, others ask.
+/// Shared rollback state. One task updates it, and others read it.
 pub(crate) struct History(Mutex<State>);
 
 struct State {
     mark: Option<Mark>,
-    /// Since when members do not confirm the mark, while they do not.
+    /// Set while the members do not confirm the mark.
     doubt: Option<Doubt>,
-    /// Rises when all that is kept has to be compared anew.
+    /// Incremented when reconciliation must restart.
     turn: u64,
 }
 
 #[derive(Clone, Copy)]
 struct Doubt {
     since: Instant,
-    /// It is no member that is behind: the log is another one.
+    /// The log has diverged; the member is not merely lagging.
     is_certain: bool,
 }
 
 impl History {
-    /// Goes on from the mark that is in the index.
+    /// Loads the mark from the index.
     pub(crate) fn open(index: &Index) -> Result<Self, IndexError> {
         let mark = index.mark()?;
         Ok(Self(Mutex::new(State { mark, doubt: None, turn: 0 })))
     }
 
-    /// The mark, as members are shown it.
+    /// The mark in wire format.
     pub(crate) fn mark(&self) -> Option<wire::LogMark> {
         self.0.lock().mark.map(Into::into)
     }
 
-    /// Whether what the members do not name may be forgotten.
+    /// Whether garbage collection is allowed.
     pub(crate) fn may_forget(&self) -> bool {
         self.0.lock().doubt.is_none()
     }
 
-    /// Whether the members have another log, for certain.
+    /// Whether the members' log has certainly diverged.
     pub(crate) fn is_other(&self) -> bool {
         self.0.lock().doubt.is_some_and(|doubt| doubt.is_certain)
     }
 
-    /// Another number than before says that all has to be compared anew.
+    /// A counter that changes when reconciliation must restart.
     pub(crate) fn turn(&self) -> u64 {
         self.0.lock().turn
     }
 
-    /// Takes up what a member has answered to a report with the mark.
+    /// Applies a member's response to a report that carried the mark.
     pub(crate) async fn learn<D: Disk>(
         &self,
         answer: &wire::ReportNodeResponse,
@@ -131,7 +131,7 @@ impl History {
         match (said(own, newest, answer.other_log), newest) {
             (Said::Nothing, _) => Ok(()),
             (Said::Confirms(newest), _) => self.confirm(newest, store).await,
-            // There is nothing that could be lost.
+            // An empty store has nothing to lose.
             (Said::Denies | Said::IsShorter, Some(newest)) if is_empty(store) => {
                 self.confirm(newest, store).await
             }
@@ -146,7 +146,7 @@ impl History {
             self.0.lock().mark = Some(newest);
         }
         let Some(doubt) = self.0.lock().doubt else { return Ok(()) };
-        // What was compared meanwhile was compared with something else. That comes first: from then on the node forgets.
+        // Results from the meantime refer to another log. Discard them before garbage collection resumes.
         self.begin_anew(store)?;
         self.0.lock().doubt = None;
         if doubt.is_certain {
@@ -173,8 +173,8 @@ impl History {
         Ok(())
     }
 
-    /// Commits have made rows up to `end` only, and the feed was followed further than that: the members went back. The
-    /// feed is followed from there again, and all is compared anew.
+    /// Handles a rollback in which the feed ends at `end`, before the cursor: resets the cursor and restarts
+    /// reconciliation.
     pub(crate) fn go_back<D: Disk>(&self, end: u64, store: &Store<D>) -> Result<(), StoreError> {
         tracing::warn!(position = end, "the metadata members were rolled back to an older state");
         store.take_up(&[], &[], 0, Some(end))?;
@@ -191,14 +191,14 @@ impl History {
     }
 
     fn begin_anew<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
-        // The members may not know of the last proof.
+        // The members may have lost the last proof.
         store.index().set_proven(&Proven { layout: 0, position: 0 })?;
         self.0.lock().turn += 1;
         Ok(())
     }
 }
 
-/// Whether the node neither has chunks nor knows of any that it should have.
+/// Whether the node has no chunks, stored or missing.
 fn is_empty<D: Disk>(store: &Store<D>) -> bool {
     store.totals().shards == 0 && store.index().count_missing(1).chunks == 0
 }

@@ -1,6 +1,5 @@
-//! The index: where each shard lies, how far each segment is indexed, and what is missing. It can be
-//! lost without loss: segments are the truth, and what they say after the indexed offset is read
-//! again at the start. So its writes are atomic but not synced.
+//! The RocksDB index: shard locations, the indexed offset of each segment, and missing and surplus chunks. Segments are
+//! the source of truth and are replayed from the indexed offset at startup, so index writes are atomic but not synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -30,35 +29,35 @@ const MISSING: &str = "missing";
 const SURPLUS: &str = "surplus";
 const CURSOR: &[u8] = b"cursor";
 const MARK: &[u8] = b"mark";
-/// A file beside RocksDB's own that has the mark too, so that it outlives damage. Who removes the index removes it.
+/// A copy of the mark in the index directory. It survives RocksDB corruption, but not removal of the index.
 const KEPT_MARK: &str = "coffer-mark";
-/// How old the mark in that file may be: members do not agree to forget what is so young.
+/// Maximum age of the mark in that file. The members do not release chunks younger than this.
 const KEPT_MARK_AGE_MAX: Duration = Duration::from_secs(60);
 const TOTALS: &[u8] = b"totals";
 const OWNER: &[u8] = b"owner";
-/// Not `scrub`: what begins with `s` is a segment's.
+/// Not `scrub`: keys that start with `s` belong to segments.
 const PASS: &[u8] = b"pass";
 const PROVEN: &[u8] = b"proven";
 const SEGMENT_PREFIX: u8 = b's';
-/// Tables that are kept open.
+/// Maximum open SST files.
 const OPEN_FILES_MAX: usize = 128;
-/// Rows of lost shards that are written at once; a whole segment's would take up much memory.
+/// Rows per write when marking shards as lost, to bound memory.
 const LOST_PER_BATCH: usize = 4096;
 
-/// Where a shard lies.
+/// The position and lease of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Location {
     pub(crate) segment: u64,
-    /// Of the record, in the segment.
+    /// The record's offset in the segment.
     pub(crate) offset: u64,
     pub(crate) length: u32,
     pub(crate) keep_until: LogTime,
-    /// Found damaged: it counts as absent until it is written anew.
+    /// The shard is corrupt and counts as absent until it is rewritten.
     pub(crate) quarantined: bool,
 }
 
 impl Location {
-    /// Whether this is the record that `other` is.
+    /// Whether both locations refer to the same record.
     pub(crate) fn is_record_of(&self, other: &Self) -> bool {
         (self.segment, self.offset) == (other.segment, other.offset)
     }
@@ -70,34 +69,33 @@ impl Location {
     }
 }
 
-/// How far a pass of scrubbing has come.
+/// The progress of a scrub pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Pass {
-    /// When it began, ms since the Unix epoch.
+    /// Start time, in ms since the Unix epoch.
     pub(crate) began_unix_ms: u64,
-    /// The last shard that was looked at; none at the beginning.
+    /// The last shard scrubbed; `None` at the start.
     pub(crate) after: Option<ShardKey>,
 }
 
-/// How many chunks are missing, and how many of them because they were found damaged here.
+/// The number of missing chunks, and how many of them are quarantined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Missing {
     pub(crate) chunks: u64,
     pub(crate) quarantined: u64,
 }
 
-/// The time at which a quarantined chunk was noticed, as its row of missing chunks says it: it was
-/// here, so nobody need wait until it arrives.
+/// The timestamp of a quarantined chunk in the missing list. Zero skips the grace period, since no upload is in flight.
 pub(crate) const QUARANTINED: u64 = 0;
 
-/// What the node has proven last: that it holds its share of a layout.
+/// The layout version and feed position of the node's last share proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Proven {
     pub(crate) layout: u64,
     pub(crate) position: u64,
 }
 
-/// How much is here.
+/// The number and total size of the stored shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Totals {
     pub(crate) shards: u64,
@@ -119,67 +117,66 @@ fn damaged(why: impl std::fmt::Display) -> IndexError {
 
 pub(crate) struct Index {
     db: DB,
-    /// Why it takes no writes until it is opened again. One that is damaged is made anew then.
+    /// Why the index rejects writes until it is reopened. A corrupt index is rebuilt then.
     fault: OnceLock<&'static str>,
     path: PathBuf,
     /// When the mark was last written to its file.
     mark_kept: Mutex<Option<Instant>>,
 }
 
-/// Shards that were found in the index, in the order of their keys.
+/// A page of shards from the index, in key order.
 pub(crate) struct Listed {
     pub(crate) shards: Vec<(ShardKey, Location)>,
-    /// The last one that was looked at; none at the end of the index.
+    /// The last shard scanned; `None` at the end of the index.
     pub(crate) last: Option<ShardKey>,
 }
 
-/// What was found out about chunks.
+/// Updates to the missing and surplus lists and the feed cursor.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Notes<'a> {
-    /// They belong here and are not.
+    /// Assigned to this node but absent.
     pub(crate) missing: &'a [ChunkId],
     pub(crate) noticed_unix_ms: u64,
-    /// They belong here, and so are not surplus.
+    /// Assigned to this node, so not surplus.
     pub(crate) expected: &'a [ChunkId],
-    /// They are here, and nothing says that they belong.
+    /// Stored but not assigned to this node.
     pub(crate) surplus: &'a [ChunkId],
-    /// Up to where the feed was followed.
+    /// The new feed cursor.
     pub(crate) cursor: Option<u64>,
 }
 
-/// A change of the index, all or nothing.
+/// An atomic update of the index.
 #[derive(Default)]
 pub(crate) struct IndexBatch {
-    /// Chunks of those that are quarantined are missing from now on.
+    /// Locations to write. Quarantined ones are also marked as missing.
     pub(crate) shards: Vec<(ShardKey, Location)>,
-    /// Chunks of which there is a good copy again: they are not missing any more.
+    /// Chunks that have a good copy again and leave the missing list.
     pub(crate) mended: Vec<ChunkId>,
-    /// They are not here any more, nor missing, nor surplus.
+    /// Shards to remove, including from the missing and surplus lists.
     pub(crate) forgotten: Vec<ShardKey>,
     pub(crate) totals: Option<Totals>,
     /// Segment and the offset up to which it is indexed.
     pub(crate) indexed: Vec<(u64, u64)>,
 }
 
-/// What a damaged index is called when it is set aside; the one before it makes room.
+/// The extension of a corrupt index that is moved aside. It replaces any earlier one.
 const ASIDE: &str = "damaged";
-/// Another start may not find what this one did: nothing but damage has an index made anew.
+/// Whether an error means corruption. Other errors may be transient and do not trigger a rebuild.
 fn is_damage(error: &rocksdb::Error) -> bool {
     matches!(error.kind(), ErrorKind::Corruption | ErrorKind::InvalidArgument)
 }
 
-/// The mark that lies beside RocksDB's own files.
+/// Reads the mark from its backup file.
 fn kept_mark(path: &Path) -> Option<Mark> {
     let bytes = std::fs::read(path.join(KEPT_MARK)).ok()?;
     decode("mark", &bytes).ok()
 }
 
 impl Index {
-    /// Opens the index. One that is damaged is set aside, and an empty one takes its place: segments say what
-    /// stands in it.
+    /// Opens the index. A corrupt one is moved aside and replaced by an empty one, to be rebuilt from the segments.
     pub(crate) fn open(path: &Path) -> Result<Self, IndexError> {
         let index = Self::open_or_remake(path)?;
-        // What the end of RocksDB's log had is lost without notice where that is damaged.
+        // RocksDB silently drops a corrupt tail of its write-ahead log, which may have held the mark.
         if let Some(kept) = kept_mark(path)
             && index.mark()?.is_none_or(|mark| mark.sequence < kept.sequence)
         {
@@ -194,7 +191,7 @@ impl Index {
             Err(error) if is_there(path) => error,
             other => return other,
         };
-        // Where another one can be made, it is not the disk as a whole that fails.
+        // Create the replacement first, to rule out a failure of the whole disk.
         let beside = path.with_extension("anew");
         let aside = path.with_extension(ASIDE);
         let io = |error: std::io::Error| damaged(format!("{why}, and cannot be rebuilt: {error}"));
@@ -231,7 +228,7 @@ impl Index {
         options.set_db_write_buffer_size(cache_bytes(24 << 20));
         let open_files = share_of_files(OPEN_FILES_MAX);
         options.set_max_open_files(i32::try_from(open_files).unwrap_or(i32::MAX));
-        // More would be made anew at every start, and have a few files to open.
+        // More threads would be spawned at every start, for only a few files.
         options.set_max_file_opening_threads(1);
         options.set_keep_log_file_num(2);
         options.set_max_total_wal_size(32 << 20);
@@ -242,7 +239,7 @@ impl Index {
         Ok(Self { db, fault: OnceLock::new(), path, mark_kept })
     }
 
-    /// Reads all of it: what is damaged would be met some day, and then a start is the wrong answer for long.
+    /// Reads the whole index, so that corruption is found at startup rather than while serving.
     fn verify(&self) -> Result<(), IndexError> {
         for family in [SHARDS, META, MISSING, SURPLUS] {
             let mut options = ReadOptions::default();
@@ -255,21 +252,21 @@ impl Index {
         Ok(())
     }
 
-    /// Why it takes no writes until it is opened again, if it does not.
+    /// Why the index rejects writes until it is reopened, if it does.
     pub(crate) fn fault(&self) -> Option<&'static str> {
         self.fault.get().copied()
     }
 
-    /// A read that failed. What is damaged now is damaged later.
+    /// Records a read error. Corruption is permanent, so it sets the fault.
     fn read_failed(&self, error: rocksdb::Error) -> IndexError {
         if is_damage(&error) {
-            // The first reason is the one worth telling.
+            // Keep the first reason.
             let _ = self.fault.set("its index is damaged");
         }
         IndexError::Rocks(error)
     }
 
-    /// A write that failed. RocksDB takes no other before it is opened again.
+    /// Records a write error. RocksDB accepts no further writes until it is reopened.
     fn write_failed(&self, error: rocksdb::Error) -> IndexError {
         let _ = self.fault.set("its index failed");
         IndexError::Rocks(error)
@@ -288,7 +285,7 @@ impl Index {
         decode("index value", &bytes).map(Some).map_err(damaged)
     }
 
-    /// Where a shard lies, quarantined or not.
+    /// The location of a shard, even if it is quarantined.
     pub(crate) fn location(&self, key: &ShardKey) -> Result<Option<Location>, IndexError> {
         self.load(SHARDS, &encode(key))
     }
@@ -301,7 +298,7 @@ impl Index {
         self.load(META, &segment_key(segment))
     }
 
-    /// The segments of which something is indexed, ascending.
+    /// The segments that have an indexed offset, ascending.
     pub(crate) fn segments(&self) -> Result<Vec<u64>, IndexError> {
         let mode = IteratorMode::From(&[SEGMENT_PREFIX], rocksdb::Direction::Forward);
         let mut numbers = Vec::new();
@@ -314,8 +311,8 @@ impl Index {
         Ok(numbers)
     }
 
-    /// The segment ends at `end`, and shards should stand beyond it: they are quarantined and noted
-    /// as missing, and nothing of the segment counts as indexed any more. Says how many they were.
+    /// Handles a segment truncated at `end`: quarantines the shards beyond it, marks them as missing and clears the
+    /// indexed offset. Returns their number.
     pub(crate) fn lose(&self, segment: u64, end: u64) -> Result<u64, IndexError> {
         let mut lost = 0;
         let mut rows = WriteBatch::default();
@@ -334,23 +331,22 @@ impl Index {
                 self.db.write(std::mem::take(&mut rows)).map_err(|it| self.write_failed(it))?;
             }
         }
-        // This comes last: until then, the next start does it all again.
+        // Do this last, so that an interrupted call is repeated at the next start.
         rows.delete_cf(self.family(META), segment_key(segment));
         self.db.write(rows).map_err(|it| self.write_failed(it))?;
-        // Otherwise, after a power failure, an older index could take what is written to a segment of
-        // this number from now on for what was lost.
+        // Otherwise a power failure could restore old rows that point into new data in a segment with the same number.
         self.sync()?;
         Ok(lost)
     }
 
-    /// Nothing is known of the segment any more.
+    /// Removes a segment's indexed offset.
     pub(crate) fn remove_segment(&self, segment: u64) -> Result<(), IndexError> {
         self.db
             .delete_cf(self.family(META), segment_key(segment))
             .map_err(|it| self.write_failed(it))
     }
 
-    /// Bytes of the records in each segment that hold good shards.
+    /// The live bytes of each segment: records of shards that are not quarantined.
     pub(crate) fn live_bytes(&self) -> Result<BTreeMap<u64, u64>, IndexError> {
         let mut live = BTreeMap::new();
         for row in self.db.iterator_cf(self.family(SHARDS), IteratorMode::Start) {
@@ -365,8 +361,7 @@ impl Index {
         Ok(live)
     }
 
-    /// Of up to `looked_at` shards behind `after`, the good ones that lie in one of `segments`, and the
-    /// last one looked at; none at the end.
+    /// Scans up to `looked_at` shards after `after`, and returns the live ones in `segments`.
     pub(crate) fn shards_in(
         &self,
         segments: &BTreeSet<u64>,
@@ -376,7 +371,7 @@ impl Index {
         let start = after.map(encode).unwrap_or_default();
         let mode = IteratorMode::From(&start, rocksdb::Direction::Forward);
         let (mut shards, mut last) = (Vec::new(), None);
-        // The first one is mostly `after` itself.
+        // The first row is usually `after` itself.
         for (count, row) in (0..).zip(self.db.iterator_cf(self.family(SHARDS), mode)) {
             if count > looked_at {
                 return Ok(Listed { shards, last });
@@ -393,7 +388,7 @@ impl Index {
         Ok(Listed { shards, last: None })
     }
 
-    /// Whose index this is; none before the first start.
+    /// The ID of the node that owns the index; `None` before the first start.
     pub(crate) fn owner(&self) -> Result<Option<[u8; 16]>, IndexError> {
         self.load(META, OWNER)
     }
@@ -427,17 +422,17 @@ impl Index {
         self.db.write(rows).map_err(|it| self.write_failed(it))
     }
 
-    /// The position in the feed up to which everything expected is here or noted as missing.
+    /// The feed position up to which every assigned chunk is stored or marked as missing.
     pub(crate) fn cursor(&self) -> Result<u64, IndexError> {
         Ok(self.load(META, CURSOR)?.unwrap_or(0))
     }
 
-    /// The newest entry of the members' log that was confirmed; none before the first.
+    /// The newest confirmed entry of the metadata log, if any.
     pub(crate) fn mark(&self) -> Result<Option<Mark>, IndexError> {
         self.load(META, MARK)
     }
 
-    /// It is durable when this returns.
+    /// Stores the mark durably.
     pub(crate) fn set_mark(&self, mark: &Mark) -> Result<(), IndexError> {
         self.db
             .put_cf(self.family(META), MARK, encode(mark))
@@ -466,7 +461,7 @@ impl Index {
         self.sync()
     }
 
-    /// Up to `limit` shards behind `after`, in the order of their keys.
+    /// Up to `limit` shards after `after`, in key order.
     pub(crate) fn shards_after(
         &self,
         after: Option<&ShardKey>,
@@ -488,7 +483,7 @@ impl Index {
         Ok(found)
     }
 
-    /// How far the pass has come that was under way last.
+    /// The saved scrub progress.
     pub(crate) fn pass(&self) -> Result<Option<Pass>, IndexError> {
         self.load(META, PASS)
     }
@@ -497,8 +492,7 @@ impl Index {
         self.db.put_cf(self.family(META), PASS, encode(pass)).map_err(|it| self.write_failed(it))
     }
 
-    /// Notes what was found out about chunks, all or nothing. Of those that are noted as missing or surplus
-    /// already, the older time stays.
+    /// Applies `notes` atomically. Chunks already marked as missing or surplus keep their timestamp.
     pub(crate) fn note(&self, notes: &Notes<'_>) -> Result<(), IndexError> {
         let mut rows = WriteBatch::default();
         for chunk in notes.missing {
@@ -508,7 +502,7 @@ impl Index {
             }
         }
         for chunk in notes.expected {
-            // Mostly there is none, and a row that says so would have to be kept for a while.
+            // Usually there is no such row, and an unconditional delete would leave a tombstone.
             if self.is_surplus(chunk)? {
                 rows.delete_cf(self.family(SURPLUS), chunk.as_bytes());
             }
@@ -540,7 +534,7 @@ impl Index {
             .is_some())
     }
 
-    /// When a chunk was first found to be surplus. Rows written by earlier releases do not say.
+    /// When a chunk was first marked as surplus. Rows from earlier releases have no timestamp.
     pub(crate) fn surplus_since(&self, chunk: &ChunkId) -> Result<Option<u64>, IndexError> {
         let row = self
             .db
@@ -549,7 +543,7 @@ impl Index {
         Ok(row.and_then(|row| decode("time", &row).ok()))
     }
 
-    /// Chunks that are not missing any more.
+    /// Removes chunks from the missing list.
     pub(crate) fn forget_missing(&self, chunks: &[ChunkId]) -> Result<(), IndexError> {
         let mut rows = WriteBatch::default();
         for chunk in chunks {
@@ -558,7 +552,7 @@ impl Index {
         self.db.write(rows).map_err(|it| self.write_failed(it))
     }
 
-    /// Up to `limit` missing chunks from `from` on, with the time they were noticed.
+    /// Up to `limit` missing chunks starting at `from`, with the time each was found missing.
     pub(crate) fn missing(
         &self,
         from: Option<&ChunkId>,
@@ -575,18 +569,18 @@ impl Index {
         Ok(found)
     }
 
-    /// Up to `limit` chunks behind `after` that have a row, quarantined or not.
+    /// Up to `limit` stored chunks after `after`, including quarantined ones.
     pub(crate) fn chunks_after(
         &self,
         after: Option<&ChunkId>,
         limit: usize,
     ) -> Result<Vec<ChunkId>, IndexError> {
-        // A chunk is one shard as long as there are only replicas.
+        // With plain replication, each chunk is one shard.
         let shards = self.shards_after(after.map(|it| ShardKey::replica(*it)).as_ref(), limit)?;
         Ok(shards.into_iter().map(|shard| shard.chunk).collect())
     }
 
-    /// Up to `limit` surplus chunks behind `after`.
+    /// Up to `limit` surplus chunks after `after`.
     pub(crate) fn surplus(
         &self,
         after: Option<&ChunkId>,
@@ -614,8 +608,8 @@ impl Index {
         rows.take(limit).map(|_| 1).sum()
     }
 
-    /// The size of `count` surplus chunks, and until when the last of them is kept. Chunk IDs are hashes, so the first ones are a
-    /// fair sample.
+    /// Estimates the total size of `count` surplus chunks and when the last can be deleted. Chunk IDs are hashes, so
+    /// the first ones are a fair sample.
     pub(crate) fn measure_surplus(
         &self,
         count: u64,
@@ -636,7 +630,7 @@ impl Index {
         Ok((bytes.saturating_mul(count) / (sample.len() as u64).max(1), held_until_ms))
     }
 
-    /// What was proven last; none if nothing was.
+    /// The last share proof, if any.
     pub(crate) fn proven(&self) -> Result<Option<Proven>, IndexError> {
         self.load(META, PROVEN)
     }
@@ -658,15 +652,14 @@ impl Index {
         missing
     }
 
-    /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> Result<(), IndexError> {
         self.db.flush_wal(true).map_err(|it| self.write_failed(it))
     }
 }
 
-/// Whether an index was made there once.
+/// Whether an index was ever created at `path`.
 fn is_there(path: &Path) -> bool {
-    // RocksDB makes its folder and these first, and one of them is left of whatever is lost.
+    // RocksDB creates these first, and at least one should survive any damage.
     ["CURRENT", "IDENTITY", "LOG"].iter().any(|file| path.join(file).exists())
 }
 
@@ -677,7 +670,7 @@ fn remove_if_there(folder: &Path) -> std::io::Result<()> {
     }
 }
 
-/// An error with what caused it.
+/// Formats an error with its source.
 fn told(error: &IndexError) -> String {
     match error {
         IndexError::Rocks(source) => format!("{error}: {source}"),

@@ -1,4 +1,4 @@
-//! What the tests of this crate share.
+//! Shared test helpers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl Signer for Key {
     }
 }
 
-/// A chunk of `length` bytes that only `name` gives.
+/// A pseudo-random chunk of `length` bytes, seeded by `name`.
 pub(crate) fn chunk(name: u64, length: usize) -> SealedChunk<Bytes> {
     let mut bytes = vec![0; length];
     let mut seeded = blake3::Hasher::new().update(&name.to_le_bytes()).finalize_xof();
@@ -63,13 +63,13 @@ pub(crate) fn ids(chunks: &[SealedChunk<Bytes>]) -> Vec<ChunkId> {
     chunks.iter().map(SealedChunk::id).collect()
 }
 
-/// A receipt of [`NODE`], checked as a client checks it.
+/// Verifies a receipt of [`NODE`] as a client would.
 pub(crate) fn checked(receipt: &[u8]) -> Receipt {
     let node_key = |node| (node == NODE).then(|| Key::of_node().public_key());
     Receipt::verify(receipt, &CLUSTER, node_key).unwrap()
 }
 
-/// A store that is open. Dropped, it is closed: the writer goes last, and is waited for.
+/// An open store. Dropping it closes the store and joins the writer thread.
 pub(crate) struct Opened<D: Disk> {
     pub(crate) store: Store<D>,
     _writer: Writer,
@@ -86,7 +86,7 @@ impl Drop for Writer {
 }
 
 impl<D: Disk> Opened<D> {
-    /// Closes the store, as a process that stops does.
+    /// Closes the store cleanly.
     pub(crate) fn close(self) {}
 
     pub(crate) fn put(
@@ -157,7 +157,7 @@ pub(crate) fn open<D: Disk>(disk: D, index: &Path, segment_bytes: u64) -> Opened
     open_as(NODE, disk, index, segment_bytes).unwrap()
 }
 
-/// Runs one future to its end, for tests that restart the store many times.
+/// Blocks on a future, for synchronous tests that restart the store many times.
 pub(crate) fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
 }
@@ -170,12 +170,12 @@ pub(crate) fn storage_node(id: NodeId, key: PublicKey) -> StorageNode {
     StorageNode { id, key, zone: String::new(), weight: 1 }
 }
 
-/// What a node of [`CLUSTER`] knows that has not heard from a member yet. Its folder is `dir`.
+/// The cluster state of a node that has not reached a member yet, stored in `dir`.
 pub(crate) fn cluster(dir: &Path, descriptor: Descriptor) -> Arc<Cluster> {
     Arc::new(Cluster::open(CLUSTER, descriptor, dir.join("descriptors")).unwrap())
 }
 
-/// The descriptor after one, with other members or nodes, signed by the administrator.
+/// The successor of a descriptor, modified by `change` and signed by the administrator.
 pub(crate) fn next_descriptor(
     cluster: &ClusterId,
     former: &Descriptor,
@@ -188,7 +188,7 @@ pub(crate) fn next_descriptor(
     (next, Bytes::from(encode(&signed)))
 }
 
-/// A layout that gives everything to all of `nodes`.
+/// A layout that assigns every chunk to all of `nodes`.
 pub(crate) fn layout(version: u64, nodes: &[NodeId]) -> Layout {
     let count = u16::try_from(nodes.len()).unwrap();
     let table = (0..count << 10).map(|at| at % count).collect();

@@ -1,10 +1,9 @@
-//! A storage node: it keeps sealed chunks it cannot read on local disks, and keeps itself complete.
+//! The storage node: stores encrypted chunks on a local disk and keeps its replicas complete.
 //!
-//! A put is acknowledged when it is on disk, with a receipt the node signs. A get is checked against
-//! the chunk's id before it leaves. Who may do either is said by tickets, which the node checks by
-//! itself. What commits have named and the node lacks, it fetches from its siblings: that one loop
-//! brings third copies, catches up after a restart, and replaces what scrubbing or a read has found
-//! damaged.
+//! A put is acknowledged with a signed receipt once it is synced. A get is verified against the chunk ID before it is
+//! returned. Both need a ticket, which the node verifies locally. One repair loop fetches missing committed chunks from
+//! other nodes: it creates third replicas, catches up after a restart, and replaces chunks that a scrub or a read found
+//! corrupt.
 
 mod callers;
 mod catch_up;

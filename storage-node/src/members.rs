@@ -1,4 +1,4 @@
-//! Asking metadata members, those of the descriptor in force.
+//! RPC client for the metadata members of the current descriptor, with failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use tonic::Status;
 use crate::cluster::Cluster;
 use crate::store::StoreError;
 
-/// How long a member or sibling may take to answer.
+/// Timeout of a call to a member or another node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a greeting may take.
+/// Timeout of a heartbeat.
 const GREET_TIMEOUT: Duration = Duration::from_secs(2);
-/// Channels that are kept open.
+/// Size of the channel pool.
 const CHANNELS_MAX: usize = 1024;
 
-/// Channels to members and siblings, each of which has to answer in time.
+/// Channels to members and other nodes, with a request timeout.
 pub(crate) struct Connections {
     channels: ChannelPool,
     #[cfg(test)]
@@ -41,7 +41,7 @@ impl Connections {
         }
     }
 
-    /// The channel to a member that the descriptor names at `signed` and that is at `address`.
+    /// The channel to the member at `address`, authenticated by its address in the descriptor, `signed`.
     fn to(&self, address: &str, signed: &str) -> Result<Channel, ChannelError> {
         #[cfg(test)]
         if let Some(origin) = &self.simulated {
@@ -50,7 +50,7 @@ impl Connections {
         self.channels.channel(address, host_of(signed))
     }
 
-    /// The channel to a process that has to be this one.
+    /// A channel that accepts only the identity `peer`.
     pub(crate) fn to_process(
         &self,
         address: &str,
@@ -64,7 +64,7 @@ impl Connections {
     }
 }
 
-/// Why a step that asks others and writes here did not go through.
+/// An error of a background task: from a remote call or from the local store.
 pub(crate) enum Failure {
     Call(Status),
     Store(StoreError),
@@ -85,7 +85,7 @@ impl From<StoreError> for Failure {
 pub(crate) struct Members {
     cluster: Arc<Cluster>,
     connections: Connections,
-    /// Which one answered last.
+    /// The index of the member that responded last.
     last: usize,
 }
 
@@ -94,7 +94,7 @@ impl Members {
         Self { cluster, connections: Connections::new(tls), last: 0 }
     }
 
-    /// Asks one after the other, beginning with the one that answered last, until one answers.
+    /// Tries each member in turn until one succeeds, starting with the last one that did.
     pub(crate) async fn ask<T, F>(
         &mut self,
         call: impl Fn(MemberServiceClient<Channel>) -> F,
@@ -117,7 +117,7 @@ impl Members {
         Err(refusal)
     }
 
-    /// Greets all members at once, and does not wait for long.
+    /// Sends a heartbeat to all members concurrently, with a short timeout.
     pub(crate) async fn greet(&self) {
         let mut greetings = JoinSet::new();
         for member in &self.cluster.view().descriptor.members {
@@ -127,16 +127,16 @@ impl Members {
                 contained(MemberServiceClient::new(channel).greet(request)).await
             }));
         }
-        // Who is not there hears nothing; that is all there is to it.
+        // Failures are ignored.
         while greetings.join_next().await.is_some() {}
     }
 
-    /// The channel to the member that the descriptor names at an address.
+    /// The channel to the member that the descriptor lists at `address`.
     fn channel(&self, address: &str) -> Result<Channel, ChannelError> {
         self.connections.to(self.cluster.present(address), address)
     }
 
-    /// Asks the member that the descriptor names at an address, and nobody else.
+    /// Calls only the member that the descriptor lists at `address`.
     pub(crate) async fn ask_one<T, F>(
         &self,
         address: &str,

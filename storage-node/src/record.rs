@@ -23,12 +23,11 @@ const SEGMENT_VERSION: u32 = 1;
 const RECORD_MAGIC: u32 = 0x4345_5231;
 const RECORD_VERSION: u8 = 1;
 
-/// What a record says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A shard follows.
+    /// A shard's payload follows the header.
     Shard,
-    /// A shard that is here already is kept longer; nothing follows.
+    /// Extends the lease of a stored shard. It has no payload.
     Extension,
 }
 
@@ -37,12 +36,12 @@ pub(crate) enum Kind {
 pub(crate) struct Record {
     pub(crate) kind: Kind,
     pub(crate) key: ShardKey,
-    /// Sealed bytes of the shard, also of an extension.
+    /// The encrypted length of the shard, also in an extension.
     pub(crate) length: u32,
     pub(crate) keep_until: LogTime,
 }
 
-/// A record with a right checksum and a version, kind or scheme that this software does not know.
+/// A record with a valid checksum but an unknown version, kind or scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a later version of this software wrote to it")]
 pub(crate) struct UnknownRecord;
@@ -68,19 +67,19 @@ pub(crate) fn segment_header(number: u64, node: &NodeId) -> [u8; 64] {
     header
 }
 
-/// Whose a segment is, by its header.
+/// The result of checking a segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Header {
-    /// This node's, of this number and version.
+    /// Matches this node, segment number and version.
     Ours,
-    /// Whole, and of another node, number or version.
+    /// Intact, but for another node, number or version.
     Foreign,
-    /// Nobody wrote it like this.
+    /// Has a wrong length, magic or checksum.
     Damaged,
 }
 
 impl Header {
-    /// What the first bytes of a file say.
+    /// Classifies the first bytes of a segment file.
     pub(crate) fn of(found: &[u8], number: u64, node: &NodeId) -> Self {
         let Ok(header) = <&[u8; 64]>::try_from(found) else {
             return Self::Damaged;
@@ -94,7 +93,7 @@ impl Header {
 }
 
 impl Record {
-    /// Bytes of the whole record.
+    /// The record's size, including header and padding.
     pub(crate) fn size(&self) -> u64 {
         let payload = match self.kind {
             Kind::Shard => u64::from(self.length),
@@ -123,8 +122,8 @@ impl Record {
         header
     }
 
-    /// Reads a header; none if no record stands here. What was written whole, and not by this
-    /// software, is an error: taken for the end, it would be written over.
+    /// Parses a record header; `None` if there is no valid record. An intact record of an unknown format is an error,
+    /// because treating it as the end would overwrite it.
     pub(crate) fn parse(
         bytes: &[u8],
         segment: u64,

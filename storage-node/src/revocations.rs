@@ -1,5 +1,5 @@
-//! Asks the members, again and again, whether the sessions that this node serves are still open, and which of their tickets
-//! count. Nothing else of the node's work can hold this up.
+//! Polls the members for closed sessions and revoked tickets. It is a separate task, so that no other work can delay
+//! revocation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use tonic::Status;
 use crate::members::Members;
 use coffer_tickets::Sessions;
 
-/// How often the members are asked. With a network that works, access ends so long after it was taken away.
+/// The polling interval, and so the revocation delay on a healthy network.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long a member may take before another one is asked.
+/// Timeout before failing over to another member.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// What the task needs of its node.
+/// The background task that polls for revocations.
 pub(crate) struct Revocations {
     pub(crate) node: NodeId,
     pub(crate) sessions: Arc<Sessions>,
@@ -41,7 +41,7 @@ impl Revocations {
         }
     }
 
-    /// Asks about some sessions, and says whether there are more.
+    /// Checks one batch of sessions, and returns whether more remain.
     async fn ask(&mut self) -> bool {
         let (question, has_more) = self.sessions.question(Instant::now());
         let sessions = question.sessions();
@@ -50,7 +50,7 @@ impl Revocations {
         }
         let request = wire::ReadFeedRequest {
             node_id: Bytes::copy_from_slice(self.node.as_bytes()),
-            // No rows are wanted.
+            // Request no feed rows.
             after: u64::MAX,
             limit: 1,
             sessions,
@@ -58,7 +58,7 @@ impl Revocations {
         let answer = self.members.ask(|mut member| {
             let request = request.clone();
             async move {
-                // Another member may be quicker.
+                // Another member may respond faster.
                 let answer = timeout(ANSWER_WITHIN, member.read_feed(request)).await;
                 let late = |_| Status::deadline_exceeded("the member timed out");
                 Ok(answer.map_err(late)??.into_inner())
@@ -70,7 +70,7 @@ impl Revocations {
                 has_more
             }
             Err(error) => {
-                tracing::debug!(error = error.message(), "no member says which sessions are open");
+                tracing::debug!(error = error.message(), "cannot check sessions with any member");
                 false
             }
         }

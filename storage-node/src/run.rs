@@ -1,4 +1,4 @@
-//! Starting, serving and stopping.
+//! Storage node startup, task wiring and shutdown.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -53,17 +53,15 @@ use coffer_tickets::Sessions;
 pub const ROLE: &str = coffer_join::volume::STORAGE;
 
 const TLS_RELOAD_EVERY: Duration = Duration::from_secs(10);
-/// How long what is under way at shutdown may take.
+/// How long calls in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a storage node could not start or go on.
+/// Fatal storage node errors.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot read the cluster descriptor {}", path.display())]
     ReadDescriptor {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -88,9 +86,7 @@ pub enum Error {
     Damaged(String),
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
         address: std::net::SocketAddr,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -117,7 +113,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     }
 }
 
-/// Opens a node while its health port says that it is alive; none if it was told to stop before that was done.
+/// Opens the node while the health port reports liveness. Returns `None` if shutdown came first.
 async fn open_alive(config: Config, shutdown: &Shutdown) -> Result<Option<Node>, Error> {
     let (health_listen, listen) = (config.health_listen, config.listen);
     let stop = shutdown.token();
@@ -128,11 +124,10 @@ async fn open_alive(config: Config, shutdown: &Shutdown) -> Result<Option<Node>,
     opened.map_err(|error| Error::Store(format!("the open task failed: {error}")))?
 }
 
-/// Where a node listens.
 struct Listeners {
-    /// For processes of the cluster.
+    /// For other servers of the cluster.
     processes: TcpListener,
-    /// For clients, where they are let in.
+    /// For direct client transfers, if enabled.
     clients: Option<TcpListener>,
 }
 
@@ -151,14 +146,14 @@ impl Listeners {
     }
 }
 
-/// A node whose volume, certificates and store are open and fit together.
+/// A node whose volume, certificates and store are open and consistent.
 struct Node {
     config: Config,
     cluster: Arc<Cluster>,
     id: NodeId,
     identity: Arc<ProcessIdentity>,
     tls: Arc<LiveTls>,
-    /// What clients are shown, who have no certificates.
+    /// TLS for the client port, without client certificates.
     client_tls: Arc<LiveTls>,
     watch: Watch,
     stats: Arc<ServerStats>,
@@ -172,7 +167,7 @@ struct Node {
     writer: JoinHandle<()>,
 }
 
-/// The cluster, and its first descriptor.
+/// Reads the cluster ID and the first descriptor.
 fn first_descriptor(config: &Config) -> Result<(ClusterId, Descriptor), Error> {
     let bytes = std::fs::read(&config.descriptor)
         .map_err(|source| Error::ReadDescriptor { path: config.descriptor.clone(), source })?;
@@ -181,8 +176,8 @@ fn first_descriptor(config: &Config) -> Result<(ClusterId, Descriptor), Error> {
     signed.verify_first(None).map_err(Error::Descriptor)
 }
 
-/// Where no descriptor that is known here names this node: asks for the place of a lost one, or waits for a place,
-/// as the configuration says. Says whether to go on: not if it was told to stop before it got in.
+/// If no known descriptor lists this node, replaces a lost node or waits to be added, as configured. Returns `false` if
+/// shutdown came first.
 async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error> {
     let token = match &config.join_token_file {
         Some(file) => Some(JoinToken::read(file).map_err(Error::JoinToken)?),
@@ -190,7 +185,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
         None => return Ok(true),
     };
     let (cluster, first) = first_descriptor(config)?;
-    // Held until it is in, so that no other process takes the volume.
+    // Holds the volume lock until the node has joined.
     let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, Some(&cluster))
         .map_err(Error::Identity)?;
     let id = NodeId::from_bytes(*identity.id());
@@ -235,7 +230,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
 }
 
 impl Node {
-    /// Opens what is on the volume; none if it is to stop before that is done.
+    /// Opens the volume. Returns `None` if shutdown came first.
     fn open(config: Config, is_to_stop: impl Fn() -> bool) -> Result<Option<Self>, Error> {
         let (cluster, first) = first_descriptor(&config)?;
         let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, Some(&cluster))
@@ -307,7 +302,7 @@ impl Node {
         }))
     }
 
-    /// Closes a node that was not served: a process must not end while its store is being closed.
+    /// Closes a node that never served. The process must not exit while the store is still closing.
     fn close(self) {
         drop(self.scrubber);
         drop(self.store);
@@ -333,7 +328,7 @@ impl Node {
             store,
             writer,
         } = self;
-        // A part of its own, so that it can be ended where the server fails by itself.
+        // A child token, so that a server failure can stop the node's tasks.
         let part = shutdown.child();
         let clock = Arc::new(LogClock::new(as_ms(config.hold)));
         let sessions = Arc::new(Sessions::default());
@@ -391,7 +386,7 @@ impl Node {
         part.spawn("ask for revocations", revocations.run(part.clone()));
         let members = Members::new(Arc::clone(&cluster), &tls);
         part.spawn("audit events", deliver_events(watch.outbox(), members, part.clone()));
-        // What nobody waits for gives way to callers.
+        // Maintenance runs on background threads, which yield to requests.
         let background = Background::start("background")
             .map_err(|error| Error::Store(format!("cannot start threads: {error}")))?;
         let later = background.handle();
@@ -415,7 +410,7 @@ impl Node {
                     .max_encoding_message_size(MESSAGE_BYTES_MAX),
             )
         };
-        // Clients get the chunk calls, each of which takes a ticket, and nothing else.
+        // The client port serves only the chunk calls, each of which needs a ticket.
         let client_routes = Routes::new(chunk_service(&for_clients));
         drop(for_clients);
         let routes = Routes::new(health.service())
@@ -439,7 +434,7 @@ impl Node {
                 .serve(listener, watch.layer(client_routes), part.token())
                 .await
         };
-        // Where the one fails by itself, the other ends too.
+        // If one server fails, stop the other too.
         let (served, served_clients) =
             tokio::join!(async { serve_processes.await.inspect_err(|_| part.cancel()) }, async {
                 serve_clients.await.inspect_err(|_| part.cancel())
@@ -450,14 +445,14 @@ impl Node {
         if let Err(error) = drained {
             tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
         }
-        // The server and the loops have let go of the store, so the writer finishes and syncs.
+        // All store handles are dropped, so the writer finishes and syncs.
         let _ = tokio::task::spawn_blocking(move || writer.join()).await;
         served.and(served_clients).map_err(Error::Serve)?;
         if cluster.view().names(id) { Ok(()) } else { Err(Error::NotNamed(id)) }
     }
 }
 
-/// Brings what this node refuses to the cluster's audit log, until it is told to stop.
+/// Delivers this node's audit events (rejected requests) to the members until shutdown.
 async fn deliver_events(outbox: Outbox, members: Members, part: Shutdown) {
     let members = Mutex::new(members);
     let send = |batches: Vec<Batch>| {
@@ -479,8 +474,8 @@ async fn deliver_events(outbox: Outbox, members: Members, part: Shutdown) {
     outbox.deliver(part.token(), send).await;
 }
 
-/// Says to every member that this node is there, again and again. A report reaches one of them, and the
-/// leader; whether the node is silent is for each to know by itself.
+/// Sends periodic heartbeats to every member. A report reaches only one member and the leader, but each must judge
+/// reachability independently.
 async fn greet(members: Members, every: Duration, part: Shutdown) {
     loop {
         tokio::select! {

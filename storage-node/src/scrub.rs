@@ -1,15 +1,14 @@
-//! Scrubbing: all that is kept is read back from the disk, again and again, so that what has rotted is
-//! found while siblings still have good copies. What is done about it is the store's matter.
+//! Scrubbing: periodically reads back all stored data to find corruption while other nodes still have good replicas.
+//! The store quarantines what it finds.
 //!
-//! A pass goes through the index in the order of the ids. These are hashes, so that they are spread
-//! evenly, and where a shard's id stands among all ids is when its time within the pass has come. So
-//! the load is even too, chunks that arrive during a pass belong to it, and a start only has to know
-//! when the pass began and which shard was looked at last. Both stand in the index.
+//! A pass walks the index in chunk ID order. IDs are uniform hashes, so a shard's position in the ID space determines
+//! when it is due. This spreads the load evenly, includes chunks that arrive during the pass, and lets a restart resume
+//! from the start time and last shard saved in the index.
 //!
-//! At the end of a pass the records of each segment are read one after the other, for extensions: no row
-//! points to them. Where one is damaged, promises are written anew from the index.
+//! A pass ends by walking the records of each segment, because no index row points to lease extensions. If a record is
+//! damaged, the leases are rewritten from the index.
 //!
-//! [`Pace`] decides how long to wait, from values; the rest carries it out.
+//! [`Pace`] is the pure rate limit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,26 +26,26 @@ use crate::disk::Disk;
 use crate::index::Pass;
 use crate::store::{ExtendedShards, Store, StoreError, Taker, off_the_async_threads};
 
-/// Shards listed at a time; a crash has so many looked at again.
+/// Shards per batch. A crash repeats at most this many.
 const SHARDS_PER_STEP: usize = 64;
-/// Shards whose promises are looked at in one piece, and written anew in one flush.
+/// Leases checked per batch and rewritten per flush.
 const PROMISES_PER_STEP: usize = 1024;
-/// Gaps that are remembered, so that one is told and mended once. More than that are mended again in every
-/// pass, which does no harm.
+/// Maximum remembered gaps, so that each is reported and repaired once. Further ones are repaired in every pass, which
+/// is harmless.
 const GAPS_KNOWN_MAX: usize = 4096;
-/// How long to wait at most before looking again: the clock may be set, and chunks arrive.
+/// Maximum sleep, because the clock may change and new chunks may arrive.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How long to wait after a failure of the disk or the index.
+/// Backoff after a disk or index error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
-/// How often it is looked whether callers still wait for the disk, and how many times: one that is
-/// always busy is scrubbed all the same, a shard a second.
+/// The interval and maximum number of waits for foreground I/O. A disk that is always busy is still scrubbed at one
+/// shard per second.
 const YIELD_PAUSE: Duration = Duration::from_millis(20);
 const YIELD_PAUSES_MAX: u32 = 50;
 
-/// How fast to go.
+/// The scrub rate limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
-    /// A whole pass takes no less.
+    /// The minimum duration of a pass.
     pub(crate) pass: Duration,
     pub(crate) bytes_per_second: u64,
 }
@@ -56,21 +55,21 @@ impl Pace {
         Self { pass: config.scrub_every, bytes_per_second: config.scrub_bytes_per_second }
     }
 
-    /// How long to wait until `next` is looked at, in a pass that has been going on for `elapsed`, if
-    /// `read` bytes were read a time of `since` ago.
+    /// The delay before scrubbing `next`, `elapsed` into the pass, if the last read of `read` bytes started `since`
+    /// ago.
     fn pause(&self, next: &ShardKey, elapsed: Duration, read: u64, since: Duration) -> Duration {
         let due = part_of(self.pass, share(next));
         due.saturating_sub(elapsed).max(self.time_for(read).saturating_sub(since))
     }
 
-    /// How long it takes at least to read so much.
+    /// The minimum time that reading `bytes` takes under the rate limit.
     fn time_for(&self, bytes: u64) -> Duration {
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second.max(1));
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 }
 
-/// Where a shard stands among all ids, in parts of 2^32.
+/// The shard's position in the ID space, as a fraction of 2^32.
 fn share(key: &ShardKey) -> u64 {
     let [a, b, c, d, ..] = *key.chunk.as_bytes();
     u64::from(u32::from_be_bytes([a, b, c, d]))
@@ -81,9 +80,8 @@ fn part_of(whole: Duration, share: u64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// What scrubbing says of itself.
 pub(crate) struct Meters {
-    /// By the name that counters should have, and by the one it had first.
+    /// The same count under its conventional name and its legacy alias.
     read: [IntCounter; 2],
     position_percent: IntGauge,
     completed: IntGauge,
@@ -120,28 +118,27 @@ impl Meters {
     }
 }
 
-/// What was read last.
 #[derive(Clone, Copy)]
 struct LastRead {
     bytes: u64,
     at: Instant,
 }
 
-/// The task that scrubs.
+/// The background scrub task.
 pub(crate) struct Scrubber<D: Disk> {
     store: Store<D>,
     pace: Pace,
     meters: Meters,
     pass: Pass,
     last: LastRead,
-    /// Whether the segments were read in this pass.
+    /// Whether this pass has walked the segments' records.
     is_chained: bool,
-    /// Gaps that were told and mended: segment and offset.
+    /// The segment and offset of gaps that were already reported and repaired.
     known_gaps: BTreeSet<(u64, u64)>,
 }
 
 impl<D: Disk> Scrubber<D> {
-    /// Goes on where the pass stands that was under way last.
+    /// Resumes the saved pass.
     pub(crate) fn new(store: Store<D>, pace: Pace, meters: Meters) -> Result<Self, StoreError> {
         let pass = store.index().pass()?;
         let pass = pass.unwrap_or(Pass { began_unix_ms: now_unix_ms(), after: None });
@@ -153,7 +150,6 @@ impl<D: Disk> Scrubber<D> {
         Ok(scrubber)
     }
 
-    /// Runs until shutdown.
     pub(crate) async fn run(mut self, clock: Arc<LogClock>, shutdown: Shutdown) {
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -171,7 +167,7 @@ impl<D: Disk> Scrubber<D> {
         }
     }
 
-    /// Looks at some shards whose time has come, or waits until it comes.
+    /// Scrubs the next batch of shards as they become due.
     async fn step(&mut self, clock: &LogClock) -> Result<(), StoreError> {
         let (store, after) = (self.store.clone(), self.pass.after);
         let list = move || store.index().shards_after(after.as_ref(), SHARDS_PER_STEP);
@@ -190,7 +186,7 @@ impl<D: Disk> Scrubber<D> {
                 self.is_chained = false;
                 self.save();
                 self.show();
-                // Also where the pass was over at once: a store that is empty is not listed in a loop.
+                // Avoid a busy loop on an empty store, whose pass ends at once.
                 sleep(YIELD_PAUSE).await;
             }
             return Ok(());
@@ -207,7 +203,7 @@ impl<D: Disk> Scrubber<D> {
             let at = Instant::now();
             let store = self.store.clone();
             let read = off_the_async_threads(move || store.scrub(&shard)).await?;
-            // It has had its turn, whatever came of it.
+            // Advance even if the read failed.
             self.pass.after = Some(shard);
             let bytes = read?;
             self.last = LastRead { bytes, at };
@@ -218,8 +214,7 @@ impl<D: Disk> Scrubber<D> {
         Ok(())
     }
 
-    /// Reads the records of every segment one after the other. Where one cannot be read that could be before,
-    /// promises are written anew.
+    /// Walks the records of every segment, and rewrites leases if it finds a new gap.
     async fn check_chains(&mut self, clock: &LogClock) -> Result<(), StoreError> {
         let mut found = Vec::new();
         for segment in self.store.segments() {
@@ -249,9 +244,9 @@ impl<D: Disk> Scrubber<D> {
         Ok(())
     }
 
-    /// Writes anew what only extensions promise. Says how many promises that were.
+    /// Rewrites the leases that are recorded only in extension records, and returns their number.
     async fn repeat_promises(&self, clock: &LogClock) -> Result<usize, StoreError> {
-        // A promise that ran out this long ago binds nobody: every member is later than that.
+        // Allow a margin of one hold period, after which a lease has expired on every member.
         let now = clock.now().map_or(0, LogTime::unix_ms).saturating_sub(clock.hold_ms());
         let now = LogTime::from_unix_ms(now);
         let (mut after, mut repeated) = (None, 0);
@@ -275,7 +270,7 @@ impl<D: Disk> Scrubber<D> {
         self.meters.completed.set(i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX));
     }
 
-    /// How long the pass has been going on. A clock that went back does not hold it up.
+    /// Time since the pass began. A clock that goes back does not stall it.
     fn elapsed(&mut self) -> Duration {
         let now = now_unix_ms();
         self.pass.began_unix_ms = self.pass.began_unix_ms.min(now);
@@ -294,7 +289,7 @@ impl<D: Disk> Scrubber<D> {
     }
 }
 
-/// Lets those go first who wait for the disk.
+/// Waits, for a bounded time, while foreground requests are using the disk.
 pub(crate) async fn yield_to_callers<D: Disk>(store: &Store<D>) {
     for _ in 0..YIELD_PAUSES_MAX {
         if !store.is_busy() {

@@ -1,4 +1,4 @@
-//! The node's two services: chunks for whoever has a ticket, and copies for siblings and backups.
+//! The node's gRPC services: chunk calls for ticket holders, and replica transfer for other nodes and backups.
 
 use std::sync::Arc;
 
@@ -30,13 +30,13 @@ use crate::run::ROLE;
 use crate::store::{Store, StoreError, off_the_async_threads};
 use coffer_tickets::{Audience, Authorizer, Sessions};
 
-/// What may be read from disk and be on its way at a time.
+/// Limit on bytes being read from disk concurrently.
 const READ_BYTES: usize = 48 << 20;
 
-/// What a receipt counts for among what is under way.
+/// The in-flight charge per renewed receipt.
 const RENEWAL_BYTES: usize = 512;
 
-/// What the services share.
+/// State shared by the services.
 pub(crate) struct Served<D: Disk> {
     pub(crate) store: Store<D>,
     pub(crate) authorizer: Authorizer,
@@ -61,7 +61,7 @@ impl<D: Disk> Served<D> {
         Self { store, authorizer, clock, cluster, node, reading }
     }
 
-    /// A node that the cluster has taken out serves nobody.
+    /// Fails if the members do not recognise this node.
     fn belongs(&self) -> Result<(), Status> {
         if !self.cluster.is_unknown() {
             return Ok(());
@@ -70,8 +70,8 @@ impl<D: Disk> Served<D> {
         Err(status(Code::PermissionDenied, Reason::NotInDescriptor, message, &[]))
     }
 
-    /// Whether chunks that a caller placed by the layout of a version are this node's. A caller that
-    /// knows a later one than this node knows better.
+    /// Checks that the chunks are assigned to this node. Skipped if the caller's layout version is 0 or newer than the
+    /// node's.
     fn holds(&self, chunks: &[SealedChunk<Bytes>], layout_version: u64) -> Result<(), Status> {
         let view = self.cluster.view();
         let is_checked = layout_version > 0 && layout_version <= view.layout_version();
@@ -82,7 +82,7 @@ impl<D: Disk> Served<D> {
         Err(status(Code::FailedPrecondition, Reason::NotAHolder, message, &[]))
     }
 
-    /// Admits a backup process to which a member has given this grant.
+    /// Admits a backup process with a valid grant from a member.
     fn admit_backup<T>(&self, request: &Request<T>, grant: &[u8]) -> Result<(), Status> {
         let (cluster, descriptor) = (self.cluster.id(), self.cluster.view().descriptor);
         let granted = decode::<BackupGrant>("grant", grant).ok().zip(calling_process(request));
@@ -99,13 +99,13 @@ impl<D: Disk> Served<D> {
         ))
     }
 
-    /// Until when a chunk that is stored now is kept.
+    /// The lease expiry for a chunk stored now.
     fn keep_until(&self) -> Result<LogTime, Status> {
         let now = self.clock.now().ok_or_else(not_ready)?;
         Ok(now.plus_ms(self.clock.hold_ms()))
     }
 
-    /// Reads chunks until the answer is full; what does not fit, and what is not here, is empty.
+    /// Reads chunks until the response is full. Chunks that are absent or do not fit are empty.
     async fn read_all(&self, ids: Vec<ChunkId>) -> Result<Vec<Bytes>, Status> {
         let most = ids.len().saturating_mul(SEALED_BYTES_MAX).min(CHUNK_BYTES_PER_CALL);
         let permits = u32::try_from(most.max(1)).unwrap_or(u32::MAX);
@@ -132,7 +132,7 @@ fn store_status(error: StoreError) -> Status {
     let (code, reason) = match &error {
         StoreError::Poisoned(_) => (Code::Unavailable, Reason::StorePoisoned),
         StoreError::Stopping => (Code::Unavailable, Reason::Stopping),
-        // Without a hint to try again: time alone makes no room.
+        // No retry hint: waiting does not free space.
         StoreError::Full => (Code::ResourceExhausted, Reason::DiskFull),
         StoreError::CapacityFull => (Code::ResourceExhausted, Reason::CapacityFull),
         StoreError::TooManyFiles => (Code::Unavailable, Reason::Overloaded),
@@ -163,7 +163,7 @@ fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
     parsed.map_err(|_| invalid(Reason::ChunkIdInvalid, "a chunk ID must be 32 bytes"))
 }
 
-/// The bytes of the chunks that one call brings, if they are within the limits.
+/// Checks the limits on the chunks of one call, and returns their total size.
 fn checked_bytes(chunks: &[Bytes]) -> Result<usize, Status> {
     let bytes: usize = chunks.iter().map(Bytes::len).sum();
     if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
@@ -173,18 +173,18 @@ fn checked_bytes(chunks: &[Bytes]) -> Result<usize, Status> {
         ));
     }
     if chunks.iter().any(Bytes::is_empty) {
-        // An answer that brings none would look the same.
+        // In a response, an empty chunk would look absent.
         return Err(invalid(Reason::ChunkEmpty, "a chunk must not be empty"));
     }
     Ok(bytes)
 }
 
-/// Says in the audit log how many chunks a call is about.
+/// Records the number of chunks in the call's audit event.
 fn about<T>(request: &Request<T>, chunks: usize) {
     note(request, |subject| subject.object = Some(format!("{chunks} chunks")));
 }
 
-/// An answer whose chunks are not copied on their way out.
+/// Builds a response whose chunks are sent without copying.
 fn in_pieces<M: InPieces>(message: M) -> Response<M> {
     let mut answer = Response::new(message);
     let pieces = answer.get_ref().in_pieces();
@@ -192,7 +192,7 @@ fn in_pieces<M: InPieces>(message: M) -> Response<M> {
     answer
 }
 
-/// Hashes chunks, off the async threads.
+/// Hashes chunks on a blocking thread.
 pub(crate) async fn hash_all(chunks: Vec<Bytes>) -> Result<Vec<SealedChunk<Bytes>>, Status> {
     let hashed = off_the_async_threads(move || {
         chunks.into_iter().map(SealedChunk::hash).collect::<Result<Vec<_>, ChunkError>>()
@@ -201,7 +201,7 @@ pub(crate) async fn hash_all(chunks: Vec<Bytes>) -> Result<Vec<SealedChunk<Bytes
     hashed.map_err(|error| invalid(Reason::ChunkTooLarge, &error.to_string()))
 }
 
-/// The services for one kind of callers, as tonic wants them.
+/// The tonic service for one caller type.
 pub(crate) struct Service<D: Disk>(pub(crate) Arc<Served<D>>, pub(crate) Callers);
 
 impl<D: Disk> Clone for Service<D> {
@@ -270,7 +270,7 @@ impl<D: Disk> ChunkService for Service<D> {
         about(&request, request.get_ref().chunk_ids.len());
         self.0.belongs()?;
         let admitted = self.0.authorizer.admit(&request, &request.get_ref().ticket).await?;
-        // It writes no chunk, but it takes a ticket to write.
+        // A renewal stores no bytes but needs a write ticket.
         admitted.write(0)?;
         let ids = parse_ids(&request.get_ref().chunk_ids, RENEWALS_PER_CALL)?;
         let _room = self.1.room(ids.len().saturating_mul(RENEWAL_BYTES))?;
@@ -322,7 +322,7 @@ impl<D: Disk> SiblingService for Service<D> {
         }
         let view = self.0.cluster.view();
         let sibling = calling_process(&request);
-        // A simulated network says who calls without certificates.
+        // The simulated network identifies callers without certificates.
         #[cfg(test)]
         let sibling = sibling.or_else(|| request.extensions().get());
         let sibling = sibling

@@ -1,12 +1,10 @@
-//! Storage nodes, the members they follow and the users they serve in one thread, over a network and disks
-//! whose faults come from a seed, in a time that passes as fast as there is nothing to do.
+//! Deterministic simulation of storage nodes, members and users on one thread, with seeded network and disk faults and
+//! virtual time.
 //!
-//! What is real: the store with its index (RocksDB on files), the completing loop, comparing, proving and
-//! forgetting, the services with their tickets and receipts, gRPC between all of them, the planner of layouts,
-//! and the state machine by which members answer. What is simulated: the network (`tests/simulation`), the
-//! segments' disk ([`Platter`](crate::store::platter::Platter)), the clock, and how members agree: they
-//! have one log, and each has applied as much of it as it has. That members keep their promises about that
-//! log is what their own simulation shows (`metadata-raft/src/member/tests/simulation.rs`).
+//! Real: the store and its RocksDB index, repair, reconciliation, share proofs, garbage collection, the services with
+//! tickets and receipts, gRPC, the layout planner and the metadata state machine. Simulated: the network
+//! (`tests/simulation`), the segment disk ([`Platter`](crate::store::platter::Platter)), the clock and consensus, which
+//! is one shared log of which each member has applied a prefix. `metadata-raft` has its own simulation of consensus.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -31,7 +29,7 @@ mod users;
 mod world;
 
 thread_local! {
-    /// When the simulation on this thread began, while there is one.
+    /// The start time of the simulation on this thread, if one is running.
     static BEGAN: RefCell<Option<Instant>> = const { RefCell::new(None) };
     /// The node that is being started.
     static STARTING: RefCell<Option<Origin>> = const { RefCell::new(None) };
@@ -42,13 +40,13 @@ pub(crate) fn is_on() -> bool {
     BEGAN.with_borrow(Option::is_some)
 }
 
-/// What a simulated clock says.
+/// The simulated wall clock, if a simulation is running.
 pub(crate) fn unix_ms() -> Option<u64> {
     let began = BEGAN.with_borrow(|began| *began)?;
     Some(START.unix_ms() + u64::try_from(began.elapsed().as_millis()).ok()?)
 }
 
-/// What the writer answers, waited for in its place: no time passes meanwhile.
+/// Spins until the writer thread replies, so that no virtual time passes.
 pub(crate) fn answer_of<T>(mut answer: oneshot::Receiver<T>) -> Option<T> {
     loop {
         match answer.try_recv() {
@@ -59,7 +57,7 @@ pub(crate) fn answer_of<T>(mut answer: oneshot::Receiver<T>) -> Option<T> {
     }
 }
 
-/// A simulated node, as the place that its messages come from.
+/// A simulated host as the source of connections.
 #[derive(Clone)]
 pub(crate) struct Origin {
     net: Arc<Net>,
@@ -78,7 +76,7 @@ impl Origin {
         Self { net: Arc::clone(net), host, alive, channels: Arc::default() }
     }
 
-    /// The channel to whoever has this address.
+    /// The channel to the host at `address`.
     pub(crate) fn channel(&self, address: &str, limit: Duration) -> Channel {
         let mut channels = self.channels.lock();
         let made = channels.entry(address.to_owned()).or_insert_with(|| {

@@ -1,24 +1,21 @@
-//! The store: chunks in append-only segments, written by one thread.
+//! The chunk store: append-only segments, written by one thread with group commit.
 //!
-//! Writers queue up; the thread takes what waits, appends it, syncs once, indexes it, signs one
-//! Merkle root over all of it, and answers everybody with their receipt. **A shard is here from the
-//! moment the sync has returned.** A start reads what segments hold beyond their indexed offset and
-//! goes on after the last good record: the first start and the one after a crash do the same.
+//! The writer takes the queued jobs, appends them, syncs once, indexes them, signs one Merkle root and returns a
+//! receipt to each caller. **A shard is stored once the sync has returned.** Every start, clean or not, replays each
+//! segment from its indexed offset and continues after the last good record.
 //!
-//! A write or sync that failed poisons the store: nobody knows what the disk kept, so it refuses
-//! further writes until it is started again. Reads go on. A disk that is full is no such failure, nor are too
-//! many open files: what cannot be taken for now is refused, nothing is in doubt, and it passes.
+//! A failed write or sync poisons the store: the disk's state is unknown, so writes are rejected until a restart. Reads
+//! continue. A full disk or a lack of file descriptors does not poison it; those writes are rejected until the shortage
+//! ends.
 //!
-//! What is beyond the capacity that the node offers is refused in the same way; room for what is known
-//! here already, good or damaged, has been counted before.
+//! New chunks beyond the capacity are rejected likewise. Stored chunks, good or quarantined, already count towards it.
 //!
-//! A chunk that nothing needs here is forgotten by the writer, between flushes: what it has promised by
-//! then counts, and what comes later is taken as something new.
+//! The writer deletes garbage between flushes, so it honours all earlier leases, and a later put stores the chunk
+//! afresh.
 //!
-//! A shard that cannot be read back as it was written is quarantined: its row stays, with the promise
-//! that was given for it, but it counts as absent and as missing until it is written anew and the new
-//! record has been read back. **Rows are changed by the writer, and quarantined by whoever reads; both
-//! under the lock `quarantines`, so that neither undoes what the other did.**
+//! A shard that fails verification is quarantined. It keeps its row and lease, but counts as absent and missing until a
+//! new record has been written and read back. **The writer changes rows and readers quarantine them, both under the
+//! `quarantines` lock, so neither undoes the other.**
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -50,14 +47,13 @@ use segments::Segments;
 pub(crate) use writer::Taker;
 use writer::{End, Item, Job, Order, Receipts, Task, Writer};
 
-/// What may wait for the disk.
+/// Limit on bytes queued for the writer.
 const QUEUE_BYTES: usize = 32 << 20;
-/// Jobs that may wait, however small.
+/// Limit on queued jobs, however small.
 const QUEUE_JOBS: usize = 4096;
-/// Room that a job takes up beyond its bytes.
+/// Queue overhead charged per item.
 const JOB_BYTES: usize = 256;
 
-/// Why the store did not do what it was asked.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum StoreError {
     #[error("this storage node's disk failed and it takes no writes until it is restarted: {0}")]
@@ -103,7 +99,7 @@ impl From<IndexError> for StoreError {
     }
 }
 
-/// The store. Clones share it.
+/// A handle to the store. Clones share it.
 pub(crate) struct Store<D: Disk> {
     shared: Arc<Shared<D>>,
     orders: mpsc::Sender<Order>,
@@ -126,20 +122,20 @@ struct Shared<D: Disk> {
     index: Index,
     segments: Segments<D::Segment>,
     poison: Mutex<Option<Arc<str>>>,
-    /// Why something was refused last, unless it could be taken since.
+    /// The shortage behind the last rejection, until it ends.
     lacking: Mutex<Option<Shortage>>,
-    /// How many bytes of shards the node may keep.
+    /// The configured limit on shard bytes.
     capacity_bytes: u64,
-    /// How many the volume can hold, as it was said last.
+    /// The volume's capacity as last reported.
     offered: Mutex<Option<u64>>,
     totals: Mutex<Totals>,
-    /// How many shards were found damaged. Whoever changes the row of a shard holds it.
+    /// The number of shards quarantined. This lock must be held to change a shard's row.
     quarantines: Mutex<u64>,
-    /// Reads for others that are under way.
+    /// Foreground reads in flight.
     reading: AtomicUsize,
-    /// Segments before this one are not written to any more, and all that stands in them is indexed.
+    /// Segments with a lower number are sealed and fully indexed.
     sealed_before: AtomicU64,
-    /// What is left of the segment that is written to.
+    /// Free bytes in the active segment.
     tail_bytes: AtomicU64,
 }
 
@@ -148,7 +144,7 @@ impl<D: Disk> Shared<D> {
         self.lacking.lock()
     }
 
-    /// Notes why something is refused, and says it once.
+    /// Records a shortage, logs it once and returns its error.
     fn refuse_for(&self, shortage: Shortage) -> StoreError {
         let error = StoreError::from(shortage);
         if self.lacking().replace(shortage) != Some(shortage) {
@@ -157,13 +153,13 @@ impl<D: Disk> Shared<D> {
         error
     }
 
-    /// There is enough of it again.
+    /// Records that a shortage has ended.
     fn found(&self, shortage: Shortage) {
         self.lacking().take_if(|lacking| *lacking == shortage);
     }
 
-    /// Fails while hardly any more files can be opened: the index opens some at any time, and takes no writes any
-    /// more if it cannot.
+    /// Fails while file descriptors are nearly exhausted. The index may open files at any time, and stops accepting
+    /// writes if it cannot.
     fn spare_files(&self) -> Result<(), StoreError> {
         let is_short = |spare: io::Result<()>| {
             spare.is_err_and(|error| Shortage::of(&error) == Some(Shortage::Files))
@@ -183,22 +179,22 @@ impl<D: Disk> Shared<D> {
     }
 }
 
-/// Who the store belongs to, and signs as.
+/// The node that owns the store and signs its receipts.
 pub(crate) struct Owner {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) signer: Arc<dyn Signer + Send + Sync>,
 }
 
-/// What is known of a segment.
+/// The space usage of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) segment: u64,
-    /// Whether it is not written to any more.
+    /// Whether the segment is closed to further writes.
     pub(crate) is_sealed: bool,
-    /// Of its records.
+    /// Bytes of all records.
     pub(crate) used_bytes: u64,
-    /// Of those that hold good shards.
+    /// Bytes of the records of live shards.
     pub(crate) live_bytes: u64,
 }
 
@@ -208,31 +204,30 @@ impl Usage {
     }
 }
 
-/// What room there is, and for whom.
+/// The space available to writers and to compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Space {
-    /// Whether there will soon be no room for chunks of callers.
+    /// Whether space for ordinary writes will soon run out.
     pub(crate) is_scarce: bool,
-    /// Whether the next segment for them finds none.
+    /// Whether the next segment for ordinary writes does not fit.
     pub(crate) is_tight: bool,
-    /// Of a segment, as they are made now.
+    /// The configured segment size.
     pub(crate) segment_bytes: u64,
-    /// Whether compaction has taken what was kept back for it. Callers then wait until it is there again.
+    /// Whether compaction has used its reserve. New chunks are rejected until it is refilled.
     pub(crate) is_lent: bool,
-    /// What new segments for anybody may take.
+    /// Bytes available to new segments for any writer.
     pub(crate) for_chunks: u64,
-    /// What compaction may write.
+    /// Bytes available to compaction.
     pub(crate) for_compaction: u64,
 }
 
-/// How large things may become.
+/// The store's limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sizes {
-    /// Of the files chunks are kept in.
     pub(crate) segment_bytes: u64,
-    /// For how long a chunk is promised.
+    /// The lease duration.
     pub(crate) hold_ms: u64,
-    /// All chunks together.
+    /// Limit on the total size of all chunks.
     pub(crate) capacity_bytes: u64,
 }
 
@@ -249,8 +244,8 @@ impl<D: Disk> Store<D> {
         Self::open_unless(disk, index, owner, sizes, || false)
     }
 
-    /// Opens the store, unless it is to stop: where the index was lost, all segments are read, which may take many
-    /// minutes. What was read by then need not be read again.
+    /// Opens the store, unless `is_to_stop` interrupts it. Rebuilding a lost index reads every segment and can take
+    /// many minutes; progress is kept.
     pub(crate) fn open_unless(
         disk: D,
         index: Index,
@@ -272,7 +267,7 @@ impl<D: Disk> Store<D> {
         let numbers = whole_segments(&disk, &index, &owner.node)?;
         for number in index.segments()? {
             if numbers.binary_search(&number).is_err() {
-                // None if it was given back and the index has not heard of it.
+                // Zero if compaction removed the segment before the index recorded that.
                 let lost = index.lose(number, 0)?;
                 if lost > 0 {
                     tracing::error!(segment = number, shards = lost, "a segment is missing");
@@ -308,7 +303,7 @@ impl<D: Disk> Store<D> {
             tail_bytes: AtomicU64::new(end.as_ref().map_or(0, End::left_bytes)),
         });
         let (orders, waiting) = mpsc::channel(QUEUE_JOBS);
-        // Assumed until the first flush has looked.
+        // Assume so until the first flush has checked.
         let is_lent = true;
         let writer = Writer { shared: Arc::clone(&shared), owner, hold_ms, end, totals, is_lent };
         let thread =
@@ -317,7 +312,7 @@ impl<D: Disk> Store<D> {
         Ok((Self { shared, orders, room }, thread))
     }
 
-    /// Stores chunks and gives their receipts, in order.
+    /// Stores chunks and returns their receipts, in order.
     pub(crate) async fn put(
         &self,
         chunks: Vec<SealedChunk<Bytes>>,
@@ -328,7 +323,7 @@ impl<D: Disk> Store<D> {
         Ok(receipts.into_iter().flatten().collect())
     }
 
-    /// Keeps chunks longer; none where a chunk is not here.
+    /// Extends the leases of chunks. An absent chunk gets no receipt.
     pub(crate) async fn extend(
         &self,
         chunks: Vec<ChunkId>,
@@ -363,8 +358,7 @@ impl<D: Disk> Store<D> {
         answer_of(answer).await?
     }
 
-    /// Forgets those of the chunks that are surplus and promised until before the time beside each; it
-    /// is durable when this returns. Says how many they were.
+    /// Durably deletes each chunk that is surplus and whose lease ends before the given time. Returns how many.
     pub(crate) async fn forget(&self, chunks: Vec<(ChunkId, LogTime)>) -> Result<u64, StoreError> {
         if let Some(why) = self.poison() {
             return Err(StoreError::Poisoned(why));
@@ -375,8 +369,8 @@ impl<D: Disk> Store<D> {
         answer_of(answer).await?
     }
 
-    /// Writes shards anew for compaction that still stand where they were found, and have to be read back before the
-    /// index points to them.
+    /// Rewrites shards for compaction if they are still at the given location. Each is read back before the index
+    /// points to it.
     pub(crate) async fn relocate(
         &self,
         shards: Vec<(SealedChunk<Bytes>, Location)>,
@@ -385,7 +379,7 @@ impl<D: Disk> Store<D> {
         self.submit(items, LogTime::ZERO, Taker::Compaction).await.map(drop)
     }
 
-    /// Writes anew until when shards are promised.
+    /// Rewrites the lease records of shards.
     pub(crate) async fn repeat_promises(
         &self,
         shards: Vec<ShardKey>,
@@ -395,17 +389,17 @@ impl<D: Disk> Store<D> {
         self.submit(items, LogTime::ZERO, taker).await.map(drop)
     }
 
-    /// Removes a segment in which nothing lies any more that is good.
+    /// Removes a segment that has no live shards.
     pub(crate) async fn give_back(&self, segment: u64) -> Result<(), StoreError> {
         self.have_done(Task::GiveBack(segment)).await
     }
 
-    /// Begins another segment, so that the one that is written to now can be compacted.
+    /// Starts a new segment, so that the active one can be compacted.
     pub(crate) async fn seal(&self) -> Result<(), StoreError> {
         self.have_done(Task::Seal).await
     }
 
-    /// Keeps room back for compaction, if it is time to and there is some.
+    /// Creates or refills the compaction reserve, if it is due and fits.
     pub(crate) async fn keep_back(&self) -> Result<(), StoreError> {
         self.have_done(Task::KeepBack).await
     }
@@ -419,9 +413,9 @@ impl<D: Disk> Store<D> {
         answer_of(answer).await?
     }
 
-    /// How much of each segment is used, and how much of that holds good shards.
+    /// The used and live bytes of each segment.
     pub(crate) fn usage(&self) -> Result<Vec<Usage>, StoreError> {
-        // In this order: what is indexed later lies in later segments, or behind these ends.
+        // Read in this order: shards indexed meanwhile are in later segments or past these offsets.
         let sealed_before = self.shared.sealed_before.load(Ordering::SeqCst);
         let numbers = self.shared.segments.numbers().into_iter();
         let ends = numbers.map(|segment| Ok((segment, self.index().indexed(segment)?)));
@@ -436,12 +430,11 @@ impl<D: Disk> Store<D> {
         Ok(ends.into_iter().map(usage).collect())
     }
 
-    /// What room there is now.
     pub(crate) fn space(&self) -> Result<Space, StoreError> {
         let Shared { disk, segment_bytes, tail_bytes, .. } = &*self.shared;
         let room = disk.room()?;
         let (is_lent, for_chunks) = (room.is_lent(*segment_bytes), room.for_chunks(*segment_bytes));
-        // Nobody else writes there meanwhile.
+        // While the reserve is lent, only compaction writes to the active segment.
         let tail_bytes = if is_lent { tail_bytes.load(Ordering::Relaxed) } else { 0 };
         Ok(Space {
             segment_bytes: *segment_bytes,
@@ -459,29 +452,29 @@ impl<D: Disk> Store<D> {
             || self.space().is_ok_and(|space| space.is_scarce)
     }
 
-    /// How many bytes of shards the node offers to keep: what it may, and the volume can hold.
+    /// The capacity to report: the smaller of the configured limit and what the volume can hold.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let Shared { disk, segment_bytes, segments, offered, capacity_bytes, .. } = &*self.shared;
         let mut offered = offered.lock();
-        // If the disk does not say it, it stays what it was.
+        // Keep the last value if the measurement fails.
         if let Ok(room) = disk.room() {
             *offered = Some(room.offer(segments.bytes(), *segment_bytes, *offered));
         }
         offered.unwrap_or(u64::MAX).min(*capacity_bytes)
     }
 
-    /// Shards that were found damaged since the start.
+    /// The number of shards found corrupt since startup.
     pub(crate) fn corrupt(&self) -> u64 {
         *self.shared.quarantines()
     }
 
-    /// Whether somebody waits for the disk.
+    /// Whether reads or writes are in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.shared.reading.load(Ordering::Relaxed) > 0
             || self.room.available_permits() < QUEUE_BYTES
     }
 
-    /// Whether a good copy of the chunk is here, as far as is known.
+    /// Whether the index has an unquarantined copy of the chunk.
     pub(crate) fn has(&self, id: &ChunkId) -> Result<bool, StoreError> {
         Ok(self.find(&ShardKey::replica(*id))?.is_some())
     }
@@ -494,7 +487,7 @@ impl<D: Disk> Store<D> {
         *self.shared.totals.lock()
     }
 
-    /// Why something was refused last, if it still would be. Nobody may ask for long, and then it has passed.
+    /// The last shortage, if it persists. Checks again, since it may have ended without another write.
     fn shortage(&self) -> Option<StoreError> {
         let lacking = *self.shared.lacking();
         let lacks = match lacking? {
@@ -504,7 +497,7 @@ impl<D: Disk> Store<D> {
         lacking.filter(|_| lacks).map(StoreError::from)
     }
 
-    /// Why the store takes no writes, or not all, for people to read; none if it does.
+    /// A human-readable reason why some or all writes are rejected, if any.
     pub(crate) fn fault(&self) -> Option<String> {
         let poison = self.poison().map(|why| StoreError::Poisoned(why).to_string());
         let shortage = || self.shortage().map(|it| it.to_string());
@@ -512,22 +505,22 @@ impl<D: Disk> Store<D> {
         poison.or_else(shortage).or_else(is_at_capacity)
     }
 
-    /// Whether a new chunk may be refused for its size alone: the largest would be.
+    /// Whether a chunk of the maximum size would exceed the capacity.
     pub(crate) fn is_at_capacity(&self) -> bool {
         let largest = self.totals().bytes.saturating_add(SEALED_BYTES_MAX as u64);
         largest > self.shared.capacity_bytes
     }
 
-    /// Why the store takes no writes at all until it is started again, if it does not.
+    /// Why all writes are rejected until a restart, if they are.
     pub(crate) fn poison(&self) -> Option<Arc<str>> {
         let poison = self.shared.poison.lock().clone();
         poison.or_else(|| self.index().fault().map(Into::into))
     }
 }
 
-/// What the writer answers.
+/// Waits for the writer's reply.
 async fn answer_of<T>(answer: oneshot::Receiver<T>) -> Result<T, StoreError> {
-    // A simulation's time would go on while the writer works.
+    // In a simulation, awaiting would advance virtual time while the writer works.
     #[cfg(test)]
     if crate::simulation::is_on() {
         return crate::simulation::answer_of(answer).ok_or(StoreError::Stopping);
@@ -535,7 +528,7 @@ async fn answer_of<T>(answer: oneshot::Receiver<T>) -> Result<T, StoreError> {
     answer.await.map_err(|_| StoreError::Stopping)
 }
 
-/// Runs what waits for the disk where nothing else waits for it.
+/// Runs blocking I/O on the blocking thread pool.
 pub(crate) async fn off_the_async_threads<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, StoreError> {
@@ -545,10 +538,10 @@ pub(crate) async fn off_the_async_threads<T: Send + 'static>(
         return Ok(work());
     }
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| StoreError::Disk("a read did not end".into()))
+    done.map_err(|_| StoreError::Disk("a blocking read task failed".into()))
 }
 
-/// What was read; none if it is damaged.
+/// Maps a read error caused by corruption to `None`.
 fn unless_damaged(read: io::Result<Vec<u8>>) -> Result<Option<Vec<u8>>, StoreError> {
     match read {
         Ok(bytes) => Ok(Some(bytes)),

@@ -1,4 +1,4 @@
-//! Tests of what a node takes up of what members say, and of what it knows after a restart.
+//! Tests of descriptor and layout verification and persistence.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ fn open(dir: &Path) -> Arc<Cluster> {
     kit::cluster(dir, first())
 }
 
-/// Descriptors 1 to 3; the last one names other administrators, and no node.
+/// Descriptors 1 to 3. The last one lists no nodes.
 fn following() -> Vec<(Descriptor, Bytes)> {
     let one = next_descriptor(&CLUSTER, &first(), |next| next.open_registration = true);
     let two = next_descriptor(&CLUSTER, &one.0, |next| next.nodes.truncate(1));
@@ -34,7 +34,7 @@ fn descriptors_are_taken_up_in_order_and_known_after_a_restart() {
     let signed: Vec<Bytes> = following.iter().map(|(_, signed)| signed.clone()).collect();
     let cluster = open(dir.path());
     assert_eq!(*cluster.view().descriptor, first());
-    // Not without those before.
+    // A gap in the chain is rejected.
     cluster.learn_descriptors(&signed[1..]).unwrap_err();
     assert_eq!(*cluster.view().descriptor, first());
     cluster.learn_descriptors(&signed[..2]).unwrap();
@@ -42,7 +42,7 @@ fn descriptors_are_taken_up_in_order_and_known_after_a_restart() {
     drop(cluster);
     let cluster = open(dir.path());
     assert_eq!(*cluster.view().descriptor, following[1].0);
-    // None goes back.
+    // An older descriptor is rejected.
     cluster.learn_descriptors(&signed[..1]).unwrap_err();
     cluster.learn_descriptors(&signed[2..]).unwrap();
     assert!(!cluster.view().names(NODE));
@@ -50,7 +50,7 @@ fn descriptors_are_taken_up_in_order_and_known_after_a_restart() {
     assert_eq!(*open(dir.path()).view().descriptor, following[2].0);
 }
 
-/// Those before a forged one count, and nothing of it.
+/// Descriptors before the forged one are still applied.
 #[test]
 fn a_descriptor_that_nobody_vouches_for_is_not_taken_up() {
     let dir = tempfile::tempdir().unwrap();
@@ -68,7 +68,7 @@ fn a_descriptor_that_nobody_vouches_for_is_not_taken_up() {
     assert_eq!(*open(dir.path()).view().descriptor, following[0].0);
 }
 
-/// A volume on which something rotted says what comes before it; the rest comes again.
+/// Loading stops before a corrupt file, and the rest is fetched again.
 #[test]
 fn a_stored_descriptor_that_rotted_is_learnt_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -105,13 +105,13 @@ fn a_chunk_belongs_by_any_layout_that_is_not_retired() {
     assert_eq!(cluster.view().layout_version(), 5);
     cluster.learn_layouts(&sign(&new), &[]).unwrap();
     assert!(!gives(NODE) && gives(OTHER));
-    // Members that are behind change nothing.
+    // Stale reports are ignored.
     cluster.learn_layouts(&sign(&new), &[sign(&old)]).unwrap();
     cluster.learn_layouts(&sign(&old), &[]).unwrap();
     assert!(!gives(NODE) && gives(OTHER));
 }
 
-/// Layouts are those of the administrators in force, and former ones are older.
+/// Layouts must be signed by a current administrator, and previous layouts must have lower versions.
 #[test]
 fn a_layout_that_no_administrator_signed_is_not_taken_up() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Tests of which segments are compacted, and that nothing is lost by it.
+//! Tests of segment selection and of crash safety during compaction.
 
 mod full;
 
@@ -22,7 +22,6 @@ use crate::store::platter::{Fault, Platter};
 
 const HOUR: u64 = HOLD_MS;
 const SMALL: u64 = 16 << 10;
-/// More were run while this was written.
 const SEEDS: u64 = 12;
 
 #[test]
@@ -40,7 +39,7 @@ fn segments_are_chosen_by_what_is_dead_in_them_the_emptiest_first() {
         usage(3, 100, 51),
         usage(4, 100, 0),
         usage(5, 0, 0),
-        // This one is written to.
+        // The active segment.
         usage(1000, 100, 0),
     ];
     for (percent, expected) in
@@ -54,7 +53,6 @@ fn segments_are_chosen_by_what_is_dead_in_them_the_emptiest_first() {
     assert_eq!(chosen.len(), SEGMENTS_PER_PASS);
 }
 
-/// What is moved waits for what was moved before it.
 #[test]
 fn nothing_is_moved_faster_than_it_may_be() {
     let pace = Pace { every: Duration::ZERO, dead_percent: 50, bytes_per_second: 1 << 20 };
@@ -69,7 +67,7 @@ fn compactor<D: Disk>(opened: &Opened<D>) -> Compactor<D> {
     Compactor::new(opened.store.clone(), Arc::new(LogClock::new(HOLD_MS)), pace, meters)
 }
 
-/// Compacts until nothing is left to compact. Says how many segments were given back.
+/// Compacts until nothing is eligible, and returns the number of segments removed.
 fn compact<D: Disk>(opened: &Opened<D>) -> Result<u64, StoreError> {
     let compactor = compactor(opened);
     let mut given_back = 0;
@@ -81,7 +79,7 @@ fn compact<D: Disk>(opened: &Opened<D>) -> Result<u64, StoreError> {
     }
 }
 
-/// Forgets chunks, whatever they are promised for.
+/// Deletes chunks regardless of their leases.
 fn forget<D: Disk>(opened: &Opened<D>, chunks: &[SealedChunk<Bytes>]) -> Result<u64, StoreError> {
     opened.store.take_up(&[], &ids(chunks), 1, None)?;
     let end = LogTime::from_unix_ms(u64::MAX);
@@ -93,8 +91,7 @@ fn keep_until<D: Disk>(opened: &Opened<D>, chunk: &SealedChunk<Bytes>) -> LogTim
     location.unwrap().keep_until
 }
 
-/// The same on every kind of disk: room comes back, and what is kept stays readable, also where the
-/// index is lost.
+/// Checks that space is reclaimed and live chunks stay readable, even after the index is lost.
 fn check_room_comes_back<D: Disk>(disk: impl Fn() -> D) {
     let dir = tempfile::tempdir().unwrap();
     let index = dir.path().join("index");
@@ -114,7 +111,7 @@ fn check_room_comes_back<D: Disk>(disk: impl Fn() -> D) {
     let after = disk().segments().unwrap().len();
     assert!(after <= 3, "{after} of {before} segments are left");
     opened.assert_has(&kept);
-    // There is nothing more to do.
+    // A second run finds nothing to compact.
     assert_eq!(compact(&opened).unwrap(), 0);
     opened.close();
     for index_lost in [false, true] {
@@ -168,8 +165,8 @@ impl Bench {
     }
 }
 
-/// Goal: a receipt holds though the segment with the record that says so is given back, and the index
-/// is lost after it. Method: a chunk in a segment that stays, renewed in one that goes.
+/// A chunk's lease is renewed in another segment. It must survive the removal of that segment and the loss of the
+/// index.
 #[test]
 fn a_promise_outlives_the_segment_it_stood_in() {
     let bench = Bench::new();
@@ -179,7 +176,7 @@ fn a_promise_outlives_the_segment_it_stood_in() {
     opened.put(&stays, START).unwrap();
     let mut renewed = Vec::new();
     for (hours, some) in (2..).zip([&stays[..2], &stays[2..4]]) {
-        // In the segment that goes, among what is forgotten.
+        // The renewal lands in the segment to be removed, among garbage.
         opened.put(&goes[renewed.len()..renewed.len() + 2], START).unwrap();
         opened.extend(&ids(some), START.plus_ms(hours * HOUR)).unwrap();
         renewed.extend(some.iter().map(|chunk| (chunk, START.plus_ms(hours * HOUR))));
@@ -200,7 +197,7 @@ fn a_promise_outlives_the_segment_it_stood_in() {
     opened.close();
 }
 
-/// Otherwise compacting would take what rots on the way for good, and remove the good copy.
+/// Otherwise a corrupt write would replace the good copy.
 #[test]
 fn what_is_not_read_back_is_not_moved() {
     let bench = Bench::new();
@@ -219,8 +216,7 @@ fn what_is_not_read_back_is_not_moved() {
     opened.close();
 }
 
-/// Goal: what was changed while it was copied is left as it is. Method: a shard that was moved before,
-/// and one that was forgotten.
+/// A shard that was moved or deleted while it was being copied is left unchanged.
 #[test]
 fn a_shard_is_moved_only_from_where_it_stands() {
     let bench = Bench::new();
@@ -256,14 +252,14 @@ fn while_the_disk_fails_nothing_is_removed() {
     assert_eq!(compact(&opened).unwrap(), 0);
     assert_eq!(bench.segments(), [0, 1]);
     opened.close();
-    // It is done after the next start.
+    // Compaction resumes after a restart.
     let opened = bench.open();
     assert_eq!(compact(&opened).unwrap(), 1);
     opened.assert_has(&chunks[7..]);
     opened.close();
 }
 
-/// Goal: both names of a counter say the same.
+/// The counter and its alias agree.
 #[test]
 fn what_is_written_anew_is_counted() {
     let bench = Bench::new();
@@ -282,8 +278,6 @@ fn what_is_written_anew_is_counted() {
     opened.close();
 }
 
-/// Goal: readers and writers notice nothing of compaction. Method: threads that read, renew and put all
-/// the while.
 #[test]
 fn what_is_kept_is_there_all_the_time() {
     let bench = Bench::new();
@@ -319,13 +313,12 @@ fn what_is_kept_is_there_all_the_time() {
         }
         is_over.store(true, Ordering::Relaxed);
     });
-    assert!(given_back > 20, "{given_back} segments were given back");
+    assert!(given_back > 20, "{given_back} segments were removed");
     opened.close();
 }
 
-/// Goal: nothing acknowledged is ever lost, wherever compaction is interrupted. Method: puts, renewals,
-/// forgetting and compaction on a disk that fails after any number of steps, power failures, and indexes
-/// that are older or gone, against a map of what was acknowledged. A failure names the seed.
+/// Runs random puts, renewals, deletions and compactions with disk faults, power failures and stale or lost indexes,
+/// against a model of the acknowledged writes. A failure names the seed.
 #[test]
 fn nothing_acknowledged_is_lost_wherever_compaction_stops() {
     let mut given_back = 0;
@@ -333,7 +326,7 @@ fn nothing_acknowledged_is_lost_wherever_compaction_stops() {
         let told = std::panic::catch_unwind(|| simulate(seed));
         given_back += told.unwrap_or_else(|_| panic!("seed {seed}"));
     }
-    assert!(given_back > 5 * SEEDS, "{given_back} segments were given back");
+    assert!(given_back > 5 * SEEDS, "{given_back} segments were removed");
 }
 
 fn simulate(seed: u64) -> u64 {
@@ -366,7 +359,7 @@ fn simulate(seed: u64) -> u64 {
             let receipts = match dice.u64(..4) {
                 0 => opened.extend(&ids(&some), now).map(|it| it.into_iter().flatten().collect()),
                 1 => {
-                    // Whether or not it is told, it may be gone.
+                    // The chunks may be deleted even if the call fails.
                     acknowledged.retain(|id, _| some.iter().all(|chunk| chunk.id() != *id));
                     forget(&opened, &some).map(|_| Vec::new())
                 }
@@ -392,12 +385,12 @@ fn simulate(seed: u64) -> u64 {
     given_back
 }
 
-/// The index is as it was, or an older one, or gone.
+/// Randomly keeps the index, rolls it back or deletes it.
 fn lose_index(dice: &mut Rng, index: &Path, older: &Path) {
     match dice.u64(..4) {
         0 => {
-            // No crash brings back one from before; and what was forgotten by then is here again, and
-            // promised again, where that one has read already.
+            // Drop the older index too. No crash could restore it, and the rebuild resurrects deleted chunks in
+            // segments that it has already scanned.
             std::fs::remove_dir_all(index).unwrap();
             let _ = std::fs::remove_dir_all(older);
         }
@@ -420,6 +413,6 @@ fn check(
     for chunk in pool {
         let Some(until) = acknowledged.get(&chunk.id()) else { continue };
         opened.assert_has(std::slice::from_ref(chunk));
-        assert!(keep_until(opened, chunk) >= *until, "a promise is shorter than it was");
+        assert!(keep_until(opened, chunk) >= *until, "a lease was shortened");
     }
 }

@@ -1,5 +1,4 @@
-//! Tests of what is made of a member's rows. Proofs and whole sweeps are tested with whole nodes, in
-//! `run/tests.rs`.
+//! Tests of page validation and merging. Proofs and complete sweeps are tested in `run/tests.rs`.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +26,7 @@ fn answer(rows: &[u8], end: Option<u8>) -> wire::ReadRowsResponse {
     }
 }
 
-/// Otherwise a member could have a node go in circles, or take what it holds for surplus.
+/// Otherwise a member could make a node loop forever or mark needed chunks as surplus.
 #[test]
 fn rows_that_do_not_go_on_from_the_last_answer_are_no_answer() {
     for (rows, end, after, is_good) in [
@@ -58,7 +57,7 @@ fn page(rows: Vec<ChunkId>, end: Option<ChunkId>, position: u64, layout: u64) ->
     Page { rows, end, position, layout }
 }
 
-/// A proof holds for one layout, and for the position of the first answer.
+/// A proof covers one layout and the feed position of the first page.
 #[test]
 fn a_sweep_begins_anew_with_another_layout_and_does_not_go_back() {
     let mut sweep = Sweep::default();
@@ -85,8 +84,7 @@ fn what_is_lacking_is_remembered_up_to_a_bound() {
     assert_eq!((sweep.lacking.len(), sweep.lacks_too_much), (0, true));
 }
 
-/// Goal: rows and index are compared whole, however both are cut into pieces. Method: random rows and
-/// chunks, random answers, and sets that are computed at once.
+/// Compares random rows and chunks, with random page boundaries, against plain set differences.
 #[test]
 fn comparing_finds_all_that_is_missing_surplus_or_needed_no_more() {
     for seed in 1..=40_u64 {
@@ -101,7 +99,7 @@ fn comparing_finds_all_that_is_missing_surplus_or_needed_no_more() {
         opened.put(&held, START).unwrap();
         let set = |chunks: &[_]| -> BTreeSet<ChunkId> { ids(chunks).into_iter().collect() };
         let (held, rows) = (set(&held), set(&rows));
-        // Left over from before; the feed was followed up to 7.
+        // Stale markers from an earlier run. The feed cursor is at 7.
         let absent: Vec<_> = set(&was_missing).difference(&held).copied().collect();
         opened.store.take_up(&absent, &ids(&was_surplus), 1, Some(7)).unwrap();
         let all: Vec<ChunkId> = rows.iter().copied().collect();
@@ -128,7 +126,7 @@ fn comparing_finds_all_that_is_missing_surplus_or_needed_no_more() {
     }
 }
 
-/// Goal: what the feed has named since an answer was made is not forgotten as needed no more.
+/// A page must not cancel the repair of chunks that the feed reported after it.
 #[test]
 fn an_answer_says_nothing_of_rows_that_are_newer() {
     let index = tempfile::tempdir().unwrap();
@@ -145,7 +143,6 @@ fn an_answer_says_nothing_of_rows_that_are_newer() {
     opened.close();
 }
 
-/// A chunk that came is waited for until it was read back.
 #[test]
 fn what_came_and_was_not_read_back_is_lacking() {
     let index = tempfile::tempdir().unwrap();

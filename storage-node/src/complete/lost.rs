@@ -1,26 +1,26 @@
-//! Missing chunks of which every other storage node has said that it has no good copy: nobody can bring them back but
-//! whoever has the file elsewhere.
+//! Tracks lost chunks: missing chunks of which no other storage node has a good replica. Only a copy from outside the
+//! cluster can restore them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use coffer_model::id::{ChunkId, NodeId};
 
-/// Chunks that are watched at a time. The rest has its turn once some of these are back, or needed no more.
+/// Maximum chunks tracked at once. Others are tracked as these are recovered or purged.
 const WATCHED_MAX: usize = 4096;
-/// Chunks that one report names; the next one names those after them.
+/// Chunk IDs per report. The next report continues after them.
 const NAMED_MAX: usize = 64;
 
-/// Who has said of which missing chunk that it is not there.
+/// For each missing chunk, the siblings that reported it absent.
 #[derive(Debug, Default)]
 pub(super) struct Lost {
     absent: BTreeMap<ChunkId, BTreeSet<NodeId>>,
-    /// The last one that a report has named.
+    /// The last chunk ID included in a report.
     named: Option<ChunkId>,
 }
 
 impl Lost {
-    /// A sibling has none of these.
+    /// Records that `sibling` has none of `chunks`.
     pub(super) fn note(&mut self, sibling: NodeId, chunks: &[ChunkId]) {
         for chunk in chunks {
             if self.absent.len() < WATCHED_MAX || self.absent.contains_key(chunk) {
@@ -29,12 +29,13 @@ impl Lost {
         }
     }
 
-    /// Leaves out what is not missing any more.
+    /// Drops chunks that are not missing any more.
     pub(super) fn retain(&mut self, mut is_missing: impl FnMut(&ChunkId) -> bool) {
         self.absent.retain(|chunk, _| is_missing(chunk));
     }
 
-    /// How many chunks none of the siblings has, and the next few of them by id. One that is silent now may have them.
+    /// The number of chunks that every sibling reported absent, and the next batch of their IDs. An unreachable sibling
+    /// may still have a chunk.
     pub(super) fn count(&mut self, siblings: &BTreeSet<NodeId>) -> (u64, Vec<ChunkId>) {
         let is_lost =
             |absent: &BTreeSet<NodeId>| !siblings.is_empty() && siblings.is_subset(absent);

@@ -1,4 +1,4 @@
-//! Which node is asked for which chunk, decided without asking anybody.
+//! Repair planning: chooses which sibling to fetch each missing chunk from. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,15 @@ use coffer_model::layout::Layout;
 
 use super::{HOLDERS_COUNTED_MAX, PULLS_PER_CALL, Sibling, is_there};
 
-/// What one round asks for.
+/// The pulls of one round.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) asked: BTreeMap<NodeId, Vec<ChunkId>>,
-    /// The first chunk whose sibling is asked for enough already: the next round begins with it.
+    /// The first chunk that did not fit in its sibling's batch. The next round starts with it.
     pub(super) rest: Option<ChunkId>,
 }
 
-/// Whom to ask for which missing chunks: each chunk of one node that is there, and no more of one
-/// sibling than it can answer at once.
+/// Assigns each missing chunk to one reachable sibling, with at most `PULLS_PER_CALL` per sibling.
 pub(super) fn plan(
     layouts: &[Layout],
     node: NodeId,
@@ -36,9 +35,9 @@ pub(super) fn plan(
     Plan { asked, rest: None }
 }
 
-/// Whom to ask for a chunk in a pass: each pass asks the next one, for the one asked before may lack
-/// it as well. First come those to whom the layout in force gives it, then those of the former ones,
-/// and then one of all others, in turns. Chunks spread over the holders by their ids, which are hashes.
+/// Chooses the source of a chunk. Each pass tries the next candidate, since the last one may lack the chunk too:
+/// current holders, then previous holders, then one of the remaining nodes in rotation. The chunk ID, a hash, spreads
+/// the load over the holders.
 pub(super) fn whom_to_ask(
     layouts: &[Layout],
     node: NodeId,
@@ -67,7 +66,7 @@ pub(super) fn whom_to_ask(
     Some(holders.get(turn).copied().unwrap_or_else(other))
 }
 
-/// How many other nodes that hold the chunk by any layout are there; more than is counted is as good.
+/// The number of reachable siblings that hold the chunk under any layout, capped at `HOLDERS_COUNTED_MAX`.
 pub(super) fn live_holders(
     layouts: &[Layout],
     node: NodeId,

@@ -1,4 +1,4 @@
-//! Tests of what is asked of whom. The loop itself is tested with whole nodes, in `run/tests.rs`.
+//! Tests of repair planning. The worker is tested with real nodes in `run/tests.rs`.
 
 use std::collections::BTreeSet;
 
@@ -37,14 +37,13 @@ fn missing_chunks_are_asked_of_siblings_that_are_there_and_evenly() {
     assert_eq!(asked, BTreeMap::from([(node(3), missing[..PULLS_PER_CALL].to_vec())]));
     assert_eq!(rest, Some(missing[PULLS_PER_CALL]), "the next round begins with it");
 
-    // Nobody asks themselves, and nobody is asked where nobody is.
+    // Without a reachable sibling the plan is empty. A node never pulls from itself.
     let nobody = Plan { asked: BTreeMap::new(), rest: None };
     assert_eq!(plan(&layout(), node(1), &siblings([false, false]), &missing, 0), nobody);
     assert_eq!(plan(&layout(), node(1), &BTreeMap::new(), &missing, 0), nobody);
 }
 
-/// Otherwise two nodes that both lack a chunk could ask each other for ever, beside a third that has
-/// it.
+/// Otherwise two nodes that lack a chunk could query each other forever while a third has it.
 #[test]
 fn each_pass_asks_another_holder_for_the_same_chunk() {
     for chunk in missing(9) {
@@ -57,7 +56,7 @@ fn each_pass_asks_another_holder_for_the_same_chunk() {
     }
 }
 
-/// Chunks that nobody has must not keep those behind them from being asked for.
+/// Unavailable chunks must not starve the chunks after them.
 #[test]
 fn rounds_go_through_all_that_is_missing() {
     let all = missing(250);
@@ -73,14 +72,12 @@ fn rounds_go_through_all_that_is_missing() {
     assert_eq!(rounds, all);
 }
 
-/// All nodes of `numbers`, and whether they are there.
+/// Reachable siblings with these numbers.
 fn there(numbers: &[u8]) -> BTreeMap<NodeId, Sibling> {
     let sibling = Sibling { address: "127.0.0.1:1".to_owned(), reachable: true };
     numbers.iter().map(|number| (node(*number), sibling.clone())).collect()
 }
 
-/// Goal: a chunk is looked for where it most likely is, and in the end everywhere. Method: a layout and
-/// two former ones, and nodes that none of them names.
 #[test]
 fn holders_are_asked_first_then_former_ones_and_then_all_others_in_turns() {
     let layouts = [
@@ -100,7 +97,7 @@ fn holders_are_asked_first_then_former_ones_and_then_all_others_in_turns() {
             others.insert(cycle[4]);
         }
         assert_eq!(others, BTreeSet::from([node(6), node(7), node(8)]));
-        // Where no holder is there, others are asked at once.
+        // If no holder is reachable, other nodes are tried at once.
         let asked = |pass| whom_to_ask(&layouts, node(1), &there(&[1, 6, 7]), &chunk, pass);
         assert_ne!(asked(0), asked(1));
         let siblings = there(&[1]);
@@ -120,7 +117,6 @@ fn live_holders_are_those_of_all_layouts_but_this_node() {
     }
 }
 
-/// Goal: what is in the greatest danger comes first. Method: the turns of two passes.
 #[test]
 fn those_with_the_fewest_live_holders_have_the_first_turn() {
     let chunk = missing(1)[0];

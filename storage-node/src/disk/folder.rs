@@ -1,9 +1,9 @@
-//! Segments as files in a folder, and what is kept back for compaction beside them.
+//! The file system implementation of `Disk`: segment files and the compaction reserve in one directory.
 //!
 //! ```text
 //! segments/0000000000000007.seg    a segment
-//!          unfinished              one that is being made
-//!          reserve                 room that only compaction may take
+//!          unfinished              a segment being created
+//!          reserve                 space that only compaction may use
 //! ```
 
 use std::ffi::OsStr;
@@ -20,25 +20,23 @@ use rustix::io::{Errno, retry_on_intr};
 
 use super::{Disk, Room, Segment, share_of_files};
 
-/// A segment that is being made; a crash can leave it behind.
+/// A segment being created. A crash can leave it behind.
 const UNFINISHED: &str = "unfinished";
-/// What is kept back for compaction. It is empty while compaction has taken it.
+/// The compaction reserve. It is empty while lent.
 const RESERVE: &str = "reserve";
-/// How many segments of one number are set aside; each of them takes up room until somebody has looked
-/// at it.
+/// Maximum damaged files kept per segment number. Each uses space until an operator removes it.
 const ASIDE_MAX: u32 = 16;
-/// Segments that are kept open: more of them are opened anew for each read, which costs next to nothing beside
-/// the read itself.
+/// Maximum cached open segments. Others are opened per read, which is cheap compared with the read.
 const OPEN_SEGMENTS_MAX: usize = 512;
-/// Files that have to be left to open before anything is written: a segment, and what the index may want.
+/// File descriptors that must be available before a write: for a segment and for the index.
 const SPARE_FILES: usize = 8;
-/// Blocks in which the system counts what a file takes up.
+/// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
-/// Pieces of one call: what the system takes at once (IOV_MAX).
+/// Maximum buffers per vectored write (`IOV_MAX`).
 const PIECES_PER_WRITE: usize = 1024;
 
-/// Writes all of `slices`, however little the system takes at a time. None of them is empty.
+/// Writes all of `slices`, retrying partial writes. No slice may be empty.
 fn write_all_vectored(file: &mut impl Write, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
     while !slices.is_empty() {
         match file.write_vectored(slices) {
@@ -51,17 +49,16 @@ fn write_all_vectored(file: &mut impl Write, mut slices: &mut [IoSlice<'_>]) -> 
     Ok(())
 }
 
-/// The folder.
 pub(crate) struct Folder {
     path: PathBuf,
-    /// Open, so that names can be made durable where no more files can be opened.
+    /// Kept open so that the directory can be synced when file descriptors run out.
     directory: File,
 }
 
 impl Folder {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         create_private_dir(path)?;
-        // It may have all the room that is left, and nothing in it counts.
+        // A leftover holds no data and may occupy the last free space.
         match std::fs::remove_file(path.join(UNFINISHED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
@@ -87,7 +84,7 @@ fn free_bytes(volume: &StatVfs) -> u64 {
     volume.f_bavail.saturating_mul(volume.f_frsize)
 }
 
-/// Opens a file whose room is counted on, and makes it so long. What stands in it stays.
+/// Opens or creates a file and preallocates it to `bytes`, keeping existing content.
 fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(PRIVATE_FILE);
@@ -99,16 +96,16 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
     if bytes == 0 {
         return Ok(file);
     }
-    // The system would take all there is before it says that this is not enough.
+    // Check first: `fallocate` would consume all free space before failing.
     if bytes.saturating_sub(former) > free_bytes(&fstatvfs(&file)?) {
         return Err(io::ErrorKind::StorageFull.into());
     }
     match retry_on_intr(|| fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
         Ok(()) => {}
-        // Not every file system reserves space; then the file is sparse.
+        // Fall back to a sparse file where preallocation is unsupported.
         Err(Errno::OPNOTSUPP) => file.set_len(bytes)?,
         Err(error) => {
-            // The first error is the one worth telling.
+            // Best-effort rollback; report the original error.
             let _ = file.set_len(former.min(bytes));
             return Err(error.into());
         }
@@ -117,7 +114,7 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
 }
 
 fn make(path: &Path, bytes: u64, header: &[u8]) -> io::Result<File> {
-    // Whatever is there already is what was kept back, or was to become a segment: zeros behind a header.
+    // An existing file is the lent reserve or an unfinished segment, so it has only zeros after the header.
     let file = allocate(path, bytes)?;
     file.write_all_at(header, 0)?;
     file.sync_all()?;
@@ -142,12 +139,12 @@ impl Disk for Folder {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let made = make(&unfinished, bytes, header).and_then(|file| {
-            // The name is the commit point: whatever has it is whole.
+            // The rename is the commit point: a file with a segment name is complete.
             std::fs::rename(&unfinished, path)?;
             Ok(file)
         });
         if made.is_err() {
-            // Best effort, to give the room back; the first error is the one worth telling.
+            // Best-effort cleanup; report the original error.
             let _ = std::fs::remove_file(&unfinished);
         }
         let file = made?;
@@ -161,7 +158,7 @@ impl Disk for Folder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             other => Some(other?),
         };
-        // Where the file system reserves no space, the reserve is a part of what seems to be free.
+        // Without preallocation the reserve is sparse, so subtract it from the free space.
         let promised_bytes = reserve.as_ref().map_or(0, |reserve| {
             reserve.len().saturating_sub(reserve.blocks().saturating_mul(BLOCK_BYTES))
         });
@@ -212,7 +209,7 @@ impl Disk for Folder {
 
     fn remove(&self, number: u64) -> io::Result<()> {
         match std::fs::remove_file(self.path(number)) {
-            // It was removed before, and that was reported as failed.
+            // An earlier removal succeeded but was reported as failed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }
@@ -227,7 +224,7 @@ impl Segment for File {
 
     fn write_pieces(&self, offset: u64, pieces: &[Bytes]) -> io::Result<()> {
         let mut file = self;
-        // The place in the file is used by nothing else: reads and single writes say where they are.
+        // Nothing else uses the file position: other reads and writes are positional.
         file.seek(SeekFrom::Start(offset))?;
         for pieces in pieces.chunks(PIECES_PER_WRITE) {
             let mut slices: Vec<IoSlice> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
@@ -243,8 +240,7 @@ impl Segment for File {
     }
 
     fn uncache(&self, offset: u64, length: u64) {
-        // Advice: where it is not taken, the next read is answered from memory, and is as good as any
-        // other read.
+        // Only advice: if it is ignored, the next read is served from the cache.
         let _ = fadvise(self, offset, NonZeroU64::new(length), Advice::DontNeed);
     }
 

@@ -1,39 +1,36 @@
-//! Whom the room of a volume is for. Values to values.
+//! Disk space accounting: divides a volume between writers and compaction. No I/O.
 //!
-//! Segments are only appended to, so compaction writes what is good elsewhere before it gives room back. It has to
-//! find room where nobody else does, or a full disk would stay full whatever is deleted. So a part of the volume is
-//! its **reserve**. That is a file: what else stands on the volume could take free room.
+//! Segments are append-only, so compaction must write live data before it frees space. Unless it can write when others
+//! cannot, a full disk stays full whatever is deleted. Part of the volume is therefore a **reserve**, held as a file so
+//! that other processes cannot use it.
 
-/// What stays free beside a new segment. The index stands on the same volume: without room it fails, and does not
-/// open again, and then nothing can be read either.
+/// Space left free beside a new segment. The index shares the volume; without space it fails and cannot reopen, which
+/// blocks reads too.
 pub(crate) const SPARE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 64 << 20 };
-/// What compaction leaves of that where there is no reserve: on a small volume, on one that was full before this
-/// software kept any, and where others have taken the room in which it was to be made anew.
+/// Space that compaction leaves free when there is no reserve: on a small volume, on one filled by an earlier release,
+/// or when other processes took the space.
 const SPARE_BYTES_LEAST: u64 = SPARE_BYTES / 2;
-/// The reserve is one segment: so much is written anew at most until one is given back. But of a small volume it is
-/// no more than this part of what is left beside the first segment.
+/// The reserve is one segment, the most that is rewritten before one is freed. On a small volume it is at most 1/n of
+/// the space beyond the first segment.
 const RESERVE_PART: u64 = 8;
-/// Room is scarce when fewer than so many segments find some. Then the reserve is made: before that nobody is in want
-/// of it.
+/// Space is scarce when fewer than this many segments fit. The reserve is created only then.
 const SCARCE_SEGMENTS: u64 = 16;
-/// What is offered goes in steps of this part of the volume, for each change is told to the whole cluster.
+/// The reported capacity changes in steps of 1/n of the volume, because each change is replicated.
 const OFFER_STEPS: u64 = 128;
-/// This part of segments is headers of records, and ends into which no other record fits.
+/// 1/n of a segment goes to record headers and the unusable tail.
 const OVERHEAD_PART: u64 = 32;
 
-/// The room of a volume.
+/// A measurement of a volume's space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Room {
-    /// Of the whole volume.
     pub(crate) volume_bytes: u64,
-    /// What anybody may take.
     pub(crate) free_bytes: u64,
-    /// What is kept back for compaction; none if nothing ever was.
+    /// The size of the compaction reserve; `None` if it was never created.
     pub(crate) reserve_bytes: Option<u64>,
 }
 
 impl Room {
-    /// How large the reserve should be.
+    /// The target size of the reserve.
     pub(crate) fn reserve_wanted(&self, segment_bytes: u64) -> u64 {
         let beside = self.volume_bytes.saturating_sub(SPARE_BYTES + segment_bytes);
         segment_bytes.min(beside / RESERVE_PART)
@@ -43,40 +40,40 @@ impl Room {
         self.reserve_wanted(segment_bytes).saturating_sub(self.reserve_bytes.unwrap_or(0))
     }
 
-    /// Whether there will soon be no room for chunks.
+    /// Whether space for chunks will soon run out.
     pub(crate) fn is_scarce(&self, segment_bytes: u64) -> bool {
         self.for_chunks(segment_bytes) < segment_bytes.saturating_mul(SCARCE_SEGMENTS)
     }
 
-    /// Whether the reserve is to be made, or made anew, and can be.
+    /// Whether the reserve is due to be created or refilled, and fits.
     pub(crate) fn can_keep_back(&self, segment_bytes: u64) -> bool {
         let lacking = self.reserve_lacking(segment_bytes);
         let is_lent = self.is_lent(segment_bytes);
-        // Compaction cannot go on without it, and is what makes room for everybody.
+        // Refilling a lent reserve takes priority, because compaction needs it to free space.
         let spare_bytes = if is_lent { SPARE_BYTES_LEAST } else { SPARE_BYTES };
         let is_due = lacking > 0 && (is_lent || self.is_scarce(segment_bytes));
         is_due && self.free_bytes >= lacking.saturating_add(spare_bytes)
     }
 
-    /// Whether compaction has taken the reserve and not given it back yet. Until then, what is free in segments is
-    /// for compaction too.
+    /// Whether compaction has used the reserve and not yet refilled it. Until then, free space in segments belongs to
+    /// compaction too.
     pub(crate) fn is_lent(&self, segment_bytes: u64) -> bool {
         self.reserve_bytes.is_some() && self.reserve_lacking(segment_bytes) > 0
     }
 
-    /// What new segments may take that are for chunks of callers.
+    /// Bytes available to new segments for ordinary writes.
     pub(crate) fn for_chunks(&self, segment_bytes: u64) -> u64 {
         self.free_bytes.saturating_sub(SPARE_BYTES + self.reserve_lacking(segment_bytes))
     }
 
-    /// What new segments may take into which compaction writes.
+    /// Bytes available to new segments for compaction.
     pub(crate) fn for_compaction(&self) -> u64 {
         let free = self.free_bytes.saturating_sub(SPARE_BYTES_LEAST);
         free.saturating_add(self.reserve_bytes.unwrap_or(0))
     }
 
-    /// How many bytes of chunks the volume can hold, if there are segments of `segments_bytes` and `offered` was said
-    /// before. Less is said at once, and more only if it is clearly more.
+    /// The chunk capacity to report, given the size of the existing segments and the last `offered` value. Decreases
+    /// apply at once; increases only from two steps.
     pub(crate) fn offer(
         &self,
         segments_bytes: u64,
@@ -99,7 +96,7 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
-    /// Constants are smaller in tests; all of this is in proportion.
+    /// Sizes are scaled down in tests.
     const SEGMENT: u64 = SPARE_BYTES;
 
     fn room(volume: u64, free: u64, reserve: Option<u64>) -> Room {
@@ -113,7 +110,7 @@ mod tests {
             (1000, SEGMENT),
             (10, SEGMENT),
             (6, SEGMENT / 2),
-            // One segment finds room, and takes all of it.
+            // One segment fits and uses all the space.
             (2, 0),
             (1, 0),
         ] {
@@ -125,10 +122,10 @@ mod tests {
     #[test]
     fn the_reserve_is_made_before_it_is_needed_and_never_of_the_last_room() {
         for (free, reserve, expected) in [
-            // There is plenty of room.
+            // Space is plentiful.
             (900, None, false),
             (900, Some(1), false),
-            // It was taken, and is made anew.
+            // A lent reserve is refilled.
             (900, Some(0), true),
             (10, None, true),
             (10, Some(1), false),
@@ -156,7 +153,7 @@ mod tests {
         }
     }
 
-    /// Goal: neither what the node itself writes nor a little that others write has all members note another number.
+    /// Neither the node's own writes nor small writes by other processes should cause a new capacity to be replicated.
     #[test]
     fn an_offer_is_what_the_volume_holds_and_changes_seldom() {
         let volume = |free_bytes, reserve_bytes| Room {
@@ -168,10 +165,10 @@ mod tests {
         let empty = volume(12_800 * MIB, segment).offer(0, segment, None);
         assert!(empty > 12_200 * MIB && empty < 12_800 * MIB, "{empty}");
         assert_eq!(empty % step, 0);
-        // Its own segments take what they were offered to hold.
+        // The node's own segments do not reduce its capacity.
         let half = volume(6400 * MIB, segment).offer(6400 * MIB, segment, Some(empty));
         assert_eq!(half, empty);
-        // Others take some: less at once, and more only after a while.
+        // Other processes use space: the capacity drops at once and recovers with hysteresis.
         let less = volume(6250 * MIB, segment).offer(6400 * MIB, segment, Some(empty));
         assert!(less < empty);
         let back = volume(6400 * MIB, segment).offer(6400 * MIB, segment, Some(less));

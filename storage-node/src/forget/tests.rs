@@ -1,5 +1,4 @@
-//! Tests of what is made of members' releases. That nothing promised is forgotten is tested in
-//! `store/tests/forgetting.rs`, forgetting by whole nodes in `run/tests.rs`.
+//! Tests of release verification and quorums. Deletion is tested in `store/tests` and `run/tests.rs`.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;
@@ -25,8 +24,7 @@ fn release(number: u8, seconds: u64, chunks: &[u8]) -> Release {
     }
 }
 
-/// Goal: half of the members, however late they are, make nobody forget, and those that are ahead of
-/// the others do not count for these.
+/// Half of the members cannot release a chunk, and a minority's later log time does not count.
 #[test]
 fn a_chunk_is_released_by_more_than_half_at_the_time_that_more_than_half_have_reached() {
     let at = |seconds: u64| START.plus_ms(seconds * 1000);
@@ -48,7 +46,7 @@ fn a_chunk_is_released_by_more_than_half_at_the_time_that_more_than_half_have_re
             vec![release(1, 5, &[2]), release(2, 6, &[2]), release(3, 7, &[2])],
             vec![(id(2), at(5))],
         ),
-        // What was not asked about does not count.
+        // Chunks that were not requested are ignored.
         (1, vec![release(1, 5, &[3])], vec![]),
         (3, vec![], vec![]),
     ] {

@@ -1,5 +1,4 @@
-//! What answers about the log mean. Whole nodes meet members that went back in `run/tests.rs`, and with faults of all
-//! kinds in the simulation.
+//! Tests of rollback detection. `run/tests.rs` and the simulation test it with real nodes.
 
 use super::*;
 use crate::kit::{START, chunk, open};
@@ -36,8 +35,8 @@ fn answer(newest: Mark, other_log: bool) -> wire::ReportNodeResponse {
     }
 }
 
-/// Goal: a member that is behind for a moment calls nobody, and one that stays so does; nothing is forgotten from the
-/// first doubt on, and the mark stays over restarts until it is confirmed.
+/// Garbage collection stops at the first mismatch, but only a lasting one raises the alert. The mark survives restarts
+/// until it is confirmed.
 #[tokio::test(start_paused = true)]
 async fn a_shorter_log_is_an_alarm_only_if_it_stays_so() {
     let index = tempfile::tempdir().unwrap();
@@ -60,19 +59,19 @@ async fn a_shorter_log_is_an_alarm_only_if_it_stays_so() {
 
     let history = History::open(store.index()).unwrap();
     assert_eq!(history.mark(), Some(mark(21, 1).into()));
-    // The other log has grown past the mark meanwhile.
+    // The other log has grown past the mark.
     history.learn(&answer(mark(90, 2), true), store).await.unwrap();
     assert_eq!((history.may_forget(), history.is_other()), (false, true));
-    // A member of a former release says nothing of it.
+    // A member of an earlier release returns no mark.
     history.learn(&wire::ReportNodeResponse::default(), store).await.unwrap();
     assert!(history.is_other());
     history.learn(&answer(mark(22, 1), false), store).await.unwrap();
     assert_eq!((history.may_forget(), history.is_other()), (true, false));
-    assert!(turn > 0 && history.turn() > 1, "all is compared anew, with either log");
+    assert!(turn > 0 && history.turn() > 1, "each log change restarts reconciliation");
     opened.close();
 }
 
-/// Whoever begins anew on purpose, with nodes that hold nothing, is not in the way of anything.
+/// Empty nodes must not obstruct a deliberate new bootstrap.
 #[tokio::test]
 async fn a_node_without_chunks_follows_whatever_log_there_is() {
     let index = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The page docs/formats/segments.md is what is written and read.
+//! Checks the encoding against docs/formats/segments.md.
 
 use super::*;
 
@@ -22,7 +22,7 @@ fn extension() -> Record {
     Record { kind: Kind::Extension, keep_until, ..shard() }
 }
 
-/// Hexadecimal lines as the page sets them.
+/// Formats bytes as hexadecimal lines, as in the specification.
 fn lines(bytes: &[u8]) -> String {
     let line = |bytes: &[u8]| {
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -68,7 +68,7 @@ fn a_flipped_bit_anywhere_makes_it_no_header() {
     }
 }
 
-/// Taken for the end of the segment, such a record would be written over.
+/// If treated as the end of the segment, such a record would be overwritten.
 #[test]
 fn a_whole_header_that_is_not_understood_is_an_error() {
     let too_long = u8::try_from((SEALED_BYTES_MAX + 1) >> 16).unwrap() + 1;
@@ -81,7 +81,7 @@ fn a_whole_header_that_is_not_understood_is_an_error() {
     }
 }
 
-/// What is set aside is damaged; what is somebody else's is left alone.
+/// Recovery moves damaged segments aside, but leaves foreign ones untouched.
 #[test]
 fn a_header_is_ours_foreign_or_damaged() {
     let (node, other) = (NodeId::from_bytes([2; 16]), NodeId::from_bytes([3; 16]));

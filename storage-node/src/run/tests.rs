@@ -1,4 +1,4 @@
-//! Whole nodes over TLS, with a metadata member that says what a test tells it to.
+//! Tests of real nodes over TLS, against a fake metadata member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,10 +43,10 @@ use super::*;
 use crate::clock::{HOLD_MS, now_unix_ms};
 use crate::kit::{self, Key, START, administrator, chunk, ids};
 
-/// Long enough for anything that is not stuck.
+/// A timeout that only a hung test reaches.
 const LONG: Duration = Duration::from_secs(60);
 const MEMBER: MemberId = MemberId::from_u64(7);
-/// A node of the descriptor that the layout gives nothing.
+/// A node that is in the descriptor but not in the layout.
 const SPARE: usize = 3;
 
 fn member() -> Key {
@@ -57,54 +57,52 @@ fn session() -> Key {
     Key::of(0x5e)
 }
 
-/// Opens a node that nobody stops meanwhile.
 fn open(config: Config) -> Result<Node, Error> {
     Node::open(config, || false).map(|node| node.unwrap())
 }
 
-/// A member that keeps the last report of each node, has rows, and changes the cluster as a test tells
-/// it to.
+/// A fake member that records each node's last report, serves the feed, and lets tests change the cluster.
 struct Members {
     cluster: ClusterId,
     world: Mutex<World>,
     reports: Mutex<BTreeMap<NodeId, wire::ReportNodeRequest>>,
     addresses: Mutex<BTreeMap<NodeId, String>>,
-    /// The highest number of a report of each node: none with a lower one is taken.
+    /// The highest report number of each node. Lower ones are rejected.
     numbers: Mutex<BTreeMap<NodeId, u64>>,
-    /// Ids of those who said that they are there.
+    /// The IDs of nodes that sent a heartbeat.
     greeted: Mutex<BTreeSet<[u8; 16]>>,
-    /// Nodes that have asked for rows since they were started: they know the time and the layout.
+    /// Nodes that have read the feed since they started, and so know log time and the layout.
     followed: Mutex<BTreeSet<NodeId>>,
-    /// Up to where each of them has asked for rows.
+    /// Each node's feed cursor.
     positions: Mutex<BTreeMap<NodeId, u64>>,
-    /// How many answers there were to nodes that compare.
+    /// The number of `ReadRows` responses.
     reads: AtomicU64,
-    /// Chunks that commits have named, in order: the first one is at position 1.
+    /// Committed chunks in order, starting at position 1.
     feed: Mutex<Vec<ChunkId>>,
 }
 
-/// What the members have agreed upon.
+/// The fake replicated state.
 struct World {
     time: LogTime,
     descriptor: Descriptor,
-    /// Those after the first one.
+    /// The descriptors after the first.
     next_descriptors: Vec<Bytes>,
-    /// The one in force, and those that are not retired.
+    /// The current layout, then those that are not retired.
     layouts: Vec<Layout>,
-    /// Chunks whose rows are gone.
+    /// Chunks whose rows were purged.
     purged: BTreeSet<ChunkId>,
     /// Whether `ReadRows` and `ProveShare` fail.
     is_away: bool,
     proofs: Vec<ShareProof>,
-    /// Chunks that a node was given leave to forget.
+    /// Chunks released for deletion.
     released: BTreeSet<ChunkId>,
-    /// Nodes that are told that they are none of the cluster's.
+    /// Nodes that are rejected as not in the descriptor.
     disowned: BTreeSet<NodeId>,
     /// Keys of sessions that were closed.
     closed: BTreeSet<Bytes>,
-    /// Tickets that expire then or before do not count any more.
+    /// Tickets that expire at or before this time are revoked.
     void_until_ms: u64,
-    /// The leaves of the log; none: the member is of a release that says nothing of it.
+    /// The leaves of the log. Empty simulates a release without marks.
     log: Vec<[u8; 32]>,
 }
 
@@ -115,7 +113,7 @@ impl World {
         Some(wire::LogMark { sequence: self.log.len() as u64 - 1, leaf })
     }
 
-    /// Whether the log does not have an entry.
+    /// Whether the log lacks the entry `mark`.
     fn is_other(&self, mark: &wire::LogMark) -> bool {
         let leaf = self.log.get(usize::try_from(mark.sequence).unwrap());
         !self.log.is_empty() && leaf.is_none_or(|leaf| leaf[..] != mark.leaf[..])
@@ -146,7 +144,7 @@ impl Members {
             .collect()
     }
 
-    /// Whether nothing needs the chunk at the node, as docs/formats/layout.md says it.
+    /// Whether the node may delete the chunk, according to docs/formats/layout.md.
     fn releases(&self, node: NodeId, chunk: &ChunkId, world: &World) -> bool {
         let position = self.feed().iter().position(|it| it == chunk);
         let Some(position) = position.filter(|_| !world.purged.contains(chunk)) else {
@@ -221,7 +219,7 @@ impl MemberService for MemberServer {
             layout: layouts.next().unwrap(),
             former_layouts: layouts.collect(),
             nodes: self.0.addresses.lock().iter().map(address).collect(),
-            // One at a time.
+            // One descriptor per response.
             descriptors: world.next_descriptors.iter().skip(known).take(1).cloned().collect(),
             mark: world.mark(),
             other_log,
@@ -235,14 +233,14 @@ impl MemberService for MemberServer {
         let request = request.into_inner();
         let node = NodeId::try_from(request.node_id.as_ref()).unwrap();
         self.0.followed.lock().insert(node);
-        // Who asks for sessions only wants no rows.
+        // Session checks do not move the cursor.
         if request.after < u64::MAX {
             self.0.positions.lock().insert(node, request.after);
         }
         let world = self.0.world();
         let rows = self.0.rows(node, &world);
         let feed = self.0.feed();
-        // A few rows at a time, so that there is more than one answer.
+        // Small pages exercise pagination.
         let after = feed.len().min(usize::try_from(request.after).unwrap_or(usize::MAX));
         let next = feed.len().min(after + 3);
         let own = feed[after..next].iter().filter(|chunk| rows.contains_key(chunk));
@@ -276,7 +274,7 @@ impl MemberService for MemberServer {
         let rows = self.0.rows(NodeId::try_from(request.node_id.as_ref()).unwrap(), &world);
         let after = ChunkId::try_from(request.after_chunk.as_ref()).ok();
         let behind = rows.keys().filter(|chunk| after.is_none_or(|after| **chunk > after));
-        // A few rows at a time, so that there is more than one answer.
+        // Small pages exercise pagination.
         let own: Vec<ChunkId> = behind.take(3).copied().collect();
         let last = own.get(2).map(|last| Bytes::copy_from_slice(last.as_bytes()));
         Ok(Response::new(wire::ReadRowsResponse {
@@ -415,7 +413,7 @@ impl MemberService for MemberServer {
     }
 }
 
-/// A sibling that answers with something else than what it is asked for.
+/// A sibling that returns corrupt chunks.
 #[derive(Clone, Default)]
 struct Liar(Arc<Mutex<BTreeSet<ChunkId>>>);
 
@@ -435,14 +433,13 @@ impl SiblingService for Liar {
         let asked = request.into_inner().chunk_ids;
         let mut seen = self.0.lock();
         seen.extend(asked.iter().map(|id| ChunkId::try_from(id.as_ref()).unwrap()));
-        // More answers than questions, too.
+        // Also return more chunks than requested.
         let chunks = vec![Bytes::from_static(b"something else"); asked.len() + 1];
         Ok(Response::new(wire::PullChunksResponse { chunks }))
     }
 }
 
-/// A cluster of one member that plays a group, and up to four nodes; the layout gives everything to
-/// the first three.
+/// One fake member and up to four nodes. The layout assigns every chunk to the first three.
 struct Cluster {
     dir: TempDir,
     ca: OneBoxCa,
@@ -450,13 +447,13 @@ struct Cluster {
     descriptor: Descriptor,
     members: Arc<Members>,
     nodes: Vec<NodeId>,
-    /// What a test started itself, beside nodes.
+    /// Stops the fake servers.
     servers: Shutdown,
 }
 
 struct Running {
     address: String,
-    /// Where clients are let in; empty where they are not.
+    /// The client port's address; empty if it is disabled.
     client_address: String,
     shutdown: Shutdown,
     task: Task<Result<(), Error>>,
@@ -596,7 +593,7 @@ impl Cluster {
         let running = Running { address, client_address, shutdown, task };
         self.until(|| {
             let known = self.members.addresses.lock().get(&self.nodes[at]).cloned();
-            // It has reported, and taken up what it was told.
+            // The node has reported and applied the response.
             known.as_ref() == Some(&running.address)
                 && self.members.followed.lock().contains(&self.nodes[at])
         })
@@ -604,7 +601,7 @@ impl Cluster {
         running
     }
 
-    /// Waits until something is so.
+    /// Polls until the condition holds.
     async fn until(&self, is_so: impl Fn() -> bool) {
         let wait = async {
             while !is_so() {
@@ -614,7 +611,7 @@ impl Cluster {
         tokio::time::timeout(LONG, wait).await.unwrap();
     }
 
-    /// Another descriptor comes into force.
+    /// Publishes a new descriptor.
     fn change_descriptor(&self, change: impl FnOnce(&mut Descriptor)) {
         let mut world = self.members.world();
         let (next, signed) = kit::next_descriptor(&self.id, &world.descriptor, change);
@@ -622,7 +619,7 @@ impl Cluster {
         world.next_descriptors.push(signed);
     }
 
-    /// A layout comes into force that gives everything to some nodes; those before it are not retired.
+    /// Publishes a layout that assigns every chunk to `nodes`, without retiring earlier ones.
     fn change_layout(&self, nodes: &[usize]) {
         let mut world = self.members.world();
         let nodes: Vec<NodeId> = nodes.iter().map(|at| self.nodes[*at]).collect();
@@ -635,7 +632,7 @@ impl Cluster {
         reports.get(&self.nodes[at]).cloned().unwrap_or_default()
     }
 
-    /// What node `at` said last: chunks that are here, and that are missing.
+    /// The stored and missing chunk counts in the last report of node `at`.
     fn reported(&self, at: usize) -> (u64, u64) {
         let reports = self.members.reports.lock();
         reports.get(&self.nodes[at]).map_or((0, 0), |it| (it.chunks, it.missing_chunks))
@@ -730,7 +727,7 @@ async fn a_node_that_missed_chunks_fetches_them_and_then_misses_nothing() {
     let cluster = Cluster::new().await;
     let (first, second) = (cluster.start(0).await, cluster.start(1).await);
     let chunks = chunks(0..20);
-    // Some are on both, some on one of them only, one is on neither.
+    // Some chunks are on both nodes, some on one, and one on neither.
     cluster.put(&first, 0, &chunks[..12]).await;
     cluster.put(&second, 1, &chunks[8..19]).await;
     cluster.members.feed().extend(ids(&chunks));
@@ -741,7 +738,7 @@ async fn a_node_that_missed_chunks_fetches_them_and_then_misses_nothing() {
     expected[19] = Bytes::new();
     assert_eq!(cluster.get(&third, &chunks).await, expected);
 
-    // What comes late, to any of them, comes to all.
+    // A chunk that arrives late at one node is replicated to all.
     cluster.put(&second, 1, &chunks[19..]).await;
     cluster.until(|| (0..3).all(|at| cluster.reported(at) == (20, 0))).await;
     for node in [&first, &second, &third] {
@@ -752,8 +749,7 @@ async fn a_node_that_missed_chunks_fetches_them_and_then_misses_nothing() {
     }
 }
 
-/// Goal: two nodes that lack a chunk do not ask each other for ever, and lies are not kept. Method:
-/// one sibling has everything, the other one answers with something else.
+/// One sibling has every chunk and the other returns garbage, which must be neither stored nor retried forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_one_sibling_has_is_found_whatever_the_other_says() {
     let cluster = Cluster::new().await;
@@ -788,13 +784,13 @@ fn damage(cluster: &Cluster, at: usize, chunks: &[SealedChunk<Bytes>]) {
     }
 }
 
-/// Reads all that a node keeps again and again.
+/// Configures continuous scrubbing.
 fn always_scrubbing(config: Config) -> Config {
     Config { scrub_every: Duration::from_millis(20), scrub_bytes_per_second: 1 << 30, ..config }
 }
 
-/// Goal: what rots is found without anybody reading it, never served, said to be missing, also after a
-/// restart, and fetched again. Method: a node alone, some of whose chunks rot, and later a sibling.
+/// Corruption is found without a read, never served, reported as missing across a restart, and repaired once a sibling
+/// is up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_rots_is_found_by_scrubbing_and_fetched_again() {
     let cluster = Cluster::new().await;
@@ -811,7 +807,7 @@ async fn what_rots_is_found_by_scrubbing_and_fetched_again() {
     let mut expected = bytes(&chunks);
     expected[5..8].fill(Bytes::new());
     assert_eq!(cluster.get(&node, &chunks).await, expected);
-    // It knows that after a restart, and scrubs nothing.
+    // The quarantine survives a restart without another scrub.
     node.stop().await;
     cluster.members.reports.lock().clear();
     let node = cluster.start(0).await;
@@ -825,8 +821,8 @@ async fn what_rots_is_found_by_scrubbing_and_fetched_again() {
     sibling.stop().await;
 }
 
-/// Reports are numbered by the clock, and one from before the last is refused: a node whose clock was an hour ahead
-/// is not to be silent for an hour.
+/// Reports are numbered by the clock and stale ones are rejected. A node whose clock was an hour ahead must not appear
+/// down for an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_clock_was_ahead_is_heard() {
     let cluster = Cluster::new().await;
@@ -837,7 +833,7 @@ async fn a_node_whose_clock_was_ahead_is_heard() {
     node.stop().await;
 }
 
-/// What a read finds damaged is answered as not here, so that the next holder is asked.
+/// A corrupt chunk is returned as absent, so that the caller tries the next holder.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_read_finds_damaged_is_fetched_again() {
     let cluster = Cluster::new().await;
@@ -859,7 +855,6 @@ async fn what_a_read_finds_damaged_is_fetched_again() {
     sibling.stop().await;
 }
 
-/// What is scraped says what was found.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrubbing_is_seen_in_the_metrics() {
     let cluster = Cluster::new().await;
@@ -876,7 +871,7 @@ async fn scrubbing_is_seen_in_the_metrics() {
     let listeners = Listeners { processes: listener, clients: None };
     let task = tokio::spawn(async move { node.serve(listeners, &stop).await });
     let node = Running { address, client_address: String::new(), shutdown, task };
-    // From then on it knows log time, without which it takes nothing.
+    // The node accepts no writes until it knows log time.
     cluster.until(|| cluster.members.followed.lock().contains(&cluster.nodes[0])).await;
     cluster.put(&node, 0, &chunks).await;
     damage(&cluster, 0, &chunks[..2]);
@@ -888,14 +883,14 @@ async fn scrubbing_is_seen_in_the_metrics() {
     node.stop().await;
 }
 
-/// Goal: a node whose capacity is used up fetches nothing more, and says so, but mends what it has.
+/// A node at capacity reports that and fetches no new chunks, but still repairs corrupt ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_capacity_fetches_only_what_it_had() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..12);
     let small = |config| Config { capacity_bytes: 10_000, ..config };
     let (node, sibling) = (cluster.start_with(0, small).await, cluster.start(1).await);
-    // There would be room for one more.
+    // One more chunk would fit.
     cluster.put(&node, 0, &chunks[..9]).await;
     cluster.put(&sibling, 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks));
@@ -907,7 +902,7 @@ async fn a_node_without_capacity_fetches_only_what_it_had() {
     assert_eq!(fault(), "this storage node's capacity is used up");
     damage(&cluster, 0, &chunks[3..4]);
     assert_eq!(cluster.get(&node, &chunks[3..4]).await, [Bytes::new()]);
-    // It came again, and with it nothing that is new.
+    // The corrupt chunk is repaired, and no new ones are fetched.
     let mut expected = bytes(&chunks);
     expected[9..].fill(Bytes::new());
     let mended = async { while cluster.get(&node, &chunks).await != expected {} };
@@ -923,7 +918,6 @@ async fn a_node_without_capacity_fetches_only_what_it_had() {
     sibling.stop().await;
 }
 
-/// Goal: every member hears of a node by itself. Method: what the member of the test was greeted by.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_greets_the_members() {
     let cluster = Cluster::new().await;
@@ -948,7 +942,7 @@ async fn copies_are_for_the_holders_of_a_chunk_only() {
     };
     for stranger in [
         ProcessId::new("gateway", [9; 16]).unwrap(),
-        // A certificate alone admits nobody.
+        // A certificate alone is not enough.
         ProcessId::new(ROLE, [9; 16]).unwrap(),
         ProcessId::new("metadata", *cluster.nodes[1].as_bytes()).unwrap(),
         cluster.peer(SPARE),
@@ -973,7 +967,7 @@ async fn a_node_that_starts_again_is_the_same_and_has_what_it_had() {
     assert_eq!((id, Some(key)), (cluster.nodes[0], cluster.descriptor.node_key(id)));
     let node = cluster.start(0).await;
     assert_eq!(cluster.get(&node, &chunks).await, bytes(&chunks));
-    // The volume is its own while it runs.
+    // The running node locks its volume.
     let refused = open(cluster.config(0, "127.0.0.1:1")).err().unwrap();
     assert!(matches!(refused, Error::Identity(IdentityError::Locked { .. })), "{refused}");
     node.stop().await;
@@ -984,7 +978,7 @@ async fn a_volume_of_another_cluster_or_node_is_refused() {
     let (here, there) = (Cluster::new().await, Cluster::new().await);
     open(here.config(0, "")).unwrap().close();
     let refused = async |config: Config| {
-        // One that is not refused would serve for ever.
+        // A node that starts by mistake would serve forever.
         tokio::time::timeout(LONG, run(config, Shutdown::new())).await.unwrap().unwrap_err()
     };
 
@@ -992,7 +986,7 @@ async fn a_volume_of_another_cluster_or_node_is_refused() {
     let error = refused(elsewhere).await;
     assert!(matches!(error, Error::Identity(IdentityError::ForeignVolume { .. })), "{error}");
 
-    // A volume that belongs to no cluster yet, and whose node the descriptor does not name.
+    // A fresh volume whose node is not in the descriptor.
     let fresh = Config { data_dir: here.dir.path().join("fresh"), ..here.config(0, "") };
     let error = refused(fresh).await;
     assert!(matches!(error, Error::NotNamed(_)), "{error}");
@@ -1005,7 +999,7 @@ async fn a_volume_of_another_cluster_or_node_is_refused() {
     let error = refused(mixed).await;
     assert!(matches!(error, Error::Damaged(_)), "{error}");
 
-    // And the one that belongs is still good.
+    // The original volume still opens.
     open(here.config(0, "")).unwrap().close();
 }
 
@@ -1059,13 +1053,13 @@ async fn descriptors_are_followed_and_known_after_a_restart() {
     node.stop().await;
     cluster.members.reports.lock().clear();
     let node = cluster.start(0).await;
-    // It asks for none that it has.
+    // The node starts from its stored descriptors.
     cluster.until(|| cluster.report_of(0).descriptor_number == 2).await;
     assert_eq!(reason_of(&pull(&node).await.unwrap_err()).unwrap().code, "NOT_A_SIBLING");
     node.stop().await;
 }
 
-/// A node that goes on serving would take writes that nobody looks for there.
+/// Otherwise the node would accept writes that readers never look for there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_taken_out_stops_and_says_why_and_does_not_start_again() {
     let cluster = Cluster::new().await;
@@ -1116,8 +1110,8 @@ async fn a_backup_reads_and_restores_chunks_only_with_its_own_current_grant_from
     node.stop().await;
 }
 
-/// Goal: one that was taken out while it was away, whom no member gives a descriptor any more, serves
-/// nobody; and no longer than that is so.
+/// A node that was removed while offline gets no descriptors. It rejects all requests for as long as the members do not
+/// recognise it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_no_member_knows_serves_nobody_until_one_does() {
     let cluster = Cluster::new().await;
@@ -1143,8 +1137,7 @@ async fn a_node_that_no_member_knows_serves_nobody_until_one_does() {
     node.stop().await;
 }
 
-/// Goal: what no holder has any more is still found where it is. Method: a chunk on a node to which no
-/// layout gives anything, and on one of a former layout.
+/// Some chunks are only on a previous holder, and some on a node that is in no layout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_no_holder_has_is_fetched_from_former_holders_and_from_all_others() {
     let cluster = Cluster::new().await;
@@ -1163,8 +1156,6 @@ async fn what_no_holder_has_is_fetched_from_former_holders_and_from_all_others()
     }
 }
 
-/// Goal: while no member answers, what is known to be missing is fetched all the same. Method: the
-/// members fall silent, and then a sibling gets what was missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_known_to_be_missing_comes_while_no_member_answers() {
     let cluster = Cluster::new().await;
@@ -1180,13 +1171,13 @@ async fn what_is_known_to_be_missing_comes_while_no_member_answers() {
     sibling.stop().await;
 }
 
-/// Compares all the time.
+/// Configures continuous reconciliation.
 fn always_comparing(config: Config) -> Config {
     Config { compare_every: Duration::from_millis(100), ..config }
 }
 
-/// Goal: data moves to the nodes of a new layout, and only when they have proven it, the old ones give
-/// it up. Method: one node of three is replaced by another; the last receipts have run out.
+/// One of three nodes is replaced after all receipts have expired. The old node deletes its replicas only after the new
+/// holders have proven their shares.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layout_moves_data_and_the_old_copy_goes_after_the_new_one_is_proven() {
     let cluster = Cluster::new().await;
@@ -1199,7 +1190,7 @@ async fn a_layout_moves_data_and_the_old_copy_goes_after_the_new_one_is_proven()
     cluster.put(&nodes[1], 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks));
     cluster.until(|| (0..3).all(|at| cluster.reported(at) == (20, 0))).await;
-    // Nobody proves more than is there: the new holder's siblings are gone before it has anything.
+    // Block reconciliation and proofs while the layout and log time change.
     cluster.members.world().is_away = true;
     cluster.change_layout(&[1, 2, SPARE]);
     let begin = cluster.members.world().time.plus_ms(2 * HOLD_MS);
@@ -1219,7 +1210,7 @@ async fn a_layout_moves_data_and_the_old_copy_goes_after_the_new_one_is_proven()
     assert!(cluster.members.world().released.is_empty());
 
     cluster.members.world().layouts.truncate(1);
-    // The next comparison is hours away; a start compares at once.
+    // The next reconciliation is hours away, but a restart triggers one.
     nodes.remove(0).stop().await;
     let node = cluster.start(0).await;
     cluster.until(|| cluster.reported(0) == (0, 0)).await;
@@ -1232,8 +1223,7 @@ async fn a_layout_moves_data_and_the_old_copy_goes_after_the_new_one_is_proven()
     node.stop().await;
 }
 
-/// Goal: a node that lacks what it should hold does not say that it has it. Method: a chunk that is
-/// nowhere, a member that takes no proof for a while, and then the chunk.
+/// No proof is sent while a chunk is missing, and a proof is retried until a member accepts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_share_is_proven_only_when_all_of_it_is_here() {
     let cluster = Cluster::new().await;
@@ -1248,7 +1238,7 @@ async fn a_share_is_proven_only_when_all_of_it_is_here() {
         let own = world.proofs.iter().filter(|it| it.node == cluster.nodes[at]);
         own.map(|it| (it.layout, it.position)).filter(|it| it.0 == 2).collect()
     };
-    // Long enough for many looks.
+    // Wait for several polling intervals.
     let before = cluster.report_of(0).report;
     cluster.until(|| cluster.report_of(0).report != before).await;
     assert_eq!(proofs(0), []);
@@ -1258,7 +1248,7 @@ async fn a_share_is_proven_only_when_all_of_it_is_here() {
     assert_eq!(proofs(0), []);
     cluster.members.world().is_away = false;
     cluster.until(|| proofs(0) == [(2, 7)] && proofs(1) == [(2, 7)]).await;
-    // It is not said again after a restart, but when there is more.
+    // After a restart, the proof is repeated only for a later position.
     node.stop().await;
     let node = cluster.start_with(0, always_comparing).await;
     let more = chunk(9, 1000);
@@ -1270,8 +1260,7 @@ async fn a_share_is_proven_only_when_all_of_it_is_here() {
     sibling.stop().await;
 }
 
-/// Goal: what no commit names goes when its receipt has run out and no earlier; what a purge has taken
-/// out goes too, and all else stays. Method: log time, moved by the test.
+/// Uncommitted and purged chunks are deleted once their receipts expire, and no earlier. All others stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_nothing_names_is_forgotten_when_its_receipts_have_run_out() {
     let cluster = Cluster::new().await;
@@ -1281,7 +1270,7 @@ async fn what_nothing_names_is_forgotten_when_its_receipts_have_run_out() {
     cluster.members.feed().extend(ids(&chunks[..6]));
     cluster.members.world().purged.extend(ids(&chunks[4..6]));
     cluster.until(|| cluster.report_of(0).surplus_chunks == 5).await;
-    // The node asks for no leave while it has promised to keep them.
+    // The node requests no release while receipts are valid.
     assert!(cluster.members.world().released.is_empty());
     assert_eq!(cluster.reported(0), (9, 0));
     cluster.members.world().time = START.plus_ms(HOLD_MS + 60_000);
@@ -1294,8 +1283,7 @@ async fn what_nothing_names_is_forgotten_when_its_receipts_have_run_out() {
     node.stop().await;
 }
 
-/// Goal: what was forgotten takes up no room on the disk for long, and an operator sees that. Method:
-/// chunks that fill a few segments, most of which nothing names.
+/// Compaction frees the space of deleted chunks, and the metrics show it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_room_of_what_was_forgotten_is_given_back() {
     let cluster = Cluster::new().await;
@@ -1314,7 +1302,7 @@ async fn the_room_of_what_was_forgotten_is_given_back() {
     let listeners = Listeners { processes: listener, clients: None };
     let task = tokio::spawn(async move { node.serve(listeners, &stop).await });
     let node = Running { address, client_address: String::new(), shutdown, task };
-    // From then on it knows log time, without which it takes nothing.
+    // The node accepts no writes until it knows log time.
     cluster.until(|| cluster.members.followed.lock().contains(&cluster.nodes[0])).await;
     for chunk in &chunks {
         cluster.put(&node, 0, std::slice::from_ref(chunk)).await;
@@ -1332,8 +1320,7 @@ async fn the_room_of_what_was_forgotten_is_given_back() {
     node.stop().await;
 }
 
-/// Goal: a node that lost its index, or part of it, learns from comparing what is missing, though its
-/// cursor stands behind. Method: the segments are removed under the index of a node that stopped.
+/// Reconciliation finds chunks that were lost before the feed cursor.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_finds_what_the_feed_does_not_say_again() {
     let cluster = Cluster::new().await;
@@ -1344,7 +1331,7 @@ async fn a_start_finds_what_the_feed_does_not_say_again() {
     cluster.members.feed().extend(ids(&chunks));
     cluster.until(|| (0..2).all(|at| cluster.reported(at) == (5, 0))).await;
     node.stop().await;
-    // An index that says how far the feed was followed, and no more.
+    // An index that contains only the feed cursor.
     std::fs::remove_dir_all(cluster.volume(0).join("segments")).unwrap();
     std::fs::remove_dir_all(cluster.volume(0).join("index")).unwrap();
     let index = Index::open(&cluster.volume(0).join("index")).unwrap();
@@ -1357,7 +1344,7 @@ async fn a_start_finds_what_the_feed_does_not_say_again() {
     sibling.stop().await;
 }
 
-/// A node that clients may reach by themselves, with an audit log.
+/// Starts a node with a client port and an audit log.
 async fn open_to_clients(cluster: &Cluster) -> Running {
     let port = crate::config::ClientPort {
         listen: "127.0.0.1:0".parse().unwrap(),
@@ -1367,7 +1354,7 @@ async fn open_to_clients(cluster: &Cluster) -> Running {
     cluster.start_with(0, |config| Config { clients: Some(port), audit_log, ..config }).await
 }
 
-/// A channel of somebody who has no certificate.
+/// A channel without a client certificate.
 fn bare_channel(cluster: &Cluster, address: &str) -> Channel {
     let files = cluster.files(&ProcessId::new("gateway", [9; 16]).unwrap());
     let authorities = coffer_service::tls::read_certificates(&files.ca).unwrap();
@@ -1375,8 +1362,8 @@ fn bare_channel(cluster: &Cluster, address: &str) -> Channel {
     connect_lazy(address, "127.0.0.1", Arc::new(tls), &ChannelOptions::standard()).unwrap()
 }
 
-/// Goal: what clients may do at a node is put, get and renew with a ticket, at a port of their own; nothing
-/// that was closed is open. Method: a caller without a certificate tries each service at both ports.
+/// A caller without a certificate can put, get and renew with a ticket on the client port, and do nothing else on
+/// either port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it() {
     let cluster = Cluster::new().await;
@@ -1399,7 +1386,7 @@ async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it(
     let renew =
         pb::RenewReceiptsRequest { ticket: put.ticket.clone(), chunk_ids: as_bytes.clone() };
 
-    // At the port for clients a client gets what its ticket is for.
+    // The client port serves what the ticket allows.
     let channel = bare_channel(&cluster, &node.client_address);
     let mut client = ChunkServiceClient::new(channel.clone());
     let stored = client.put_chunks(cluster.proven(put.clone())).await.unwrap().into_inner().stored;
@@ -1412,13 +1399,13 @@ async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it(
         SealedChunk::check(*id, fetched.data).unwrap();
     }
     client.renew_receipts(cluster.proven(renew)).await.unwrap();
-    // Without a session, or a ticket, nothing.
+    // Calls without a session or ticket are rejected.
     let refused = client.put_chunks(put.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);
     let none = pb::GetChunksRequest { ticket: Bytes::new(), ..get.clone() };
     let refused = client.get_chunks(cluster.proven(none)).await.unwrap_err();
     assert_eq!(reason_of(&refused).unwrap().code, "TICKET_FORGED");
-    // What siblings and tools ask is not there, with or without a certificate.
+    // The sibling and health services are absent, with or without a certificate.
     let sibling = cluster.channel(&node.client_address, &cluster.peer(1));
     for channel in [channel, sibling] {
         let pull = wire::PullChunksRequest { grant: Bytes::new(), chunk_ids: as_bytes.clone() };
@@ -1426,19 +1413,18 @@ async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it(
         assert_eq!(refused.unwrap_err().code(), Code::Unimplemented);
         assert!(is_ready(channel).await.is_err());
     }
-    // The port for processes is shut to whoever has no certificate, whatever they ask.
+    // The internal port rejects every connection without a certificate.
     let channel = bare_channel(&cluster, &node.address);
     let refused = ChunkServiceClient::new(channel).get_chunks(cluster.proven(get)).await;
     assert!(reason_of(&refused.unwrap_err()).is_none(), "it must not even be answered");
-    // A node without the port says so.
+    // A node without a client port reports no client address.
     let closed = cluster.start(1).await;
     assert_eq!(cluster.report_of(1).client_address, "");
     closed.stop().await;
     node.stop().await;
 }
 
-/// Goal: a ticket that is stolen, widened, forged, expired or of another cluster gets nothing from a node
-/// that clients reach, and it is written down. Method: each kind is brought to that port over TLS.
+/// Stolen, tampered, forged, expired and foreign tickets are rejected on the client port and logged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_written_down() {
     let cluster = Cluster::new().await;
@@ -1470,7 +1456,7 @@ async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_writte
     let expired = Ticket { expires_unix_ms: now_unix_ms() - 130_000, ..good.clone() };
     let foreign = Ticket { cluster: ClusterId::from_bytes([9; 32]), ..good.clone() };
     let reading = Ticket { grant: Grant::Read { chunks: vec![ids[0]] }, ..good.clone() };
-    // More bytes than the member has signed for: the signature is the old one's.
+    // A larger allowance with the original signature.
     let wide = Ticket { grant: Grant::Write { home, bytes_max: 1 << 40 }, ..good.clone() };
     let widened = {
         let (_, signature): (Vec<u8>, Signature) = decode("ticket", &signed(&good)).unwrap();
@@ -1511,8 +1497,7 @@ async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_writte
     assert_eq!(denied, expected);
 }
 
-/// Goal: the tickets of a session that was closed are good for seconds at most, at both ports. Method: a member
-/// says so along with the feed, while no other ticket is issued.
+/// Once a member reports a session closed, both ports reject its tickets within seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_was_closed_is_served_no_more() {
     let cluster = Cluster::new().await;
@@ -1548,8 +1533,8 @@ async fn a_session_that_was_closed_is_served_no_more() {
     assert!(last.contains("\"decision\":\"denied\"") && last.contains("SESSION_CLOSED"), "{last}");
 }
 
-/// Goal: a ticket that was given before its user lost access is good for seconds at most, also at a node that has never seen
-/// the session; one that was given since is served.
+/// A ticket issued before its user lost access stops working within seconds, even at a node that has not seen the
+/// session. A later ticket works.
 /// Proves S59 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ticket_ends_with_the_access_it_was_given_for() {
@@ -1585,9 +1570,9 @@ async fn a_ticket_ends_with_the_access_it_was_given_for() {
     }
 }
 
-/// Goal: members that began anew, or were set back, erase nothing, also after a restart of the node and once their log
-/// has become longer than the one that was lost; the administrator is told; and all is as before when the members are
-/// back. Method: members that release whatever they do not know, as those of a former release do.
+/// Rolled-back members cause no deletion, even after a node restart and after their log outgrows the original. The node
+/// reports the divergence and resumes when the log returns. The fake member releases every unknown chunk, as an earlier
+/// release would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_began_anew_have_a_node_forget_nothing() {
     let cluster = Cluster::new().await;
@@ -1607,7 +1592,7 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
         let node = cluster.start_with(0, always_comparing).await;
         cluster.until(|| cluster.report_of(0).other_log).await;
         cluster.until(|| cluster.report_of(0).surplus_chunks == 6).await;
-        // Long enough for many a comparison.
+        // Wait for many reconciliation passes.
         let number = |cluster: &Cluster| cluster.members.reads.load(Ordering::Relaxed);
         let before = number(&cluster);
         cluster.until(|| number(&cluster) > before + 30).await;
@@ -1616,7 +1601,7 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
         node.stop().await;
     }
 
-    // The members have their newest volumes again, by which one of the chunks is garbage.
+    // The members have their newest volumes again, in which one chunk is garbage.
     cluster.members.feed().extend(ids(&chunks));
     cluster.members.world().log = vec![[1; 32]; 6];
     cluster.members.world().purged.extend(ids(&chunks[5..]));
@@ -1625,7 +1610,7 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
     assert_eq!(cluster.get(&node, &chunks[..5]).await, bytes(&chunks[..5]));
     node.stop().await;
 
-    // Without its index a node takes the members as they are: the way out where the newest volumes are lost for good.
+    // Without its index, a node accepts any log. This is the way out if the newest volumes are lost.
     cluster.members.feed().truncate(2);
     cluster.members.world().log = vec![[3; 32]; 9];
     std::fs::remove_dir_all(cluster.volume(0).join("index")).unwrap();
@@ -1635,8 +1620,8 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
     node.stop().await;
 }
 
-/// Goal: what is committed after the members were set back gets its copies at once, also if the members say nothing of
-/// their log. Method: commits at positions up to which a node has followed the feed already.
+/// Chunks committed after a rollback, at positions before the node's cursor, are replicated at once, even if the
+/// members send no mark.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_committed_after_the_members_went_back_is_fetched() {
     let cluster = Cluster::new().await;
@@ -1657,8 +1642,7 @@ async fn what_is_committed_after_the_members_went_back_is_fetched() {
     sibling.stop().await;
 }
 
-/// Goal: whoever replaces one node after the other waits for the copies. Method: a new node, while the one that has the
-/// chunks is away.
+/// A rolling restart must wait for repair: the new node is unready while the only holder is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_is_ready_once_what_it_lacked_has_come() {
     let cluster = Cluster::new().await;
@@ -1683,8 +1667,7 @@ async fn a_node_is_ready_once_what_it_lacked_has_come() {
     second.stop().await;
 }
 
-/// Goal: a node that reads all of its segments for many minutes is not taken for dead. Method: opening waits for a pipe,
-/// on the one thread there is.
+/// A long recovery must not fail the liveness probe. A FIFO blocks the open, on a single-threaded runtime.
 #[tokio::test]
 async fn a_node_is_alive_while_its_volume_is_opened() {
     let cluster = Cluster::new().await;
@@ -1712,8 +1695,7 @@ async fn a_node_is_alive_while_its_volume_is_opened() {
     opening.await.unwrap().unwrap().unwrap().close();
 }
 
-/// Goal: who stops a node that reads all of its segments need not wait for that. Method: the node is told to stop before
-/// it begins, and its index is looked at.
+/// Shutdown does not wait for an index rebuild.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_reads_its_segments_stops_when_it_is_told_to() {
     let cluster = Cluster::new().await;
@@ -1731,8 +1713,7 @@ async fn a_node_that_reads_its_segments_stops_when_it_is_told_to() {
     node.stop().await;
 }
 
-/// Goal: a node whose clock is wrong serves clients all the same, and shows its clock. Method: members and clients whose
-/// clocks are an hour ahead of the node's.
+/// The members and clients are an hour ahead of the node. It serves them anyway and reports its clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_clock_is_wrong_serves_clients() {
     let cluster = Cluster::new().await;
@@ -1748,9 +1729,9 @@ async fn a_node_whose_clock_is_wrong_serves_clients() {
         cluster.proven_until(message, expires_unix_ms)
     };
     cluster.client(&node).put_chunks(until(ahead + 60_000)).await.unwrap();
-    // A repeat, which the node has checked already.
+    // The second call uses the cached verification.
     cluster.client(&node).put_chunks(until(ahead + 60_000)).await.unwrap();
-    // What is of neither time is refused.
+    // A proof that is valid by neither clock is rejected.
     for expires in [ahead - 1_800_000, ahead + 3_600_000] {
         let refused = cluster.client(&node).put_chunks(until(expires)).await.unwrap_err();
         assert_eq!(reason_of(&refused).unwrap().code, "SESSION_PROOF_EXPIRED");

@@ -1,5 +1,4 @@
-//! Tests of how fast scrubbing goes, and of where it goes on. What it does about damage is tested in
-//! `store/tests.rs`, and with whole nodes in `run/tests.rs`.
+//! Tests of scrub pacing and resumption. Corruption handling is tested in `store/tests.rs` and `run/tests.rs`.
 
 use bytes::Bytes;
 use coffer_model::chunk::SealedChunk;
@@ -14,7 +13,7 @@ use crate::store::platter::Platter;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const MIB: u64 = 1 << 20;
-/// Payload of the chunks that are scrubbed here, and what reading one back takes.
+/// The payload length of the test chunks, and the size of their records.
 const LENGTH: usize = 928;
 const RECORD: u64 = (LENGTH + RECORD_HEADER_BYTES) as u64;
 
@@ -30,17 +29,17 @@ fn a_shard_waits_for_its_time_and_for_the_reads_before_it() {
     let (none, second) = (Duration::ZERO, Duration::from_secs(1));
     let half = 1 << 31;
     for (share, elapsed, read, since, expected) in [
-        // Its time within the pass.
+        // The shard waits until it is due.
         (0, none, 0, none, none),
         (half, none, 0, none, 4 * DAY),
         (half, DAY, 0, none, 3 * DAY),
         (half, 4 * DAY, 0, none, none),
-        // Late, as after a stop: the speed alone counts.
+        // Behind schedule, as after downtime: only the rate limit applies.
         (half, 9 * DAY, 0, none, none),
         (half, 9 * DAY, 20 * MIB, none, second),
         (half, 9 * DAY, 20 * MIB, second / 4, second * 3 / 4),
         (half, 9 * DAY, 20 * MIB, 2 * second, none),
-        // The longer of both.
+        // The longer delay wins.
         (half, DAY, 20 * MIB, none, 3 * DAY),
         (0, DAY, u64::MAX, none, Duration::from_nanos(u64::MAX)),
     ] {
@@ -48,11 +47,10 @@ fn a_shard_waits_for_its_time_and_for_the_reads_before_it() {
         assert_eq!(pause, expected, "{share} after {elapsed:?}, {read} bytes {since:?} ago");
     }
     let stopped = Pace { pass: DAY, bytes_per_second: 0 };
-    assert!(stopped.pause(&shard(0), none, 1, none) >= second, "no speed is no division by it");
+    assert!(stopped.pause(&shard(0), none, 1, none) >= second, "a zero rate must not divide by zero");
 }
 
-/// Goal: neither bound is ever broken, whatever is read and however long it takes. Method: passes over
-/// random shards on a clock of its own.
+/// Checks both limits over random shards and read times, on a simulated clock.
 #[test]
 fn a_pass_is_never_faster_than_it_may_be() {
     for seed in 1..=50_u64 {
@@ -69,7 +67,7 @@ fn a_pass_is_never_faster_than_it_may_be() {
             now += pace.pause(&shard(id), now, read, now - last);
             let due = part_of(pace.pass, share(&shard(id)));
             assert!(now >= due, "seed {seed}: at {now:?} instead of {due:?}");
-            // All that was read before, and waited for.
+            // The bytes read so far stay within the rate limit.
             let seconds = now.as_secs_f64() + 1e-3;
             let allowed = seconds * pace.bytes_per_second as f64;
             assert!(total as f64 <= allowed, "seed {seed}: {total} bytes in {now:?}");
@@ -83,7 +81,7 @@ fn a_pass_is_never_faster_than_it_may_be() {
 struct Bench {
     platter: Platter,
     index: TempDir,
-    /// In the order in which they are scrubbed.
+    /// In scrub order.
     chunks: Vec<SealedChunk<Bytes>>,
 }
 
@@ -98,7 +96,7 @@ impl Bench {
         open(self.platter.clone(), self.index.path(), 1 << 20)
     }
 
-    /// Where the bytes of a chunk begin; they were put in this order.
+    /// The offset of the payload of chunk `at`.
     fn payload(&self, at: u64) -> u64 {
         SEGMENT_HEADER_BYTES + at * RECORD + RECORD_HEADER_BYTES as u64
     }
@@ -110,10 +108,10 @@ fn clock() -> Arc<LogClock> {
     Arc::new(clock)
 }
 
-/// Reads one record a second, and passes follow each other at once.
+/// One record per second, with no pause between passes.
 const ONE_A_SECOND: Pace = Pace { pass: Duration::ZERO, bytes_per_second: RECORD };
 
-/// Scrubs until `bytes` were read, with time that passes by itself, and stops.
+/// Scrubs `bytes` in paused time, and returns the position in percent.
 async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
     let metrics = Metrics::new("storage", [], []).unwrap();
     let meters = Meters::new(&metrics).unwrap();
@@ -134,8 +132,7 @@ async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
     position.get()
 }
 
-/// Goal: a pass goes on after a restart where it stood, and what is behind it is found by the next
-/// one. Method: rot on both sides of where it stands.
+/// Corruption after the saved position is found by the resumed pass, and corruption before it by the next.
 #[tokio::test(start_paused = true)]
 async fn a_pass_goes_on_where_it_stood_before_a_restart() {
     let bench = Bench::new(40);
@@ -156,13 +153,12 @@ async fn a_pass_goes_on_where_it_stood_before_a_restart() {
     scrub(&opened.store, 4 * RECORD).await;
     assert_eq!(opened.missing(), [bench.chunks[3].id(), bench.chunks[20].id()]);
     assert_eq!(opened.store.corrupt(), 2);
-    // What is in quarantine is not read again and again.
+    // Quarantined chunks are not read again.
     scrub(&opened.store, 72 * RECORD).await;
     assert_eq!(opened.store.corrupt(), 2);
     opened.close();
 }
 
-/// A clock that was wrong when the pass began must not hold it up.
 #[tokio::test(start_paused = true)]
 async fn a_clock_that_goes_back_does_not_stop_scrubbing() {
     let bench = Bench::new(5);
@@ -180,10 +176,8 @@ async fn a_clock_that_goes_back_does_not_stop_scrubbing() {
     opened.close();
 }
 
-/// Goal: whatever byte of an extension rots, scrubbing finds it and the promise outlasts the loss of the
-/// index, which has nothing but records to be made of anew. Method: a chunk is promised for longer; each
-/// byte of the extension rots in turn, in a store of its own; once with and once without a pass of scrubbing
-/// before the index is lost.
+/// Corrupts each byte of an extension record in turn, then rebuilds the index. The lease survives only if a scrub ran
+/// in between.
 #[tokio::test(start_paused = true)]
 async fn a_rotten_extension_is_found_and_its_promise_written_anew() {
     let later = START.plus_ms(3_600_000);
@@ -206,7 +200,7 @@ async fn a_rotten_extension_is_found_and_its_promise_written_anew() {
             scrubber.check_chains(&clock()).await.unwrap();
             assert_eq!(damaged.get(), 1);
             let end = opened.store.index().indexed(0).unwrap();
-            // The same gap is mended once.
+            // A gap is repaired only once.
             scrubber.check_chains(&clock()).await.unwrap();
             assert_eq!((damaged.get(), opened.store.index().indexed(0).unwrap()), (1, end));
         }
@@ -219,7 +213,6 @@ async fn a_rotten_extension_is_found_and_its_promise_written_anew() {
     }
 }
 
-/// Goal: the check is a part of every pass. Method: a whole pass by itself, then a look at what was counted.
 #[tokio::test(start_paused = true)]
 async fn a_pass_ends_with_a_look_at_all_records() {
     let bench = Bench::new(3);

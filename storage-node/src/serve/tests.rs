@@ -1,4 +1,4 @@
-//! Tests of the services, called as tonic calls them: who is let in, what is refused and how.
+//! Tests of authorisation, limits and errors, calling the services directly.
 
 use coffer_model::chunk::ShardKey;
 use coffer_model::encoding::encode;
@@ -30,7 +30,7 @@ fn session() -> Key {
     Key::of(0x5e)
 }
 
-/// A node's services on a disk in memory. The store is closed after the services have let go of it.
+/// A node's services on an in-memory disk. Field order closes the store after the services drop it.
 struct Bench {
     service: Service<Platter>,
     platter: Platter,
@@ -72,7 +72,7 @@ impl Bench {
         self.put_by(0, ticket, chunks).await
     }
 
-    /// Puts chunks that were placed by the layout of a version.
+    /// Puts chunks with the given layout version.
     async fn put_by(
         &self,
         layout_version: u64,
@@ -154,7 +154,7 @@ fn read(ids: &[ChunkId]) -> Vec<u8> {
     reading(ids).sign(&member())
 }
 
-/// Code and reason of a refusal.
+/// The status code and reason of an error.
 #[track_caller]
 fn refusal<T>(answer: Result<T, Status>) -> (Code, Option<String>) {
     let Err(status) = answer else { panic!("it was not refused") };
@@ -178,7 +178,7 @@ async fn chunks_are_put_read_and_renewed() {
         let receipt = checked(receipt);
         assert_eq!(receipt.held.shard.chunk, chunk.id());
         let kept_ms = receipt.held.keep_until.unix_ms() - START.unix_ms();
-        // An hour of log time, which has moved on by a little since.
+        // An hour of log time, plus the little that has passed.
         assert!((HOLD_MS..HOLD_MS + 60_000).contains(&kept_ms), "{kept_ms}");
     }
     let mut ids = ids(&chunks);
@@ -245,7 +245,7 @@ async fn a_ticket_that_is_not_good_is_refused_with_its_reason() {
         assert_eq!(refusal(bench.renew(ticket, &[]).await), expected, "{what}");
     }
     assert_eq!(bench.opened.store.totals().shards, 0);
-    // A clock that is two minutes slow is no reason to refuse.
+    // Up to two minutes of clock skew are tolerated.
     let late = Ticket { expires_unix_ms: now - 60_000, ..good() }.sign(&member());
     bench.put(late, bytes(&[chunk(1, 10)])).await.unwrap();
 }
@@ -325,7 +325,7 @@ async fn a_write_ticket_stores_no_more_than_its_bytes() {
     let denied = Code::PermissionDenied;
     let too_much = bench.put(ticket.clone(), bytes(&[chunk(2, 401)])).await;
     assert_refused(too_much, denied, "TICKET_BUDGET");
-    // What was refused is not counted.
+    // Rejected bytes are not charged.
     bench.put(ticket.clone(), bytes(&[chunk(3, 400)])).await.unwrap();
     assert_refused(bench.put(ticket.clone(), bytes(&[chunk(4, 1)])).await, denied, "TICKET_BUDGET");
     bench.renew(ticket, &[chunk(1, 600).id()]).await.unwrap();
@@ -342,7 +342,7 @@ async fn a_call_is_bounded() {
     assert_refused(bench.put(write(), bytes(&heavy)).await, invalid, "TOO_MANY_CHUNKS");
     let large = vec![Bytes::from(vec![0; SEALED_BYTES_MAX + 1])];
     assert_refused(bench.put(write(), large).await, invalid, "CHUNK_TOO_LARGE");
-    // It could be acknowledged, but never be told from one that is not here.
+    // An empty chunk would be indistinguishable from an absent one.
     assert_refused(bench.put(write(), vec![Bytes::new()]).await, invalid, "CHUNK_EMPTY");
     let many = ids(&many);
     assert_refused(bench.get(read(&many), &many).await, invalid, "TOO_MANY_CHUNKS");
@@ -383,7 +383,7 @@ async fn without_log_time_nothing_is_promised() {
     assert_refused(bench.renew(write(), &[]).await, unavailable, "NOT_READY");
     bench.get(read(&[chunk(1, 10).id()]), &[chunk(1, 10).id()]).await.unwrap();
     bench.service.0.clock.learn(START);
-    // The first try has used up nothing of the ticket.
+    // The failed attempt was not charged to the ticket.
     bench.put(ticket, chunks).await.unwrap();
 }
 
@@ -400,7 +400,7 @@ async fn a_full_or_broken_disk_is_told_and_reads_go_on() {
         let large: Vec<_> = (10..14).map(|at| chunk(at, MIB)).collect();
         let mut answer = bench.put(write(), bytes(&large)).await;
         if answer.is_ok() {
-            // The first of them still found room.
+            // The first batch still fitted.
             let large: Vec<_> = (20..24).map(|at| chunk(at, MIB)).collect();
             answer = bench.put(write(), bytes(&large)).await;
         }
@@ -428,7 +428,7 @@ async fn a_capacity_that_is_used_up_is_told_and_all_else_goes_on() {
     bench.put(write(), bytes(&[chunk(4, 500)])).await.unwrap();
 }
 
-/// What the disk does not give is not here: the caller asks the next holder, and gets the rest.
+/// The caller gets the other chunks, and tries the next holder for the unreadable one.
 #[tokio::test]
 async fn bytes_that_cannot_be_read_are_answered_as_not_here() {
     let bench = Bench::new();
@@ -441,7 +441,7 @@ async fn bytes_that_cannot_be_read_are_answered_as_not_here() {
     bench.put(write(), bytes(&chunks)).await.unwrap();
     let fetched = bench.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
     assert_eq!(&fetched[0].data, chunks[0].bytes());
-    // And what is kept wrongly is not promised.
+    // A repair that cannot be read back gets no receipt.
     let location = bench.opened.store.index().location(&ShardKey::replica(chunks[0].id()));
     bench.platter.rot(0, location.unwrap().unwrap().end() - 1);
     bench.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
@@ -461,9 +461,7 @@ async fn copies_are_for_storage_nodes_with_a_certificate() {
     assert_refused(answer, Code::PermissionDenied, "NOT_A_SIBLING");
 }
 
-/// Goal: what the layout gives to others is not taken from a gateway that has not heard of it, for
-/// nobody would look for it here. Method: layouts that give a chunk to this node or not, as of a caller
-/// that is behind, ahead or even.
+/// Readers would never find chunks misplaced by a stale gateway. Covers callers whose layout is older, equal and newer.
 #[tokio::test]
 async fn what_no_layout_gives_to_this_node_is_refused_unless_the_caller_knows_better() {
     let bench = Bench::new();
@@ -483,7 +481,7 @@ async fn what_no_layout_gives_to_this_node_is_refused_unless_the_caller_knows_be
             assert_eq!(answer.unwrap().len(), 1, "placed by {version}");
         }
     };
-    // It knows none yet, and so is behind everybody.
+    // The node has no layout yet, so it trusts the caller's.
     check(1, false).await;
     learn(&kit::layout(1, &[NODE]), &[]);
     check(1, false).await;
@@ -496,12 +494,12 @@ async fn what_no_layout_gives_to_this_node_is_refused_unless_the_caller_knows_be
     for (version, refused) in [(0, false), (1, true), (2, true), (3, false)] {
         check(version, refused).await;
     }
-    // What was refused is not charged to the ticket.
+    // Rejected bytes are not charged to the ticket.
     let exact = writing(100).sign(&member());
     let refused = bench.put_by(2, exact.clone(), bytes(&a)).await;
     assert_refused(refused, Code::FailedPrecondition, "NOT_A_HOLDER");
     bench.put_by(3, exact, bytes(&a)).await.unwrap();
-    // A member that is behind does not bring back what is retired.
+    // A stale member cannot bring back a retired layout.
     learn(&theirs, &[&ours]);
     learn(&ours, &[]);
     check(2, true).await;
@@ -525,7 +523,6 @@ async fn a_node_that_was_taken_out_serves_nobody() {
     bench.get(read(&ids), &ids).await.unwrap();
 }
 
-/// A member that the descriptor in force does not name signs no tickets.
 #[tokio::test]
 async fn tickets_are_those_of_the_members_in_force() {
     let bench = Bench::new();

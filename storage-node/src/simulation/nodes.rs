@@ -1,8 +1,7 @@
-//! The storage nodes: started, crashed, and started again from what was on their disks.
+//! Starts, crashes and restarts the simulated storage nodes.
 //!
-//! A crash is a point in time: what stands on the disks then is copied, less what a power failure takes, and
-//! the next start is made from the copy. The index, which can be lost without loss, is sometimes an older one
-//! afterwards, or none.
+//! A crash copies the disks at one instant, minus what a power failure loses, and the next start uses the copy. The
+//! index, which can be rebuilt, is sometimes rolled back or deleted.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -55,15 +54,15 @@ use crate::serve::{Served, Service};
 use crate::store::platter::{Fault, Platter};
 use crate::store::{Owner, Sizes, Store};
 
-/// Nodes there are, whether a layout names them or not.
+/// The number of nodes, including those outside the layout.
 pub(super) const NODES: usize = 5;
-/// How long a chunk is promised.
+/// The lease duration.
 pub(super) const HOLD: Duration = Duration::from_secs(6);
 const SEGMENT_BYTES: u64 = 32 << 10;
-/// More than there are in any run.
+/// More chunks than any run stores.
 const CHUNKS_MAX: usize = 1 << 20;
 
-/// What all runs begin with.
+/// Identities, certificates and the descriptor, shared by all runs.
 pub(super) struct Files {
     dir: TempDir,
     tls_files: TlsFiles,
@@ -71,7 +70,7 @@ pub(super) struct Files {
     pub(super) descriptor: Descriptor,
     pub(super) signed: Vec<u8>,
     identities: Vec<Arc<ProcessIdentity>>,
-    /// Threads that write segments; each ends with its store.
+    /// Segment writer threads. Each ends with its store.
     writers: Mutex<Vec<thread::JoinHandle<()>>>,
 }
 
@@ -84,7 +83,7 @@ impl Files {
                 Arc::new(ProcessIdentity::load_or_create(&volume, ROLE, None).unwrap())
             })
             .collect();
-        // The planner goes by the order of the ids.
+        // The planner depends on the order of the IDs.
         identities.sort_by_key(|identity| *identity.id());
         let nodes = identities.iter().map(|identity| {
             kit::storage_node(NodeId::from_bytes(*identity.id()), identity.public_key())
@@ -111,14 +110,14 @@ impl Files {
         }
     }
 
-    /// Waits until all stores are closed: a process that ends while RocksDB is at work is aborted.
+    /// Waits until all stores are closed. Exiting while RocksDB is active aborts the process.
     pub(super) fn close_stores(&self) {
         for writer in std::mem::take(&mut *self.writers.lock()) {
             writer.join().unwrap();
         }
     }
 
-    /// By which identity the others know each host.
+    /// The identity of each host.
     pub(super) fn peers(&self) -> std::collections::BTreeMap<Host, ProcessId> {
         let gateway = |number| (Host::Client(number), ProcessId::new("gateway", [9; 16]).unwrap());
         let member = |number| {
@@ -170,7 +169,7 @@ impl Files {
     }
 }
 
-/// A node that runs.
+/// A running node.
 struct Live {
     store: Store<Platter>,
     tasks: Vec<JoinHandle<()>>,
@@ -181,7 +180,7 @@ struct Node {
     platter: Platter,
     index: PathBuf,
     live: Option<Live>,
-    /// What it had when it went down.
+    /// The chunks that it held when it crashed.
     had: BTreeSet<ChunkId>,
     starts: usize,
 }
@@ -245,7 +244,7 @@ impl Nodes {
         self.net.forget(Host::Member(number));
     }
 
-    /// Starts a node, if it does not run; says what went wrong.
+    /// Starts a node unless it is running.
     pub(super) async fn start(&mut self, number: usize) -> Result<(), String> {
         let node = &mut self.nodes[number];
         if node.live.is_some() {
@@ -340,7 +339,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Ends a node at once, if it runs; with the power, or without.
+    /// Crashes a running node, optionally with a power failure.
     pub(super) fn crash(&mut self, number: usize, power_fails: bool) {
         let dice = self.numbers.next_number() | 1;
         let left = self.numbers.below(8);
@@ -370,7 +369,7 @@ impl Nodes {
         }
     }
 
-    /// The disk of a node fails from now on, in this way.
+    /// Injects a persistent disk fault.
     pub(super) fn fail_disk(&self, number: usize, fault: Fault) {
         self.nodes[number].platter.fail(Some(fault));
     }
@@ -379,7 +378,7 @@ impl Nodes {
         self.nodes[number].platter.fails()
     }
 
-    /// The disk of a node is well again; a node that refuses writes because of it is started anew.
+    /// Clears a node's disk fault, and restarts the node if its store is poisoned.
     pub(super) async fn mend_disk(&mut self, number: usize) -> Result<(), String> {
         self.nodes[number].platter.fail(None);
         let is_poisoned =
@@ -396,7 +395,7 @@ impl Nodes {
         self.nodes.iter().map(|node| node.starts.saturating_sub(1)).sum()
     }
 
-    /// Which nodes have a chunk, those included that are down.
+    /// The nodes that have a chunk, including crashed ones.
     fn holders(&self, chunk: &ChunkId) -> Vec<usize> {
         let has = |node: &Node| match &node.live {
             Some(live) => live.store.has(chunk).unwrap(),
@@ -406,7 +405,7 @@ impl Nodes {
         nodes.filter(|(_, node)| has(node)).map(|(number, _)| number).collect()
     }
 
-    /// Which node has which of the chunks that it should have.
+    /// The pairs of node and chunk for all assigned replicas that exist.
     pub(super) fn own(&self) -> BTreeSet<(usize, ChunkId)> {
         let layouts = self.world.layouts();
         let mut own = BTreeSet::new();
@@ -419,21 +418,20 @@ impl Nodes {
         own
     }
 
-    /// Those of them that a node does not have any more.
+    /// Describes the replicas in `own` that are gone.
     pub(super) fn forgotten(&self, own: &BTreeSet<(usize, ChunkId)>) -> Vec<String> {
         let lost = own.iter().filter(|(number, chunk)| !self.holders(chunk).contains(number));
         lost.map(|(number, chunk)| format!("node {number} has forgotten {chunk}")).collect()
     }
 
-    /// What has too few copies.
+    /// Describes the committed chunks with fewer than two replicas.
     pub(super) fn endangered(&self) -> Vec<String> {
         let needed = self.world.needed().into_iter().map(|chunk| (chunk, self.holders(&chunk)));
         let few = needed.filter(|(_, holders)| holders.len() < 2);
         few.map(|(chunk, holders)| format!("only nodes {holders:?} have {chunk}")).collect()
     }
 
-    /// Whether every chunk that is needed is good at all its holders, and no node has anything else; what is
-    /// amiss otherwise.
+    /// Checks that every needed chunk is intact on all its holders, and that no node keeps anything else.
     pub(super) fn complete(&self) -> Result<(), String> {
         let layouts = self.world.layouts();
         if !layouts.former().is_empty() {
@@ -468,7 +466,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Ends everything.
+    /// Stops all nodes.
     pub(super) fn end(mut self) {
         for number in 0..NODES {
             self.crash(number, false);

@@ -1,4 +1,4 @@
-//! One run: nodes, users, faults, calm, and the verdict.
+//! One simulation run: starts nodes and users, injects faults, waits for convergence and checks the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,25 +23,24 @@ use crate::store::platter::Fault as DiskFault;
 const USERS: usize = 2;
 /// How long deleted files are kept.
 const RETENTION_MS: u64 = 2000;
-/// How often log time moves, and what is due is purged.
+/// The interval at which log time advances and expired files are purged.
 const TICK: Duration = Duration::from_millis(500);
-/// Once there are no more faults, everything is complete and without garbage within this time: receipts run
-/// out, all is compared twice, and what is released is forgotten.
+/// Deadline for convergence after the last fault: receipts expire, reconciliation runs twice and garbage is collected.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
-/// How often is looked whether it is.
+/// The interval of the convergence check.
 const SETTLE_LOOK: Duration = Duration::from_secs(1);
 const RUN_MAX: Duration = Duration::from_secs(300);
-/// In one run of so many the members are set back for a while.
+/// One in this many runs includes a metadata rollback.
 const SET_BACK_EVERY: u64 = 4;
-/// For how long: receipts run out, all is compared several times, and who takes the members at their word has forgotten
+/// The duration of a rollback: long enough for receipts to expire, and for a node that trusted the members to delete
 /// everything.
 const SET_BACK_FOR: Duration = Duration::from_secs(40);
-/// How many entries of the log a cluster begins with.
+/// The number of log entries after bootstrap.
 const FIRST_ENTRIES: usize = 2;
-/// The layout has at least so many nodes.
+/// The minimum number of nodes in a layout.
 const LAYOUT_NODES_MIN: u64 = 3;
 
-/// How much happens in a run.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Length {
     pub(super) rounds: usize,
@@ -65,12 +64,12 @@ impl Length {
 
 #[derive(Clone, Debug)]
 enum Fault {
-    /// Nodes end at once, with the power or without.
+    /// Nodes crash, optionally with a power failure.
     Crash {
         nodes: BTreeSet<usize>,
         power_fails: bool,
     },
-    /// Between a node and members, siblings or all: nothing arrives, one way or both.
+    /// Partitions a node from the members, its siblings or both, in one or both directions.
     Part {
         node: usize,
         members: bool,
@@ -83,10 +82,10 @@ enum Fault {
         node: usize,
         how: DiskFault,
     },
-    /// A member hears nothing of the group.
+    /// A member is cut off from the group.
     Behind(usize),
     MemberDown(usize),
-    /// Another layout comes into force, over these nodes.
+    /// A new layout over these nodes.
     Layout(BTreeSet<usize>),
 }
 
@@ -157,7 +156,7 @@ fn fault(numbers: &mut Numbers) -> Fault {
     }
 }
 
-/// A fault that has come, for when it goes.
+/// An active fault, with what is needed to undo it.
 enum Present {
     Crashed(BTreeSet<usize>),
     Parted(Vec<(Host, Host)>),
@@ -168,16 +167,16 @@ enum Present {
     Changed,
 }
 
-/// What is played.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Script {
     pub(super) seed: u64,
     pub(super) length: Length,
-    /// Faults that do not come, to find out which of them it takes.
+    /// Faults to skip, for shrinking a failure.
     pub(super) left_out: BTreeSet<usize>,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub(super) struct Verdict {
     pub(super) wrong: Vec<String>,
@@ -189,11 +188,10 @@ pub(super) struct Verdict {
     pub(super) committed: u64,
     pub(super) needed: usize,
     pub(super) met: Met,
-    /// How long it took until all was complete once there were no more faults.
+    /// The time from the last fault to convergence.
     pub(super) settled: Duration,
 }
 
-/// Plays a script.
 pub(super) fn play(files: &Arc<Files>, script: &Script) -> Verdict {
     let runtime = seeded_runtime(script.seed).start_paused(true).build().unwrap();
     let verdict = runtime.block_on(async {
@@ -250,7 +248,7 @@ impl Run {
         let order = Order { number: 1, what: Decision::Retention { ms: RETENTION_MS } };
         let (order, signatures) = order.sign(&self.world.cluster, &[&administrator()]);
         self.world.propose(Command::System(SystemOp::Order { order, signatures }));
-        // Until the nodes know the time and the layout.
+        // Wait until the nodes know log time and the layout.
         sleep(Duration::from_secs(2)).await;
         let world = Arc::clone(&self.world);
         let ticks = tokio::spawn(async move {
@@ -284,10 +282,10 @@ impl Run {
         settled
     }
 
-    /// The members are started with older volumes, or with new ones, and go on from there; nodes are started anew
-    /// meanwhile. Nothing that the newest log names may be forgotten, until the members have that log again.
+    /// Rolls the members back to older or empty volumes while nodes restart. No chunk that the newest log references
+    /// may be deleted before that log returns.
     async fn set_back(&mut self, numbers: &mut Numbers) -> Result<(), String> {
-        // Nodes know the log as it is now.
+        // Let the nodes see the current log.
         sleep(Duration::from_secs(5)).await;
         let own = self.nodes.own();
         let newest = self.world.log_length();
@@ -298,7 +296,7 @@ impl Run {
         };
         self.tell(&format!("the members have {entries} of {newest} entries"));
         self.world.set_back(entries);
-        // Somebody works with them, so that their log and feed may become longer than those that were lost.
+        // A user keeps committing, so the new log and feed may outgrow the lost ones.
         let mut user = User::new(USERS, &self.world, &self.net, numbers.split());
         user.register();
         user.pretend(usize::try_from(numbers.below(60)).unwrap());
@@ -322,7 +320,7 @@ impl Run {
         self.story.push(format!("{:>6} ms  {text}", self.began.elapsed().as_millis()));
     }
 
-    /// Has faults come and go as they are planned.
+    /// Injects and clears the faults on schedule.
     async fn disturb(&mut self, plan: Vec<(usize, Planned)>) -> Result<(), String> {
         self.faults = plan.len();
         let began = Instant::now();
@@ -403,7 +401,7 @@ impl Run {
         match present {
             Present::Crashed(nodes) => {
                 for node in nodes {
-                    // One whose disk fails may refuse to, and is started again when that is over.
+                    // A node with a failing disk may not start. It is restarted when that fault ends.
                     let started = self.nodes.start(node).await;
                     if !self.nodes.disk_fails(node) {
                         started?;
@@ -420,7 +418,7 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until every chunk that is needed has its copies, and nothing else is kept.
+    /// Waits until every needed chunk is fully replicated and all garbage is gone.
     async fn settle(&mut self) -> Result<(), String> {
         let began = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! The simulation of storage nodes is run for some seeds.
+//! Runs the storage node simulation over a range of seeds.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeSet;
@@ -13,9 +13,9 @@ use super::play::{Length, Script, Verdict, play};
 const QUICK_SEEDS: u64 = 5;
 /// Seeds of `make test-extended`, which include one long run.
 const SEEDS: u64 = LONG_EVERY;
-/// One seed in so many is a long run.
+/// One in this many seeds is a long run.
 const LONG_EVERY: u64 = 50;
-/// How many of the seeds that failed are looked at more closely.
+/// Maximum failed seeds to shrink.
 const SHRUNK_MAX: usize = 3;
 /// Seeds that are run twice.
 const REPEATED_SEEDS: u64 = 4;
@@ -34,7 +34,7 @@ fn describe(seed: u64, verdict: &Verdict) -> String {
     )
 }
 
-/// Leaves out one fault after the other for as long as the run still goes wrong.
+/// Removes faults one at a time for as long as the run still fails.
 fn shrink(files: &Arc<Files>, script: &Script, verdict: Verdict) -> (Script, Verdict) {
     let mut shortest = (script.clone(), verdict);
     for fault in 0..shortest.1.faults {
@@ -48,10 +48,8 @@ fn shrink(files: &Arc<Files>, script: &Script, verdict: Verdict) -> (Script, Ver
     shortest
 }
 
-/// Goal: whatever the network, disks and crashes do while layouts change, no chunk that was committed is ever
-/// at less than two nodes; and once there are no more faults, each has its good copies within a bound, and no
-/// node keeps what nothing needs there.
-/// Method: for each seed, users store, commit and delete files while faults come and go.
+/// Under network, disk and crash faults and layout changes, no committed chunk ever has fewer than two replicas. After
+/// the faults, replication and garbage collection converge within a deadline.
 #[test]
 fn random_faults_lose_no_chunk() {
     let files = Arc::new(Files::founded());
@@ -84,8 +82,7 @@ fn random_faults_lose_no_chunk() {
     assert!(seeds.is_empty(), "run again with COFFER_SEED={}", seeds[0]);
 }
 
-/// Goal: a seed repeats its run. Method: seeds are played twice; all messages with their times, the faults, and
-/// what is there in the end are the same.
+/// Two runs of a seed have the same messages, timings, faults and final state.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn a_seed_repeats_its_run() {

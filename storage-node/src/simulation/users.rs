@@ -1,5 +1,5 @@
-//! Users: each stores chunks of files at two nodes or more, commits them, deletes files again, and sometimes
-//! gives up in between. What is committed is put into the log by the world.
+//! Simulated users, who store chunks on at least two nodes, commit and delete files, and sometimes abandon an upload.
+//! Commits go directly into the shared log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,9 +38,9 @@ use super::world::{World, member_key};
 use super::{Origin, address_of, unix_ms};
 use crate::kit::{Key, chunk};
 
-/// Copies that have to be durable before something is committed.
+/// Replicas that must be durable before a commit.
 const COPIES: usize = 2;
-/// How long one attempt to store may take.
+/// Timeout of one put.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
 fn id16(word: &str) -> [u8; 16] {
@@ -58,7 +58,6 @@ struct Stored {
     hash: LeafHash,
 }
 
-/// One user.
 pub(super) struct User {
     number: usize,
     world: Arc<World>,
@@ -105,7 +104,7 @@ impl User {
         InodeId::from_bytes(id16(&format!("home {}", self.number)))
     }
 
-    /// Signs ops and puts them into the log. Says whether they were carried out.
+    /// Signs ops and appends them to the log. Returns whether all were applied.
     fn submit(&mut self, ops: &[Op], payloads: Payloads, author: Author) -> bool {
         self.requests += 1;
         let key = match author {
@@ -132,7 +131,7 @@ impl User {
         }
     }
 
-    /// Makes the user with its session.
+    /// Registers the user and opens a session.
     pub(super) fn register(&mut self) {
         let mut blobs = Vec::new();
         let mut blob = |word: &str| {
@@ -177,7 +176,7 @@ impl User {
         assert!(self.submit(&ops, payloads, Author::Identity), "a user is registered");
     }
 
-    /// Commits files whose chunks nobody has stored.
+    /// Commits files without storing their chunks.
     pub(super) fn pretend(&mut self, files: usize) {
         for round in 0..files {
             let name = (self.number as u64) << 32 | (round as u64) << 8;
@@ -186,7 +185,7 @@ impl User {
         }
     }
 
-    /// Does what there is to do.
+    /// Runs the user's random workload.
     pub(super) async fn work(mut self, rounds: usize, think_ms_max: u64) -> Self {
         let mut all = self.numbers.clone();
         for round in 0..rounds {
@@ -210,7 +209,7 @@ impl User {
         assert!(self.submit(&ops, Payloads::default(), author), "a file is deleted");
     }
 
-    /// Stores a file: its chunks at nodes, and then its name.
+    /// Stores a file's chunks and commits it.
     async fn store(&mut self, round: usize) {
         let count = 1 + self.numbers.below(4);
         let chunks: Vec<SealedChunk<Bytes>> = (0..count)
@@ -228,7 +227,7 @@ impl User {
                 layout.nodes_of(&chunk.id()).any(|holder| holder == id)
             };
             let some: Vec<_> = chunks.iter().filter(is_its).cloned().collect();
-            // Not every copy is sent: nodes bring the third by themselves.
+            // Skip some replicas, which repair must create.
             if some.is_empty() || self.numbers.below(4) == 0 {
                 continue;
             }
@@ -241,7 +240,7 @@ impl User {
         if chunks.iter().any(|chunk| copies(chunk) < COPIES) {
             return;
         }
-        // Sometimes the user goes away, or takes so long that the receipts run out.
+        // Sometimes the user abandons the upload, or delays until the receipts expire.
         match self.numbers.below(12) {
             0 => return,
             1 => sleep(Duration::from_millis(self.numbers.below(9000))).await,
@@ -312,14 +311,14 @@ impl User {
         let hash = op.changes()[0].leaf_hash(&self.world.cluster);
         let payloads = Payloads { blobs, slots: vec![OpSlots { op: 0, changes: slots }] };
         let author = Author::Session(self.certificate.hash());
-        // Refused if the receipts have run out meanwhile.
+        // Rejected if the receipts have expired.
         if self.submit(&[op], payloads, author) {
             self.committed += count;
             self.files.push(Stored { entry: key, leaf, hash });
         }
     }
 
-    /// Stores chunks at a node; gives its receipts, none if it did not answer.
+    /// Stores chunks on a node and returns the receipts, or none on failure.
     async fn put(
         &self,
         node: usize,

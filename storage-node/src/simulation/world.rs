@@ -1,6 +1,5 @@
-//! The members: one log that all agree on, and the state machine by which each of them answers, from as much
-//! of the log as it has applied. They can be set back to an older state, and then have another log, until they are given
-//! back the one that counts.
+//! Simulated metadata members: one shared log, of which each member's state machine has applied a prefix. They can be
+//! rolled back to a diverging log and later restored.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -33,15 +32,14 @@ use crate::kit::{Key, administrator};
 use crate::run::ROLE;
 
 pub(super) const MEMBERS: usize = 3;
-/// A node that was not heard from for this long counts as gone.
+/// A node that has not reported for this long is unreachable.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 
-/// The key of a member.
 pub(super) fn member_key(number: usize) -> Key {
     Key::of(0x40 + u8::try_from(number).unwrap())
 }
 
-/// What the group has agreed upon.
+/// The simulated metadata group.
 pub(super) struct World {
     pub(super) cluster: ClusterId,
     pub(super) descriptor: Descriptor,
@@ -50,13 +48,13 @@ pub(super) struct World {
 
 struct State {
     log: Vec<Prepared>,
-    /// What all of the log comes to.
+    /// The state after applying the whole log.
     all: MemoryTables,
     members: Vec<Member>,
     heard: BTreeMap<NodeId, Instant>,
-    /// The log that counts, and what it comes to, while the members have another one.
+    /// The original log and state, during a rollback.
     lost: Option<(Vec<Prepared>, MemoryTables)>,
-    /// Layouts that were read already, by the rows they were read from: it takes long.
+    /// Decoded layouts by the hash of their rows, because decoding is slow.
     layouts: BTreeMap<Hash, Arc<Layouts>>,
 }
 
@@ -64,7 +62,7 @@ struct State {
 struct Member {
     tables: MemoryTables,
     applied: usize,
-    /// It hears nothing of the group, and answers only what it may answer by itself.
+    /// The member is cut off from the group and serves only local reads.
     is_behind: bool,
 }
 
@@ -86,7 +84,7 @@ impl State {
     }
 }
 
-/// The layouts in some tables.
+/// Decodes the layouts in `tables`, with caching.
 fn layouts_in(
     known: &mut BTreeMap<Hash, Arc<Layouts>>,
     tables: &MemoryTables,
@@ -129,7 +127,7 @@ impl World {
         self.state.lock()
     }
 
-    /// Puts a command into the log.
+    /// Appends a command to the log and applies it.
     pub(super) fn propose(&self, command: Command) -> Reply {
         let command = Prepared::new(&self.cluster, command);
         let mut state = self.state();
@@ -138,7 +136,7 @@ impl World {
         reply
     }
 
-    /// Moves log time on, and has those members catch up that hear of it.
+    /// Advances log time, and lets connected members catch up.
     pub(super) fn tick(&self) {
         let time = LogTime::from_unix_ms(unix_ms().unwrap());
         let mut readings: Vec<ClockReading> = (0..MEMBERS)
@@ -160,7 +158,7 @@ impl World {
         }
     }
 
-    /// Removes for good what was deleted long enough ago, step by step.
+    /// Runs one purge step for each file whose retention has expired.
     pub(super) fn purge(&self) {
         let due = self.look(|tables| query::purgeable(tables, 64).unwrap());
         for inode in due {
@@ -168,20 +166,18 @@ impl World {
         }
     }
 
-    /// Plans the next layout, over these nodes, and puts it in force, if the group takes it now.
+    /// Proposes a layout over `nodes`. The state machine may reject it.
     pub(super) fn change_layout(&self, nodes: &[StorageNode]) {
         let Ok(next) = layout::next(self.layouts().in_force(), nodes) else { return };
         let layout = next.sign(&self.cluster, &administrator());
         self.propose(Command::System(SystemOp::NextLayout { layout }));
     }
 
-    /// How many entries the log has.
     pub(super) fn log_length(&self) -> usize {
         self.state().log.len()
     }
 
-    /// The members are started with older volumes: of the log they have the first entries only, so many of them, and
-    /// go on from there.
+    /// Rolls the members back to the first `entries` entries of the log.
     pub(super) fn set_back(&self, entries: usize) {
         let mut state = self.state();
         let mut older = MemoryTables::default();
@@ -194,7 +190,7 @@ impl World {
         state.members.fill_with(Member::default);
     }
 
-    /// The members are started with their newest volumes again.
+    /// Restores the log from before the rollback.
     pub(super) fn bring_back(&self) {
         let mut state = self.state();
         let (log, all) = state.lost.take().expect("they were set back");
@@ -202,23 +198,23 @@ impl World {
         state.members.fill_with(Member::default);
     }
 
-    /// From now on a member hears nothing of the group, or does so again.
+    /// Cuts a member off from the group, or reconnects it.
     pub(super) fn set_behind(&self, member: usize, is_behind: bool) {
         self.state().members[member].is_behind = is_behind;
     }
 
-    /// Looks at what all of the log comes to.
+    /// Reads the state after the whole log.
     pub(super) fn look<T>(&self, look: impl FnOnce(&MemoryTables) -> T) -> T {
         look(&self.state().all)
     }
 
-    /// The layouts that are not retired, the one in force first.
+    /// The layouts that are not retired, newest first.
     pub(super) fn layouts(&self) -> Arc<Layouts> {
         let State { all, layouts, .. } = &mut *self.state();
         layouts_in(layouts, all).unwrap()
     }
 
-    /// Every chunk that some version of some file names, by the log that counts.
+    /// Every chunk that a file version references in the original log.
     pub(super) fn needed(&self) -> Vec<ChunkId> {
         let state = self.state();
         let tables = state.lost.as_ref().map_or(&state.all, |(_, all)| all);
@@ -231,14 +227,14 @@ impl World {
     }
 }
 
-/// One member, as nodes see it.
+/// One member's gRPC service.
 pub(super) struct MemberServer {
     pub(super) world: Arc<World>,
     pub(super) number: usize,
 }
 
 impl MemberServer {
-    /// What the member has come to, once it has heard that nobody is further.
+    /// A linearizable read: fails if the member is cut off, and otherwise catches up first.
     fn confirmed<T>(&self, look: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
         let mut state = self.world.state();
         if state.members[self.number].is_behind {
@@ -249,7 +245,7 @@ impl MemberServer {
         self.local(look)
     }
 
-    /// What the member has come to.
+    /// Reads the member's local, possibly stale, state.
     fn local<T>(&self, look: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
         let State { members, layouts, .. } = &mut *self.world.state();
         let tables = &members[self.number].tables;
@@ -274,13 +270,13 @@ fn rows_of(rows: &[ChunkRow]) -> Vec<wire::FeedRow> {
     rows.iter().map(row).collect()
 }
 
-/// The entry of the log with this number, as processes are told of it.
+/// The mark of the log entry with this sequence.
 fn entry(tables: &impl Tables, sequence: u64) -> Option<wire::LogMark> {
     let entry = tables.get(Table::Log, &sequence.to_be_bytes()).unwrap()?;
     Some(wire::LogMark { sequence, leaf: Bytes::copy_from_slice(&leaf_hash(&entry)) })
 }
 
-/// Whether a log does not have the entry that a node has heard of.
+/// Whether the log lacks the entry `mark`.
 fn is_other(tables: &impl Tables, mark: Option<&wire::LogMark>) -> bool {
     mark.is_some_and(|mark| entry(tables, mark.sequence).as_ref() != Some(mark))
 }
@@ -342,7 +338,7 @@ impl MemberService for MemberServer {
         let node = Self::node(&request)?;
         let message = request.into_inner();
         self.confirmed(|tables, layouts| {
-            // A few rows at a time, so that there is more than one answer.
+            // Small pages exercise pagination.
             let (rows, next, more) =
                 query::feed(tables, &layouts.layouts, node, message.after, 5).unwrap();
             let rows = rows_of(&rows);
@@ -365,7 +361,7 @@ impl MemberService for MemberServer {
         let node = Self::node(&request)?;
         let after = ChunkId::try_from(request.get_ref().after_chunk.as_ref()).ok();
         self.confirmed(|tables, layouts| {
-            // A few rows at a time, so that there is more than one answer.
+            // Small pages exercise pagination.
             let (rows, next) =
                 query::rows_of(tables, &layouts.layouts, node, after.as_ref(), 7).unwrap();
             let next = next.map(|chunk| Bytes::copy_from_slice(chunk.as_bytes()));

@@ -1,8 +1,8 @@
-//! Whether the records of a segment can still be read one after the other. A shard's record is read back
-//! because a row points to it; an extension has no row of its own, and is found only on this way.
+//! Sequential scans of a segment's records. Index rows point only to shard records, so lease extensions can be checked
+//! only this way.
 //!
-//! A record that cannot be read leaves a gap, and nothing says what it was. If it was an extension, the row
-//! of its shard still knows the promise; so promises that no shard's own record bears are written anew.
+//! An unreadable record leaves a gap of unknown kind. If it was an extension, the shard's row still has the lease, so
+//! all leases that exceed their shard's own record are rewritten.
 
 use std::collections::BTreeSet;
 
@@ -15,22 +15,21 @@ use crate::disk::{Disk, Segment};
 use crate::index::Location;
 use crate::record::{RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES};
 
-/// The gaps of one segment that are told; more are as bad as these.
+/// Maximum gaps reported per segment. More would be handled the same way.
 const GAPS_MAX: usize = 64;
 
-/// What came of reading a segment's records one after the other.
+/// The result of scanning a segment's records.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chain {
-    /// Where a record should begin and none can be read.
+    /// Offsets at which a record should start but none can be read.
     pub(crate) gaps: Vec<u64>,
-    /// How many bytes were read for it.
     pub(crate) read_bytes: u64,
 }
 
-/// Shards whose promise stands in an extension, not in their own record.
+/// Shards whose current lease is in an extension record rather than their own.
 pub(crate) struct ExtendedShards {
     pub(crate) shards: Vec<ShardKey>,
-    /// The last shard that was looked at; none at the end of the index.
+    /// The last shard scanned; `None` at the end of the index.
     pub(crate) last: Option<ShardKey>,
 }
 
@@ -40,7 +39,7 @@ impl<D: Disk> Store<D> {
         self.shared.segments.numbers()
     }
 
-    /// Reads the headers of all records of a segment, past the system's cache.
+    /// Reads all record headers of a segment, bypassing the page cache.
     pub(crate) fn chain(&self, segment: u64) -> Result<Chain, StoreError> {
         let mut chain = Chain::default();
         let Some(file) = self.shared.segments.open(&self.shared.disk, segment)? else {
@@ -72,8 +71,7 @@ impl<D: Disk> Store<D> {
         Ok(chain)
     }
 
-    /// The promises that stand in a segment and nowhere else, of shards that stand elsewhere, and that
-    /// have not run out before `now`.
+    /// Shards stored elsewhere whose lease is recorded only in this segment and has not expired by `now`.
     pub(crate) fn promises_in(
         &self,
         segment: u64,
@@ -111,8 +109,7 @@ impl<D: Disk> Store<D> {
         Ok(found.into_iter().collect())
     }
 
-    /// Of some of the shards behind `after`, those whose promise is not in their own record and has not run
-    /// out before `now`.
+    /// Scans up to `limit` shards after `after` for unexpired leases that exceed the shard's own record.
     pub(crate) fn extended_shards(
         &self,
         after: Option<&ShardKey>,

@@ -1,5 +1,4 @@
-//! What belongs here and is not, and what is here and does not belong: what members and the feed say, compared
-//! with what the index knows.
+//! Maintains the lists of missing and surplus chunks, by comparing the members' rows with the index.
 
 use coffer_model::chunk::ShardKey;
 use coffer_model::id::ChunkId;
@@ -9,19 +8,18 @@ use crate::disk::Disk;
 use crate::history::Mark;
 use crate::index::Notes;
 
-/// Missing chunks that are looked at in one piece.
+/// Missing chunks scanned per batch.
 const MISSING_PER_LOOK: usize = if cfg!(test) { 4 } else { 4096 };
 
 impl<D: Disk> Store<D> {
-    /// Takes the newest entry of the log that members have confirmed.
+    /// Stores the newest log entry that the members have confirmed.
     pub(crate) fn set_mark(&self, mark: &Mark) -> Result<(), StoreError> {
         self.shared.spare_files()?;
         Ok(self.index().set_mark(mark)?)
     }
 
-    /// Takes up what members say that belongs here, and what is here beside it: what is not here is
-    /// noted as missing, what belongs is not surplus, and the feed was followed up to `cursor`. Gives
-    /// those that are missing, or count as such.
+    /// Marks absent `expected` chunks as missing, updates the surplus list and advances the feed cursor. Returns the
+    /// expected chunks that are missing or not yet read back.
     pub(crate) fn take_up(
         &self,
         expected: &[ChunkId],
@@ -30,8 +28,8 @@ impl<D: Disk> Store<D> {
         cursor: Option<u64>,
     ) -> Result<Vec<ChunkId>, StoreError> {
         self.shared.spare_files()?;
-        // Otherwise a chunk that is quarantined meanwhile would be noted as one that never came, and
-        // one that is forgotten meanwhile would not be noted at all.
+        // Without the lock, a concurrent quarantine would be recorded as a chunk that never arrived, and a concurrent
+        // deletion would be missed.
         let _unchanged = self.shared.quarantines();
         let (mut absent, mut lacking) = (Vec::new(), Vec::new());
         for chunk in expected {
@@ -53,8 +51,8 @@ impl<D: Disk> Store<D> {
         Ok(lacking)
     }
 
-    /// Of what is noted as missing behind `after` up to `end`, forgets what no row names. Rows made after
-    /// `position` are not known to the caller: if the feed was followed beyond it, nothing is forgotten.
+    /// Drops missing chunks in `(after, end]` that are not in `rows`. Does nothing if the feed cursor is past
+    /// `position`, because `rows` would be stale.
     pub(crate) fn need_no_more(
         &self,
         after: Option<&ChunkId>,
@@ -63,7 +61,7 @@ impl<D: Disk> Store<D> {
         position: u64,
     ) -> Result<(), StoreError> {
         let index = self.index();
-        // Otherwise the feed could be followed, and chunks be quarantined, in between.
+        // The lock keeps the feed cursor and quarantines from changing meanwhile.
         let _unchanged = self.shared.quarantines();
         if index.cursor()? > position {
             return Ok(());
@@ -90,8 +88,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Reads back those of the chunks that came since they were noted as missing. What the disk gives
-    /// as it should be is missing no more; says how many.
+    /// Reads back newly fetched chunks and removes the intact ones from the missing list. Returns how many.
     pub(crate) fn verify_missing(&self, chunks: &[ChunkId]) -> Result<u64, StoreError> {
         for chunk in chunks {
             self.scrub(&ShardKey::replica(*chunk))?;
@@ -99,9 +96,9 @@ impl<D: Disk> Store<D> {
         self.forget_missing(chunks)
     }
 
-    /// Those of the chunks that are here are not missing any more.
+    /// Removes those of `chunks` that are stored from the missing list.
     pub(super) fn forget_missing(&self, chunks: &[ChunkId]) -> Result<u64, StoreError> {
-        // Otherwise one that is quarantined meanwhile would never be fetched again.
+        // Without the lock, a chunk quarantined concurrently would never be fetched again.
         let _unchanged = self.shared.quarantines();
         let mut here = Vec::with_capacity(chunks.len());
         for chunk in chunks {

@@ -1,4 +1,4 @@
-//! Reading: a shard leaves only as it was written. One that cannot be read back like that is quarantined.
+//! The read path: verifies every shard before returning it, and quarantines corrupt ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use crate::disk::{Disk, Segment};
 use crate::index::{IndexBatch, Location};
 use crate::record::{Kind, RECORD_HEADER_BYTES, Record};
 
-/// A read that is under way; dropped when it is done.
+/// Counts a read as in flight until dropped.
 struct Reading<'a>(&'a AtomicUsize);
 
 impl<'a> Reading<'a> {
@@ -29,15 +29,15 @@ impl Drop for Reading<'_> {
     }
 }
 
-/// A shard and the open segment it stands in.
+/// A shard's location and its open segment.
 struct Found<S> {
     location: Location,
-    /// None if the file is gone, which only somebody else can have removed.
+    /// `None` if the file was removed externally.
     segment: Option<Arc<S>>,
 }
 
 impl<D: Disk> Store<D> {
-    /// What the record says until when its shard is kept; nothing if it cannot be read.
+    /// The lease expiry in the shard's own record, or zero if it is unreadable.
     pub(super) fn promise_of(
         &self,
         key: &ShardKey,
@@ -52,7 +52,7 @@ impl<D: Disk> Store<D> {
         Ok(record.map_or(LogTime::ZERO, |record| record.keep_until))
     }
 
-    /// The shard, if it still stands there and is good.
+    /// Reads the shard if it is intact and still at `found`.
     pub(crate) fn shard_at(
         &self,
         key: &ShardKey,
@@ -83,8 +83,8 @@ impl<D: Disk> Store<D> {
         Ok(chunk.map(SealedChunk::into_bytes))
     }
 
-    /// Reads a shard back from the disk with its record, and checks both. A damaged one is
-    /// quarantined. Gives how many bytes it was; none if no good copy was here before either.
+    /// Reads a shard and its header from disk, verifies both and quarantines it if corrupt. Returns the bytes read, or
+    /// 0 if it was already absent.
     pub(crate) fn scrub(&self, key: &ShardKey) -> Result<u64, StoreError> {
         let Some(Found { location, segment }) = self.find_open(key)? else { return Ok(0) };
         let is_good = match segment {
@@ -97,12 +97,12 @@ impl<D: Disk> Store<D> {
         Ok(location.end() - location.offset)
     }
 
-    /// Where a good copy of the shard lies, as far as is known.
+    /// The location of a shard, unless it is quarantined.
     pub(super) fn find(&self, key: &ShardKey) -> Result<Option<Location>, StoreError> {
         Ok(self.shared.index.location(key)?.filter(|location| !location.quarantined))
     }
 
-    /// The same, with its segment. It may be moved, and its segment given back, in between.
+    /// Like `find`, and opens the segment. Retries if compaction moves the shard in between.
     fn find_open(&self, key: &ShardKey) -> Result<Option<Found<D::Segment>>, StoreError> {
         let mut before = None;
         loop {
@@ -115,11 +115,10 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// The record was found damaged: unless the shard stands elsewhere by now, it counts as absent,
-    /// and as missing, so that it is fetched again.
+    /// Quarantines a corrupt record, so that the shard is fetched again. Does nothing if the shard has moved since.
     pub(super) fn quarantine(&self, key: &ShardKey, found: &Location) -> Result<(), StoreError> {
         let mut quarantines = self.shared.quarantines();
-        // Not what was found, but what the row says now: it may promise more since.
+        // Use the current row, whose lease may have been extended.
         let existing = self.shared.index.location(key)?;
         let existing = existing.filter(|it| !it.quarantined && it.is_record_of(found));
         let Some(existing) = existing else { return Ok(()) };
@@ -129,12 +128,12 @@ impl<D: Disk> Store<D> {
         drop(quarantines);
         let (chunk, segment, offset) = (key.chunk, existing.segment, existing.offset);
         tracing::warn!(%chunk, segment, offset, "a stored chunk is damaged; marking it as missing");
-        // There are few of them, so each is made to outlast a power failure.
+        // Quarantines are rare, so each is synced.
         Ok(self.shared.index.sync()?)
     }
 }
 
-/// Whether the disk gives back the shard and its record as they were written.
+/// Whether the shard and its header read back from disk intact.
 pub(super) fn is_whole<S: Segment>(
     segment: &S,
     key: &ShardKey,

@@ -1,5 +1,4 @@
-//! What a start makes of the segments that are there: which of them are whole, and what stands in them behind
-//! what the index knows.
+//! Crash recovery: validates the segment headers and replays the records that the index has not seen.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +12,16 @@ use crate::record::{
     Header, Kind, RECORD_ALIGNMENT, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES,
 };
 
-/// Records that a start indexes at once.
+/// Records indexed per batch during recovery.
 const RECOVERED_PER_BATCH: usize = 16_384;
-/// Segments that a start sets aside. More of them are no bad sector, but a volume that somebody should
-/// look at before anything on it is changed.
+/// Maximum segments moved aside in one start. More indicates a volume that an operator should inspect before anything
+/// is changed.
 pub(super) const ASIDE_PER_START_MAX: usize = 16;
-/// What is looked through at a time for the next record that can be read.
+/// Block size when searching for the next valid record.
 pub(super) const LOOK_BYTES: usize = 64 << 10;
 
-/// The segments of this node, ascending. One whose header is damaged says of no record where it
-/// stands; it is set aside, and its shards are fetched again.
+/// Returns this node's segments, ascending. A segment with a damaged header is moved aside, and its shards are fetched
+/// again.
 pub(super) fn whole_segments<D: Disk>(
     disk: &D,
     index: &Index,
@@ -46,7 +45,7 @@ pub(super) fn whole_segments<D: Disk>(
         return Err(StoreError::Damaged(why.into()));
     }
     for number in damaged {
-        // In this order: a segment that is gone before the index knows it is treated alike.
+        // Update the index first. A segment that disappears before that is handled the same way at the next start.
         let lost = index.lose(number, 0)?;
         disk.set_aside(number).map_err(disk_error)?;
         tracing::error!(
@@ -58,7 +57,7 @@ pub(super) fn whole_segments<D: Disk>(
     Ok(whole)
 }
 
-/// Indexes what stands after a segment's indexed offset. Gives the end of its last record.
+/// Indexes the records after a segment's indexed offset, and returns the end of the last one.
 pub(super) fn recover<S: Segment>(
     index: &Index,
     segment: &S,
@@ -83,7 +82,7 @@ pub(super) fn recover<S: Segment>(
         }
         None => SEGMENT_HEADER_BYTES,
     };
-    // Then nothing but the records themselves says where the next one begins.
+    // In a full scan, an invalid record may be corruption rather than the end, so search past it.
     let is_read_whole = at == SEGMENT_HEADER_BYTES;
     let mut fresh: BTreeMap<ShardKey, Location> = BTreeMap::new();
     while at + RECORD_HEADER_BYTES as u64 <= length {
@@ -97,7 +96,7 @@ pub(super) fn recover<S: Segment>(
             let next = if is_sought { next_record(segment, number, at, length)? } else { None };
             let Some(next) = next else {
                 if is_unreadable {
-                    // What cannot be read is not written over: the segment ends with the file.
+                    // Never overwrite unreadable bytes: treat the segment as full.
                     at = length;
                 }
                 break;
@@ -117,7 +116,7 @@ pub(super) fn recover<S: Segment>(
         let payload = match payload {
             Payload::Good(payload) => payload,
             Payload::Torn => {
-                // The tail of a flush that nobody was told of, or bytes that have rotted since.
+                // The tail of an unacknowledged flush, or later corruption.
                 tracing::warn!(segment = number, offset = at, "skipping a torn record");
                 at += record.size();
                 continue;
@@ -147,8 +146,8 @@ pub(super) fn recover<S: Segment>(
             }
         };
         if is_last {
-            // It may stand in the system's cache only, even after a sync, if that one failed: what
-            // is not written again would then not be synced again either.
+            // After a failed sync the record may be only in the page cache, marked clean. Rewrite it so that the next
+            // sync persists it.
             segment.write(at, &header).map_err(disk_error)?;
             segment.write(at + RECORD_HEADER_BYTES as u64, &payload).map_err(disk_error)?;
         }
@@ -170,7 +169,7 @@ pub(super) fn recover<S: Segment>(
         }
         at += record.size();
         if fresh.len() >= RECOVERED_PER_BATCH {
-            // A start that goes on in the middle would take damage behind it for the end.
+            // Do not record progress during a full scan: a resumed scan would mistake later damage for the end.
             let up_to = if is_read_whole { SEGMENT_HEADER_BYTES } else { at };
             settle(index, segment, number, up_to, std::mem::take(&mut fresh), *totals)?;
         }
@@ -179,8 +178,8 @@ pub(super) fn recover<S: Segment>(
     Ok(at)
 }
 
-/// Where the first record begins behind `at`, where none can be read. Bytes that only look like a
-/// record of another version may be a shard's, which anybody can make up; they are none.
+/// Finds the first valid record after the invalid one at `at`. Headers of an unknown version are ignored, because a
+/// client can forge them inside a payload.
 pub(super) fn next_record<S: Segment>(
     segment: &S,
     number: u64,
@@ -192,7 +191,7 @@ pub(super) fn next_record<S: Segment>(
         let bytes = usize::try_from((length - from).min(LOOK_BYTES as u64)).map_err(disk_error)?;
         let block = unless_damaged(segment.read(from, bytes))?;
         let Some(block) = block else {
-            // What stands in it is not here; the feed says what it was.
+            // Skip the unreadable block. Its chunks are found missing through the feed.
             from += LOOK_BYTES as u64;
             continue;
         };
@@ -211,7 +210,7 @@ fn is_record(header: &[u8], number: u64, at: u64, length: u64) -> bool {
     record.is_ok_and(|record| record.is_some_and(|record| at + record.size() <= length))
 }
 
-/// Makes what a start has read durable, and then indexes it.
+/// Syncs the replayed records, then indexes them.
 fn settle<S: Segment>(
     index: &Index,
     segment: &S,
@@ -233,12 +232,12 @@ fn settle<S: Segment>(
     Ok(index.write(&batch)?)
 }
 
-/// What stands behind a record's header.
+/// The payload of a record.
 enum Payload {
     Good(Vec<u8>),
-    /// Not the bytes of its chunk.
+    /// Does not match the chunk ID.
     Torn,
-    /// The disk does not give it.
+    /// The disk returned an error.
     Unreadable,
 }
 

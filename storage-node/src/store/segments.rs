@@ -1,7 +1,6 @@
-//! Which segments there are, and which of them are open.
+//! The set of segments, with an LRU cache of open files.
 //!
-//! Files that are open are scarce, so some segments are kept open, and the others are opened when they are read.
-//! Who has one open goes on reading it, whatever becomes of it here: also when it is removed.
+//! Uncached segments are opened on demand. A reader's handle stays valid after eviction or removal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,39 +10,35 @@ use parking_lot::Mutex;
 
 use crate::disk::{Disk, Shortage};
 
-/// The segments of a disk.
 pub(super) struct Segments<S> {
     state: Mutex<State<S>>,
     open_max: usize,
 }
 
 struct State<S> {
-    /// How long each segment is.
     lengths: BTreeMap<u64, u64>,
     open: BTreeMap<u64, Open<S>>,
-    /// How often a segment was asked for.
+    /// The LRU clock, incremented on each access.
     turn: u64,
 }
 
 struct Open<S> {
     segment: Arc<S>,
-    /// When it was asked for last.
+    /// The LRU clock at the last access.
     turn: u64,
 }
 
 impl<S> Segments<S> {
-    /// No segments, of which at most so many are kept open.
+    /// Creates an empty set that caches at most `open_max` files.
     pub(super) fn new(open_max: usize) -> Self {
         let state = State { lengths: BTreeMap::new(), open: BTreeMap::new(), turn: 0 };
         Self { state: Mutex::new(state), open_max }
     }
 
-    /// A segment is there from now on.
     pub(super) fn add(&self, number: u64, length: u64) {
         self.state.lock().lengths.insert(number, length);
     }
 
-    /// It was removed.
     pub(super) fn remove(&self, number: u64) {
         let mut state = self.state.lock();
         state.lengths.remove(&number);
@@ -55,12 +50,12 @@ impl<S> Segments<S> {
         self.state.lock().lengths.keys().copied().collect()
     }
 
-    /// What all segments take up together.
+    /// The total size of all segments.
     pub(super) fn bytes(&self) -> u64 {
         self.state.lock().lengths.values().sum()
     }
 
-    /// The segment, open; none if it is not there.
+    /// Opens a segment; `None` if it does not exist.
     pub(super) fn open<D: Disk<Segment = S>>(
         &self,
         disk: &D,
@@ -78,7 +73,7 @@ impl<S> Segments<S> {
                 return Ok(Some(Arc::clone(&open.segment)));
             }
         }
-        // Others are read meanwhile.
+        // Open outside the lock, so that other reads continue.
         let mut opened = disk.open(number);
         if opened.as_ref().is_err_and(|error| Shortage::of(error) == Some(Shortage::Files)) {
             self.close_all();
@@ -86,20 +81,20 @@ impl<S> Segments<S> {
         }
         match opened {
             Ok(segment) => Ok(Some(self.keep(number, Arc::new(segment)))),
-            // It was removed a moment ago, or by somebody else.
+            // Removed concurrently or externally.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Closes all that nobody reads.
+    /// Empties the cache. Files in use close when their readers finish.
     pub(super) fn close_all(&self) {
         let open = std::mem::take(&mut self.state.lock().open);
-        // Not under the lock: a file that was removed is given back by the last one who closes it.
+        // Close outside the lock: the last close of a removed file frees its blocks, which is slow.
         drop(open);
     }
 
-    /// Keeps a segment open, if it is still there, in the place of the one that was not asked for the longest.
+    /// Caches a segment that still exists, evicting the least recently used one.
     fn keep(&self, number: u64, segment: Arc<S>) -> Arc<S> {
         let mut state = self.state.lock();
         if !state.lengths.contains_key(&number) {
@@ -112,7 +107,7 @@ impl<S> Segments<S> {
             closed = oldest.and_then(|oldest| state.open.remove(&oldest));
         }
         let turn = state.turn;
-        // Somebody else may have opened it meanwhile.
+        // Another thread may have opened it meanwhile.
         let kept = state.open.entry(number).or_insert(Open { segment, turn });
         let kept = Arc::clone(&kept.segment);
         drop(state);

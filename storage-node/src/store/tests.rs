@@ -1,4 +1,4 @@
-//! Tests of the store: on real files, and on a disk that fails.
+//! Tests of the store, on real files and on a fault-injecting disk.
 
 mod files;
 mod forgetting;
@@ -57,7 +57,7 @@ impl Volume {
     }
 }
 
-/// The same for every kind of disk: what is put is read, also after a restart, and numbers add up.
+/// Checks that chunks and totals survive a restart, on any kind of disk.
 fn check_round_trip<D: Disk>(disk: impl Fn() -> D) {
     let index = tempfile::tempdir().unwrap();
     let chunks: Vec<_> =
@@ -83,7 +83,7 @@ fn check_round_trip<D: Disk>(disk: impl Fn() -> D) {
     let opened = open(disk(), index.path(), SMALL);
     opened.assert_has(&chunks);
     assert_eq!(opened.store.totals(), totals);
-    // It is not written again, and none of it is counted twice.
+    // A repeated put is not counted twice.
     opened.put(&chunks, keep_until).unwrap();
     assert_eq!(opened.store.totals(), totals);
     opened.close();
@@ -128,7 +128,7 @@ fn a_flush_is_signed_once_for_all_that_waited() {
         while platter.syncs() == 0 {
             tokio::task::yield_now().await;
         }
-        // The first is at the disk. The others queue up behind it, three chunks each.
+        // The first put is syncing. The others queue behind it, three chunks each.
         puts.extend(chunks[1..].chunks(3).map(put));
         let taken = 30 * (100 + JOB_BYTES);
         while store.room.available_permits() > QUEUE_BYTES - taken {
@@ -182,14 +182,14 @@ fn a_promise_is_extended_and_never_shortened() {
     };
     let opened = volume.open();
     assert_eq!(until(opened.put(std::slice::from_ref(&a), time(60)).unwrap()), time(60));
-    // What holds for half an hour more is as good as new.
+    // An extension by at most half an hour reuses the existing lease.
     assert_eq!(extended(&opened, 90), time(60));
     assert_eq!(extended(&opened, 91), time(91));
     assert_eq!(until(opened.put(std::slice::from_ref(&a), time(130)).unwrap()), time(130));
     assert_eq!(extended(&opened, 10), time(130));
     let totals = opened.store.totals();
     opened.close();
-    // The index knows it, and so do the segments.
+    // The lease is in both the index and the segments.
     for index_lost in [false, true] {
         if index_lost {
             std::fs::remove_dir_all(volume.index()).unwrap();
@@ -221,8 +221,7 @@ fn flip(path: &Path, at: u64) {
     std::fs::write(path, bytes).unwrap();
 }
 
-/// Goal: whatever byte of a record rots, a read gives the right bytes or none. Method: flip each byte
-/// of the record between two others, in a store that is running.
+/// Flips each byte of a record in a running store. A read returns the right bytes or none.
 #[test]
 fn a_flipped_byte_is_never_served() {
     let volume = Volume::new();
@@ -235,7 +234,7 @@ fn a_flipped_byte_is_never_served() {
         flip(&volume.segment(0), at_file);
         let read = opened.store.read(&chunks[1].id()).unwrap();
         if at < record + RECORD_HEADER_BYTES as u64 {
-            // The index knows where the bytes are, and they are good.
+            // Reads locate the payload through the index and ignore the header.
             assert_eq!(read.as_ref(), Some(chunks[1].bytes()));
             flip(&volume.segment(0), at_file);
             continue;
@@ -243,9 +242,9 @@ fn a_flipped_byte_is_never_served() {
         assert_eq!(read, None, "byte {at}");
         assert!(!opened.store.has(&chunks[1].id()).unwrap());
         assert_eq!(opened.missing(), [chunks[1].id()], "it is fetched again");
-        assert_eq!(opened.extend(&[chunks[1].id()], START).unwrap(), [None], "nor promised");
+        assert_eq!(opened.extend(&[chunks[1].id()], START).unwrap(), [None], "it gets no receipt");
         opened.assert_has(&[chunks[0].clone(), chunks[2].clone()]);
-        // For the next turn: the byte is as it was, and a new start believes it.
+        // Undo the flip and the quarantine for the next iteration.
         flip(&volume.segment(0), at_file);
         let location = opened.store.index().location(&ShardKey::replica(chunks[1].id())).unwrap();
         let good = Location { quarantined: false, ..location.unwrap() };
@@ -256,7 +255,7 @@ fn a_flipped_byte_is_never_served() {
     opened.assert_has(&chunks);
     flip(&volume.segment(0), SEGMENT_HEADER_BYTES + record + RECORD_HEADER_BYTES as u64);
     assert_eq!(opened.store.read(&chunks[1].id()).unwrap(), None);
-    // It comes again, as from a sibling, and is good; also where the index is lost.
+    // A new put repairs the chunk, and the repair survives an index rebuild.
     opened.put(&chunks[1..2], START).unwrap();
     opened.assert_has(&chunks);
     assert_eq!(opened.store.totals().shards, 3);
@@ -268,7 +267,7 @@ fn a_flipped_byte_is_never_served() {
     opened.close();
 }
 
-/// Every write to the disk fails in two ways: not done, and done but reported as failed.
+/// Covers operations that fail, and operations that succeed but report failure.
 #[test]
 fn a_failed_write_or_sync_poisons_the_store() {
     for fault in [Fault::Write, Fault::WriteReported, Fault::Sync, Fault::SyncReported] {
@@ -285,9 +284,9 @@ fn a_failed_write_or_sync_poisons_the_store() {
         assert_eq!(
             opened.store.read(&lost.id()).unwrap(),
             None,
-            "{fault:?}: nobody was told of it"
+            "{fault:?}: the put was not acknowledged"
         );
-        // The disk is well again, but what it kept is in doubt until the next start.
+        // The disk works again, but its content is in doubt until a restart.
         platter.fail(None);
         for chunks in [&[late.clone()][..], &kept, &[]] {
             let refused = opened.put(chunks, START.plus_ms(HOUR)).unwrap_err();
@@ -339,8 +338,7 @@ fn those_that_wait_behind_a_failed_sync_are_refused() {
 /// Damages a file of an index.
 type Rot = fn(&Path);
 
-/// Goal: an index that is damaged costs nothing but time. Method: each of its files is damaged in several ways between
-/// two starts; all chunks and promises are there.
+/// Corrupts each index file in several ways between two starts. All chunks and leases survive.
 #[test]
 fn a_damaged_index_is_made_anew_from_the_segments() {
     let rots: [Rot; 3] = [
@@ -364,7 +362,7 @@ fn a_damaged_index_is_made_anew_from_the_segments() {
             let opened = open(platter.clone(), &index, SMALL);
             opened.put(&here, START).unwrap();
             opened.close();
-            // The next start writes what it has into a table.
+            // Reopening flushes the write-ahead log into an SST file.
             let opened = open(platter.clone(), &index, SMALL);
             opened.extend(&ids(&here), START.plus_ms(HOUR)).unwrap();
             let mark = Mark { sequence: 7, leaf: [3; 32] };
@@ -381,7 +379,7 @@ fn a_damaged_index_is_made_anew_from_the_segments() {
             opened.assert_has(&here);
             assert_eq!(opened.store.totals().shards, 3, "{kind}");
             assert_eq!(opened.store.poison(), None, "{kind}");
-            // Otherwise members that went back could have it forget what they do not know.
+            // Without the mark, rolled-back members could cause deletions.
             assert_eq!(opened.store.index().mark().unwrap(), Some(mark), "{kind}");
             for chunk in &here {
                 let key = ShardKey::replica(chunk.id());
@@ -403,7 +401,7 @@ fn a_full_disk_refuses_what_finds_no_room_and_nothing_else() {
     assert_eq!(opened.store.fault().as_deref(), Some("this storage node's disk is full"));
 
     platter.fail(None);
-    assert_eq!(opened.store.fault(), None, "there is room again, and nobody has asked for it");
+    assert_eq!(opened.store.fault(), None, "the fault clears without another write");
     let here = [chunk(1, 8000), chunk(2, 4000)];
     opened.put(&here, START).unwrap();
     assert_eq!(opened.store.fault(), None);
@@ -416,7 +414,7 @@ fn a_full_disk_refuses_what_finds_no_room_and_nothing_else() {
     opened.assert_has(&here);
     assert!(opened.store.fault().is_some());
     assert_eq!(opened.store.poison(), None);
-    // What still fits is taken, and so is what needs next to nothing.
+    // Small puts and renewals still fit in the active segment.
     opened.put(&[chunk(5, 500)], START).unwrap();
     let renewed = opened.extend(&ids(&here), START.plus_ms(HOUR)).unwrap();
     assert_eq!(renewed[1].as_ref().unwrap().held.keep_until, START.plus_ms(HOUR));
@@ -435,7 +433,6 @@ fn a_full_disk_refuses_what_finds_no_room_and_nothing_else() {
     opened.close();
 }
 
-/// Goal: the node keeps no more than it offers, and all that needs no room goes on.
 #[test]
 fn what_is_beyond_the_capacity_is_refused_and_nothing_else() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
@@ -453,12 +450,12 @@ fn what_is_beyond_the_capacity_is_refused_and_nothing_else() {
     assert_eq!(opened.store.read(&chunk(3, 401).id()).unwrap(), None);
     assert_eq!(opened.store.totals(), Totals { shards: 2, bytes: 1600 });
     assert_eq!(opened.store.poison(), None);
-    // What is here takes up no more room when it comes again, is read, and is promised for longer.
+    // Repeated puts, reads and renewals of stored chunks need no capacity.
     opened.put(&here, START.plus_ms(HOUR)).unwrap();
     opened.assert_has(&here);
     let renewed = opened.extend(&ids(&here), START.plus_ms(3 * HOUR)).unwrap();
     assert!(renewed.iter().all(|it| it.as_ref().unwrap().held.keep_until > START.plus_ms(HOUR)));
-    // Just what is left, and the chunk that was damaged.
+    // A chunk that fits exactly is accepted, and so is the repair of a corrupt one.
     opened.put(&[chunk(4, 400)], START).unwrap();
     let location = opened.store.index().location(&ShardKey::replica(here[0].id())).unwrap();
     platter.rot(0, location.unwrap().end() - 1);
@@ -467,14 +464,14 @@ fn what_is_beyond_the_capacity_is_refused_and_nothing_else() {
     opened.assert_has(&here);
     let refused = opened.put(&[chunk(5, 1)], START).unwrap_err();
     assert!(matches!(refused, StoreError::CapacityFull), "{refused}");
-    // Of one call a part may be kept; the call is refused all the same.
+    // Part of a rejected call may be stored.
     opened.close();
     let opened = open_with(2500);
     opened.put(&[chunk(6, 300), chunk(7, 300)], START).unwrap_err();
     assert_eq!(opened.store.totals().bytes, 2300);
     opened.close();
 
-    // A node that offers less than it holds keeps it; one that offers more takes more.
+    // Lowering the capacity keeps existing chunks, and raising it admits more.
     let opened = open_with(100);
     opened.assert_has(&here);
     opened.put(&[chunk(8, 1)], START).unwrap_err();
@@ -512,8 +509,7 @@ fn a_folder_reads_its_own_names_only_and_overwrites_nothing() {
     assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
 }
 
-/// Goal: what is kept back is really there, and compaction gets all of it. Method: a reserve on a real volume, which is
-/// the same file when it has become a segment.
+/// On a real volume, the reserve is allocated and the same inode becomes the next segment.
 #[test]
 fn what_is_kept_back_becomes_the_next_segment() {
     let volume = Volume::new();
@@ -531,13 +527,13 @@ fn what_is_kept_back_becomes_the_next_segment() {
     assert_eq!(std::fs::metadata(volume.segment(0)).unwrap().ino(), reserve.ino());
     let read = Segment::read(&segment, 0, 1 << 20).unwrap();
     assert!(read[..64] == header && read[64..].iter().all(|byte| *byte == 0));
-    // Also for the next start, it is lent until it is whole again.
+    // After a restart the reserve still counts as lent.
     let folder = Folder::open(&volume.segments()).unwrap();
     assert_eq!(folder.room().unwrap().reserve_bytes, Some(0));
     assert_eq!(folder.segments().unwrap(), [0]);
 }
 
-/// A segment that could not be made leaves no trace: the next start would stumble over it.
+/// A partial file would break the next start.
 #[test]
 fn a_segment_there_is_no_room_for_leaves_no_file() {
     let volume = Volume::new();
@@ -560,7 +556,7 @@ fn a_store_is_refused_to_any_other_node() {
     opened.put(&[chunk(1, 100)], START).unwrap();
     opened.close();
     let other = NodeId::from_bytes([9; 16]);
-    // By its index, and where that is lost, by its segments.
+    // Ownership is checked by the index or, without one, by the segment headers.
     for index_lost in [false, true] {
         if index_lost {
             std::fs::remove_dir_all(volume.index()).unwrap();
@@ -570,7 +566,6 @@ fn a_store_is_refused_to_any_other_node() {
     }
 }
 
-/// The signature of a receipt counts in its cluster only.
 #[test]
 fn a_receipt_is_for_one_cluster() {
     let volume = Volume::new();

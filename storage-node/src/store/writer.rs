@@ -1,4 +1,5 @@
-//! The one thread that writes: it takes what waits, appends it, syncs once, indexes it, and signs for it.
+//! The writer thread: batches queued jobs, appends them, syncs once, updates the index and signs the receipts (group
+//! commit).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,16 +23,16 @@ use crate::gather::Gathered;
 use crate::index::{IndexBatch, Location, Totals};
 use crate::record::{Kind, RECORD_ALIGNMENT, Record, SEGMENT_HEADER_BYTES, segment_header};
 
-/// What one flush takes at most; the next one waits no longer than this takes to write.
+/// Maximum bytes per flush, which bounds the wait of the next one.
 const FLUSH_BYTES: usize = 8 << 20;
 
-/// What one caller wants.
+/// One write in a job.
 pub(super) enum Item {
     Put(SealedChunk<Bytes>),
     Extend(ShardKey),
-    /// A shard is written anew, if it still stands where it was found. Nothing is promised.
+    /// Relocates a shard if it is still at this location. Yields no receipt.
     Move(SealedChunk<Bytes>, Location),
-    /// What a shard is promised for is written anew. Nothing more is promised.
+    /// Rewrites a shard's lease record. Yields no receipt.
     Promise(ShardKey),
 }
 
@@ -46,11 +47,11 @@ impl Item {
 
 pub(super) type Receipts = Vec<Option<Vec<u8>>>;
 
-/// For whom something is written.
+/// The source of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Taker {
     Callers,
-    /// It may take what is kept back, for it gives more back than it takes.
+    /// May use the reserve, because it frees more than it writes.
     Compaction,
 }
 
@@ -62,28 +63,27 @@ pub(super) struct Job {
     pub(super) room: OwnedSemaphorePermit,
 }
 
-/// What the writer is asked to do.
+/// A request to the writer.
 pub(super) enum Order {
     Store(Job),
-    /// Forgets chunks that are surplus and promised no longer than until the time beside each.
+    /// Deletes chunks that are surplus and whose lease ends before the given time.
     Forget(Vec<(ChunkId, LogTime)>, oneshot::Sender<Result<u64, StoreError>>),
     Do(Task, oneshot::Sender<Result<(), StoreError>>),
 }
 
-/// What has to be done between two flushes.
+/// Maintenance that runs between flushes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Task {
-    /// Removes a segment that holds nothing any more.
+    /// Removes a segment without live shards.
     GiveBack(u64),
-    /// Begins another segment.
+    /// Starts a new segment.
     Seal,
-    /// Keeps room back for compaction.
+    /// Creates or refills the compaction reserve.
     KeepBack,
 }
 
 impl Job {
-    /// Gives back the room the job took up, and then answers. A caller that went away does not want
-    /// to know.
+    /// Releases the job's queue space, then replies if the caller is still waiting.
     fn answer(self, answer: Result<Receipts, StoreError>) {
         let Self { items, reply, room, .. } = self;
         drop((items, room));
@@ -91,8 +91,7 @@ impl Job {
     }
 }
 
-/// What one flush takes of what waits: jobs up to a size. Something else that comes between them is
-/// given back.
+/// Collects queued jobs for one flush, up to `FLUSH_BYTES`. Stops at any other command and returns it.
 fn gather(first: Job, waiting: &mut mpsc::Receiver<Order>) -> (Vec<Job>, Option<Order>) {
     let mut jobs = vec![first];
     let mut bytes = 0;
@@ -123,14 +122,14 @@ pub(super) struct Writer<D: Disk> {
     pub(super) hold_ms: u64,
     pub(super) end: Option<End<D::Segment>>,
     pub(super) totals: Totals,
-    /// Whether what is free belongs to compaction, which has taken what was kept back for it.
+    /// Whether compaction has used its reserve, and so owns the remaining free space.
     pub(super) is_lent: bool,
 }
 
-/// The segment that is written to. It stays open.
+/// The active segment, which stays open.
 pub(super) struct End<S> {
     pub(super) number: u64,
-    /// Where the next record begins.
+    /// The offset of the next record.
     pub(super) at: u64,
     pub(super) length: u64,
     pub(super) segment: Arc<S>,
@@ -142,12 +141,12 @@ impl<S> End<S> {
     }
 }
 
-/// Why an item was not taken.
+/// Why an item was not written.
 #[derive(Debug)]
 enum FlushError {
-    /// It cannot be taken for now. Nothing is in doubt.
+    /// A temporary rejection that leaves no data in doubt.
     Refused(StoreError),
-    /// The disk failed, and nobody knows what it kept.
+    /// The disk failed, and its state is unknown.
     Failed(String),
 }
 
@@ -155,20 +154,19 @@ fn failed(error: impl std::fmt::Display) -> FlushError {
     FlushError::Failed(error.to_string())
 }
 
-/// What is written but not yet synced.
+/// The unsynced state of a flush.
 #[derive(Default)]
 struct Pending {
-    /// What goes into the current segment, from `start` on.
+    /// Bytes to write to the active segment at `start`.
     gathered: Gathered,
     start: u64,
     batch: BTreeMap<ShardKey, Location>,
-    /// Those of the batch that are quarantined until now, or stood elsewhere: they count when they were
-    /// read back.
+    /// Repaired or relocated shards in the batch. They must be read back before they are indexed.
     mending: BTreeSet<ShardKey>,
     indexed: Vec<(u64, u64)>,
 }
 
-/// What will be held for one job, in the order of its items; or why nothing.
+/// The leases for one job's items, in order, or why the job was rejected.
 type Taken = Result<Vec<Option<Held>>, StoreError>;
 
 impl<D: Disk> Writer<D> {
@@ -194,7 +192,7 @@ impl<D: Disk> Writer<D> {
                     }
                 }
                 Order::Forget(chunks, reply) => {
-                    // Who went away does not want to know.
+                    // The caller may have gone.
                     let _ = reply.send(self.forget(&chunks));
                 }
                 Order::Do(task, reply) => {
@@ -212,7 +210,7 @@ impl<D: Disk> Writer<D> {
         }
     }
 
-    /// Flushes jobs and answers them; if that fails, the store is poisoned.
+    /// Flushes jobs and replies to them. A failure poisons the store.
     fn store(&mut self, jobs: Vec<Job>) -> Result<(), Arc<str>> {
         match self.flush(&jobs) {
             Ok(receipts) => {
@@ -235,15 +233,15 @@ impl<D: Disk> Writer<D> {
         }
     }
 
-    /// Removes a segment from which everything was moved.
+    /// Removes a segment whose shards have all been relocated.
     fn give_back(&mut self, number: u64) -> Result<(), StoreError> {
-        // Only then does the index not point to it after a power failure.
+        // Sync first, or the index could point into the segment after a power failure.
         self.shared.index.sync()?;
         self.shared.disk.remove(number)?;
         self.shared.segments.remove(number);
-        // A start that finds it still known finds no shard that should lie there.
+        // A crash before this is harmless: no shard is left to mark as lost.
         self.shared.index.remove_segment(number)?;
-        // Before anybody else on the volume takes the room.
+        // Refill the reserve before another process takes the space.
         self.keep_back()?;
         if !self.is_lent {
             self.shared.found(Shortage::Room);
@@ -251,33 +249,33 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Begins another segment, for compaction: what is good in the present one is to be moved there.
+    /// Starts a new segment, into which compaction can move the active one's live shards.
     fn seal(&mut self) -> Result<(), StoreError> {
         match self.next_segment(Taker::Compaction, 0) {
             Ok(()) => {}
             Err(FlushError::Refused(error)) => return Err(error),
             Err(FlushError::Failed(why)) => return Err(disk_error(why)),
         }
-        // Between two flushes, all that was written is indexed.
+        // Between flushes, everything written is indexed.
         self.show_end();
         Ok(())
     }
 
-    /// Says where the present segment is, once all that stands in those before it is indexed.
+    /// Publishes the active segment's number and free space. All earlier segments must be fully indexed.
     fn show_end(&self) {
         let Some(end) = &self.end else { return };
         self.shared.sealed_before.store(end.number, Ordering::SeqCst);
         self.shared.tail_bytes.store(end.left_bytes(), Ordering::Relaxed);
     }
 
-    /// Keeps room back for compaction, if it is time to and there is some. Gives what room there is then.
+    /// Creates or refills the compaction reserve if it is due and fits. Returns the resulting space.
     fn keep_back(&mut self) -> io::Result<Room> {
         let Shared { disk, segment_bytes, .. } = &*self.shared;
         let mut room = disk.room()?;
         if room.can_keep_back(*segment_bytes) {
             if let Err(error) = disk.keep_back(room.reserve_wanted(*segment_bytes)) {
-                // Somebody else may have taken it in between; it is tried again.
-                tracing::debug!(%error, "no room can be kept back for compaction");
+                // Another process may have taken the space. A later call retries.
+                tracing::debug!(%error, "cannot reserve space for compaction");
             }
             room = disk.room()?;
         }
@@ -285,10 +283,10 @@ impl<D: Disk> Writer<D> {
         Ok(room)
     }
 
-    /// Forgets chunks. Every receipt was given by this thread, so that none is given meanwhile.
+    /// Deletes chunks. Only this thread issues receipts, so none can be issued meanwhile.
     fn forget(&mut self, chunks: &[(ChunkId, LogTime)]) -> Result<u64, StoreError> {
         let index = &self.shared.index;
-        // Otherwise the feed could name one that is counted as here, and is not in a moment.
+        // Without the lock, the feed could count a chunk as present just before it is deleted.
         let unchanged = self.shared.quarantines();
         let mut totals = self.totals;
         let mut forgotten = Vec::new();
@@ -311,8 +309,7 @@ impl<D: Disk> Writer<D> {
         Ok(count)
     }
 
-    /// Appends what is new, makes it durable, indexes it, and only then makes receipts: none for a
-    /// job that was refused.
+    /// Appends, syncs and indexes the jobs, and only then signs receipts. Rejected jobs get none.
     fn flush(&mut self, jobs: &[Job]) -> Result<Vec<Result<Receipts, StoreError>>, String> {
         let quarantines = *self.shared.quarantines();
         if self.is_lent
@@ -327,14 +324,14 @@ impl<D: Disk> Writer<D> {
             let items = job.items.iter();
             match items.map(|item| self.take(item, job, &mut pending, &mut totals)).collect() {
                 Ok(of_job) => taken.push(Ok(of_job)),
-                // What was taken of it before is kept, and nobody is told.
+                // The job's earlier items are stored but not acknowledged.
                 Err(FlushError::Refused(error)) => taken.push(Err(error)),
                 Err(FlushError::Failed(why)) => return Err(why),
             }
         }
         self.write_and_sync(&mut pending)?;
         for (key, error) in self.not_read_back(&pending) {
-            // It stays in quarantine, and where it was.
+            // The shard keeps its old location and quarantine state.
             pending.batch.remove(&key);
             pending.mending.remove(&key);
             for of_job in &mut taken {
@@ -349,13 +346,12 @@ impl<D: Disk> Writer<D> {
         }
         self.totals = totals;
         *self.shared.totals.lock() = totals;
-        // Not earlier: what a segment got last is indexed only now.
+        // Only now are the previous segment's last records indexed.
         self.show_end();
         Ok(self.sign(taken))
     }
 
-    /// Of those that are quarantined until now, and were written anew, the ones that the disk does not
-    /// give back, and why.
+    /// Reads back the repaired and relocated shards, and returns the failures.
     fn not_read_back(&self, pending: &Pending) -> Vec<(ShardKey, StoreError)> {
         let mut damaged = Vec::new();
         for key in &pending.mending {
@@ -381,7 +377,7 @@ impl<D: Disk> Writer<D> {
         damaged
     }
 
-    /// Indexes what was written. `quarantines` is how many there were when its rows were read.
+    /// Indexes a flush. `quarantines` is the count from when its rows were read.
     fn write_index(
         &self,
         mut pending: Pending,
@@ -390,7 +386,7 @@ impl<D: Disk> Writer<D> {
     ) -> Result<(), String> {
         let current = self.shared.quarantines();
         if *current != quarantines {
-            // What was found damaged since, and is only promised for longer here, stays quarantined.
+            // A shard that was quarantined meanwhile stays so if this flush only extended its lease.
             for (key, location) in &mut pending.batch {
                 let existing =
                     self.shared.index.location(key).map_err(|error| error.to_string())?;
@@ -408,7 +404,7 @@ impl<D: Disk> Writer<D> {
         self.shared.index.write(&batch).map_err(|error| error.to_string())
     }
 
-    /// Puts one item into what is pending, and says what will be held once that is durable.
+    /// Adds an item to the pending flush, and returns the lease that it has once durable.
     fn take(
         &mut self,
         item: &Item,
@@ -419,7 +415,7 @@ impl<D: Disk> Writer<D> {
         let (key, keep_until) = (item.key(), job.keep_until);
         let existing = match pending.batch.get(&key) {
             Some(location) => Some(*location),
-            // Nothing is written yet that this could leave in doubt.
+            // Nothing has been written yet, so an error here does not poison the store.
             None => {
                 self.shared.index.location(&key).map_err(|it| FlushError::Refused(it.into()))?
             }
@@ -438,7 +434,7 @@ impl<D: Disk> Writer<D> {
                 (Record { kind: Kind::Extension, key, length, keep_until }, Bytes::new())
             }
             (Some(location), Item::Put(_) | Item::Extend(_)) => {
-                // What is promised for a good while longer need not be promised anew.
+                // Reuse a lease that is within half a hold period of the requested one.
                 if location.keep_until.plus_ms(self.hold_ms / 2) >= keep_until {
                     let (length, keep_until) = (location.length, location.keep_until);
                     return Ok(Some(Held { shard: key, length, keep_until }));
@@ -455,7 +451,7 @@ impl<D: Disk> Writer<D> {
                 if self.is_lent && job.taker == Taker::Callers {
                     return Err(FlushError::Refused(self.shared.refuse_for(Shortage::Room)));
                 }
-                // What is damaged may have been promised for longer.
+                // The quarantined copy may have a longer lease.
                 let keep_until = existing.map_or(keep_until, |it| it.keep_until.max(keep_until));
                 (Record { kind: Kind::Shard, key, length, keep_until }, chunk.bytes().clone())
             }
@@ -522,7 +518,7 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Begins the next segment, in which at least a record of so many bytes finds room.
+    /// Starts a new segment with space for a record of at least `record_bytes`.
     fn next_segment(&mut self, taker: Taker, record_bytes: u64) -> Result<(), FlushError> {
         let room = self.keep_back().map_err(|error| self.stopped_by(&error))?;
         let Shared { disk, segment_bytes, segments, .. } = &*self.shared;
@@ -548,7 +544,7 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// What an error means that came before anything was written.
+    /// Classifies an error that occurred before anything was written.
     fn stopped_by(&self, error: &io::Error) -> FlushError {
         match Shortage::of(error) {
             Some(shortage) => FlushError::Refused(self.shared.refuse_for(shortage)),
@@ -556,7 +552,7 @@ impl<D: Disk> Writer<D> {
         }
     }
 
-    /// One signature for all that is held.
+    /// Signs the receipts, with one signature per Merkle tree.
     fn sign(&self, taken: Vec<Taken>) -> Vec<Result<Receipts, StoreError>> {
         let all: Vec<&Held> = taken.iter().flatten().flatten().flatten().collect();
         let mut receipts = Vec::with_capacity(all.len());

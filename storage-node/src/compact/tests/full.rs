@@ -1,9 +1,9 @@
-//! Full disks: deleting leads out of them.
+//! Tests of recovery from a full disk through deletion and compaction.
 
 use super::*;
 use crate::disk::SPARE_BYTES;
 
-/// Segments for which the volume has room, beside what stays free.
+/// Segments that fit on the volume, excluding the spare space.
 const SEGMENTS: u64 = 40;
 const VOLUME: u64 = SPARE_BYTES + SEGMENTS * SMALL;
 
@@ -11,7 +11,7 @@ fn bench(volume: u64) -> Bench {
     Bench { platter: Platter::of(volume), dir: tempfile::tempdir().unwrap() }
 }
 
-/// Puts chunks of so many bytes until there is no room. Gives those that were taken.
+/// Puts chunks of `length` bytes until the disk is full, and returns those stored.
 fn fill(opened: &Opened<Platter>, names: u64, length: usize) -> Vec<SealedChunk<Bytes>> {
     let mut here = Vec::new();
     loop {
@@ -24,7 +24,7 @@ fn fill(opened: &Opened<Platter>, names: u64, length: usize) -> Vec<SealedChunk<
     }
 }
 
-/// Chunks that go and chunks that stay, of which every segment has some.
+/// Splits chunks into those to delete and those to keep, interleaved across all segments.
 fn split(
     chunks: &[SealedChunk<Bytes>],
     one_in: usize,
@@ -34,20 +34,18 @@ fn split(
     [gone, kept].map(|some| some.into_iter().map(|(_, chunk)| chunk).collect()).into()
 }
 
-/// What became of the volume after it was full.
+/// What happens after the volume fills up.
 #[derive(Clone, Copy, Debug)]
 enum Since {
     Nothing,
-    /// Another process took nearly all that was free.
+    /// Another process uses nearly all free space.
     Neighbours,
-    /// It was filled by a release that kept nothing back, and the node was started anew.
+    /// The node restarts on a volume filled by a release without a reserve.
     Upgrade,
-    /// The node was started anew.
     Restart,
 }
 
-/// Goal: from full to "puts are taken again" by deleting alone, though no segment becomes empty by it. Method: a third
-/// of all chunks goes, spread over all segments.
+/// Deleting a third of the chunks makes puts succeed again, although no segment becomes empty.
 #[test]
 fn deleting_leads_out_of_a_full_disk() {
     for since in [Since::Nothing, Since::Neighbours, Since::Upgrade, Since::Restart] {
@@ -79,14 +77,13 @@ fn deleting_leads_out_of_a_full_disk() {
         opened.assert_has(&again);
         let segments = bench.platter.segments().unwrap().len();
         opened.close();
-        // What is kept back is there again, for the next time.
+        // The reserve is restored.
         let room = bench.platter.room_now();
         assert_eq!(room.reserve_bytes, Some(SMALL), "{since:?}: {segments} segments");
     }
 }
 
-/// Goal: callers never take what compaction needs. Method: what is kept back is taken, and then there is room in a
-/// segment.
+/// Writers cannot use a segment that was allocated from the reserve.
 #[test]
 fn what_is_kept_back_is_for_compaction_alone() {
     let bench = bench(VOLUME);
@@ -97,7 +94,7 @@ fn what_is_kept_back_is_for_compaction_alone() {
     assert_eq!(bench.platter.room_now().reserve_bytes, Some(0));
     let put = |name| opened.put(&[chunk(name, 2000)], START);
     assert!(matches!(put(1000), Err(StoreError::Full)));
-    // What is here already is promised for longer all the same.
+    // Leases on existing chunks can still be renewed.
     opened.extend(&ids(&full[..1]), START.plus_ms(HOUR)).unwrap();
     forget(&opened, &full[1..20]).unwrap();
     assert!(compact(&opened).unwrap() > 0);
@@ -107,7 +104,7 @@ fn what_is_kept_back_is_for_compaction_alone() {
     opened.close();
 }
 
-/// Goal: a volume that has room for one segment only is not full for good.
+/// A volume with space for only one segment does not stay full forever.
 #[test]
 fn the_only_segment_of_a_small_volume_is_compacted_too() {
     let bench = bench(SPARE_BYTES + SMALL + SMALL / 2);
@@ -123,8 +120,7 @@ fn the_only_segment_of_a_small_volume_is_compacted_too() {
     opened.close();
 }
 
-/// Goal: where nothing that is there finds room elsewhere, nothing is moved in vain, and a little more that is deleted
-/// helps.
+/// If no segment's live data fits elsewhere, nothing is moved until further deletions free a segment.
 #[test]
 fn nothing_is_moved_for_which_there_is_no_room() {
     let bench = bench(VOLUME);
@@ -141,15 +137,14 @@ fn nothing_is_moved_for_which_there_is_no_room() {
         assert!(matches!(compact(&opened), Err(StoreError::Full)));
     }
     assert_eq!(bench.segments(), before);
-    // Two segments are all dead now, and go without any room; with that the others go.
+    // Two segments are now entirely dead. Removing them frees space to compact the others.
     forget(&opened, &kept[..12]).unwrap();
     assert!(compact(&opened).unwrap() > 3);
     opened.assert_has(&kept[12..]);
     opened.close();
 }
 
-/// Goal: what a node says that it offers is what it can hold, whatever it may keep. Method: a volume that is filled,
-/// and then another size.
+/// The reported capacity matches what the volume can hold, and follows resizes.
 #[test]
 fn a_node_offers_what_its_volume_can_hold() {
     let bench = bench(VOLUME);
@@ -157,7 +152,7 @@ fn a_node_offers_what_its_volume_can_hold() {
     let offered = opened.store.capacity_bytes();
     assert!(offered < VOLUME - SPARE_BYTES && offered > VOLUME / 5 * 4, "{offered} of {VOLUME}");
     let full = fill(&opened, 0, 1900);
-    // It was true, and all members need not hear of each segment.
+    // The capacity stays constant as segments fill, so the members need no updates.
     assert_eq!(opened.store.capacity_bytes(), offered);
     let used = opened.store.totals().bytes;
     assert!(used <= offered && used > offered / 10 * 9, "{used} of {offered}");

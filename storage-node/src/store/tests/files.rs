@@ -1,17 +1,16 @@
-//! A store that can open few files.
+//! Tests of the store with few file descriptors.
 
 use super::*;
 use crate::disk::share_of_files;
 
-/// Segments by far outnumber the files that may be open.
+/// The descriptor limit, far below the number of segments.
 const LIMIT: &str = "64";
 const CHUNKS: u64 = 600;
-/// Says to the test that it is the process with the low limit.
+/// Set in the child process that has the low limit.
 const IS_LIMITED: &str = "COFFER_TEST_FEW_FILES";
 
-/// Goal: a low limit of open files costs nothing but the opening. Method: this test once more, as a process that may
-/// open few: it puts many segments, reads all of them on several threads while some are removed, and starts again,
-/// with an index and without.
+/// Reruns itself under a low descriptor limit, writes many segments, reads them concurrently, and restarts with and
+/// without the index.
 #[test]
 fn many_segments_are_kept_and_read_with_few_open_files() {
     if std::env::var_os(IS_LIMITED).is_some() {
@@ -58,8 +57,7 @@ fn put_and_read_with_few_files() {
     }
 }
 
-/// Goal: while no more files can be opened, what cannot be done is refused and told, and nothing is taken for damaged.
-/// It goes on by itself.
+/// Running out of descriptors rejects calls and is reported, quarantines nothing, and clears by itself.
 #[test]
 fn too_many_open_files_is_told_and_passes() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
@@ -88,7 +86,7 @@ fn too_many_open_files_is_told_and_passes() {
     opened.close();
 }
 
-/// The last files may be taken by somebody else just before a segment is made.
+/// Descriptors may run out just before a segment is created.
 #[test]
 fn a_segment_that_could_not_be_opened_is_made_by_the_next_put() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
@@ -103,7 +101,7 @@ fn a_segment_that_could_not_be_opened_is_made_by_the_next_put() {
     opened.close();
 }
 
-/// Otherwise its chunks could neither be read nor fetched again until the next start.
+/// Otherwise its chunks could be neither read nor repaired until a restart.
 #[test]
 fn chunks_of_a_file_that_somebody_removed_count_as_missing() {
     let volume = Volume::new();

@@ -1,11 +1,11 @@
-//! Tests of forgetting: what nothing needs goes, and nothing that is promised or named.
+//! Tests that deletion removes surplus chunks, but never leased or referenced ones.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
 use super::*;
 
-/// A store with chunks that are promised for an hour and noted as surplus.
+/// A store whose chunks are leased for an hour and marked as surplus.
 fn with_surplus(count: u64) -> (Opened<Platter>, TempDir, Platter, Vec<SealedChunk<Bytes>>) {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let opened = open(platter.clone(), &index.path().join("index"), SMALL);
@@ -24,9 +24,9 @@ fn forget(opened: &Opened<Platter>, chunks: &[SealedChunk<Bytes>], released: Log
 fn what_is_surplus_and_promised_no_longer_is_forgotten_for_good() {
     let (opened, dir, platter, chunks) = with_surplus(6);
     let after = START.plus_ms(HOUR + 1);
-    // To the end of the promise, and not beyond.
+    // A lease includes its last millisecond.
     assert_eq!(forget(&opened, &chunks, START.plus_ms(HOUR)), 0);
-    // Renewed, written anew, and not surplus.
+    // One chunk is renewed, one put again and one referenced.
     opened.extend(&[chunks[0].id()], START.plus_ms(3 * HOUR)).unwrap();
     opened.put(&chunks[1..2], START.plus_ms(3 * HOUR)).unwrap();
     opened.store.take_up(&[chunks[2].id()], &[], 1, None).unwrap();
@@ -44,19 +44,19 @@ fn what_is_surplus_and_promised_no_longer_is_forgotten_for_good() {
         assert_eq!(noted.into_iter().collect::<BTreeSet<_>>(), surplus);
     };
     check(&opened);
-    // As the power leaves it now.
+    // Snapshot the index as a power failure would leave it.
     coffer_simulation::copy_dir(&dir.path().join("index"), &dir.path().join("crashed"));
     opened.close();
     let opened = open(platter, &dir.path().join("crashed"), SMALL);
     check(&opened);
-    // It comes again, as something new.
+    // A deleted chunk can be stored again, with a new lease.
     let receipts = opened.put(&chunks[3..], START).unwrap();
     assert!(receipts.iter().all(|receipt| receipt.held.keep_until == START));
     opened.assert_has(&chunks);
     opened.close();
 }
 
-/// What was found damaged and is needed no more is not fetched again.
+/// A quarantined surplus chunk is deleted instead of repaired.
 #[test]
 fn what_is_quarantined_is_forgotten_like_anything_else() {
     let (opened, _dir, platter, chunks) = with_surplus(2);
@@ -71,8 +71,7 @@ fn what_is_quarantined_is_forgotten_like_anything_else() {
     opened.close();
 }
 
-/// Goal: a chunk that a commit names after the members gave leave to forget it is not lost from sight.
-/// Method: the feed names it before and after it is forgotten.
+/// A chunk that the feed references after its release is kept or, if already deleted, marked as missing.
 #[test]
 fn what_the_feed_names_meanwhile_is_kept_or_noted_as_missing() {
     let (opened, _dir, _, chunks) = with_surplus(2);
@@ -98,9 +97,8 @@ fn a_poisoned_store_forgets_nothing() {
     opened.close();
 }
 
-/// Goal: no chunk is ever forgotten that a receipt still covers. Method: threads that put and renew the
-/// same few chunks, with promises around the time that others release them at, which rises all the
-/// while; whoever has a receipt looks whether the chunk is there, and then what was released.
+/// Threads put and renew a few chunks while the release time advances past their leases. No chunk may be deleted under
+/// a valid receipt.
 #[test]
 fn no_receipt_is_broken_however_puts_and_renewals_race_with_forgetting() {
     let (opened, _dir, _, chunks) = with_surplus(8);
@@ -110,7 +108,7 @@ fn no_receipt_is_broken_however_puts_and_renewals_race_with_forgetting() {
     let holds = |receipt: &Receipt| {
         let id = receipt.held.shard.chunk;
         let is_here = opened.store.has(&id).unwrap();
-        // In this order: what was released later can only have been forgotten later.
+        // Read the release time second, so that it covers any deletion seen above.
         let until = LogTime::from_unix_ms(released.load(Ordering::SeqCst));
         assert!(is_here || until > receipt.held.keep_until, "forgotten before its time");
         let mut promised = promised.lock();

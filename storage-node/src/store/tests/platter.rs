@@ -1,4 +1,4 @@
-//! A disk in memory that fails as it is told, and forgets at a power failure what was not synced.
+//! An in-memory disk with fault injection. A power failure loses unsynced writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,32 +10,31 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::disk::{Disk, Room, Segment};
 
-/// Bytes that a disk writes whole or not at all.
+/// The unit of atomic writes.
 const SECTOR: usize = 512;
-/// Bytes of a volume that is never full.
+/// A volume size that is never reached.
 const ENDLESS: u64 = 1 << 50;
-/// Few, so that all tests open segments anew.
+/// Small, so that all tests exercise reopening segments.
 const OPEN_MAX: usize = 2;
 
-/// What goes wrong.
+/// An injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// A write is refused after half of it.
+    /// A write fails halfway.
     Write,
     /// A write is done and reported as failed.
     WriteReported,
-    /// A sync fails, and the system forgets what was to be synced, as Linux does: it is still read,
-    /// and a later sync that succeeds does not write it.
+    /// A sync fails and, as on Linux, drops the dirty state: the data is still readable, but no later sync writes it.
     Sync,
     /// A sync is done and reported as failed.
     SyncReported,
-    /// There is no room for a new segment.
+    /// There is no space for a new segment.
     Full,
     /// No more files can be opened.
     Files,
-    /// A write is reported as done, and something else is kept.
+    /// A write succeeds but stores corrupt data.
     Rot,
-    /// A segment is not removed.
+    /// A removal fails.
     Remove,
     /// A segment is removed, and that is reported as failed.
     RemoveReported,
@@ -45,25 +44,25 @@ pub(crate) enum Fault {
 struct State {
     files: BTreeMap<u64, File>,
     fault: Option<Fault>,
-    /// What goes wrong after so many more things were written, synced, made or removed.
+    /// A fault that starts after this many more writes, syncs, creations or removals.
     later: Option<(u64, Fault)>,
-    /// While it is set, syncs wait.
+    /// Blocks syncs while set.
     held: bool,
-    /// Syncs that were begun.
+    /// The number of syncs started.
     syncs: u64,
     /// Segments that were set aside.
     aside: Vec<u64>,
-    /// Segments that were removed; who has one open still reads it.
+    /// Removed segments, which open handles can still read.
     removed: BTreeSet<u64>,
-    /// Bytes that cannot be read: segment, and from where to where.
+    /// An unreadable range: segment and offsets.
     unreadable: Option<(u64, Range<u64>)>,
-    /// Bytes of the volume, if it can be full.
+    /// The volume size, if limited.
     volume: Option<u64>,
-    /// What others have written to it.
+    /// Bytes used by other processes.
     others: u64,
-    /// What is kept back, if anything ever was.
+    /// The size of the reserve, if it was ever created.
     reserve: Option<u64>,
-    /// What was kept back and is for the next segment.
+    /// Reserve bytes lent to the next segment.
     lent: u64,
 }
 
@@ -86,13 +85,13 @@ fn no_room() -> io::Error {
 #[derive(Clone, Default)]
 struct File {
     durable: Vec<u8>,
-    /// What a read gives: also what is not durable yet.
+    /// What reads return, including unsynced writes.
     seen: Vec<u8>,
     /// Writes since the last sync.
     pending: Vec<(usize, Vec<u8>)>,
 }
 
-/// The disk. Clones are the same disk; it outlives the stores that are opened on it.
+/// The in-memory disk. Clones share it, so it outlives the stores opened on it.
 #[derive(Clone, Default)]
 pub(crate) struct Platter(Arc<(Mutex<State>, Condvar)>);
 
@@ -108,58 +107,56 @@ impl Platter {
         self.0.0.lock()
     }
 
-    /// A disk that is as this one is now, and goes its own way from here. Nothing goes wrong with it.
+    /// An independent copy of the disk, without its faults.
     pub(crate) fn fork(&self) -> Self {
         let state = State { fault: None, later: None, held: false, ..self.state().clone() };
         Self(Arc::new((Mutex::new(state), Condvar::new())))
     }
 
-    /// A disk on a volume of so many bytes.
+    /// A disk of `volume` bytes.
     pub(crate) fn of(volume: u64) -> Self {
         let platter = Self::default();
         platter.state().volume = Some(volume);
         platter
     }
 
-    /// The volume has another size from now on.
     pub(crate) fn resize(&self, volume: u64) {
         self.state().volume = Some(volume);
     }
 
-    /// Others on the volume take all that is free but so many bytes, or give back what they took beyond that.
+    /// Adjusts other processes' usage so that `bytes` are free.
     pub(crate) fn leave_free(&self, bytes: u64) {
         let mut state = self.state();
         state.others = 0;
         state.others = state.room().free_bytes.saturating_sub(bytes);
     }
 
-    /// Nothing was ever kept back here, as by a former release.
+    /// Removes the reserve, as on a volume from an earlier release.
     pub(crate) fn forget_reserve(&self) {
         self.state().reserve = None;
     }
 
-    /// How much room there is.
     pub(crate) fn room_now(&self) -> Room {
         self.state().room()
     }
 
-    /// From now on, this goes wrong.
+    /// Sets or clears the active fault.
     pub(crate) fn fail(&self, fault: Option<Fault>) {
         let mut state = self.state();
         (state.fault, state.later) = (fault, None);
     }
 
-    /// Whether something goes wrong now.
+    /// Whether a fault is active.
     pub(crate) fn fails(&self) -> bool {
         self.state().fault.is_some()
     }
 
-    /// This goes wrong after so many more things were written, synced, made or removed.
+    /// Starts `fault` after this many more writes, syncs, creations or removals.
     pub(crate) fn fail_later(&self, things: u64, fault: Fault) {
         self.state().later = Some((things, fault));
     }
 
-    /// Whether something goes wrong now.
+    /// Counts an operation, and returns the active fault.
     fn due_fault(&self) -> Option<Fault> {
         let mut state = self.state();
         match &mut state.later {
@@ -173,12 +170,12 @@ impl Platter {
         state.fault
     }
 
-    /// From now on, these bytes of a segment cannot be read.
+    /// Makes a range of a segment unreadable.
     pub(crate) fn break_sector(&self, sector: Option<(u64, Range<u64>)>) {
         self.state().unreadable = sector;
     }
 
-    /// A byte of a segment rots.
+    /// Corrupts one byte of a segment.
     pub(crate) fn rot(&self, segment: u64, at: u64) {
         let at = usize::try_from(at).unwrap();
         let mut state = self.state();
@@ -187,7 +184,7 @@ impl Platter {
         file.durable[at] ^= 0x10;
     }
 
-    /// Holds syncs up, or lets them go on.
+    /// Blocks or unblocks syncs.
     pub(crate) fn hold_syncs(&self, held: bool) {
         self.state().held = held;
         self.0.1.notify_all();
@@ -202,7 +199,7 @@ impl Platter {
         self.state().syncs
     }
 
-    /// The power goes: of what was not synced, each sector is kept or lost as the dice fall.
+    /// Simulates a power failure: each unsynced sector is kept or lost at random.
     pub(crate) fn lose_power(&self, dice: &mut Rng) {
         for file in self.state().files.values_mut() {
             for (at, bytes) in std::mem::take(&mut file.pending) {
@@ -326,7 +323,7 @@ impl Segment for OpenFile {
         let offset = usize::try_from(offset).unwrap();
         let mut bytes = bytes[..kept].to_vec();
         if let (Some(Fault::Rot), Some(last)) = (fault, bytes.len().checked_sub(9)) {
-            // Not the last ones: those may be padding.
+            // Avoid the last bytes, which may be padding.
             bytes[last] ^= 0x10;
         }
         self.with(|file| {
@@ -360,7 +357,7 @@ impl Segment for OpenFile {
         while state.held {
             self.0.0.1.wait(&mut state);
         }
-        // While it waited, it may have been told to fail.
+        // A fault may have been injected while the sync was blocked.
         let fault = fault.or(state.fault);
         let file = state.files.get_mut(&self.1).unwrap();
         let pending = std::mem::take(&mut file.pending);

@@ -1,8 +1,8 @@
-//! What becomes of shards that cannot be read back as they were written.
+//! Tests of the quarantine and repair of corrupt shards.
 
 use super::*;
 
-/// A disk in memory, with an index.
+/// An in-memory disk and an index directory.
 struct Bench {
     platter: Platter,
     index: TempDir,
@@ -30,20 +30,19 @@ fn row(opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) -> Location {
     opened.store.index().location(&key(chunk)).unwrap().unwrap()
 }
 
-/// Rots a byte of the chunk where it stands now, and reads it.
+/// Corrupts a byte of the chunk and reads it.
 fn read_rotten(bench: &Bench, opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
     rot(bench, opened, chunk);
     assert_eq!(opened.store.read(&chunk.id()).unwrap(), None);
 }
 
-/// Rots a byte of the chunk where it stands now.
+/// Corrupts a byte of the chunk.
 fn rot(bench: &Bench, opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
     let location = row(opened, chunk);
     bench.platter.rot(location.segment, location.end() - 1);
 }
 
-/// Asserts that the chunk counts as absent, and nothing else does; and that before it is read, for
-/// that would find it damaged once more.
+/// Asserts that only this chunk is quarantined. Checks the row before reading, since a read would quarantine it too.
 #[track_caller]
 fn assert_quarantined(opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
     let found = opened.store.corrupt();
@@ -61,8 +60,8 @@ fn assert_nothing_missing(opened: &Opened<Platter>) {
     assert_eq!(opened.store.index().count_missing(9), Default::default());
 }
 
-/// Goal: whatever byte of a record rots, the right bytes are read or none, and scrubbing finds it.
-/// Method: rot each byte of a record in turn; each time a good copy comes again.
+/// Corrupts each byte of a record in turn. Reads return the right bytes or none, a scrub finds the damage, and a put
+/// repairs it.
 #[test]
 fn a_rotten_byte_anywhere_in_a_record_is_found_and_never_served() {
     let bench = Bench::new();
@@ -86,18 +85,18 @@ fn a_rotten_byte_anywhere_in_a_record_is_found_and_never_served() {
         }
         assert_quarantined(&opened, &chunks[1]);
         assert_eq!(opened.store.corrupt(), at + 1);
-        assert_eq!(opened.extend(&[chunks[1].id()], START).unwrap(), [None], "nor promised");
+        assert_eq!(opened.extend(&[chunks[1].id()], START).unwrap(), [None], "it gets no receipt");
         opened.assert_has(&[chunks[0].clone(), chunks[2].clone()]);
-        // The promise that was given is the new copy's.
+        // The new copy inherits the lease.
         let again = opened.put(&chunks[1..2], START).unwrap();
         assert_eq!(again[0].held.keep_until, promised);
-        assert!(!row(&opened, &chunks[1]).is_record_of(&location), "it is written anew");
+        assert!(!row(&opened, &chunks[1]).is_record_of(&location), "the shard is rewritten");
         assert_nothing_missing(&opened);
     }
     opened.assert_has(&chunks);
     assert_eq!(opened.store.totals(), totals);
     opened.close();
-    // Of all the records the last good one counts, also where only the segments are left.
+    // After an index rebuild, the last good record wins.
     bench.lose_index();
     let opened = bench.open();
     opened.assert_has(&chunks);
@@ -114,7 +113,7 @@ fn a_quarantine_outlasts_a_restart_and_a_power_failure() {
     let copy = tempfile::tempdir().unwrap();
     rot(&bench, &opened, &chunks[0]);
     opened.store.scrub(&key(&chunks[0])).unwrap();
-    // What the disk has of the index at this moment, without a clean stop.
+    // Snapshot the index without a clean shutdown.
     coffer_simulation::copy_dir(bench.index.path(), copy.path());
     opened.close();
     for index in [bench.index.path(), copy.path()] {
@@ -135,7 +134,6 @@ fn a_quarantine_outlasts_a_restart_and_a_power_failure() {
     opened.close();
 }
 
-/// Where the disk gives an error for some bytes, the others are served, and these fetched again.
 #[test]
 fn bytes_that_cannot_be_read_are_quarantined_and_the_others_are_served() {
     for (from, to) in [(0, 1), (RECORD_HEADER_BYTES as u64, 512)] {
@@ -165,7 +163,6 @@ fn bytes_that_cannot_be_read_are_quarantined_and_the_others_are_served() {
     }
 }
 
-/// A start whose index is gone meets bytes that cannot be read: the node opens, and says what it lacks.
 #[test]
 fn a_start_that_meets_bytes_it_cannot_read_notes_them_as_missing() {
     let bench = Bench::new();
@@ -187,8 +184,7 @@ fn a_start_that_meets_bytes_it_cannot_read_notes_them_as_missing() {
     opened.close();
 }
 
-/// Goal: a quarantine ends when the new copy was read back, and not before. Method: a disk that keeps
-/// something else than what was written.
+/// A quarantine ends only when the new copy has been read back.
 #[test]
 fn a_copy_that_cannot_be_read_back_ends_no_quarantine_and_is_not_promised() {
     let bench = Bench::new();
@@ -205,7 +201,7 @@ fn a_copy_that_cannot_be_read_back_ends_no_quarantine_and_is_not_promised() {
         assert_quarantined(&opened, &a);
     }
     bench.platter.fail(None);
-    // Nothing else is in doubt, also after a restart.
+    // Other writes are unaffected, and the quarantine survives a restart.
     opened.put(&[chunk(3, 500)], START).unwrap();
     opened.close();
     let opened = bench.open();
@@ -218,8 +214,7 @@ fn a_copy_that_cannot_be_read_back_ends_no_quarantine_and_is_not_promised() {
     opened.close();
 }
 
-/// Goal: neither a quarantine nor a longer promise is lost where both come at once. Method: a renewal
-/// is at the disk while its chunk is found damaged.
+/// A chunk is found corrupt while its renewal is syncing. Both the quarantine and the longer lease must survive.
 #[test]
 fn a_chunk_found_damaged_while_it_is_renewed_is_quarantined_and_keeps_the_longer_promise() {
     let bench = Bench::new();
@@ -234,7 +229,7 @@ fn a_chunk_found_damaged_while_it_is_renewed_is_quarantined_and_keeps_the_longer
         while bench.platter.syncs() < 2 {
             tokio::task::yield_now().await;
         }
-        // The record of the renewal is written, and nobody knows of it yet.
+        // The renewal's record is written but not yet indexed.
         rot(&bench, &opened, &chunks[0]);
         opened.store.scrub(&key(&chunks[0])).unwrap();
         bench.platter.hold_syncs(false);
@@ -249,7 +244,7 @@ fn a_chunk_found_damaged_while_it_is_renewed_is_quarantined_and_keeps_the_longer
     opened.close();
 }
 
-/// Somebody who read the old record and took long must not quarantine the new one.
+/// A slow reader of the old record must not quarantine the new one.
 #[test]
 fn what_was_written_anew_is_not_quarantined_for_the_old_record() {
     let bench = Bench::new();
@@ -263,7 +258,7 @@ fn what_was_written_anew_is_not_quarantined_for_the_old_record() {
     opened.store.quarantine(&key(&a), &old).unwrap();
     opened.assert_has(std::slice::from_ref(&a));
     assert_eq!(opened.store.corrupt(), 1);
-    // Nor is one forgotten as here that was quarantined since it was seen.
+    // Nor does a stale update clear a newer quarantine.
     read_rotten(&bench, &opened, &a);
     assert_quarantined(&opened, &a);
     opened.store.forget_missing(&[a.id()]).unwrap();
@@ -272,7 +267,7 @@ fn what_was_written_anew_is_not_quarantined_for_the_old_record() {
     opened.close();
 }
 
-/// A disk that fails as a whole says nothing of any chunk.
+/// A failure of the whole disk implies nothing about individual chunks.
 #[test]
 fn a_disk_that_cannot_be_read_at_all_quarantines_nothing() {
     assert!(is_damage(&io::ErrorKind::UnexpectedEof.into()));

@@ -1,4 +1,4 @@
-//! What a start makes of what a crash, or worse, left behind.
+//! Tests of recovery from crashes and corruption.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -8,28 +8,28 @@ use super::*;
 use crate::record::Kind;
 use coffer_simulation::copy_dir;
 
-/// Histories that are tried; each takes about a second.
+/// The number of random histories. Each takes about a second.
 const SEEDS: u64 = 10;
 
-/// What becomes of the bytes behind a cut.
+/// What replaces the bytes after a cut.
 #[derive(Clone, Copy, Debug)]
 enum Cut {
     /// The file ends there.
     Short,
     /// They were never written: zeros.
     Zeros,
-    /// They are something else.
+    /// Arbitrary data.
     Rubbish,
 }
 
-/// What is left of the index.
+/// The state of the index after the crash.
 #[derive(Clone, Copy, Debug)]
 enum Left {
-    /// All of it: it knows of the record that is cut.
+    /// Current, including the record that is cut.
     All,
-    /// It does not know of the last flush, as after a power failure.
+    /// Without the last flush, as after a power failure.
     Older,
-    /// Nothing.
+    /// Deleted.
     Nothing,
 }
 
@@ -38,7 +38,7 @@ struct Case {
     volume: Volume,
     chunks: [SealedChunk<Bytes>; 3],
     segment: Vec<u8>,
-    /// Where the last record begins, and ends.
+    /// The start and end of the last record.
     from: u64,
     to: u64,
 }
@@ -64,7 +64,7 @@ impl Case {
     fn set(&self, cut: Cut, at: u64, left: Left) {
         let path = self.volume.segment(0);
         std::fs::write(&path, &self.segment).unwrap();
-        // What came after a cut stands in the next one.
+        // An earlier iteration may have created a second segment.
         let _ = std::fs::remove_file(self.volume.segment(1));
         let file = OpenOptions::new().write(true).open(path).unwrap();
         let beyond = self.segment.len() - usize::try_from(at).unwrap();
@@ -82,12 +82,12 @@ impl Case {
         }
     }
 
-    /// What must hold after a cut inside the last record, whatever is left of the index.
+    /// Checks the invariants after a cut inside the last record, for any index state.
     fn check(&self) {
         let [a, b, last] = &self.chunks;
         let opened = self.volume.open();
         opened.assert_has(&[a.clone(), b.clone()]);
-        // All of it or nothing; and what is not here is not promised.
+        // A partial chunk is neither served nor renewed.
         assert!(!opened.store.has(&last.id()).unwrap(), "known before it is read");
         assert_eq!(opened.extend(&[last.id()], START.plus_ms(HOUR)).unwrap(), [None]);
         assert_eq!(opened.store.read(&last.id()).unwrap(), None);
@@ -96,7 +96,7 @@ impl Case {
         opened.assert_has(&[a.clone(), b.clone(), last.clone(), fourth.clone()]);
         assert_eq!(opened.store.totals().shards, 4);
         opened.close();
-        // The segments alone say the same.
+        // An index rebuild gives the same result.
         std::fs::remove_dir_all(self.volume.index()).unwrap();
         let opened = self.volume.open();
         opened.assert_has(&[a.clone(), b.clone(), last.clone(), fourth]);
@@ -129,7 +129,7 @@ fn a_last_record_with_rubbish_and_no_index() {
     check_every_cut(Cut::Rubbish, Left::Nothing);
 }
 
-/// Worse than a crash: bytes that were synced are gone. They count as missing.
+/// Worse than a crash: synced bytes are gone. Their chunks count as missing.
 #[test]
 fn a_file_that_lost_its_end() {
     let case = Case::new();
@@ -189,7 +189,7 @@ fn a_segment_that_is_gone_or_too_short_is_mended_by_the_siblings() {
     }
 }
 
-/// A volume of several segments, and what stood in segment `number` of them.
+/// A volume of several segments, with the chunks in segment `number` and the others.
 fn several_segments(number: u64) -> (Volume, Vec<SealedChunk<Bytes>>, Vec<SealedChunk<Bytes>>) {
     let volume = Volume::new();
     let chunks: Vec<_> = (0..20).map(|at| chunk(at, 2000)).collect();
@@ -204,8 +204,8 @@ fn several_segments(number: u64) -> (Volume, Vec<SealedChunk<Bytes>>, Vec<Sealed
     (volume, lost, here)
 }
 
-/// Goal: a damaged header costs the chunks of its segment only, and these come again. Method: bytes
-/// of the header, and files that are cut within it, of the first, a middle and the last segment.
+/// Damages or truncates the header of the first, a middle and the last segment. Only that segment's chunks are lost,
+/// and they can be repaired.
 #[test]
 fn a_segment_whose_header_is_damaged_is_set_aside_and_the_others_are_served() {
     for number in 0..3 {
@@ -237,7 +237,7 @@ fn a_segment_whose_header_is_damaged_is_set_aside_and_the_others_are_served() {
             }
             let aside = volume.segments().join(format!("{number:016}.damaged-0"));
             assert_eq!(std::fs::read(aside).unwrap(), bytes, "all of it is kept");
-            // They come again, with the promises that were given for them.
+            // Repaired chunks keep their leases.
             for receipt in opened.put(&lost, START).unwrap() {
                 assert_eq!(receipt.held.keep_until, START.plus_ms(5 * HOUR));
             }
@@ -257,7 +257,7 @@ fn a_segment_whose_header_is_damaged_is_set_aside_and_the_others_are_served() {
     }
 }
 
-/// Without an index nobody knows what stood in it; the feed, read from its beginning, says it.
+/// Without an index the segment's chunks are unknown. Replaying the feed from the start finds them.
 #[test]
 fn a_segment_whose_header_is_damaged_is_set_aside_also_without_an_index() {
     let (volume, lost, here) = several_segments(1);
@@ -287,7 +287,7 @@ fn a_segment_whose_header_cannot_be_read_is_set_aside() {
     opened.close();
 }
 
-/// Two of one number are both kept, and many at once are a matter for somebody to look at.
+/// Two damaged segments with one number are both kept. Too many at once fail the start and change nothing.
 #[test]
 fn a_segment_set_aside_replaces_none_and_a_volume_of_them_is_left_as_it_is() {
     let (volume, lost, _) = several_segments(2);
@@ -317,9 +317,8 @@ fn a_segment_set_aside_replaces_none_and_a_volume_of_them_is_left_as_it_is() {
     opened.close();
 }
 
-/// Goal: where the index is gone, a record whose header has rotted costs itself and nothing behind it,
-/// and nothing is written over what stands there. Method: rot in the header of each record in turn, of
-/// small ones and of one that is longer than what is looked through at a time.
+/// During an index rebuild, a corrupt header loses only its own record, and later ones are not overwritten. Includes a
+/// record longer than the search block.
 #[test]
 fn a_rotten_record_hides_none_behind_it_from_a_start_without_an_index() {
     let lengths = [300, 0, 7, SEALED_BYTES_MAX, 64 << 10, 1];
@@ -345,9 +344,8 @@ fn a_rotten_record_hides_none_behind_it_from_a_start_without_an_index() {
     }
 }
 
-/// Goal: a bad sector in what the index does not know yet costs its records, and not the node. Method:
-/// sectors of headers that cannot be read, in the middle and at the end, with an index that knows
-/// nothing and with one that knows the first record.
+/// A bad sector in unindexed headers loses only those records. Covers the middle and the end, with an empty and a stale
+/// index.
 #[test]
 fn a_header_that_cannot_be_read_hides_none_behind_it_and_stops_no_start() {
     let record = RECORD_HEADER_BYTES as u64 + LOOK_BYTES as u64;
@@ -370,7 +368,7 @@ fn a_header_that_cannot_be_read_hides_none_behind_it_and_stops_no_start() {
         for (at, chunk) in (0..).zip(&chunks) {
             assert_eq!(opened.store.has(&chunk.id()).unwrap(), at != broken, "{broken}: {at}");
         }
-        // It comes again, beside what cannot be read.
+        // The repair is written beside the unreadable bytes.
         opened.put(&chunks, START).unwrap();
         opened.assert_has(&chunks);
         opened.close();
@@ -380,8 +378,7 @@ fn a_header_that_cannot_be_read_hides_none_behind_it_and_stops_no_start() {
     }
 }
 
-/// What a client stores must not be taken for a record of a later version, which would keep the store
-/// from opening.
+/// A client's payload must not be mistaken for a record of a later version, which would keep the store from opening.
 #[test]
 fn a_record_made_up_inside_of_a_rotten_one_is_no_obstacle() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
@@ -424,7 +421,7 @@ fn a_running_store_whose_file_is_cut_goes_on() {
 fn what_another_version_wrote_is_not_written_over() {
     let case = Case::new();
     let before = std::fs::read(case.volume.segment(0)).unwrap();
-    // A record behind the last one, whole, of a kind this version does not know.
+    // An intact record of an unknown kind after the last one.
     let record = Record {
         kind: Kind::Extension,
         key: ShardKey::replica(case.chunks[0].id()),
@@ -443,7 +440,7 @@ fn what_another_version_wrote_is_not_written_over() {
     let mut segment = before.clone();
     let at = usize::try_from(at).unwrap();
     segment[at..at + header.len()].copy_from_slice(&header);
-    // And a segment of another version, node or number, whose header is whole.
+    // Intact segment headers of another version, node or number.
     let signed = |change: fn(&mut [u8])| {
         let mut bytes = before.clone();
         change(&mut bytes);
@@ -462,7 +459,7 @@ fn what_another_version_wrote_is_not_written_over() {
     }
 }
 
-/// The bytes of docs/formats/segments.md, as version 1 of this software wrote them.
+/// Uses the example in docs/formats/segments.md, as version 1 wrote it.
 #[test]
 fn a_segment_of_version_1_is_read_for_ever() {
     let page = include_str!("../../../../docs/formats/segments.md");
@@ -490,8 +487,7 @@ fn a_segment_of_version_1_is_read_for_ever() {
     opened.close();
 }
 
-/// A tail that nobody was told of can be read again much later, with an older promise than the one
-/// that was given since.
+/// An unacknowledged tail may be replayed much later, with an older lease than the current one.
 #[test]
 fn the_latest_promise_of_all_records_counts() {
     let volume = Volume::new();
@@ -515,8 +511,8 @@ fn the_latest_promise_of_all_records_counts() {
     opened.close();
 }
 
-/// Goal: no receipt for what stands in the system's cache only. Method: a sync fails, the process is
-/// started again and finds the bytes in the cache; the chunk comes again; then the power goes.
+/// No receipt may cover data that is only in the page cache. A sync fails, a restart finds the cached bytes, the chunk
+/// is put again, and the power fails.
 #[test]
 fn what_a_start_finds_is_durable_before_it_is_promised() {
     for fault in [Fault::Sync, Fault::WriteReported] {
@@ -531,7 +527,7 @@ fn what_a_start_finds_is_durable_before_it_is_promised() {
         let opened = open(platter.clone(), index.path(), SMALL);
         opened.put(&chunks, START).unwrap();
         opened.close();
-        // Nothing waits for a sync, or none of it is kept.
+        // Unsynced writes are lost.
         platter.lose_power(&mut Rng::with_seed(u64::MAX));
         let opened = open(platter.clone(), index.path(), SMALL);
         opened.assert_has(&chunks);
@@ -539,9 +535,8 @@ fn what_a_start_finds_is_durable_before_it_is_promised() {
     }
 }
 
-/// Goal: nothing acknowledged is ever lost. Method: puts and renewals on a disk that fails at random,
-/// restarts, power failures that keep any of the unsynced sectors, and indexes that are older or gone,
-/// against a map of what was acknowledged. A failure names the seed.
+/// Runs random puts and renewals with disk faults, restarts, power failures and stale or lost indexes, against a model
+/// of the acknowledged writes. A failure names the seed.
 #[test]
 fn nothing_acknowledged_is_lost_whatever_happens() {
     for seed in 1..=SEEDS {
@@ -564,7 +559,7 @@ fn simulate(seed: u64) {
             let Some(until) = acknowledged.get(&chunk.id()) else { continue };
             opened.assert_has(std::slice::from_ref(chunk));
             let row = opened.store.index().location(&ShardKey::replica(chunk.id())).unwrap();
-            assert!(row.unwrap().keep_until >= *until, "a promise is shorter than it was");
+            assert!(row.unwrap().keep_until >= *until, "a lease was shortened");
         }
         let ends_badly = dice.u64(..3) > 0;
         for step in 0..8 {
