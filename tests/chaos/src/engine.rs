@@ -1,4 +1,4 @@
-//! The engine against a cluster of processes, for tests that ask for more than the command line gives.
+//! Connects the client engine to a test cluster, for tests that need more than the command line.
 
 use anyhow::Result;
 use coffer_client::{Authority, Endpoint, Engine, Session, StateDir};
@@ -6,7 +6,7 @@ use coffer_client::{Authority, Endpoint, Engine, Session, StateDir};
 use crate::{Cluster, password};
 
 impl Cluster {
-    /// An engine that remembers what it has seen in the folder of this name.
+    /// An engine whose state directory is named `client`.
     pub async fn engine(&self, client: &str) -> Result<Engine> {
         let endpoint = Endpoint {
             server: self.address.clone(),
@@ -17,7 +17,7 @@ impl Cluster {
         Ok(Engine::connect(&endpoint, state).await?)
     }
 
-    /// A session of `user`, who has registered, with a memory of its own.
+    /// Logs in as a registered user, with the state directory `client`.
     pub async fn log_in(&self, user: &str, client: &str) -> Result<Session> {
         let engine = self.engine(client).await?;
         let state = engine.login(&user.parse()?, &password(user)).await?;

@@ -1,8 +1,6 @@
-//! Machines that fail the process on them: a clock that is off, a volume that is full, slow or broken, a
-//! network that can be cut.
+//! Fault injection for real processes: clock skew, a full, slow or failing disk, and network partitions.
 //!
-//! The process is a real one, and so are its files: what `faults.c` puts between it and the C library answers
-//! in the system's place. A [`Panel`] turns it on and off while the process runs.
+//! `faults.c` is preloaded and intercepts C library calls. A [`Panel`] switches faults on and off at run time.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -13,19 +11,19 @@ use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
 const SOURCE: &str = include_str!("faults.c");
-/// What a panel takes up.
+/// Size of the control file.
 const PANEL_BYTES: u64 = 32;
 
-/// Settings of a process's environment.
+/// Environment variables for a process.
 pub type Settings = Vec<(String, String)>;
 
-/// A machine that can fail.
+/// The compiled fault injection library and its control file.
 pub struct Machine {
     dir: TempDir,
 }
 
 impl Machine {
-    /// Compiles what goes between. A C compiler is there: Rust links with it.
+    /// Compiles `faults.c`. A C compiler is available, because Rust links with it.
     pub fn new() -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("coffer-faults").tempdir()?;
         let source = dir.path().join("faults.c");
@@ -49,22 +47,22 @@ impl Machine {
         ("LD_PRELOAD".to_owned(), library.display().to_string())
     }
 
-    /// The file of this machine's [`Panel`].
+    /// The path of the control file; see [`Panel`].
     pub fn switch(&self) -> PathBuf {
         self.dir.path().join("switch")
     }
 
-    /// For servers that have a panel in their folder each.
+    /// Environment for servers that each have a control file in their own directory.
     pub fn of_servers(&self) -> Settings {
         vec![self.preload()]
     }
 
-    /// The clock of the day is off by so much.
+    /// Environment that offsets the wall clock by `off_ms`.
     pub fn clock(&self, off_ms: i64) -> Settings {
         vec![self.preload(), ("COFFER_FAULTS_CLOCK_MS".to_owned(), off_ms.to_string())]
     }
 
-    /// What lies in this folder fails when [`Self::fail`] says so.
+    /// Environment in which I/O below `folder` fails as set by [`Self::fail`].
     pub fn volume(&self, folder: &Path) -> Settings {
         vec![
             self.preload(),
@@ -73,7 +71,7 @@ impl Machine {
         ]
     }
 
-    /// From now on the volume fails in this way, or no more.
+    /// Replaces the active disk faults with `how`; `None` clears them.
     pub fn fail(&self, how: Option<Failure>) -> Result<()> {
         let panel = Panel::at(&self.switch())?;
         panel.set(0, 0)?;
@@ -81,20 +79,19 @@ impl Machine {
     }
 }
 
-/// How a volume fails.
+/// An injected disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// Every write: no space is left.
+    /// Every write fails with `ENOSPC`.
     Full,
-    /// Every sync: an input/output error.
+    /// Every sync fails with `EIO`.
     Sync,
-    /// Every read: an input/output error.
+    /// Every read fails with `EIO`.
     Read,
-    /// Every write: an input/output error.
+    /// Every write fails with `EIO`.
     Write,
-    /// Nothing, but every write and sync takes so long.
+    /// Every write and sync is delayed.
     Slow {
-        /// How much longer, in milliseconds.
         delay_ms: u64,
     },
 }
@@ -111,25 +108,25 @@ impl Failure {
     }
 }
 
-/// What steers the faults of one process.
+/// The control file that sets the injected faults of one process.
 #[derive(Debug)]
 pub struct Panel(File);
 
 impl Panel {
-    /// Makes one on which nothing is on.
+    /// Creates a control file with no active faults.
     pub fn make(path: &Path) -> Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(PANEL_BYTES)?;
         Ok(Self(file))
     }
 
-    /// Takes up one that is there.
+    /// Opens an existing control file.
     pub fn at(path: &Path) -> Result<Self> {
         Ok(Self(File::options().read(true).write(true).open(path)?))
     }
 
     fn set(&self, at: u64, value: u64) -> Result<()> {
-        self.0.write_all_at(&value.to_le_bytes(), at).context("cannot turn the switch")
+        self.0.write_all_at(&value.to_le_bytes(), at).context("cannot write the fault control file")
     }
 
     fn flags(&self) -> Result<u64> {
@@ -138,7 +135,7 @@ impl Panel {
         Ok(u64::from_le_bytes(flags))
     }
 
-    /// From now on the volume fails in this way too.
+    /// Enables a disk fault, in addition to the active ones.
     pub fn begin(&self, how: Failure) -> Result<()> {
         if let Failure::Slow { delay_ms } = how {
             self.set(16, delay_ms)?;
@@ -146,18 +143,18 @@ impl Panel {
         self.set(0, self.flags()? | how.flag())
     }
 
-    /// From now on it does not fail in this way any more.
+    /// Disables a disk fault.
     pub fn end(&self, how: Failure) -> Result<()> {
         self.set(0, self.flags()? & !how.flag())
     }
 
-    /// From now on the clock of the day is off by so much.
+    /// Offsets the wall clock by `off_ms`.
     pub fn clock(&self, off_ms: i64) -> Result<()> {
         self.set(8, off_ms.cast_unsigned())
     }
 
-    /// Connections to loopback come from 127.0.1.`number` and go to 127.0.2.1, so that what listens there can pass
-    /// them on, or not.
+    /// Redirects loopback connections to 127.0.2.1, with the source address 127.0.1.`number`, so that a proxy there can
+    /// forward or drop them.
     pub fn connects_as(&self, number: u8) -> Result<()> {
         self.set(24, u64::from(number))
     }

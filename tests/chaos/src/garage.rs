@@ -13,14 +13,14 @@ const KEY_ID: &str = "GK000000000000000000000001";
 
 /// Garage with the bucket `backups`. Dropping it kills the process.
 pub struct Garage {
-    /// The `AWS_*` variables that reach it.
+    /// The `AWS_*` variables for connecting to it.
     pub environment: Vec<(String, String)>,
     config: PathBuf,
     process: Child,
 }
 
 impl Garage {
-    /// None if Garage is not installed, which is recorded as a skip. `address` must be the test's own.
+    /// Returns `None`, and records a skip, if Garage is not installed. No other test may use `address`.
     pub fn start(dir: &Path, address: Ipv4Addr) -> Result<Option<Self>> {
         if Command::new("garage").arg("--version").output().is_err() {
             return skip("s3", "garage is not installed").map(|()| None);

@@ -1,9 +1,8 @@
-//! Clusters of real processes for tests that kill them.
+//! Test harness for clusters of real processes.
 //!
-//! A [`Cluster`] is `coffer dev` in a temporary folder: three metadata members, three storage nodes
-//! and a gateway, each a process of its own on loopback. Single processes can be stopped and started by
-//! the test itself, of another [`Build`] or in another surrounding. Dropping the cluster ends every process
-//! it started.
+//! A [`Cluster`] is `coffer dev` in a temporary directory: three metadata members, three storage nodes and a gateway,
+//! each a process on loopback. A test can stop single processes and restart them with another [`Build`] or environment.
+//! Dropping the cluster kills all its processes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,18 +25,17 @@ pub mod garage;
 pub mod mount;
 pub mod networks;
 
-/// Everything a test waits for comes within this time, or the test fails.
+/// Timeout of [`wait_for`].
 pub const PATIENCE: Duration = Duration::from_secs(90);
-/// How often a condition is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Long waits for an expensive condition, such as one that starts a process, back off to this interval.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// The `coffer` binary beside the test's own.
+/// The `coffer` binary in the test's target directory.
 pub fn coffer_binary() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
     let target =
-        test.parent().and_then(Path::parent).context("tests lie in target/<profile>/deps")?;
+        test.parent().and_then(Path::parent).context("tests are in target/<profile>/deps")?;
     let binary = target.join("coffer");
     ensure!(binary.exists(), "{} is missing: run `cargo build -p coffer` first", binary.display());
     Ok(binary)
@@ -50,17 +48,17 @@ pub fn skip(name: &str, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// What processes say once they serve.
+/// Log lines that mark a server as ready.
 const SERVES: [&str; 3] = ["the member runs", "storage node serving", "gateway serving"];
 
-/// Which `coffer` is run.
+/// The build of `coffer` to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Build {
-    /// The one that was built with the tests.
+    /// The build under test.
     This,
-    /// The one of the commit in `tests/chaos/previous`, which `scripts/build/previous-build` builds.
+    /// The commit in `tests/chaos/previous`, built by `scripts/build/previous-build`.
     Previous,
-    /// The same for `tests/chaos/unsigned`, a release whose members do not sign their answers.
+    /// The commit in `tests/chaos/unsigned`, a release whose members do not sign their answers.
     Unsigned,
 }
 
@@ -74,11 +72,11 @@ impl Build {
         }
     }
 
-    /// The program.
+    /// The path of the build's binary.
     pub fn binary(self) -> Result<PathBuf> {
         let this = coffer_binary()?;
         let Some(commit) = self.commit() else { return Ok(this) };
-        let target = this.ancestors().nth(2).context("binaries lie in target/<profile>")?;
+        let target = this.ancestors().nth(2).context("binaries are in target/<profile>")?;
         let binary = target.join("previous").join(commit).join("coffer");
         ensure!(
             binary.exists(),
@@ -97,7 +95,7 @@ pub struct Cluster {
     dev: Option<Child>,
     /// Processes that are children of the test, not of `coffer dev`.
     own: Mutex<BTreeMap<String, Child>>,
-    /// How often those processes had said that they serve when they were started last.
+    /// For each of those processes, the number of ready lines in its log at its last start.
     served: Mutex<BTreeMap<String, usize>>,
     build: Build,
     restart_after: u32,
@@ -113,22 +111,22 @@ impl Cluster {
         Self::start_with(0)
     }
 
-    /// As [`Self::start`]; what dies is started again after so many seconds (0: it stays dead).
+    /// As [`Self::start`], but dead processes are restarted after `restart_after` seconds (0: never).
     pub fn start_with(restart_after: u32) -> Result<Self> {
         Self::start_set(restart_after, &[])
     }
 
-    /// As [`Self::start_with`], with settings that every process finds in its environment.
+    /// As [`Self::start_with`], with environment variables for every process.
     pub fn start_set(restart_after: u32, settings: &[(&str, &str)]) -> Result<Self> {
         Self::found(Build::This, true, restart_after, settings)
     }
 
-    /// As [`Self::start`], with all parts in one process: none can be killed or signalled by itself.
+    /// As [`Self::start`], with all servers in one process, so none can be killed or signalled alone.
     pub fn start_in_one_process() -> Result<Self> {
         Self::found(Build::This, false, 0, &[])
     }
 
-    /// As [`Self::start`], all of it of this build.
+    /// As [`Self::start`], with the given build.
     pub fn start_of(build: Build) -> Result<Self> {
         Self::found(build, true, 0, &[])
     }
@@ -160,14 +158,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Whether each part has a process of its own from the next start on.
+    /// Sets whether each server gets its own process at the next start.
     pub fn in_processes(&mut self, processes: bool) {
         self.processes = processes;
     }
 
-    /// Starts all processes over the same folders.
+    /// Starts all processes on the existing directories.
     pub fn start_again(&mut self) -> Result<()> {
-        ensure!(self.dev.is_none(), "the cluster runs already");
+        ensure!(self.dev.is_none(), "the cluster is already running");
         let mut dev = Command::new(self.build.binary()?)
             .arg("dev")
             .args(self.processes.then_some("--processes"))
@@ -196,29 +194,29 @@ impl Cluster {
             }
         }
         ensure!(ready, "the cluster did not become ready");
-        // Somebody has to read on, or the parent would block on a full pipe.
+        // Keep draining the pipe, or `coffer dev` would block when it is full.
         thread::spawn(move || rest.for_each(drop));
         Ok(())
     }
 
-    /// From the next start on everything is of this build, the users' program too.
+    /// Sets the build of the client, and of the servers from their next start.
     pub fn set_build(&mut self, build: Build) {
         self.build = build;
     }
 
-    /// Where the servers keep everything.
+    /// The directory with all servers' configuration and data.
     pub fn cluster_dir(&self) -> PathBuf {
         self.dir.path().join("cluster")
     }
 
-    /// A folder for the test's own files.
+    /// A directory for the test's own files.
     pub fn work_dir(&self) -> Result<PathBuf> {
         let work = self.dir.path().join("work");
         fs::create_dir_all(&work)?;
         Ok(work)
     }
 
-    /// The authority's certificate.
+    /// The path of the CA certificate.
     pub fn authority(&self) -> PathBuf {
         self.cluster_dir().join("ca.pem")
     }
@@ -236,7 +234,7 @@ impl Cluster {
         let text = fs::read(self.cluster_dir().join("cluster.json"))?;
         let founded: Value = serde_json::from_slice(&text)?;
         let processes = founded["processes"].as_array().context("cluster.json lists processes")?;
-        // Ids are hexadecimal and of one length, so text goes by number.
+        // IDs are fixed-length hexadecimal, so they sort correctly as text.
         let text =
             |process: &Value, key: &str| process[key].as_str().unwrap_or_default().to_owned();
         let mut members: Vec<(String, String)> =
@@ -246,24 +244,22 @@ impl Cluster {
         Ok(members.into_iter().map(|(_, name)| name).collect())
     }
 
-    /// The process id of one process.
     pub fn pid(&self, name: &str) -> Result<Pid> {
         let text = fs::read_to_string(self.cluster_dir().join(name).join("pid"))?;
         Pid::from_raw(text.trim().parse()?).context("a process id is not zero")
     }
 
-    /// Sends a signal to one process.
     pub fn signal(&self, name: &str, signal: Signal) -> Result<()> {
         kill_process(self.pid(name)?, signal).with_context(|| format!("cannot signal {name}"))
     }
 
-    /// SIGKILL to one process.
+    /// Sends SIGKILL to one process.
     pub fn kill(&self, name: &str) -> Result<()> {
         self.signal(name, Signal::KILL)
     }
 
-    /// Ends one process as SIGTERM does, and waits until it is gone. Whoever watches over the processes
-    /// must not start it again: that is for [`Self::start_process`].
+    /// Sends SIGTERM to one process and waits for it to exit. Automatic restart must be off; use
+    /// [`Self::start_process`].
     pub fn stop_process(&self, name: &str) -> Result<()> {
         ensure!(self.restart_after == 0, "`coffer dev` would start {name} again");
         let pid = self.pid(name)?;
@@ -280,12 +276,12 @@ impl Cluster {
         }
     }
 
-    /// Starts one process that does not run, from this build. It ends with the thread that called this.
+    /// Starts a stopped process with this build. It dies with the calling thread.
     pub fn start_process(&self, name: &str, build: Build) -> Result<()> {
         self.start_process_in(name, build, &[])
     }
 
-    /// As [`Self::start_process`], with settings in its environment.
+    /// As [`Self::start_process`], with extra environment variables.
     pub fn start_process_in(
         &self,
         name: &str,
@@ -312,19 +308,19 @@ impl Cluster {
         if let Some(mut former) = self.own().insert(name.to_owned(), child) {
             former.kill()?;
             former.wait()?;
-            bail!("{name} ran already");
+            bail!("{name} was already running");
         }
         Ok(())
     }
 
-    /// Waits for a process the test started to end by itself, and says how it did.
+    /// Waits for a process that the test started to exit.
     pub fn wait_process(&self, name: &str) -> Result<ExitStatus> {
         let mut child = self.own().remove(name).context("the test did not start this process")?;
         let status = wait_for(&format!("{name} to end"), || Ok(child.try_wait()?));
         status.inspect_err(|_| drop(child.kill()))
     }
 
-    /// How a process the test started has ended, if it has.
+    /// The exit status of a process that the test started, if it has exited.
     pub fn ended(&self, name: &str) -> Result<Option<ExitStatus>> {
         let mut own = self.own();
         let child = own.get_mut(name).context("the test did not start this process")?;
@@ -335,12 +331,12 @@ impl Cluster {
         Ok(status)
     }
 
-    /// Whether a process runs that the test started, as far as the test has looked.
+    /// Whether the test started this process and has not yet reaped it.
     pub fn is_own(&self, name: &str) -> bool {
         self.own().contains_key(name)
     }
 
-    /// SIGKILL to a process the test started, and waits until it is gone.
+    /// Sends SIGKILL to a process that the test started, and reaps it.
     pub fn end_process(&self, name: &str) -> Result<()> {
         let mut child = self.own().remove(name).context("the test did not start this process")?;
         child.kill()?;
@@ -348,18 +344,18 @@ impl Cluster {
         Ok(())
     }
 
-    /// What one process has written about itself, from its first start on.
+    /// A process's log, across all its restarts.
     pub fn log(&self, name: &str) -> Result<String> {
         Ok(fs::read_to_string(self.cluster_dir().join(name).join("log"))?)
     }
 
-    /// How often a process has said that it serves.
+    /// The number of ready lines in a process's log.
     pub fn times_served(&self, name: &str) -> usize {
         let log = self.log(name).unwrap_or_default();
         log.lines().filter(|line| SERVES.iter().any(|says| line.contains(says))).count()
     }
 
-    /// Whether a process has said that it serves since the test started it, if the test has.
+    /// Whether a process has logged a ready line since the test started it. True if the test did not start it.
     pub fn serves(&self, name: &str) -> bool {
         let before = self.lock_served().get(name).copied();
         before.is_none_or(|before| self.times_served(name) > before)
@@ -373,9 +369,9 @@ impl Cluster {
         self.own.lock()
     }
 
-    /// SIGKILL to every process, the parent included.
+    /// Sends SIGKILL to every process, including `coffer dev`.
     pub fn kill_everything(&mut self) -> Result<()> {
-        // One that ended long ago may have left its number to a stranger.
+        // The PID of a dead process may have been reused, so check its command line.
         let folder = self.dir.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
         let is_ours = |pid: &Pid| {
             let command = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
@@ -393,7 +389,7 @@ impl Cluster {
             dev.wait()?;
         }
         for pid in &pids {
-            // Some may be dead already, or die of the parent's end.
+            // Some may already be dead, or die with their parent.
             let _ = kill_process(*pid, Signal::KILL);
         }
         wait_for("all processes to be gone", || Ok(pids.iter().copied().all(is_gone).then_some(())))
@@ -401,7 +397,8 @@ impl Cluster {
 
     /// Stops the cluster as Ctrl-C does.
     pub fn stop(&mut self) -> Result<()> {
-        // The gateway first, the members last, as `coffer dev` does; so goes the alphabet, but for one.
+        // Stop in the order of `coffer dev`: gateway, storage nodes, members. Names sort that way except for the
+        // members.
         let mut own: Vec<String> = self.own().keys().cloned().collect();
         own.sort_by_key(|name| name.starts_with("metadata"));
         for name in own {
@@ -415,12 +412,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs the `coffer` program as `user`, whatever comes of it.
+    /// Runs `coffer` as `user`, without checking its exit status.
     pub fn run(&self, user: &str, args: &[&str]) -> Result<Output> {
         self.run_with_input(user, args, None)
     }
 
-    /// As [`Self::run`], with settings in the program's environment.
+    /// As [`Self::run`], with extra environment variables.
     pub fn run_in(
         &self,
         user: &str,
@@ -453,21 +450,21 @@ impl Cluster {
         command.spawn().context("cannot run `coffer`")
     }
 
-    /// As [`Self::spawn`], with what it prints for whoever waits for it.
+    /// As [`Self::spawn`], with standard output and error piped.
     pub fn spawn_piped(&self, user: &str, args: &[&str]) -> Result<Child> {
         let mut command = self.command(user, args)?;
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().context("cannot run `coffer`")
     }
 
-    /// As [`Self::spawn_piped`], with its standard input for whoever writes to it.
+    /// As [`Self::spawn_piped`], with standard input piped too.
     pub fn spawn_fed(&self, user: &str, args: &[&str]) -> Result<Child> {
         let mut command = self.command(user, args)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().context("cannot run `coffer`")
     }
 
-    /// The `coffer` program as `user`, with the environment it needs.
+    /// A `coffer` command with the environment for `user`.
     pub fn command(&self, user: &str, args: &[&str]) -> Result<Command> {
         self.command_of(self.build, user, args)
     }
@@ -486,12 +483,12 @@ impl Cluster {
         Ok(command)
     }
 
-    /// Runs the `coffer` program as `user` and gives its output; it must succeed.
+    /// Runs `coffer` as `user` and returns its standard output. Fails on a non-zero exit status.
     pub fn coffer(&self, user: &str, args: &[&str]) -> Result<String> {
         self.coffer_of(self.build, user, args)
     }
 
-    /// As [`Self::coffer`], by this build of the program.
+    /// As [`Self::coffer`], with the given build.
     pub fn coffer_of(&self, build: Build, user: &str, args: &[&str]) -> Result<String> {
         let mut command = self.command_of(build, user, args)?;
         let output = command.stdin(Stdio::null()).output().context("cannot run `coffer`")?;
@@ -507,14 +504,15 @@ impl Cluster {
         Ok(serde_json::from_str(&self.coffer(user, &["status", "--json"])?)?)
     }
 
-    /// Waits until everybody is there and counts: all members, all storage nodes, and no copy is missing.
+    /// Waits until all members are reachable voters with a leader, all storage nodes are reachable, and no replica is
+    /// missing.
     pub fn wait_until_whole(&self, user: &str) -> Result<()> {
-        // Who was started again has not been missed yet, maybe.
+        // The status may not yet reflect a restart, so wait for the ready lines first.
         let started: Vec<String> = self.own().keys().cloned().collect();
-        wait_for("what was started to serve", || {
+        wait_for("restarted processes to be ready", || {
             Ok(started.iter().all(|name| self.serves(name)).then_some(()))
         })?;
-        wait_for("every process to be there", || {
+        wait_for("the cluster to be healthy", || {
             let output = self.run(user, &["status", "--json"])?;
             let Ok(status) = serde_json::from_slice::<Value>(&output.stdout) else {
                 return Ok(None);
@@ -545,7 +543,7 @@ impl Cluster {
         Ok(name.context("the leader is one of our processes")?.to_owned())
     }
 
-    /// The largest resident size a process has had, in bytes.
+    /// A process's peak resident set size, in bytes.
     pub fn peak_memory(&self, name: &str) -> Result<u64> {
         peak_memory(self.pid(name)?)
     }
@@ -553,12 +551,12 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // The folders go away in any case, so nothing has to be stopped in order; processes must not stay behind.
+        // The directories are deleted anyway, so no graceful shutdown is needed.
         let _ = self.kill_everything();
     }
 }
 
-/// Whether a process has ended, with all of its threads. One that nobody has waited for yet is still listed.
+/// Whether a process and all its threads have exited. A zombie counts as exited.
 fn is_gone(pid: Pid) -> bool {
     let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()));
     status.map_or(true, |status| {
@@ -575,9 +573,9 @@ pub fn password(user: &str) -> String {
     format!("the password of {user}")
 }
 
-/// So many bytes that do not repeat, the same ones for the same seed: Xorshift64 (Marsaglia, 2003).
+/// Deterministic pseudo-random bytes: Xorshift64 (Marsaglia, 2003).
 pub fn noise(seed: u64, length: usize) -> Vec<u8> {
-    // Seeds that lie close together begin far from each other.
+    // Spread out consecutive seeds.
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(length + 8);
     while bytes.len() < length {
@@ -590,7 +588,7 @@ pub fn noise(seed: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// The largest resident size a process has had, in bytes.
+/// A process's peak resident set size, in bytes.
 pub fn peak_memory(pid: Pid) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("VmHWM")?;
@@ -598,7 +596,7 @@ pub fn peak_memory(pid: Pid) -> Result<u64> {
     Ok(kib * 1024)
 }
 
-/// Looks at a condition until it holds, within bounds.
+/// Polls `condition` until it returns a value. Fails after [`PATIENCE`].
 pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let began = Instant::now();
     loop {

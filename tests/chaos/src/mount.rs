@@ -42,7 +42,7 @@ impl Mount {
         Self::start_with(cluster.command(user, &["mount"])?, cluster.work_dir()?.join(name), args)
     }
 
-    /// The same with a prepared `coffer mount` command.
+    /// As [`Self::start`], with a prepared `coffer mount` command.
     pub fn start_with(mut command: Command, dir: PathBuf, args: &[&str]) -> Result<Self> {
         fs::create_dir(&dir).ok();
         command
@@ -59,7 +59,7 @@ impl Mount {
         Ok(mount)
     }
 
-    /// Whether a file system is at the mount point, alive or not.
+    /// Whether anything is mounted at the mount point, even if its process is dead.
     pub fn is_mounted(&self) -> bool {
         let device = |dir: &std::path::Path| fs::metadata(dir).map(|it| it.dev()).ok();
         device(&self.dir) != self.dir.parent().and_then(device)

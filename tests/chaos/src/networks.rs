@@ -1,4 +1,4 @@
-//! Machines with networks of their own: each is a network namespace, and all are on one switch. They end with the value.
+//! Simulated hosts: one network namespace each, connected by a bridge. Dropping [`Networks`] removes them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -11,17 +11,17 @@ use rustix::process::geteuid;
 
 use crate::wait_for;
 
-/// What the namespace of the switch is called.
+/// The name of the namespace that holds the bridge.
 const SWITCH: &str = "switch";
 
-/// Machines, by their names.
+/// A set of simulated hosts.
 pub struct Networks {
-    /// A process in each namespace, without which it would end.
+    /// One process per namespace, to keep it alive.
     holders: BTreeMap<String, Child>,
 }
 
 impl Networks {
-    /// Machines on one network, in which they have the addresses 10.88.0.1, 10.88.0.2 and so on.
+    /// Creates hosts on one network, with the addresses 10.88.0.1, 10.88.0.2 and so on.
     pub fn of(machines: &[&str]) -> Result<Self> {
         let mut networks = Self { holders: BTreeMap::new() };
         networks.hold(SWITCH)?;
@@ -34,7 +34,7 @@ impl Networks {
         Ok(networks)
     }
 
-    /// Adds a container on a machine, on a bridge as Docker makes it: 172.30.0.1 is the machine, and 172.30.0.2 the container.
+    /// Adds a container behind a Docker-style bridge: the host is 172.30.0.1, and the container 172.30.0.2.
     pub fn add_container(&mut self, machine: &str, name: &str) -> Result<()> {
         self.ip(machine, "link add docker0 type bridge")?;
         self.ip(machine, "address add 172.30.0.1/24 dev docker0")?;
@@ -48,7 +48,8 @@ impl Networks {
         self.run(machine, "ip", args)
     }
 
-    /// Limits the line of a machine to a rate such as `2mbit`, both ways. What would wait for more than 300 ms is lost.
+    /// Limits a host's bandwidth in both directions to a rate such as `2mbit`. Packets queued for over 300 ms are
+    /// dropped.
     pub fn slow_down(&self, machine: &str, rate: &str) -> Result<()> {
         let limit = format!("root tbf rate {rate} burst 32k latency 300ms");
         self.run(machine, "tc", &format!("qdisc add dev eth0 {limit}"))?;
@@ -56,7 +57,7 @@ impl Networks {
     }
 
     fn run(&self, machine: &str, program: &str, args: &str) -> Result<()> {
-        // Not everybody has the folder of such programs in their path.
+        // The `sbin` directories are not in every user's `PATH`.
         let mut env = self.command(machine, "env")?;
         let path = format!("PATH={}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
         let output = env.arg(path).arg(program).args(args.split(' ')).output()?;
@@ -65,7 +66,7 @@ impl Networks {
         Ok(())
     }
 
-    /// A program that runs on a machine.
+    /// A command that runs in a host's namespace.
     pub fn command(&self, machine: &str, program: impl AsRef<OsStr>) -> Result<Command> {
         let mut command = Command::new("nsenter");
         if let Some(first) = self.holders.get(SWITCH).filter(|_| !geteuid().is_root()) {
@@ -78,9 +79,9 @@ impl Networks {
         Ok(command)
     }
 
-    /// Makes a namespace.
+    /// Creates a network namespace.
     fn hold(&mut self, name: &str) -> Result<()> {
-        // Who is not root may do this in a user namespace of their own; the first one is for all.
+        // Without root, this needs a user namespace. The switch's is shared by all hosts.
         let mut command = match self.holders.get(SWITCH) {
             Some(_) => {
                 let mut command = self.command(SWITCH, "unshare")?;
@@ -93,7 +94,7 @@ impl Networks {
                 command
             }
         };
-        // It does not outlive a test that is killed by much.
+        // The sleep bounds how long the namespace outlives a killed test.
         let child = command.args(["--", "sleep", "600"]).stdin(Stdio::null()).spawn()?;
         let former = match self.holders.get(SWITCH) {
             Some(switch) => fs::read_link(namespace(switch))?,
@@ -108,7 +109,7 @@ impl Networks {
         self.ip(name, "link set lo up")
     }
 
-    /// Connects a machine to a bridge on another one.
+    /// Connects a host to a bridge on the host `at`.
     fn connect(
         &self,
         at: &str,
@@ -133,7 +134,7 @@ fn namespace(holder: &Child) -> PathBuf {
 impl Drop for Networks {
     fn drop(&mut self) {
         for holder in self.holders.values_mut() {
-            // One that has ended already is no harm.
+            // It may have exited already.
             let _ = holder.kill();
             let _ = holder.wait();
         }

@@ -1,5 +1,5 @@
-//! Who may do what with a file that is shared: every call of the files and permissions APIs, by people of every standing,
-//! below the shared directory and beside it. A new call fails here until it has a row.
+//! Access control matrix: every call of the files and permissions APIs, by every role, inside and outside a shared
+//! directory. A new RPC fails the test until it has a row.
 
 mod placement;
 
@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use crate::api::encrypted::channel;
 use crate::api::files::{get, list, put, register, with_token};
 
-/// How long access that has an end may be left over.
+/// How long to wait for a time-limited grant to expire.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Calls by the role that they need for the path that they name.
@@ -54,7 +54,7 @@ const FOR_OWNERS: &[&str] = &[
     "FilesService/SetRetentionRule",
 ];
 
-/// Calls that name no path: what they are about is the caller's own.
+/// Calls that take no path.
 const PATHLESS: &[&str] = &[
     "FilesService/Register",
     "FilesService/Login",
@@ -68,7 +68,7 @@ const PATHLESS: &[&str] = &[
     "PermissionsService/ListShared",
     "PermissionsService/GetFingerprint",
     "PermissionsService/AcceptKey",
-    // Who may do what with a group is tested below.
+    // Group permissions are tested below.
     "PermissionsService/CreateGroup",
     "PermissionsService/AddMember",
     "PermissionsService/RemoveMember",
@@ -112,7 +112,7 @@ async fn unshare(channel: &Channel, token: &str, path: &str, user: &str) -> Resu
     client.unshare(with_token(token, request)).await.map(|_| ())
 }
 
-/// Makes a call about `file` in `directory`, which is there.
+/// Makes `call` on the existing `file` in `directory`.
 async fn attempt(
     channel: &Channel,
     caller: &Caller,
@@ -224,7 +224,7 @@ async fn attempt(
         "PermissionsService/Unshare" => {
             unshare(channel, token, &path, "host").await?;
         }
-        other => panic!("say here how {other} is called"),
+        other => panic!("add a case for {other}"),
     }
     Ok(())
 }
@@ -248,7 +248,7 @@ fn every_call_asks_for_the_role_it_needs() {
         .filter(|call| call.starts_with("FilesService/") || call.starts_with("PermissionsService/"))
         .map(str::to_owned)
         .collect();
-    assert_eq!(known, there, "say in ROWS which role each call needs");
+    assert_eq!(known, there, "add each call's required role to ROWS");
 
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -279,7 +279,7 @@ fn every_call_asks_for_the_role_it_needs() {
             let Some(role) = caller.role else { continue };
             share(&channel, &owner, ("/owner/team", caller.name), role, None).await.unwrap();
         }
-        // One who had access and lost it, and one whose time is over; both have seen what is there.
+        // One user's access is revoked and another's expires, after both have read a file.
         put(&channel, &owner, "/owner/team/seen", "kept").await.unwrap();
         let end = SystemTime::now() + Duration::from_secs(4);
         share(&channel, &owner, ("/owner/team", "late"), Admin, Some(end)).await.unwrap();
@@ -292,7 +292,7 @@ fn every_call_asks_for_the_role_it_needs() {
         let late = people.iter().find(|caller| caller.name == "late").unwrap();
         let began = Instant::now();
         while get(&channel, &late.token, "/owner/team/seen").await.is_ok() {
-            assert!(began.elapsed() < PATIENCE, "access did not end at its time");
+            assert!(began.elapsed() < PATIENCE, "the grant did not expire");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
 
@@ -325,7 +325,7 @@ fn every_call_asks_for_the_role_it_needs() {
     });
 }
 
-/// Goal: what the permissions API says, and what it cannot use; and what the files API says about its effects on access.
+/// Covers the permissions API's results and errors, and the access effects that the files API reports.
 #[test]
 fn the_permissions_api_tells_who_has_access_and_why() {
     let cluster = Cluster::start().unwrap();
@@ -357,7 +357,7 @@ fn the_permissions_api_tells_who_has_access_and_why() {
             ]
         );
 
-        // Bob finds it, and so does Alice what Bob can open.
+        // Bob sees the share, and Alice can list what she shares with Bob.
         for (token, user) in [(&bob, ""), (&alice, "bob")] {
             let request = pb::ListSharedRequest { user: user.to_owned(), ..Default::default() };
             let page = permissions.list_shared(with_token(token, request)).await.unwrap();
@@ -368,7 +368,7 @@ fn the_permissions_api_tells_who_has_access_and_why() {
             assert_eq!(page.next_page_token, "");
         }
 
-        // Only the list of the file counts once it is restricted.
+        // A restricted file has only its own access list.
         let request = pb::RestrictRequest { path: plan.to_owned(), restricted: true };
         let access = permissions.restrict(with_token(&alice, request)).await.unwrap().into_inner();
         let names: Vec<_> = access.access.iter().map(|it| it.user.as_str()).collect();
@@ -395,7 +395,7 @@ fn the_permissions_api_tells_who_has_access_and_why() {
     });
 }
 
-/// Goal: people of one cluster share by the command line, compare their keys, and somebody who leaves is out at once.
+/// Covers sharing, fingerprints, suspension and revocation.
 #[test]
 fn people_share_by_the_command_line() {
     let cluster = Cluster::start().unwrap();
@@ -416,14 +416,14 @@ fn people_share_by_the_command_line() {
     coffer("bob", &["mkdir", "/alice/team/plans"]);
     assert!(coffer("carol", &["ls", "/alice/team"]).contains("plans"));
 
-    // Both see the same key, whoever asks first.
+    // Both users see the same fingerprint.
     for (who, whom) in [("alice", "bob"), ("bob", "alice"), ("carol", "alice")] {
         let own = coffer(whom, &["fingerprint"]);
         assert_eq!(coffer(who, &["fingerprint", whom]), own);
         assert_eq!(own.split_whitespace().count(), 16, "{own}");
     }
 
-    // A reader may not change anything, and the audit logs say so although the call itself was answered.
+    // A reader's write is audited as denied, although the RPC itself succeeded.
     let (code, said) = refused("carol", &["mkdir", "/alice/team/carols"]);
     assert!(code == Some(6) && said.contains("permission denied"), "{code:?} {said}");
     let is_denied = |line: &str| {
@@ -438,7 +438,7 @@ fn people_share_by_the_command_line() {
     })
     .unwrap();
 
-    // Who is suspended is out of every session, and comes back with everything.
+    // A suspension ends all sessions, and resuming restores all access.
     let dir = cluster.cluster_dir();
     let order = |what: &str| {
         coffer("operator", &["order", what, "bob", "--dir", dir.to_str().unwrap()]);
@@ -474,8 +474,7 @@ fn people_share_by_the_command_line() {
     refused("bob", &["mkdir", "/crew/e"]);
 }
 
-/// Goal: the calls for groups, by who administers the group, who is in it, and others. Method: every call by each of them; what
-/// is shared with the group is read and written through the files API.
+/// Makes the group calls as an admin, a member and an outsider, and accesses the group's shares.
 /// Proves S63, S64 of docs/semantics.md.
 #[test]
 fn groups_are_for_those_who_administer_them() {
@@ -535,7 +534,7 @@ fn groups_are_for_those_who_administer_them() {
             let found = permissions.list_groups(request).await.unwrap().into_inner().groups;
             assert_eq!(found.len(), groups, "{name}");
         }
-        // Who shares with a group may know who is in it.
+        // Non-members may list the members, so that they can decide whether to share.
         let request = pb::ListMembersRequest { group: "team".into() };
         let found = permissions.list_members(with_token(&tokens["carol"], request)).await;
         assert_eq!(found.unwrap().into_inner().members.len(), 2);
@@ -589,9 +588,8 @@ fn groups_are_for_those_who_administer_them() {
     });
 }
 
-/// Goal: a transfer that is under way when access is taken away ends within 5 seconds, and not when its ticket does. Method: a
-/// large file is read slowly; most of it is still to come when its reader is taken off the list, and again when the group is
-/// left through which somebody reads.
+/// A running download stops within 5 seconds of a revocation, before its ticket expires. Covers unsharing and removal
+/// from a group.
 /// Proves S59 of docs/semantics.md.
 #[test]
 fn a_running_transfer_ends_with_access() {
@@ -609,7 +607,7 @@ fn a_running_transfer_ends_with_access() {
     for user in ["bob", "team"] {
         cluster.coffer("alice", &["share", "/alice/d", user]).unwrap();
     }
-    // Tickets of somebody who had access for less than 10 seconds run out by themselves (S54).
+    // The tickets of a user who had access for less than 10 seconds are left to expire (S54).
     std::thread::sleep(Duration::from_secs(11));
     for (user, end) in [
         ("bob", &["unshare", "/alice/d", "bob"][..]),
@@ -620,12 +618,12 @@ fn a_running_transfer_ends_with_access() {
         let mut first = vec![0; 1 << 20];
         std::io::Read::read_exact(&mut content, &mut first).unwrap();
         cluster.coffer("alice", end).unwrap();
-        // Twice the time that is promised, for a busy machine; a ticket is good for a minute and more.
+        // Twice the guaranteed time, for a busy machine. A ticket is valid for over a minute.
         std::thread::sleep(Duration::from_secs(10));
         let rest = std::io::copy(&mut content, &mut std::io::sink()).unwrap();
         let status = reading.wait().unwrap();
         assert!(!status.success(), "{user} has read all of it");
-        // 24 MiB were on their way, and one ticket is good for 64 MiB.
+        // Up to 24 MiB were in flight, while one ticket covers 64 MiB.
         assert!(rest < 32 << 20, "{user} has got {rest} bytes more");
     }
 }

@@ -51,7 +51,7 @@ async fn findings(gateway: &Channel, token: &str) -> Vec<pb::Finding> {
         .findings
 }
 
-/// Makes another member the leader, and starts the previous one again.
+/// Forces a leader change, and restarts the previous leader.
 pub(crate) fn change_leader(cluster: &Cluster, user: &str) {
     let leader = cluster.leader(user).unwrap();
     cluster.stop_process(&leader).unwrap();
@@ -173,7 +173,7 @@ fn the_gateway_reports_ransomware_and_decoys_for_token_users() {
         assert!(found[0].revision > 0 && found[1].paths == ["/alice/decoy"], "{found:?}");
         assert_eq!(findings(&gateway, &bob).await, []);
 
-        // The events carry what the rule for mass changes needs.
+        // The events carry the `aged` count that the mass-change rule needs.
         let request = pb::MoveRequest {
             from: "/alice/0".to_owned(),
             to: "/alice/1".to_owned(),

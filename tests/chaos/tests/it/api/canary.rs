@@ -1,5 +1,5 @@
-//! What is secret stays secret: names, content, passwords, codes and keys that went through every API are
-//! nowhere in what servers keep, write about themselves, export or answer to others.
+//! Leak test: names, content, passwords, codes and keys sent through every API must not appear in any server's data,
+//! logs, telemetry or error messages.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,7 +33,7 @@ use tonic::{Request, Response, Status};
 use crate::api::encrypted::channel;
 use crate::api::observed::scrape;
 
-/// A collector of traces and logs that keeps what it gets, as it came.
+/// An OTLP collector that keeps the raw traces and logs.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<u8>>>);
 
@@ -77,17 +77,17 @@ impl LogsService for Collector {
     }
 }
 
-/// What must be nowhere, in all forms it could take.
+/// The secrets to search for, in all their encodings.
 #[derive(Default)]
 struct Canaries {
-    /// The forms by their first two bytes.
+    /// The encoded secrets, indexed by their first two bytes.
     forms: BTreeMap<[u8; 2], Vec<(Vec<u8>, String)>>,
 }
 
 impl Canaries {
     fn add(&mut self, canary: impl AsRef<[u8]>) {
         let canary = canary.as_ref();
-        assert!(canary.len() >= 12, "too short to be met by nothing but itself");
+        assert!(canary.len() >= 12, "the canary is too short to be unique");
         let what = String::from_utf8_lossy(canary).into_owned();
         self.form(canary.to_vec(), &what);
         let hex: String = canary.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -106,7 +106,7 @@ impl Canaries {
     }
 
     fn found_in(&self, bytes: &[u8]) -> Option<&str> {
-        // Most places begin no form, and a table says so at once.
+        // A lookup table rules out most offsets quickly.
         let mut begins = [[false; 256]; 256];
         for [first, second] in self.forms.keys() {
             begins[*first as usize][*second as usize] = true;
@@ -127,14 +127,14 @@ impl Canaries {
     }
 
     fn check(&self, place: &str, bytes: &[u8]) {
-        // Long runs of zeros are the part of a file that is not written yet.
+        // Skip trailing zeros, the preallocated part of a file.
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
         let found = self.found_in(&bytes[..end]);
-        assert!(found.is_none(), "{} stands in {place}", found.unwrap_or_default());
+        assert!(found.is_none(), "{} found in {place}", found.unwrap_or_default());
     }
 }
 
-/// The part of a base64 text that stands for `bytes` behind `before` others, whatever is around them.
+/// The base64 characters that depend only on `bytes`, when `before` other bytes precede them.
 fn base64_inside(bytes: &[u8], before: usize, last_two: &[u8; 2]) -> Vec<u8> {
     let mut alphabet: Vec<u8> = (b'A'..=b'Z').chain(b'a'..=b'z').chain(b'0'..=b'9').collect();
     alphabet.extend(last_two);
@@ -151,7 +151,7 @@ fn base64_inside(bytes: &[u8], before: usize, last_two: &[u8; 2]) -> Vec<u8> {
 fn canaries_are_found_in_every_form() {
     let mut canaries = Canaries::default();
     canaries.add("canary-of-the-test");
-    // By another program's hand: `printf 'xcanary-of-the-test.' | base64`, and so on.
+    // Generated independently: `printf 'xcanary-of-the-test.' | base64`, and so on.
     let rows: [&[u8]; 7] = [
         b"..canary-of-the-test..",
         b"63616e6172792d6f662d7468652d74657374",
@@ -174,7 +174,7 @@ fn all_files(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// A user who keeps the keys alone, by the command line; gives what errors said to others.
+/// Exercises the command line as a user in local custody. Returns the errors that another user sees.
 fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u8>> {
     let work = cluster.work_dir().unwrap();
     let write = |name: &str, content: &[u8]| {
@@ -220,7 +220,7 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     coffer(&["sync", "--yes", tree, "/alice/canary-synced-f00d"]);
     coffer(&["get", "-r", "/alice/canary-synced-f00d", work.join("back").to_str().unwrap()]);
 
-    // Passwords and codes, right and wrong ones.
+    // Correct and incorrect passwords and recovery codes.
     let (new, newer) = (
         write("new", b"canary-changed-password-ab12"),
         write("newer", b"canary-recovered-password-cd34"),
@@ -262,7 +262,7 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     ] {
         canaries.add(canary);
     }
-    // Others who look get nothing of hers.
+    // Another user's errors must reveal nothing of Alice's.
     [["ls", "/alice"], ["ls", "/alice/a"], ["cat", "/alice/a"], ["tree", "/alice"]]
         .iter()
         .map(|args| refused("bobby", args))
@@ -280,7 +280,7 @@ fn said(status: &Status) -> Vec<u8> {
     [status.message().as_bytes(), status.details()].concat()
 }
 
-/// A user in gateway custody, by every call of the files API; gives what errors said.
+/// Exercises the files API as a user in gateway custody. Returns the error messages and details.
 async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Vec<u8>> {
     let mut client = FilesServiceClient::new(channel.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -393,7 +393,7 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
     client.remove(with_token(token, remove)).await.unwrap();
     client.get_quota(with_token(token, pb::GetQuotaRequest {})).await.unwrap();
 
-    // Refusals of every kind, with canaries in what is refused.
+    // Rejected requests of every kind, with canaries in them.
     let mut errors = Vec::new();
     let mut refused = |answer: Result<(), Status>| errors.push(said(&answer.unwrap_err()));
     let wrong = "canary-files-wrong-password-6e6e".to_owned();
@@ -470,7 +470,7 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
     errors
 }
 
-/// What an administrator does, and the key it is done with.
+/// Runs administrative commands, and adds the administrator's keys as canaries.
 fn administrate(cluster: &Cluster, canaries: &mut Canaries) {
     let dir = cluster.cluster_dir();
     let order = |args: &[&str]| {
@@ -486,7 +486,7 @@ fn administrate(cluster: &Cluster, canaries: &mut Canaries) {
     for path in secrets {
         let name = path.file_name().unwrap().to_str().unwrap().to_owned();
         let bytes = fs::read(&path).unwrap();
-        // The members hold the seed of logins, and say so nowhere either.
+        // The members hold the OPAQUE seed, but must not leak it either.
         if name == "opaque.setup" {
             canaries.add(&bytes[bytes.len() - 32..]);
             keys += 1;
@@ -496,14 +496,12 @@ fn administrate(cluster: &Cluster, canaries: &mut Canaries) {
             keys += 1;
         }
     }
-    assert!(keys >= 2, "the administrator's folder has changed: nothing of it is looked for");
+    assert!(keys >= 2, "no keys found in the administrator's directory");
 }
 
-/// Goal: nothing that is a secret of users or administrators is anywhere in a server but in the memory it is
-/// meant for. Method: secrets that are known by heart go through every command and every call, and into what is
-/// refused; then they are looked for, as they are, in hexadecimal and in base64, in every file of every
-/// server (data, logs, audit), on every page of metrics, in all that a collector of traces and logs got,
-/// and in what errors said. That the search would find them is shown by what it does find: a user's name.
+/// Sends known secrets through commands and calls, including rejected ones. Then searches for them, as raw bytes,
+/// hexadecimal and base64, in all server files, metrics, exported telemetry and errors. A user name, which must be
+/// found, is the positive control.
 #[test]
 fn secrets_are_nowhere_in_any_server() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -544,8 +542,8 @@ fn secrets_are_nowhere_in_any_server() {
             let bytes = fs::read(&path).unwrap();
             kept += bytes.len();
             if path.starts_with(cluster.cluster_dir().join(&name).join("data")) {
-                // What was flushed is compressed, and would be searched in vain; before that all of it
-                // stands in the log of writes.
+                // Flushed tables are compressed and cannot be searched, so all data must still be in the write-ahead
+                // log.
                 let flushed =
                     ["sst", "blob"].iter().any(|end| path.extension().is_some_and(|it| it == *end));
                 assert!(!flushed || name.starts_with("storage"), "{shown} is compressed");
@@ -561,6 +559,6 @@ fn secrets_are_nowhere_in_any_server() {
         canaries.check(place, bytes);
     }
     assert!(kept > 3 * 2_600_000, "the servers do not even keep three copies");
-    assert!(knows_users >= 3, "the search does not see what members know");
+    assert!(knows_users >= 3, "positive control failed: the user name was not found");
     assert!(audited, "there is no audit log");
 }

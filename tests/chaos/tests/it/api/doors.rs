@@ -1,4 +1,4 @@
-//! Every call at every port, by whoever must not be answered there. A new call fails here until it has a row.
+//! Makes every RPC on every port without valid credentials. A new RPC fails the test until it has a row.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,21 +15,21 @@ use tonic::{Code, Request, Status};
 use crate::api::encrypted::{channel, cluster_id, proof, with_proof};
 use crate::api::files::{register, with_token};
 
-/// Who is answered at a gateway.
+/// The authentication that a gateway requires for an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Door {
-    /// Anybody.
+    /// None.
     Open,
-    /// Who sends something that is signed, or proves a password. An empty message is neither.
+    /// A signature or password proof in the message. An empty message has neither.
     Signed,
-    /// Who proves that a session is open.
+    /// A proof of an open session.
     Session,
-    /// Who proves that he has the key of a session, for the chunks that a ticket names. Whether the session is open
-    /// storage nodes know, which an empty message does not get to.
+    /// A proof of the session key, and a ticket for the chunks. Storage nodes check that the session is open, but an
+    /// empty message does not reach them.
     Ticket,
-    /// Who has the token of a session.
+    /// A bearer token.
     Token,
-    /// Nobody: the call is one between processes of the cluster.
+    /// Not served: the RPC is internal to the cluster.
     Closed,
 }
 
@@ -191,8 +191,8 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
         .collect();
     let methods = coffer_proto::methods();
     let unknown: Vec<_> = methods.iter().filter(|(path, _)| !doors.contains_key(path)).collect();
-    assert!(unknown.is_empty(), "say in DOORS who may call these: {unknown:?}");
-    assert_eq!(doors.len(), methods.len(), "DOORS names calls that there are not");
+    assert!(unknown.is_empty(), "add these calls to REQUIRED_AUTH: {unknown:?}");
+    assert_eq!(doors.len(), methods.len(), "REQUIRED_AUTH lists unknown calls");
 
     let cluster = Cluster::start().unwrap();
     let status: serde_json::Value =
@@ -225,7 +225,7 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
                 let fits = match door {
                     Door::Open => code != Code::Unimplemented,
                     Door::Signed => !matches!(code, Code::Ok | Code::Unimplemented),
-                    // What cannot be a question at all may be found out first.
+                    // Request validation may come before authentication.
                     Door::Session => {
                         matches!(code, Code::Unauthenticated | Code::InvalidArgument)
                     }
@@ -235,7 +235,7 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
                 };
                 assert!(fits, "{path} at the gateway with {what}: {answer:?}");
 
-                // The port that a storage node has for clients knows chunks and nothing else.
+                // A storage node's client port serves only chunk calls.
                 let answer = call(&node, path, request(proof)).await;
                 let code = answer.as_ref().err().map_or(Code::Ok, Status::code);
                 let fits = match path.split('/').nth(1) {
@@ -253,7 +253,7 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
                     assert_eq!(refused.code(), Code::Unauthenticated, "{path}: {refused:?}");
                 }
             }
-            // Between processes nobody without a certificate gets as far as a call.
+            // Internal ports reject the TLS handshake without a client certificate.
             for address in &inside {
                 let refused = call(&channel(&cluster, address), path, Request::new(())).await;
                 let refused = refused.unwrap_err();
@@ -261,7 +261,7 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
             }
         }
 
-        // Another spelling of a path leads nowhere.
+        // Alternative spellings of a method path are not routed.
         for path in [
             "//coffer.v1.DirectoryService/Read",
             "/coffer.v1.DirectoryService//Read",
@@ -276,11 +276,11 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
         }
     });
 
-    // Whatever was refused at the gateway has a line that says so.
+    // Every rejection at the gateway is in its audit log.
     let log = cluster.cluster_dir().join("gateway").join("audit.jsonl");
     let refusable = doors.iter().filter(|(_, door)| !matches!(door, Door::Open | Door::Ticket));
     let wanted: BTreeSet<&String> = refusable.map(|(path, _)| path).collect();
-    let found = coffer_chaos::wait_for("a line of each refusal", || {
+    let found = coffer_chaos::wait_for("an audit event for each rejection", || {
         let text = std::fs::read_to_string(&log)?;
         let lines = text.lines().filter_map(|line| serde_json::from_str(line).ok());
         let refused: BTreeSet<String> = lines

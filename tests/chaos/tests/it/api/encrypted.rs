@@ -1,4 +1,4 @@
-//! The sealed API of a real cluster, spoken by hand: what the gateway and the other processes refuse.
+//! Raw calls to the end-to-end encrypted API: invalid requests that the gateway and the other servers reject.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ pub(crate) async fn cluster_id(channel: &Channel) -> ClusterId {
     first.verify_first(None).unwrap().0
 }
 
-/// A proof by a key nobody has vouched for.
+/// A session proof signed by an uncertified key.
 pub(crate) fn proof(key: &SessionKey, audience: ClusterId, expires_unix_ms: u64) -> Vec<u8> {
     let certificate = CertificateHash::from_hash(coffer_model::hash::payload_hash(b"nobody's"));
     let key_of = key.public_key();
@@ -69,7 +69,7 @@ fn what_the_gateway_refuses() {
         let key = SessionKey::generate();
         let stranger = proof(&key, id, now_ms() + 50_000);
 
-        // Proofs of a session.
+        // Invalid session proofs.
         let elsewhere = ClusterId::from_bytes([1; 32]);
         let (bytes, _): (Vec<u8>, [u8; 64]) = decode("proof", &stranger).unwrap();
         let forged = coffer_model::encoding::encode(&(bytes, [7u8; 64]));
@@ -106,7 +106,7 @@ fn what_the_gateway_refuses() {
         let refused = directory.issue_write_ticket(bare).await.unwrap_err();
         assert_eq!(reason(&refused), "SESSION_PROOF_INVALID");
 
-        // Calls that are too large, or name what cannot be.
+        // Oversized requests and invalid chunk IDs.
         let mut chunks = ChunkServiceClient::new(channel.clone())
             .max_encoding_message_size(4 * MESSAGE_BYTES_MAX);
         let put = |chunks: Vec<Bytes>| {
@@ -132,16 +132,16 @@ fn what_the_gateway_refuses() {
         let renew = pb::RenewReceiptsRequest { ticket: Bytes::new(), chunk_ids: ids };
         let refused = chunks.renew_receipts(with_proof(renew, &stranger)).await;
         assert_eq!(reason(&refused.unwrap_err()), "TOO_MANY_CHUNKS");
-        // A ticket that is none, at a real storage node.
+        // An invalid ticket, which reaches a real storage node.
         let refused = chunks.get_chunks(get(vec![Bytes::from_static(&[0; 32])])).await.unwrap_err();
         assert!(reason(&refused).contains("TICKET"), "{refused:?}");
 
-        // Submissions that are none.
+        // An invalid submission.
         let submission = Bytes::from(vec![7; 1000]);
         let refused = directory.submit(Request::new(pb::SubmitRequest { submission })).await;
         assert_eq!(reason(&refused.unwrap_err()), "BUNDLE_REJECTED");
 
-        // After all of this it serves as before.
+        // The gateway still works.
         assert_eq!(cluster_id(&channel).await, id);
     });
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -158,11 +158,11 @@ fn members_and_storage_nodes_talk_to_the_cluster_only() {
     let for_clients = status["nodes"][0]["client_address"].as_str().unwrap().to_owned();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        // TLS, the right authority, but no certificate of our own: neither does even shake hands.
+        // Without a client certificate, neither server completes the TLS handshake.
         let mut client = ClusterServiceClient::new(channel(&cluster, &member));
         let refused = client.get_status(pb::GetStatusRequest {}).await.unwrap_err();
         let is_broken = |refused: &Status| std::error::Error::source(refused).is_some();
-        assert!(is_broken(&refused), "an answer, not a broken connection: {refused:?}");
+        assert!(is_broken(&refused), "expected a connection error: {refused:?}");
         let get = async |address: &str| {
             let ids = vec![Bytes::from_static(&[0; 32])];
             let get = pb::GetChunksRequest { ticket: Bytes::new(), chunk_ids: ids };
@@ -170,8 +170,8 @@ fn members_and_storage_nodes_talk_to_the_cluster_only() {
             client.get_chunks(get).await.unwrap_err()
         };
         let refused = get(&node).await;
-        assert!(is_broken(&refused), "an answer, not a broken connection: {refused:?}");
-        // The port that a storage node has for clients wants a ticket.
+        assert!(is_broken(&refused), "expected a connection error: {refused:?}");
+        // A storage node's client port requires a ticket.
         let refused = get(&for_clients).await;
         assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
         // No TLS at all.

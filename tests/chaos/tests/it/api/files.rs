@@ -1,5 +1,4 @@
-//! The files API of a real cluster: what a user in gateway custody can do, which tokens open what, and
-//! what servers keep of it.
+//! The files API on a real cluster: file operations in gateway custody, token validity, and what servers store.
 
 use std::fs;
 use std::net::TcpListener;
@@ -19,7 +18,7 @@ use tonic::{Code, Request, Status};
 
 use crate::api::encrypted::channel;
 
-/// How long a gateway may take to serve.
+/// Timeout for a gateway to start or respond.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn files(channel: &Channel) -> FilesServiceClient<Channel> {
@@ -86,7 +85,7 @@ pub(crate) async fn list(
     Ok(page.files.into_iter().map(|file| file.path).collect())
 }
 
-/// One more gateway of the same cluster; it ends with the value.
+/// An additional gateway, which is killed on drop.
 pub(crate) struct Gateway {
     pub(crate) child: Child,
     pub(crate) address: String,
@@ -97,7 +96,7 @@ impl Gateway {
         Self::start_set(cluster, &[])
     }
 
-    /// One with settings of its own, as in the environment. What it complains of is in `second-gateway-errors`.
+    /// Starts it with extra environment variables. Its standard error goes to `second-gateway-errors`.
     pub(crate) fn start_set(cluster: &Cluster, settings: &[(&str, &str)]) -> Self {
         let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let (address, dir) = (free(), cluster.cluster_dir());
@@ -133,7 +132,6 @@ pub(crate) async fn wait_until_served(channel: &Channel) {
     }
 }
 
-/// Goal: every call of a file's life, as a generated client makes it.
 #[test]
 fn a_user_in_gateway_custody_has_files_with_versions() {
     let cluster = Cluster::start().unwrap();
@@ -143,7 +141,7 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         let token = register(&channel, "alice").await;
         let mut client = files(&channel);
 
-        // Directories, puts and what they say.
+        // Directories and puts.
         let deep =
             pb::MakeDirectoryRequest { path: "/alice/a/b".to_owned(), parents: true, base: None };
         client.make_directory(with_token(&token, deep)).await.unwrap();
@@ -159,7 +157,7 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         };
         for _ in 0..2 {
             let put = client.put(with_token(&token, named.clone())).await.unwrap();
-            assert_eq!(put.into_inner().file.unwrap().version, 1, "a repeat is answered alike");
+            assert_eq!(put.into_inner().file.unwrap().version, 1, "a retry returns the same version");
         }
         let stale = pb::PutRequest { if_version: Some(7), request_id: String::new(), ..named };
         let refused = client.put(with_token(&token, stale)).await.unwrap_err();
@@ -205,7 +203,7 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         };
         client.restore(with_token(&token, back)).await.unwrap();
 
-        // Moving, copying, finding, looking.
+        // Move, copy, find, stat and list.
         let (from, to) = ("/alice/a/b".to_owned(), "/alice/moved".to_owned());
         client
             .r#move(with_token(&token, pb::MoveRequest { from, to, ..pb::MoveRequest::default() }))
@@ -256,7 +254,7 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
     });
 }
 
-/// Goal: what a program knows of its own file is kept with it, and what it needs to compare the two is told.
+/// Every kind of upload keeps `modified_at` and returns the SHA-256 of the content.
 #[test]
 fn a_file_keeps_its_time_and_can_be_compared() {
     let cluster = Cluster::start().unwrap();
@@ -266,7 +264,7 @@ fn a_file_keeps_its_time_and_can_be_compared() {
         let channel = channel(&cluster, &cluster.address);
         let token = register(&channel, "alice").await;
         let mut client = files(&channel);
-        // SHA-256 of "abc", as FIPS 180-2 has it.
+        // SHA-256 of "abc", from FIPS 180-2.
         let digest = hex("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
         let modified_at = Some((UNIX_EPOCH + Duration::new(981_173_106, 5)).into());
         let abc = || Some(pb::put_request::Content::Text("abc".to_owned()));
@@ -324,7 +322,7 @@ fn a_file_keeps_its_time_and_can_be_compared() {
             }
         }
 
-        // A link is kept as it is.
+        // A symlink's target is stored verbatim.
         let (path, target) = ("/alice/link".to_owned(), "new/below/put".to_owned());
         let link =
             pb::MakeSymlinkRequest { path: path.clone(), target: target.clone(), base: None };
@@ -335,7 +333,7 @@ fn a_file_keeps_its_time_and_can_be_compared() {
         let refused = client.make_symlink(with_token(&token, link)).await.unwrap_err();
         assert_eq!(reason(&refused), "FILE_EXISTS");
 
-        // What is refused says what it takes to go on.
+        // Errors carry the details needed to retry.
         let stale = pb::PutRequest { if_version: Some(7), ..put.clone() };
         let refused = client.put(with_token(&token, stale)).await.unwrap_err();
         let told = reason_of(&refused).unwrap();
@@ -356,7 +354,7 @@ fn hex(digits: &str) -> Vec<u8> {
     pairs.map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
 }
 
-/// Goal: who changes the password goes on with a new session, and nobody else does.
+/// The caller gets a new session, and all earlier ones end.
 #[test]
 fn a_password_is_changed_by_who_knows_it() {
     let cluster = Cluster::start().unwrap();
@@ -388,7 +386,7 @@ fn a_password_is_changed_by_who_knows_it() {
     });
 }
 
-/// Proves S34 of docs/semantics.md: files of megabytes, in pieces and as streams, are the bytes that were sent, or nothing.
+/// Proves S34 of docs/semantics.md: a multipart or streamed upload stores exactly the bytes sent, or nothing.
 #[test]
 fn large_files_come_in_pieces_and_go_as_streams() {
     let cluster = Cluster::start().unwrap();
@@ -413,7 +411,7 @@ fn large_files_come_in_pieces_and_go_as_streams() {
             let written = client.write_upload(with_token(&token, piece(at, 1_300_001))).await;
             let again = client.write_upload(with_token(&token, piece(at, 1_300_001))).await;
             let next = written.unwrap().into_inner().next_offset;
-            assert_eq!(again.unwrap().into_inner().next_offset, next, "taken once");
+            assert_eq!(again.unwrap().into_inner().next_offset, next, "a repeated part is ignored");
             at = next as usize;
         }
         let gap = pb::WriteUploadRequest { offset: content.len() as u64 + 1, ..piece(0, 1) };
@@ -434,7 +432,7 @@ fn large_files_come_in_pieces_and_go_as_streams() {
             assert_eq!((done.version, done.length), (1, content.len() as u64));
         }
 
-        // Given up: nothing appears.
+        // An aborted upload creates no file.
         let start = pb::StartUploadRequest { path: "/alice/nothing".to_owned(), ..start };
         let upload = client.start_upload(with_token(&token, start.clone())).await.unwrap();
         let upload_id = upload.into_inner().upload_id;
@@ -449,7 +447,7 @@ fn large_files_come_in_pieces_and_go_as_streams() {
         let refused = client.write_upload(with_token(&token, some)).await.unwrap_err();
         assert_eq!(reason(&refused), "UPLOAD_UNKNOWN");
 
-        // As a stream, there and back.
+        // Streamed upload and download.
         use pb::put_stream_request::Part;
         let mut parts = vec![pb::PutStreamRequest {
             part: Some(Part::Start(pb::StartUploadRequest {
@@ -519,7 +517,7 @@ fn a_token_opens_its_session_at_any_gateway_until_logout() {
         wait_until_served(&other).await;
         assert_eq!(get(&other, &token, "/alice/file").await.unwrap(), "content");
 
-        // Another login is another session; ending one leaves the other.
+        // Each login has its own session, and ending one does not affect the other.
         let second = login(&other, "alice", "canary-password-of-alice-31d6").await.unwrap();
         assert_ne!(second, token);
         assert_eq!(get(&first, &second, "/alice/file").await.unwrap(), "content");
@@ -536,7 +534,7 @@ fn a_token_opens_its_session_at_any_gateway_until_logout() {
         assert_eq!(get(&other, &token, "/alice/file").await.unwrap(), "content");
 
         files(&other).logout(with_token(&token, pb::LogoutRequest {})).await.unwrap();
-        // One gateway forgot it, the other still had it open: the cluster refuses it there.
+        // One gateway has evicted the session. The other still caches it, but the cluster rejects it.
         for channel in [&other, &first, &first] {
             let refused = get(channel, &token, "/alice/file").await.unwrap_err();
             assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
@@ -581,7 +579,7 @@ fn what_the_files_api_refuses() {
         let refused = files(&channel).stat(request).await.unwrap_err();
         assert_eq!(reason(&refused), "TOKEN_REQUIRED");
 
-        // Logins: a wrong password, a name that is not there, and a user who keeps the keys elsewhere.
+        // Logins: a wrong password, an unknown user, and a user in local custody.
         for (name, password, expected) in [
             ("alice", "wrong", "WRONG_PASSWORD"),
             ("nobody", "wrong", "WRONG_PASSWORD"),
@@ -600,7 +598,7 @@ fn what_the_files_api_refuses() {
         let refused = files(&channel).register(again).await.unwrap_err();
         assert_eq!(reason(&refused), "NAME_TAKEN");
 
-        // Anybody may register here; an invite is taken as its administrator wrote it.
+        // Registration is open. An invite is accepted as `coffer order invite` prints it.
         for (name, invite, expected) in
             [("ivy", invite.as_str(), None), ("ivan", "not hexadecimal", Some("INVITE_MALFORMED"))]
         {
@@ -636,7 +634,7 @@ fn what_the_files_api_refuses() {
             let refused = list(&channel, &bob, path).await.unwrap_err();
             assert_eq!(reason(&refused), "NOT_YOURS");
         }
-        // An upload answers to the session that began it.
+        // Only the session that started an upload can use it.
         let start = pb::StartUploadRequest { path: "/alice/up".to_owned(), ..Default::default() };
         let upload = files(&channel).start_upload(with_token(&alice, start)).await.unwrap();
         let abort = pb::AbortUploadRequest { upload_id: upload.into_inner().upload_id };
@@ -645,9 +643,7 @@ fn what_the_files_api_refuses() {
     });
 }
 
-/// Goal: slow downloads lock nobody out, neither other users nor the own session. Method: four users begin as many
-/// downloads as one may have, and take no more than the beginning of each; then each of them reads another file, and so
-/// does a fifth.
+/// Four users stall their maximum number of downloads. They, and a fifth user, can still read other files.
 #[test]
 fn slow_downloads_lock_nobody_out() {
     use pb::put_stream_request::Part;
@@ -655,7 +651,7 @@ fn slow_downloads_lock_nobody_out() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        // More than a connection takes in without being read.
+        // More than a connection buffers without being read.
         let piece = Bytes::from("slow ".repeat(800_000));
         let parts = |path: &str| {
             let start = pb::StartUploadRequest { path: path.to_owned(), ..Default::default() };
@@ -673,7 +669,7 @@ fn slow_downloads_lock_nobody_out() {
             put(&slow, &token, &format!("/{name}/small"), "small").await.unwrap();
             for _ in 0..STREAMS {
                 let request = pb::GetStreamRequest { path: path.clone(), ..Default::default() };
-                // A connection of its own: what lies on one holds up what else is on it.
+                // Use a separate connection, because a stalled stream blocks others on the same one.
                 let own = channel(&cluster, &cluster.address);
                 let stream = files(&own).get_stream(with_token(&token, request)).await;
                 let mut stream = stream.unwrap().into_inner();
@@ -692,7 +688,7 @@ fn slow_downloads_lock_nobody_out() {
         for (name, token) in &tokens {
             let path = format!("/{name}/small");
             let got = tokio::time::timeout(PATIENCE, get(&other, token, &path)).await;
-            assert_eq!(got.expect("it is answered").unwrap(), "small");
+            assert_eq!(got.expect("the read must not time out").unwrap(), "small");
         }
         drop(held);
     });
@@ -705,7 +701,6 @@ fn all_files(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Goal: what passes a gateway in plain form stays on no disk, in no log and in no audit file.
 #[test]
 fn plaintext_of_gateway_custody_is_in_no_file_of_any_server() {
     let mut cluster = Cluster::start().unwrap();
@@ -725,7 +720,7 @@ fn plaintext_of_gateway_custody_is_in_no_file_of_any_server() {
         put(&channel, &token, path, &text).await.unwrap();
         put(&channel, &token, "/alice/canary-big-9e40", &large).await.unwrap();
         assert_eq!(get(&channel, &token, path).await.unwrap(), text);
-        // Refusals are written down as well.
+        // Rejected calls are audited too.
         get(&channel, &token, "/alice/canary-missing-6666").await.unwrap_err();
         login(&channel, "alice", "canary-wrong-password-7777").await.unwrap_err();
         token
@@ -756,7 +751,7 @@ fn plaintext_of_gateway_custody_is_in_no_file_of_any_server() {
         audited |= has(b"/coffer.v1.FilesService/Put");
         for canary in canaries {
             let shown = String::from_utf8_lossy(canary);
-            assert!(!has(canary), "{shown} stands in clear in {}", path.display());
+            assert!(!has(canary), "{shown} is in plaintext in {}", path.display());
         }
     }
     assert!(audited, "the calls are in an audit log");

@@ -1,4 +1,4 @@
-//! What a cluster says of itself: metrics on every process, and an audit event for every call.
+//! Observability: metrics on every process, and an audit event for every call.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -28,7 +28,7 @@ pub(crate) fn metric(text: &str, name: &str) -> Option<f64> {
 fn events(cluster: &Cluster, process: &str) -> Vec<Value> {
     let path = cluster.cluster_dir().join(process).join("audit.jsonl");
     let text = std::fs::read_to_string(path).unwrap();
-    // The last line may still be on its way.
+    // The last line may be partly written.
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
@@ -44,7 +44,7 @@ fn every_call_is_counted_and_written_down() {
         let process = processes.iter().find(|process| process["name"] == name).unwrap();
         process["health"].as_str().unwrap().to_owned()
     };
-    // Counters of refusals are there before the first one.
+    // Rejection counters are exported before the first rejection.
     let before = scrape(&health("gateway"));
     let refused = "coffer_refused_total{reason=\"SESSION_PROOF_INVALID\"}";
     assert_eq!(metric(&before, refused), Some(0.0));
@@ -76,12 +76,12 @@ fn every_call_is_counted_and_written_down() {
     })
     .unwrap();
 
-    // Who, from where, what about, allowed or not and why.
+    // Audit events record the caller, address, object, decision and reason.
     let of_method = |process: &str, method: &str| -> Vec<Value> {
         let all = events(&cluster, process).into_iter();
         all.filter(|event| event["method"] == method).collect()
     };
-    // A node that was slow may have fetched its copies from the others.
+    // A slow node may have got its replicas through repair instead.
     let stored = || -> Vec<Value> {
         let nodes = ["storage-1", "storage-2", "storage-3"].iter();
         nodes.flat_map(|node| of_method(node, "/coffer.v1.ChunkService/PutChunks")).collect()
@@ -97,7 +97,7 @@ fn every_call_is_counted_and_written_down() {
     assert_eq!(denied.len(), 1);
     assert!(reads.len() > 1);
     assert_eq!(denied[0]["reason"], "SESSION_PROOF_INVALID");
-    // People type passwords as names, so who only passes a login on does not write the name down.
+    // Users sometimes type a password as their name, so the gateway does not log login names.
     let logins = of_method("gateway", "/coffer.v1.LoginService/StartLogin");
     assert!(logins.iter().all(|event| event["object"].is_null()) && !logins.is_empty());
     assert!(denied[0]["from"].as_str().unwrap().starts_with("127.0.0.1:"));

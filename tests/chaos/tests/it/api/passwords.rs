@@ -1,4 +1,4 @@
-//! What a password opens after it was changed.
+//! Revocation of the old password after a password change.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ use coffer_service::grpc::channel::Channel;
 
 use crate::api::encrypted::{channel, cluster_id};
 
-/// What anybody gets who asks for a user's keyring, and whose it is.
+/// Fetches Alice's encrypted keyring and its owner, which needs no authentication.
 async fn copy_of_keyring(gateway: &Channel, cluster: ClusterId) -> (SealedKeyring, KeyringOwner) {
     let request = pb::GetKeyringRequest { name: "alice".to_owned() };
     let answer = LoginServiceClient::new(gateway.clone()).get_keyring(request).await.unwrap();
@@ -24,8 +24,7 @@ async fn copy_of_keyring(gateway: &Channel, cluster: ClusterId) -> (SealedKeyrin
     (SealedKeyring::decode(&answer.keyring).unwrap(), KeyringOwner { cluster, principal })
 }
 
-/// Whether somebody with a copy of the keyring opens it with this password and another first step of a login, which
-/// anybody may take.
+/// Whether a copy of the keyring can be decrypted with this password and a fresh, unauthenticated `StartLogin`.
 async fn opens(
     gateway: &Channel,
     (keyring, owner): &(SealedKeyring, KeyringOwner),
@@ -40,8 +39,7 @@ async fn opens(
     finished.is_ok_and(|(_, export_key)| keyring.open_with_password(owner, &export_key).is_ok())
 }
 
-/// Goal: a password that was changed opens nothing any more, also no copy that somebody made while it was good. Method: a
-/// stranger keeps the sealed keyring, learns the old password later, and asks for one more first step of a login.
+/// The old password does not decrypt a copy of the keyring that was fetched before the change.
 #[test]
 fn a_changed_password_opens_no_copy_from_before() {
     let cluster = Cluster::start().unwrap();
@@ -51,7 +49,7 @@ fn a_changed_password_opens_no_copy_from_before() {
     let id = runtime.block_on(cluster_id(&gateway));
     let old = password("alice");
     let copy = runtime.block_on(copy_of_keyring(&gateway, id));
-    assert!(runtime.block_on(opens(&gateway, &copy, &old)), "while it is good");
+    assert!(runtime.block_on(opens(&gateway, &copy, &old)), "before the change");
 
     let new = cluster.work_dir().unwrap().join("new-password");
     fs::write(&new, "another long password\n").unwrap();

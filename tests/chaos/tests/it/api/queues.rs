@@ -1,4 +1,4 @@
-//! Many calls and logins at once: each has its turn, and nobody waits behind somebody else's.
+//! Fair queueing of concurrent calls and logins.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,12 +8,11 @@ use futures_util::future::join_all;
 use crate::api::encrypted::channel;
 use crate::api::files::{get, list, login, put, register};
 
-/// Far more than a user has places.
+/// Far more than the per-user concurrency limit.
 const PUTS: usize = 200;
-/// More than stretch a password at a time.
+/// More than the limit on concurrent logins.
 const LOGINS: usize = 9;
 
-/// Goal: a program that sends all it has at once has all of it stored, and others are served meanwhile.
 #[test]
 fn two_hundred_puts_at_once_all_succeed() {
     let cluster = Cluster::start().unwrap();
@@ -39,7 +38,6 @@ fn two_hundred_puts_at_once_all_succeed() {
     });
 }
 
-/// Goal: workers that start together all get in.
 #[test]
 fn logins_at_once_all_succeed() {
     let cluster = Cluster::start().unwrap();

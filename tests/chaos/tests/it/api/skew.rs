@@ -1,5 +1,4 @@
-//! A client that is of a later release than the servers: what they do not know they pass over or refuse, and
-//! never take for something else.
+//! Version skew: servers ignore or reject what a newer client sends, and never misinterpret it.
 
 use std::collections::BTreeMap;
 
@@ -15,29 +14,29 @@ use tonic::{Code, Request, Status};
 
 use crate::api::encrypted::channel;
 
-/// A put of a later release: what a later client sends beside or instead of what is known here.
+/// A `PutRequest` from a future release.
 #[derive(Clone, PartialEq, Message)]
 struct LaterPut {
     #[prost(string, tag = "1")]
     path: String,
     #[prost(bytes = "bytes", optional, tag = "2")]
     data: Option<Bytes>,
-    /// A kind of content that nobody knows yet.
+    /// An unknown kind of content.
     #[prost(string, optional, tag = "1001")]
     torrent: Option<String>,
-    /// Something beside it.
+    /// An unknown extra field.
     #[prost(btree_map = "string, uint64", tag = "1002")]
     labels: BTreeMap<String, u64>,
 }
 
-/// A part of a stream of a kind that nobody knows yet.
+/// An unknown kind of stream part.
 #[derive(Clone, PartialEq, Message)]
 struct LaterPart {
     #[prost(bytes = "bytes", tag = "1001")]
     sparse: Bytes,
 }
 
-/// Any call by its name, with the messages of another release.
+/// Calls a method by its path, with arbitrary message types.
 async fn call<Q: Message + 'static, A: Message + Default + 'static>(
     channel: &Channel,
     token: &str,
@@ -77,10 +76,8 @@ async fn content(channel: &Channel, token: &str, path: &str) -> Vec<u8> {
     }
 }
 
-/// Goal: what a later release adds to a request does not keep an earlier server from doing what it knows, and
-/// what a later release asks for that a server cannot do is refused, in words that say what to do, and changes
-/// nothing. Method: a put with fields beside its content; a put, a stream and a question whose content is of a
-/// kind not known here, over a file that is there; a method and a service that are not there.
+/// Unknown extra fields are ignored. Unknown content kinds, methods and services are rejected with a useful error, and
+/// change nothing.
 #[test]
 fn a_later_client_is_understood_or_refused() {
     let cluster = Cluster::start().unwrap();
@@ -115,14 +112,14 @@ fn a_later_client_is_understood_or_refused() {
         let refused =
             FilesServiceClient::new(channel.clone()).put_stream(stream).await.unwrap_err();
         check_refused(&refused, Code::InvalidArgument, "STREAM_MALFORMED", "only data");
-        // Nothing of this made a version.
+        // The rejected calls did not change the file.
         assert_eq!(content(&channel, &token, "/alice/file").await, b"what was put");
 
         for method in ["/coffer.v1.FilesService/Share", "/coffer.v2.FilesService/Put"] {
             let answer = call::<_, pb::PutResponse>(&channel, &token, method, read.clone()).await;
             assert_eq!(answer.unwrap_err().code(), Code::Unimplemented, "{method}");
         }
-        // An empty file is asked for by empty content.
+        // Explicitly empty content creates an empty file.
         let empty = LaterPut {
             path: "/alice/empty".to_owned(),
             data: Some(Bytes::new()),

@@ -1,4 +1,4 @@
-//! Web pages that call a gateway: only where its configuration names their origin. The protocol itself is tested in
+//! CORS: a gateway serves gRPC-Web only to configured origins. The protocol itself is tested in
 //! `crates/service/tests/it/web.rs`.
 
 use std::fs;
@@ -19,7 +19,7 @@ use crate::api::files::{Gateway, wait_until_served};
 const PAGE: &str = "https://files.example.org";
 const SETTING: &str = "COFFER_GATEWAY__WEB_ORIGINS";
 
-/// Registers a user as a page does, over HTTP/1.1; gives all that is answered.
+/// Registers a user over gRPC-Web on HTTP/1.1, and returns the raw response.
 async fn register(cluster: &Cluster, address: &str, name: &str) -> std::io::Result<String> {
     let authorities = read_certificates(&cluster.authority()).unwrap();
     let mut tls = client_config_without_certificate(&authorities).unwrap();

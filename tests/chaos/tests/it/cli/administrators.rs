@@ -1,25 +1,25 @@
-//! Several administrators, each with a key of their own, change a cluster together.
+//! Cluster changes that need a quorum of administrators.
 
 use std::path::{Path, PathBuf};
 
 use coffer_chaos::{Cluster, wait_for};
 use serde_json::Value;
 
-/// A cluster with the first administrator's key in its folder, and keys of others beside it.
+/// A cluster, and a work directory for further administrator keys and proposal files.
 struct Desk {
     cluster: Cluster,
     work: PathBuf,
 }
 
 impl Desk {
-    /// Exit code, output and what was said.
+    /// Returns the exit code, standard output and standard error.
     fn run(&self, args: &[&str]) -> (Option<i32>, String, String) {
         let output = self.cluster.run("operator", args).unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
         (output.status.code(), text(output.stdout), text(output.stderr))
     }
 
-    /// As the administrator with the key in `folder`, in the folder of the cluster.
+    /// Runs a command with the administrator key in `folder`.
     fn run_as(&self, folder: &Path, args: &[&str]) -> (Option<i32>, String, String) {
         let (admin, dir) = (folder.to_str().unwrap(), self.cluster.cluster_dir());
         let dir = dir.to_str().unwrap();
@@ -32,13 +32,13 @@ impl Desk {
         out
     }
 
-    /// Without a key.
+    /// Submits a proposal, which needs no key.
     fn submit(&self, file: &str) -> (Option<i32>, String, String) {
         let dir = self.cluster.cluster_dir();
         self.run(&["admin", "submit", file, "--dir", dir.to_str().unwrap()])
     }
 
-    /// Somebody's new key, and its public half.
+    /// Creates an administrator key, and returns its directory and public key.
     fn key(&self, name: &str) -> (PathBuf, String) {
         let folder = self.work.join(name);
         let (code, out, said) = self.run(&["admin", "key", folder.to_str().unwrap()]);
@@ -56,10 +56,8 @@ impl Desk {
     }
 }
 
-/// Goal: with a quorum of two nobody changes anything alone, two together change everything, and who was
-/// taken out does not count. Method: three keys; a node and a quota are proposed by one and submitted
-/// before and after another has signed; an order that was signed by an administrator who is taken out
-/// meanwhile is submitted with and without a signature more.
+/// With a quorum of two out of three, proposals need a second signature, and a removed administrator's signature does
+/// not count.
 ///
 /// Proves S50 of docs/semantics.md.
 #[test]
@@ -84,7 +82,7 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
         (&2.into(), &third_key.as_str().into())
     );
 
-    // A storage node: proposed by the second, in vain alone, then signed by the third.
+    // The second administrator proposes a storage node, which is rejected until the third signs.
     let node = desk.file("node");
     let (code, out, said) = desk.run_as(&second, &["node", "add", "--sign-to", &node]);
     assert!(code == Some(16) && said.contains("1 of 2"), "{code:?} {out}{said}");
@@ -106,10 +104,10 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     .unwrap();
     let (code, _, said) = desk.submit(&node);
     assert!(code == Some(5) && said.contains("already been applied"), "{code:?} {said}");
-    // A layout takes one administrator.
+    // A layout needs only one administrator.
     desk.done_as(&third, &["layout", "apply"]);
 
-    // A quota. What is shown is what stands and what would come.
+    // A quota proposal, which `admin show` describes.
     let quota = desk.file("quota");
     let args = ["order", "quota", "--user", "alice", "1M", "--sign-to", &quota];
     assert_eq!(desk.run_as(&first, &args).0, Some(16));
@@ -124,7 +122,7 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     let refused = desk.cluster.run("alice", &["put", &large, "/alice/large"]).unwrap();
     assert_eq!(refused.status.code(), Some(6), "{}", String::from_utf8_lossy(&refused.stderr));
 
-    // Bytes that were signed are not those in the file.
+    // A proposal that was altered after signing.
     let changed = desk.file("changed");
     let retention = desk.file("retention");
     let args = ["order", "retention", "1d", "--sign-to", &retention];
@@ -136,10 +134,10 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     let (code, _, said) = desk.run_as(&second, &["admin", "sign", &changed, "--yes"]);
     assert!(code == Some(11) && said.contains("does not match this proposal"), "{code:?} {said}");
 
-    // The third signs an order and is taken out before it is submitted.
+    // The third administrator signs an order, and is removed before it is submitted.
     desk.done_as(&third, &["admin", "sign", &retention, "--yes"]);
     let removal = desk.file("removal");
-    // The third has signed the layout, so another one has to first.
+    // The third signed the current layout, so another administrator must re-sign it first.
     let args = ["admin", "remove", &third_key[..12], "--sign-to", &removal];
     let (code, _, said) = desk.run_as(&first, &args);
     assert!(code == Some(1) && said.contains("layout apply --re-sign"), "{code:?} {said}");

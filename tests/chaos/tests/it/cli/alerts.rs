@@ -1,4 +1,4 @@
-//! Findings on the command line: who sees them, what they show, and that they outlive the leader.
+//! Findings on the command line: visibility, content, and survival of a leader change.
 
 use std::fs;
 use std::process::Command;
@@ -77,7 +77,7 @@ fn a_decoy_in_a_group_home_outlives_a_rename_and_the_leader() {
     assert_eq!(listed(&json(&cluster, "alice", &["alerts", "--admin-key", &admin])), expected);
     cluster.stop().unwrap();
 
-    // The saved logs lead to the same finding, even with a damaged line.
+    // Replaying the saved logs yields the same findings, even with a damaged line.
     let folders: Vec<_> = cluster
         .members()
         .unwrap()
@@ -109,7 +109,7 @@ fn a_decoy_in_a_group_home_outlives_a_rename_and_the_leader() {
     let as_admin = |args: &[&str]| {
         json(&cluster, "alice", &[&["alerts"], args, &["--admin-key", &admin]].concat())
     };
-    // Another member may lead now, and fetches the newest findings within seconds.
+    // A new leader may need a few seconds to fetch the newest findings.
     wait_for("both findings", || Ok((listed(&as_admin(&[])) == expected).then_some(()))).unwrap();
     as_admin(&["unexpect", id]);
     let log = ["audit", "log", "--action", "expect_finding", "--admin-key", &admin];

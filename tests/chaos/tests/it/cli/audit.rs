@@ -1,4 +1,4 @@
-//! The audit log: who sees what of it, and that nothing goes missing from it.
+//! The audit log: visibility, completeness and tamper detection.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +24,7 @@ fn admin(cluster: &Cluster) -> String {
     cluster.cluster_dir().join("secret").to_str().unwrap().to_owned()
 }
 
-/// Rows once there is one for which `is_there` holds: lines are on their way for a second.
+/// Polls the audit log until a row matches `is_expected`. Events take about a second to arrive.
 fn rows(
     cluster: &Cluster,
     user: &str,
@@ -38,8 +38,8 @@ fn rows(
     .unwrap()
 }
 
-/// Goal: whose home it is learns who deleted a file, by that person's signature; an administrator also sees from where and with
-/// which program; nobody else sees anything. Method: bob deletes what alice shares with him, carol tries to.
+/// The owner of a home sees who deleted a file, with a signature. An administrator also sees the address, and other
+/// users see nothing.
 #[test]
 fn the_owner_learns_who_deleted_a_file() {
     let cluster = Cluster::start().unwrap();
@@ -68,7 +68,7 @@ fn the_owner_learns_who_deleted_a_file() {
     let deleted = all.iter().find(|row| row["action"] == "deleted").unwrap();
     assert_eq!(deleted["from"], "127.0.0.1");
 
-    // Who looks at somebody's lines is seen by that person.
+    // A user can see that an administrator has read their events.
     json(&cluster, "alice", &["--admin", &admin, "--user", "bob"]);
     rows(&cluster, "bob", &["--action", "list_events"], |row| row["event"]["object"] == "user bob");
     assert!(json(&cluster, "carol", &["--all"]).iter().all(|row| row["user"] != "bob"));
@@ -76,8 +76,7 @@ fn the_owner_learns_who_deleted_a_file() {
     assert!(!refused.status.success(), "{refused:?}");
 }
 
-/// Goal: the lines of one command in all processes have one id, by which they are found. Method: a file is put through the
-/// gateway.
+/// All processes log the events of one command under the same trace ID.
 #[test]
 fn lines_of_one_command_are_joined() {
     let cluster = Cluster::start().unwrap();
@@ -93,15 +92,14 @@ fn lines_of_one_command_are_joined() {
         let path = cluster.cluster_dir().join(process).join("audit.jsonl");
         fs::read_to_string(path).unwrap().contains(&trace)
     };
-    // A node may also get its copy from another node later.
+    // Any one node suffices, because the others may get their replicas through repair.
     for processes in [&["gateway"][..], &["storage-1", "storage-2", "storage-3"]] {
         let line = || Ok(processes.iter().any(&has_line).then_some(()));
         wait_for(&format!("a line at {processes:?}"), line).unwrap();
     }
 }
 
-/// Goal: nothing can be changed without a line, also where it is refused. Method: every kind of op, as commands make them; only a
-/// part of a very large file is left out.
+/// Runs every kind of op except `stage`, which needs a very large file.
 #[test]
 fn every_kind_of_change_is_written_down() {
     let cluster = Cluster::start().unwrap();
@@ -172,8 +170,7 @@ fn every_kind_of_change_is_written_down() {
     assert_eq!(people, [2, 1, 2, 2], "bob came, went and joined a group, and everybody came");
 }
 
-/// Goal: a question that can have no answer, and an answer that is not whole, are told from one that found nothing; and no file is
-/// named so that its line shows another address. Method: wrong options, a file with such a name, and a member that stands still.
+/// Invalid queries and unreachable members are errors, not empty results. A file name cannot spoof the address column.
 #[test]
 fn incomplete_audit_results_are_reported() {
     let cluster = Cluster::start().unwrap();
@@ -207,7 +204,7 @@ fn incomplete_audit_results_are_reported() {
     named.unwrap();
 }
 
-/// Goal: who changes a line at a member, or takes one out, is found out. Method: one file is changed by hand while nothing runs.
+/// Verification detects a changed or removed line in a member's audit file.
 #[test]
 fn changed_lines_are_found() {
     let mut cluster = Cluster::start().unwrap();
@@ -216,7 +213,7 @@ fn changed_lines_are_found() {
     let admin = admin(&cluster);
     let is_made = |row: &Value| row["action"] == "create";
     rows(&cluster, "alice", &["--admin", &admin], is_made);
-    // Each member seals what it has when it stops.
+    // Each member appends a hash of its events when it stops.
     cluster.stop().unwrap();
     let files: Vec<PathBuf> = cluster
         .members()
@@ -238,7 +235,7 @@ fn changed_lines_are_found() {
     cluster.stop().unwrap();
 
     let now = fs::read_to_string(&file).unwrap();
-    assert!(now.starts_with(&written), "what is written stays as it is");
+    assert!(now.starts_with(&written), "the audit file is append-only");
     for (what, changed) in [
         ("a changed line", now.replace("\"create\"", "\"list\"")),
         (
@@ -257,7 +254,7 @@ fn changed_lines_are_found() {
     }
 }
 
-/// The log says how access changed and keeps denials apart from failures, as soon as a command has returned.
+/// Access changes are described, and denials are distinct from failures, as soon as a command returns.
 #[test]
 fn changes_of_access_and_denials_stand_out() {
     let cluster = Cluster::start().unwrap();
@@ -284,7 +281,7 @@ fn changes_of_access_and_denials_stand_out() {
     alice(&["publish", "/alice/d", "--yes"]);
     assert_eq!(json(&cluster, "alice", &["--action", "publish"])[0]["about"][0], "/alice/public/d");
 
-    // Neither a stream that its client ends, nor looking at one's own log after a revocation, is a denial.
+    // Neither a cancelled stream nor reading one's own log after a revocation counts as a denial.
     let mut peer =
         cluster.spawn("bob", &["peer", "--listen", "127.0.0.1:0", "--no-announce"]).unwrap();
     wait_for("the peer", || Ok(cluster.coffer("bob", &["peers"])?.contains("bob").then_some(())))

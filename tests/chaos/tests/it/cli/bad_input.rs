@@ -1,4 +1,4 @@
-//! Bad input: a typed error that says what to do, a stable exit code, and nothing lost.
+//! Invalid input gives a clear error and a stable exit code, and loses no data.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -25,20 +25,20 @@ fn what_the_command_line_refuses() {
 
     let long = format!("/alice/{}", "x".repeat(256));
     let rows: &[(&[&str], i32)] = &[
-        // Names.
+        // Invalid paths.
         (&["put", file, &long], 11),
         (&["put", file, "/alice/../bobby/x"], 11),
         (&["put", file, "/alice/./x"], 11),
         (&["put", file, "alice/x"], 11),
         (&["get", "/alice/file", "/alice/no/folder"], 11),
-        // What is there and what is not.
+        // Missing items, existing items and wrong kinds.
         (&["cat", "/alice/nothing"], 3),
         (&["rm", "/alice/nothing"], 3),
         (&["mkdir", "/alice/dir"], 4),
         (&["rm", "/alice/dir"], 12),
         (&["cat", "/alice/dir"], 12),
         (&["ls", "/alice/file/x"], 12),
-        // Renames that cannot be.
+        // Invalid renames.
         (&["mv", "/alice/dir", "/alice/dir/below/inside"], 11),
         (&["mv", "/alice/file", "/bobby/file"], 6),
         // Other people's homes.
@@ -48,10 +48,10 @@ fn what_the_command_line_refuses() {
         // A stale if-version.
         (&["put", file, "/alice/file", "--if-version", "7"], 5),
         (&["put", file, "/alice/file", "--if-version", "0"], 4),
-        // This machine.
+        // Local file errors.
         (&["put", "/no/such/file", "/alice/x"], 13),
         (&["get", "/alice/file", "/no/such/folder/x"], 13),
-        // The command line.
+        // Usage errors.
         (&["put"], 2),
         (&["frobnicate"], 2),
     ];
@@ -64,7 +64,7 @@ fn what_the_command_line_refuses() {
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/file"]).unwrap(), "content");
     assert_eq!(cluster.coffer("alice", &["ls", "/alice"]).unwrap(), "dir/\nfile\n");
 
-    // Names that no command line can carry come from folders.
+    // A recursive put skips a name that is not UTF-8, and stores the rest.
     let folder = work.join("folder");
     fs::create_dir(&folder).unwrap();
     fs::write(folder.join(OsStr::from_bytes(b"not-utf8-\xff")), "x").unwrap();
@@ -90,7 +90,7 @@ fn passwords_users_and_sessions() {
     let known = error_of(&output);
     let output = cluster.run("other", &["login", "nobody", "--password-file", wrong]).unwrap();
     assert_eq!(output.status.code(), Some(7), "{}", error_of(&output));
-    // Whether a user exists cannot be told from the answer.
+    // The error does not reveal whether the user exists.
     assert_eq!(error_of(&output).replace("nobody", "alice"), known);
 
     let output = cluster.run("other", &["register", "alice"]).unwrap();
@@ -152,7 +152,7 @@ fn a_volume_of_another_cluster_is_refused() {
         fs::rename(&ours, &foreign).unwrap();
         fs::rename(&aside, &ours).unwrap();
     }
-    // Nothing was harmed.
+    // Both clusters still start.
     first.start_again().unwrap();
     second.start_again().unwrap();
 }

@@ -1,4 +1,4 @@
-//! The commands as a person types them.
+//! End-to-end tests of the basic commands.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -14,7 +14,7 @@ fn a_day_with_coffer() {
     assert!(code.contains("recovery code"), "{code}");
     assert!(cluster.coffer("alice", &["whoami"]).unwrap().contains("alice"));
 
-    // A tree with what trees have.
+    // A tree with empty, small and large files, modes and a symlink.
     let tree = work.join("tree");
     fs::create_dir_all(tree.join("docs/empty")).unwrap();
     fs::write(tree.join("docs/small.txt"), "a small file").unwrap();
@@ -58,7 +58,7 @@ fn a_day_with_coffer() {
     let versions: serde_json::Value = serde_json::from_str(&versions).unwrap();
     assert_eq!(versions.as_array().unwrap().len(), 4);
 
-    // Names.
+    // Directory operations.
     cluster.coffer("alice", &["mkdir", "-p", "/alice/a/b/c"]).unwrap();
     cluster.coffer("alice", &["mv", "/alice/note", "/alice/a/b/renamed"]).unwrap();
     cluster.coffer("alice", &["cp", "-r", "/alice/a", "/alice/copy"]).unwrap();
@@ -71,7 +71,7 @@ fn a_day_with_coffer() {
     let stat: serde_json::Value = serde_json::from_str(&stat).unwrap();
     assert_eq!((&stat["size"], &stat["version"]), (&3.into(), &4.into()));
 
-    // Stopped as Ctrl-C does and started again: everything is there, the session too.
+    // Data and the session survive a graceful restart.
     cluster.stop().unwrap();
     cluster.start_again().unwrap();
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/a/b/renamed"]).unwrap(), "two");
@@ -149,7 +149,7 @@ fn a_lost_password_is_replaced_with_the_recovery_code() {
             ["recover", user, "--json", "--code-file", &code, "--new-password-file", password];
         cluster.run("elsewhere", &args).unwrap()
     };
-    assert_eq!(recover("alice", &other, &new).status.code(), Some(7), "another one's code");
+    assert_eq!(recover("alice", &other, &new).status.code(), Some(7), "another user's code");
     assert_eq!(recover("alice", &first[1..], &new).status.code(), Some(11), "not a code");
     assert_eq!(recover("nobody", &first, &new).status.code(), Some(3), "no such user");
     // A failed attempt has changed nothing.
@@ -166,21 +166,21 @@ fn a_lost_password_is_replaced_with_the_recovery_code() {
         "S30"
     );
     assert_eq!(cluster.run("alice", &["login", "alice"]).unwrap().status.code(), Some(7));
-    assert_eq!(recover("alice", &first, &newer).status.code(), Some(7), "the code of before");
+    assert_eq!(recover("alice", &first, &newer).status.code(), Some(7), "the previous code");
     cluster.coffer("elsewhere", &["login", "alice", "--password-file", &new]).unwrap();
     assert!(recover("alice", &second, &newer).status.success());
     cluster.coffer("elsewhere", &["login", "alice", "--password-file", &newer]).unwrap();
     assert_eq!(cluster.coffer("elsewhere", &["cat", "/alice/note"]).unwrap(), "kept");
 
-    // Somebody has seen the code: another one for the same password, and nobody has to log in again.
+    // Replacing only the recovery code revokes the old code and keeps sessions open.
     let new_code = cluster.coffer("bob", &["passwd", "--new-code", "--json"]).unwrap();
     cluster.coffer("bob", &["ls", "/bob"]).unwrap();
     assert_eq!(recover("bob", &other, &new).status.code(), Some(7), "the code that was seen");
     assert!(recover("bob", &code_of(new_code), &new).status.success());
 }
 
-/// Goal: with new keys the user goes on where the command was given, everything stays readable and shared, and other sessions have
-/// ended, unless a new password alone was to leave them open.
+/// `passwd --new-keys` keeps the current session, the data and the shares, and ends other sessions. `--keep-sessions`
+/// leaves them open.
 /// Proves S30, S65 of docs/semantics.md.
 #[test]
 fn new_keys_end_other_sessions_and_nothing_else() {
@@ -239,7 +239,7 @@ fn a_password_is_changed_and_the_old_one_opens_nothing() {
     let refused = ["passwd", "--password-file", wrong, "--new-password-file", new];
     assert_eq!(cluster.run("alice", &refused).unwrap().status.code(), Some(7));
     cluster.coffer("alice", &["passwd", "--new-password-file", new]).unwrap();
-    // The session goes on; a new one takes the new password.
+    // The current session continues, and new logins need the new password.
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/note"]).unwrap(), "kept");
     let old = cluster.run("elsewhere", &["login", "alice", "--password-file", wrong]).unwrap();
     assert_eq!(old.status.code(), Some(7));

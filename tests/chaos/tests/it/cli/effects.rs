@@ -1,10 +1,10 @@
-//! What `cp`, `mv` and `restore` say about access.
+//! The access changes that `cp`, `mv` and `restore` report.
 
 use coffer_chaos::Cluster;
 use serde_json::{Value, json};
 
-/// Goal: a dry run changes nothing and agrees with the command, which names who gains access without asking; the printed undo of
-/// a rollback keeps later work.
+/// A dry run changes nothing and matches the real command, which reports who gains access without prompting. The
+/// printed command to undo a rollback keeps later changes.
 #[test]
 fn commands_announce_who_gains_access() {
     let cluster = Cluster::start_in_one_process().unwrap();

@@ -1,4 +1,4 @@
-//! Commands, files and settings as people have them.
+//! Everyday use of the command line: multiple operands, unusual names, JSON output and diagnostics.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -14,8 +14,8 @@ use coffer_chaos::{Build, Cluster, coffer_binary, noise, password, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Goal: many names in one command, of which one that is refused keeps the others from nothing; folders keep their names; what
-/// cannot fit is not sent; passwords from a file of another system are the typed ones.
+/// One failing operand does not stop the others, directories keep their names, a file over quota is not uploaded, and a
+/// password file may have a BOM and CRLF.
 #[test]
 fn commands_take_what_people_type() {
     let cluster = Cluster::start_in_one_process().unwrap();
@@ -50,7 +50,7 @@ fn commands_take_what_people_type() {
     coffer(&["get", "-r", "/alice/a", &format!("{}/", at("trees"))]);
     assert_eq!(fs::read(work.join("trees/a/README")).unwrap(), b"a");
 
-    // What comes first does not decide whether the others find their directory.
+    // The destination directory is created even if the first operand is a file.
     coffer(&["put", "-r", &at("a"), &at("album/b"), "/alice/fresh/"]);
     assert_eq!(coffer(&["ls", "/alice/fresh"]), "a\nb/\n");
     assert_eq!(coffer(&["find", "/alice/fresh", "-name", "READ*"]), "/alice/fresh/b/README\n");
@@ -83,12 +83,12 @@ fn commands_take_what_people_type() {
     let mut typed = cluster.command("bob", &["login", "bob"]).unwrap();
     let typed = typed.env("COFFER_PASSWORD", "four plain words").output().unwrap();
     assert!(typed.status.success(), "{typed:?}");
-    // To read a password opens no session that stays: there are those of one registration and two logins.
+    // Checking a password leaves no session behind: there are only those of one registration and two logins.
     fs::write(work.join("new"), "five other plain words here\r\n").unwrap();
     let files = ["--password-file", &at("password"), "--new-password-file", &at("new")];
     cluster.coffer("bob", &[&["passwd", "--keep-sessions"], &files[..]].concat()).unwrap();
     cluster.coffer("elsewhere", &["login", "bob", "--password-file", &at("new")]).unwrap();
-    // What members write down is there a moment later.
+    // Session details reach the audit log after a short delay.
     let open = wait_for("all three sessions", || {
         let open = cluster.coffer("elsewhere", &["--json", "session", "list"])?;
         let open: Vec<Value> = serde_json::from_str(&open)?;
@@ -98,14 +98,14 @@ fn commands_take_what_people_type() {
     assert_eq!(open.unwrap(), 3);
 }
 
-/// Goal: the folder of a cluster opens wherever it is put, also one whose files name the place where it was made.
+/// Includes a directory whose configuration has absolute paths.
 #[test]
 fn the_folder_of_a_cluster_can_be_moved() {
     let work = tempfile::tempdir().unwrap();
     let start_and_stop = |name: &str| {
         let mut dev = Command::new(coffer_binary().unwrap());
         dev.args(["dev", "--listen", "127.0.0.1:0", "--dir"]).arg(work.path().join(name));
-        // Set for all programs of a host, as platforms do. It is no collector for these, and costs the traces only.
+        // Some platforms set this for all processes. An unusable collector must only lose traces.
         dev.env("OTEL_EXPORTER_OTLP_ENDPOINT", "https://collector.invalid:4317");
         let mut dev = dev.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
@@ -115,7 +115,7 @@ fn the_folder_of_a_cluster_can_be_moved() {
         let told = String::from_utf8(second.stderr).unwrap();
         assert!(told.contains("another `coffer dev` is already running in"), "{told}");
         let pid = Pid::from_raw(i32::try_from(dev.id()).unwrap()).unwrap();
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = kill_process(pid, Signal::INT);
         lines.for_each(drop);
         assert!(dev.wait().unwrap().success() && is_ready, "{name}");
@@ -123,7 +123,7 @@ fn the_folder_of_a_cluster_can_be_moved() {
     start_and_stop("one");
     fs::rename(work.path().join("one"), work.path().join("two")).unwrap();
     start_and_stop("two");
-    // As releases before this one have written it.
+    // Earlier releases wrote absolute paths.
     let two = work.path().join("two");
     for entry in fs::read_dir(&two).unwrap() {
         let config = entry.unwrap().path().join("config.toml");
@@ -135,7 +135,7 @@ fn the_folder_of_a_cluster_can_be_moved() {
     start_and_stop("three");
 }
 
-/// Goal: a reader that exits early, as `head` does, changes no exit code.
+/// A reader that exits early, as `head` does, does not change the exit code.
 #[test]
 fn closed_output_pipes_do_not_crash_commands() {
     let work = tempfile::tempdir().unwrap();
@@ -160,7 +160,7 @@ fn closed_output_pipes_do_not_crash_commands() {
     assert_eq!(unread, expected);
 }
 
-/// Goal: a folder with odd names is stored whole and comes back whole, and no name drives a terminal or makes a line of its own.
+/// Such names round-trip, and listings escape them, so they cannot inject terminal sequences or lines.
 #[test]
 fn names_with_control_characters() {
     let cluster = Cluster::start_in_one_process().unwrap();
@@ -170,7 +170,7 @@ fn names_with_control_characters() {
     let coffer = |args: &[&str]| cluster.coffer("alice", args).unwrap();
     let names = ["Icon\r", "two\nlines", "a\tb", "\u{1b}]0;owned\u{7}", "\u{202b}x\u{202c}.pdf"];
     for name in names {
-        // Above files so that directories of such names are made as well.
+        // Use each name for a directory as well as a file.
         fs::create_dir_all(work.join("odd").join(name)).unwrap();
         fs::write(work.join("odd").join(name).join(name), name).unwrap();
     }
@@ -194,7 +194,6 @@ fn names_with_control_characters() {
     assert_eq!((&sum["unchanged"], &sum["failed"]), (&10.into(), &0.into()), "{sum}");
 }
 
-/// Goal: a program reads from every command what it did, and of everything that failed which it was and why.
 #[test]
 fn programs_are_told_in_json() {
     let cluster = Cluster::start_in_one_process().unwrap();
@@ -242,7 +241,7 @@ fn programs_are_told_in_json() {
     assert_eq!((exit, kinds), (14, vec!["not_found", "not_found", "partial"]));
 }
 
-/// Goal: what runs each night ends with 0 if all went well, and says what its copy lacks.
+/// A successful sync exits with 0, reports skipped items and leaves excluded ones alone.
 #[test]
 fn nightly_runs_tell_what_they_pass_over() {
     let cluster = Cluster::start_in_one_process().unwrap();
@@ -274,7 +273,7 @@ fn nightly_runs_tell_what_they_pass_over() {
         expected.iter().map(String::as_str).collect(),
         "what is excluded is not deleted"
     );
-    // Nor is anything on the way back.
+    // The reverse sync deletes no excluded item either.
     sync(&[&["/alice/home", source], &chosen[..]].concat());
     assert!(home.join("socket").exists() && home.join("docs/cache/file").exists());
     cluster
@@ -282,8 +281,8 @@ fn nightly_runs_tell_what_they_pass_over() {
         .unwrap();
     assert_eq!(fs::read_link(work.join("one")).unwrap().to_str(), Some("docs/build/file"));
 
-    // An archive that keeps whole seconds gives back another time than it got. This disk does not round, so the new time
-    // is stored once, and the next change within that second is still found.
+    // Restoring from an archive may truncate the mtime to seconds. This disk does not round, so the new time is stored
+    // once, and a further change within that second is still detected.
     let file = home.join("docs/timed");
     fs::write(&file, "same").unwrap();
     let set = |time: Duration| {
@@ -301,7 +300,6 @@ fn nightly_runs_tell_what_they_pass_over() {
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/home/docs/timed"]).unwrap(), "next");
 }
 
-/// Goal: of a file that somebody writes to while it is stored, the user learns it.
 #[test]
 fn a_file_that_changes_while_it_is_read_is_named() {
     let cluster = Cluster::start_in_one_process().unwrap();
@@ -330,7 +328,7 @@ fn a_file_that_changes_while_it_is_read_is_named() {
     assert!(told(&output), "{output:?}");
 }
 
-/// Goal: whoever waits for a cluster sees for which address. What has ended a session is found by `doctor`.
+/// A waiting command prints the server's address, and `doctor` explains a revoked session.
 #[test]
 fn waits_and_ended_sessions_are_explained() {
     let mut cluster = Cluster::start_in_one_process().unwrap();
@@ -338,7 +336,7 @@ fn waits_and_ended_sessions_are_explained() {
     let mut elsewhere = cluster.command("elsewhere", &["login", "alice"]).unwrap();
     elsewhere.env("COFFER_PASSWORD", password("alice"));
     assert!(elsewhere.output().unwrap().status.success());
-    // What members write down is there a moment later.
+    // Session details reach the audit log after a short delay.
     let other = wait_for("the other session", || {
         let open = cluster.coffer("alice", &["--json", "session", "list"])?;
         let open: Vec<Value> = serde_json::from_str(&open)?;
@@ -367,8 +365,7 @@ fn waits_and_ended_sessions_are_explained() {
     assert!(line.starts_with(&format!("waiting for {server}: ")), "{line}");
 }
 
-/// Goal: nobody waits for a gateway that is not trusted, but everybody for another one that is only starting. Method: a
-/// gateway of another cluster stands first in the list.
+/// An untrusted gateway alone fails immediately. If another listed gateway is still starting, the client waits for it.
 #[test]
 fn a_gateway_that_is_not_trusted_ends_no_wait_for_another() {
     let cluster = Cluster::start().unwrap();

@@ -1,4 +1,4 @@
-//! A real member whose tables were altered gives false answers and signs them with its own key. Every kind of client notices.
+//! A real member with altered tables signs false answers. Every kind of client must detect them.
 
 use std::fs;
 
@@ -22,7 +22,7 @@ fn hide_all_names(cluster: &Cluster, member: &str) {
     cluster.wait_until_whole("alice").unwrap();
 }
 
-/// Repeats a call until it fails for a contradiction. Until then it may be given either answer.
+/// Repeats a call until it fails with `DATA_TAMPERED`. Until then, it may get a true or a false answer.
 fn until_tampered(mut call: impl FnMut() -> Result<(), Status>) {
     let failure = wait_for("a call to fail", || {
         Ok(call().err().filter(|status| status.code() != Code::NotFound))

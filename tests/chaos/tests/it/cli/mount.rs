@@ -176,7 +176,7 @@ fn acknowledged_writes_survive_killed_processes() {
         |name: &str| cluster.run("alice", &["cat", &format!("/alice/{name}")]).unwrap().stdout;
     let mut dead = Vec::new();
     for (seed, args) in [(0, &[][..]), (10, &["--write-back"])] {
-        // The second one detaches the dead mount.
+        // The second iteration's mount detaches the dead mount of the first.
         let mut mount = Mount::start(&cluster, "alice", "m", args).unwrap();
         for seed in seed..seed + 4 {
             let mut file = File::create(mount.dir.join(seed.to_string())).unwrap();

@@ -1,12 +1,10 @@
-//! `coffer dev` as it comes: all parts in one process.
+//! `coffer dev` in its default mode, with all servers in one process.
 
 use std::fs;
 
 use coffer_chaos::{Cluster, wait_for};
 
-/// Goal: a cluster in one process is a whole cluster, and its folder is one that separate processes take
-/// up, and the other way round. Method: a file is put and read back, the cluster is stopped and started
-/// again, in one process and then in many, and the file is read back each time.
+/// A cluster directory can be restarted in single-process and multi-process mode alternately.
 #[test]
 fn a_cluster_in_one_process_keeps_everything() {
     let mut cluster = Cluster::start_in_one_process().unwrap();
@@ -26,19 +24,18 @@ fn a_cluster_in_one_process_keeps_everything() {
         cluster.in_processes(processes);
         cluster.start_again().unwrap();
         let _ = fs::remove_file(&copy);
-        // The session may have ended with the processes that knew it.
+        // The session may not have survived the restart.
         cluster.coffer("alice", &["login", "alice"]).unwrap();
         cluster.coffer("alice", &["get", "/alice/file", copy.to_str().unwrap()]).unwrap();
         assert!(fs::read(&copy).unwrap() == content);
     }
-    wait_for("everything to be well", || {
+    wait_for("the cluster to be healthy", || {
         Ok(cluster.coffer("alice", &["status"])?.starts_with("healthy: ").then_some(()))
     })
     .unwrap();
 }
 
-/// Goal: who cannot keep a session is told before the name is taken. Method: a registration with a place for
-/// sessions on a disk, then one as it should be, of the same name.
+/// Registration fails before taking the name if the session directory is not on a memory file system.
 #[test]
 fn nobody_is_registered_who_cannot_keep_a_session() {
     let cluster = Cluster::start_in_one_process().unwrap();

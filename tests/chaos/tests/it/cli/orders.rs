@@ -1,4 +1,4 @@
-//! What administrators order for everybody: who can register, and how much room a user has.
+//! Administrative orders: registration policy, quotas and suspensions.
 
 use coffer_chaos::{Cluster, noise};
 use serde_json::Value;
@@ -9,7 +9,7 @@ fn order(cluster: &Cluster, args: &[&str]) -> String {
     cluster.coffer("operator", &args).unwrap()
 }
 
-/// The exit code and what was said.
+/// Returns the exit code and standard error.
 fn refused(cluster: &Cluster, user: &str, args: &[&str]) -> (Option<i32>, String) {
     let output = cluster.run(user, args).unwrap();
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
@@ -20,11 +20,11 @@ fn refused(cluster: &Cluster, user: &str, args: &[&str]) -> (Option<i32>, String
 fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    // The administrator's key is needed, and a key that is not the cluster's is refused.
+    // Orders require an administrator key.
     let (code, said) = refused(&cluster, "mallory", &["order", "retention", "0s"]);
     assert!(code == Some(1) && said.contains("an administrator key is required"), "{said}");
 
-    // Each order counts for the very next registration.
+    // Each order applies to the very next registration.
     for early in ["dan", "eve", "fay"] {
         order(&cluster, &["registration", "invited"]);
         let (code, said) = refused(&cluster, "bob", &["register", "bob"]);
@@ -41,7 +41,7 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
     let (code, said) = refused(&cluster, "bob", &["register", "bob", "--invite", &other]);
     assert!(code == Some(6) && said.contains("invite"), "{code:?} {said}");
     cluster.coffer("bob", &["register", "bob", "--invite", invite]).unwrap();
-    // One user, once.
+    // An invite is single-use.
     let (code, said) = refused(&cluster, "carol", &["register", "carol", "--invite", invite]);
     assert!(code == Some(6) && said.contains("invite"), "{code:?} {said}");
 
@@ -55,7 +55,7 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
     order(&cluster, &["quota", "--user", "alice", "1M"]);
     let (code, said) = refused(&cluster, "alice", &["put", &large, "/alice/large"]);
     assert!(code == Some(6) && said.contains("quota"), "{code:?} {said}");
-    // It names the figures, which are those that can be asked for.
+    // The error has the same figures as `coffer quota`.
     let table = cluster.coffer("alice", &["quota"]).unwrap();
     assert!(table.contains("1 MiB (1048576 bytes)") && table.contains("30 d"), "{table}");
     let told = cluster.coffer("alice", &["quota", "--json"]).unwrap();
@@ -63,14 +63,14 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
     assert_eq!(told["quota_bytes"], 1 << 20, "{told}");
     let used = told["used_bytes"].as_u64().unwrap();
     assert!((300_000..400_000).contains(&used), "{told}");
-    // The home and the one file in it, of one chunk.
+    // Two inodes, the home and the file, and one chunk.
     assert_eq!((&told["used_inodes"], &told["used_rows"]), (&2.into(), &1.into()), "{told}");
     assert!(said.contains(&format!("({used} bytes) of 1 MiB (1048576 bytes)")), "{said}");
     assert!(said.contains("ask an administrator"), "{said}");
     cluster.coffer("alice", &["put", &small, "/alice/again"]).unwrap();
     // Bob has no quota.
     cluster.coffer("bob", &["put", &large, "/bob/large"]).unwrap();
-    // With nothing left, all that is there can be read and removed, and nothing added.
+    // With a quota of zero, reads and removals work, and additions fail.
     order(&cluster, &["quota", "0"]);
     order(&cluster, &["quota", "--user", "alice", "none"]);
     for (user, args) in [

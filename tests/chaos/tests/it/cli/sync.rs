@@ -68,7 +68,7 @@ fn trees_are_made_the_same_in_both_directions() {
     }
     same(&tree, &copy);
 
-    // What was deleted there can be brought back.
+    // A file that sync deleted can be restored.
     cluster.coffer("alice", &["restore", "/alice/tree/gone"]).unwrap();
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/tree/gone"]).unwrap(), "soon");
     let both = cluster.run("alice", &["sync", "/alice/a", "/alice/b"]).unwrap();

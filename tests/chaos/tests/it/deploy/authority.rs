@@ -1,4 +1,4 @@
-//! A cluster that founds itself: its processes know nothing but where the authority is, and the join token.
+//! Automatic bootstrap: servers know only the authority's address and the join token.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ mod scaling;
 const MEMBERS: [&str; 3] = ["metadata-0", "metadata-1", "metadata-2"];
 const NODES: [&str; 3] = ["storage-0", "storage-1", "storage-2"];
 
-/// Processes with a folder each, which they find at every start, as pods find their volumes.
+/// A deployment of processes, each with a persistent directory that stands in for a pod's volume.
 struct Release {
     work: TempDir,
     runtime: TempDir,
@@ -30,7 +30,7 @@ impl Release {
         let work = tempfile::tempdir().unwrap();
         let runtime = tempfile::tempdir_in("/dev/shm").unwrap();
         let names = ["authority", "gateway"].into_iter().chain(MEMBERS).chain(NODES);
-        // All are held until each has its own.
+        // Hold all listeners at once, so that the ports are distinct.
         let held: Vec<(String, TcpListener)> = names
             .map(|name| (name.to_owned(), TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()))
             .collect();
@@ -39,7 +39,7 @@ impl Release {
             .map(|(name, listener)| (name.clone(), listener.local_addr().unwrap().port()))
             .collect();
         let release = Self { work, runtime, ports, running: BTreeMap::new() };
-        // Keys and login secrets as an administrator makes them; the rest of what is made is not used.
+        // Use `coffer found` only to generate the keys and the login secret.
         let founded = release.dir().join("founded");
         let output = Command::new(coffer_binary().unwrap())
             .args(["found", "--machine", "a=127.0.0.1", "--machine", "b=127.0.0.2", "--dir"])
@@ -157,7 +157,7 @@ impl Release {
         child.wait().unwrap();
     }
 
-    /// Kills a process and takes its volume away.
+    /// Kills a process and removes its volume.
     fn lose(&mut self, name: &str) {
         self.kill(name);
         fs::rename(self.volume(name), self.dir().join(format!("{name}-lost"))).unwrap();
@@ -206,7 +206,7 @@ impl Release {
 
     fn wait_until_well(&self) {
         let mut told = String::new();
-        let well = wait_for("everything to be well", || {
+        let well = wait_for("the cluster to be healthy", || {
             told = String::from_utf8_lossy(&self.run(&["status"]).stdout).into_owned();
             Ok(told.starts_with("healthy: ").then_some(()))
         });
@@ -239,9 +239,8 @@ impl Drop for Release {
     }
 }
 
-/// Goal: processes that start in any order, before the authority is there, become one cluster without anybody doing
-/// anything; and stay that cluster when volumes are lost, the authority's too. Method: everything is started before
-/// the authority, one node last; then a node's, the first member's and the authority's volumes are taken away.
+/// Servers that start in any order, even before the authority, form one cluster unattended. It survives the loss of a
+/// node's, the first member's and the authority's volume.
 #[test]
 fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     let mut release = Release::new();
@@ -254,7 +253,7 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
         "metadata-0",
         &format!("bootstrap is waiting for these servers: [\\\"{}", release.address("storage-2")),
     );
-    // One that starts again while all wait applies again.
+    // Waiting servers enrol again after the authority restarts.
     release.kill("authority");
     release.start("authority");
     release.start("storage-2");
@@ -265,7 +264,7 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     let file = release.file("file", &content);
     release.coffer(&["put", &file, "/alice/one"]);
 
-    // What has been enrolled once needs no authority to start again.
+    // Enrolled servers restart without the authority.
     release.kill("authority");
     for name in ["storage-0", "metadata-0"] {
         release.kill(name);
@@ -274,21 +273,21 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     release.wait_until_well();
     release.is_still("/alice/one", &content);
 
-    // The authority's volume is lost: whoever comes brings the records along.
+    // After losing its volume, the authority recovers its records from an enrolling server.
     fs::rename(release.volume("authority"), release.dir().join("authority-lost")).unwrap();
     release.start("authority");
     release.kill("storage-1");
     release.start("storage-1");
     release.wait_for_log("authority", "lost records from an enrolling server");
-    assert_eq!(release.cluster(), founded, "there is one cluster for ever");
+    assert_eq!(release.cluster(), founded, "the cluster must not be bootstrapped again");
 
-    // Lost volumes are replaced under the standing policy, the first member's too.
+    // Lost volumes are replaced under the signed policy, including the first member's.
     release.lose("storage-2");
     release.start("storage-2");
     release.wait_for_log("storage-2", "this process has the place of a lost volume");
     release.lose("metadata-0");
     let unreached = format!("address={:?}", release.address("metadata-0"));
-    wait_for("another member to say where it does not answer", || {
+    wait_for("another member to log the unreachable address", || {
         let told = release.log("metadata-1");
         let mut lines = told.lines().filter(|line| line.contains("a member is unreachable"));
         Ok(lines.any(|line| line.contains(&unreached)).then_some(()))
@@ -300,13 +299,11 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     release.coffer(&["put", &file, "/alice/two"]);
     release.is_still("/alice/one", &content);
     release.is_still("/alice/two", &content);
-    assert_eq!(release.cluster(), founded, "there is one cluster for ever");
+    assert_eq!(release.cluster(), founded, "the cluster must not be bootstrapped again");
 }
 
-/// Goal: certificates are renewed, and another authority takes over, while everything runs and nothing is started
-/// again. Method: certificates live for 40 s, which is less than this takes; the files of the authority are
-/// replaced as an administrator does it (docs/operations.md), and each step is waited for; somebody works all along,
-/// with what was pinned before it began.
+/// Certificates are renewed and the CA is rotated (docs/operations.md) without restarts. Certificates last 40 s, less
+/// than the test, and a client with the original pin works throughout.
 #[test]
 fn another_authority_takes_over_while_all_goes_on() {
     let mut release = Release::new();
@@ -344,7 +341,7 @@ fn another_authority_takes_over_while_all_goes_on() {
                     seen.insert((*name).clone(), reloads(name));
                 }
             }
-            // Once more after the files were seen: then they are in use.
+            // The files are in use once the server has reloaded after they appeared.
             let in_use = seen.iter().filter(|(name, before)| reloads(name) > **before).count();
             Ok((in_use == names.len()).then_some(()))
         })
@@ -354,17 +351,17 @@ fn another_authority_takes_over_while_all_goes_on() {
         let wanted = wanted.to_owned();
         move |tls: &Path| fs::read_to_string(tls.join("ca.pem")).is_ok_and(|found| found == wanted)
     };
-    // Both are trusted before the new one issues anything.
+    // Trust both CAs before the new one issues certificates.
     let both = format!("{old}{new}");
     fs::write(secrets.join("ca.pem"), &both).unwrap();
     until_all("both authorities to be trusted", &trusts(&both));
     let certificate = next.join("ca.pem");
     let (admin, certificate) = (secrets.to_str().unwrap(), certificate.to_str().unwrap());
     release.coffer(&["admin", "authority", certificate, "--admin", admin]);
-    // A session knows what was trusted when it began, so one is begun before the step that follows.
+    // A session keeps the CAs that were trusted at login, so log in again before the next step.
     release.coffer(&["login", "alice"]);
     work(&release, 1_000);
-    // `issuer` is the first certificate of the same file here: both change in one step, as one Secret does.
+    // `issuer` is the first certificate in `ca.pem`, so both change together, as in one Secret.
     let former = fs::read(secrets.join("ca-key.pem")).unwrap();
     let both = format!("{new}{old}");
     fs::write(secrets.join("ca-key.pem"), fs::read(next.join("ca-key.pem")).unwrap()).unwrap();
@@ -373,20 +370,20 @@ fn another_authority_takes_over_while_all_goes_on() {
     fs::write(secrets.join("ca.pem"), &new).unwrap();
     until_all("the old authority to be forgotten", &trusts(&new));
     assert_ne!(former, fs::read(secrets.join("ca-key.pem")).unwrap());
-    // Who comes with the new authority only, and who had pinned the old one, both get in.
+    // A client that pinned the old CA still connects with only the new one.
     work(&release, 1_001);
 
-    // The volumes of the authority and the gateway are lost. Those who have run since the founding bring the records.
+    // The authority and the gateway lose their volumes. Servers that have run since bootstrap supply the records.
     let founded = release.cluster();
     release.lose("authority");
     release.lose("gateway");
     release.start("authority");
     release.start("gateway");
     release.wait_until_well();
-    assert_eq!(release.cluster(), founded, "there is one cluster for ever");
+    assert_eq!(release.cluster(), founded, "the cluster must not be bootstrapped again");
     work(&release, 1_002);
 
-    // Who was away until the certificate had ended gets another one.
+    // A server whose certificate expired while it was down gets a new one.
     release.kill("storage-0");
     let tls = release.volume("storage-0").join("enrolled/tls");
     let files = TlsFiles {
@@ -403,9 +400,8 @@ fn another_authority_takes_over_while_all_goes_on() {
     }
 }
 
-/// Goal: only who has the join token gets a certificate, only for names of its role, nobody gets one for the id of
-/// another, and a volume of another cluster is left alone. Method: one process after the other applies so; the log says
-/// why it gets nothing, and the audit log has it.
+/// Enrolment is rejected, logged and audited for a wrong join token, a name outside the role, another server's ID and
+/// another cluster's volume.
 #[test]
 fn who_must_not_have_a_certificate_gets_none() {
     let mut release = Release::new();
@@ -416,7 +412,7 @@ fn who_must_not_have_a_certificate_gets_none() {
     release.start_all();
     release.wait_until_well();
 
-    // Another token.
+    // A wrong join token.
     let folder = release.dir().join("storage-0");
     let enrol = fs::read_to_string(folder.join("enrol.toml")).unwrap();
     release.lose("storage-0");
@@ -425,7 +421,7 @@ fn who_must_not_have_a_certificate_gets_none() {
     fs::write(folder.join("enrol.toml"), enrol.replace("../secrets/join-token", "token")).unwrap();
     release.start("storage-0");
     release.wait_for_log("storage-0", "ENROLMENT_DENIED");
-    // A name of others.
+    // A name that the role may not use.
     release.kill("storage-0");
     fs::write(
         folder.join("enrol.toml"),
@@ -437,7 +433,7 @@ fn who_must_not_have_a_certificate_gets_none() {
     release.kill("storage-0");
     fs::write(folder.join("enrol.toml"), &enrol).unwrap();
 
-    // The id of another with a key of its own: it stands at byte 44 of the identity.
+    // Another node's ID, at byte 44 of the identity file, with a different key.
     fs::remove_dir_all(release.volume("storage-0")).unwrap();
     release.start("storage-0");
     wait_for("a new volume", || {
@@ -457,7 +453,7 @@ fn who_must_not_have_a_certificate_gets_none() {
     assert!(!release.wait_for_end("storage-0").success());
     assert!(release.log("storage-0").contains("ID_TAKEN"), "{}", release.log("storage-0"));
 
-    // A volume of another cluster, as whole as it was.
+    // Another cluster's volume, which must stay unchanged.
     fs::remove_dir_all(release.volume("storage-0")).unwrap();
     fs::rename(other.volume("storage-0"), release.volume("storage-0")).unwrap();
     let _ = fs::remove_dir_all(release.volume("storage-0").join("enrolled"));
@@ -473,7 +469,7 @@ fn who_must_not_have_a_certificate_gets_none() {
         Ok(reasons.iter().all(|reason| audit.contains(reason)).then_some(()))
     })
     .unwrap();
-    // Nobody had to do without the cluster meanwhile.
+    // The cluster still works.
     release.coffer(&["register", "alice"]);
     let file = release.file("file", b"content");
     release.coffer(&["put", &file, "/alice/one"]);

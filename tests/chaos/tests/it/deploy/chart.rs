@@ -1,7 +1,7 @@
-//! The pods of the rendered chart, as local processes: what Helm makes of the default values is read, and each pod
-//! is a process with exactly its arguments, environment, files, user, bounds, ports and probes.
+//! Runs the rendered Helm chart as local processes, each with its pod's arguments, environment, files, user, limits,
+//! ports and probes.
 //!
-//! A network namespace stands for each pod. The test is skipped without root, namespaces or Helm.
+//! Each pod has a network namespace. The test is skipped without root, namespaces or Helm.
 
 #![allow(clippy::print_stderr)]
 
@@ -28,20 +28,20 @@ mod plan;
 mod pod;
 mod rendered;
 
-/// The values the chart is installed with: a lost volume is replaced soon.
+/// Install values, with a short delay before a lost volume is replaced.
 const VALUES: [&str; 1] = ["authority.replaceAfter=5s"];
-/// What an upgrade changes: something for every pod, and something for gateways and storage nodes only.
+/// Upgrade values: one that affects every pod, and two that affect only gateways and storage nodes.
 const FOR_ALL: &str = "logLevel=debug";
 const FOR_SOME: [&str; 2] =
     ["gateway.resources.limits.memory=768Mi", "storage.compactDeadPercent=40"];
-/// The gateway's Service, and a name its certificate is good for.
+/// The gateway's Service, and a name in its certificate.
 const GATEWAY: &str = "coffer-gateway";
 const GATEWAY_NAME: &str = "coffer-gateway.coffer.svc";
 const PASSWORD: &str = "a password of five words";
 /// The worker runs for minutes and would otherwise occupy a whole core.
 const WORKER_PAUSE: Duration = Duration::from_millis(50);
 
-/// Somebody who uses the release from inside the cluster.
+/// A user of the release inside the Kubernetes cluster.
 struct Alice {
     work: PathBuf,
     runtime: TempDir,
@@ -120,7 +120,7 @@ impl Alice {
     }
 }
 
-/// The release, from its installation on.
+/// An installed Helm release.
 struct Release {
     helm: PathBuf,
     kubernetes: Kubernetes,
@@ -146,20 +146,21 @@ impl Release {
         say(&format!("{:.1?}: {what} took {took:.1?}", self.began.elapsed()));
     }
 
-    /// Waits until no copy is missing, while pods are looked after.
+    /// Runs the controllers until the cluster is healthy.
     fn wait_until_well(&mut self, alice: &Alice) {
         let began = Instant::now();
-        wait_for("everything to be well", || {
+        wait_for("the cluster to be healthy", || {
             self.kubernetes.step()?;
             Ok(alice.is_well().then_some(()))
         })
         .unwrap();
-        say(&format!("  everything is well {:.1?} later", began.elapsed()));
+        say(&format!("  healthy {:.1?} later", began.elapsed()));
     }
 
-    /// What `kubectl exec deployment/coffer-gateway -- coffer status` says, which the README promises to people.
+    /// Waits until `kubectl exec deployment/coffer-gateway -- coffer status`, as in the README, reports a healthy
+    /// cluster.
     fn wait_until_well_inside(&mut self) {
-        wait_for("everything to be well, seen from within a gateway", || {
+        wait_for("the cluster to be healthy, seen from within a gateway", || {
             self.kubernetes.step()?;
             let told = self.kubernetes.pod(GATEWAY)?.exec(&["status"])?;
             Ok(told.stdout.starts_with(b"healthy: ").then_some(()))
@@ -167,7 +168,7 @@ impl Release {
         .unwrap();
     }
 
-    /// Upgrades, and gives the owners whose pods were all replaced. Of the others no pod was.
+    /// Upgrades, and returns the workloads whose pods were all replaced. Asserts that the others kept all theirs.
     fn upgrade(&mut self, values: &[&str]) -> BTreeSet<String> {
         let before = self.kubernetes.numbers();
         self.apply(values, "pre-upgrade");
@@ -184,7 +185,7 @@ impl Release {
         replaced
     }
 
-    /// Tries an upgrade that is refused before anything is changed, and gives what is said.
+    /// Asserts that an upgrade is rejected without changing any pod, and returns the error.
     fn is_refused(&mut self, values: &[&str]) -> String {
         let before = self.kubernetes.numbers();
         let values: Vec<&str> = VALUES.iter().chain(values).copied().collect();
@@ -215,7 +216,7 @@ impl Release {
         }
     }
 
-    /// What `helm test` does.
+    /// Simulates `helm test`.
     fn test(&mut self) {
         let job = self.kubernetes.rendered.hook("test").unwrap().clone();
         say(self.kubernetes.run(&job).unwrap().trim());
@@ -226,9 +227,8 @@ fn say(what: &str) {
     eprintln!("{what}");
 }
 
-/// Goal: what the chart renders forms a cluster, which goes on serving while each of its pods is replaced, while it
-/// is upgraded or scaled, and when volumes are lost. Method: a kubelet's, a name server's and controllers' part is done here;
-/// somebody works all the time, and nothing of that may fail.
+/// The chart forms a cluster that serves a continuous workload without errors during rolling restarts, upgrades,
+/// scaling and volume loss. The test simulates the kubelet, DNS and the controllers.
 #[test]
 fn the_rendered_chart_runs() {
     let Some(helm) = rendered::helm() else {
@@ -278,7 +278,7 @@ fn the_rendered_chart_runs() {
 
     for pod in ["coffer-storage-1", "coffer-metadata-0"] {
         release.kubernetes.lose(pod).unwrap();
-        release.settle(&format!("{pod} to be there again without its volume"));
+        release.settle(&format!("{pod} to restart without its volume"));
         release.wait_until_well(&alice);
         let log = release.kubernetes.pod(pod).unwrap().log();
         assert!(log.contains("this process has the place of a lost volume"), "{pod}: {log}");
@@ -308,6 +308,6 @@ fn the_rendered_chart_runs() {
     }
     release.kubernetes.check().unwrap();
     for (pod, work, known) in release.kubernetes.start_times() {
-        say(&format!("{pod} was ready after {work:.1?}, which its probes told after {known:.1?}"));
+        say(&format!("{pod} was ready after {work:.1?}, and its probes reported it after {known:.1?}"));
     }
 }

@@ -1,4 +1,4 @@
-//! The compose file, without a Docker engine: what its containers are given.
+//! Checks the Compose file without a Docker engine: the secrets and settings that each container gets.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,13 +9,13 @@ use coffer_chaos::coffer_binary;
 use tempfile::TempDir;
 use yaml_serde::Value;
 
-/// Where the secrets are in a container.
+/// The secrets directory in a container.
 const SECRETS: &str = "/etc/coffer/secret";
 
 struct Compose {
     dir: PathBuf,
     services: Vec<(String, Value)>,
-    /// A folder for each volume.
+    /// One directory per volume.
     volumes: TempDir,
 }
 
@@ -24,7 +24,7 @@ impl Compose {
         Self::with(&[])
     }
 
-    /// With these variables set, as docker-compose puts them in: `${NAME:-default}`.
+    /// Reads the file, substituting `${NAME:-default}` as Docker Compose does.
     fn with(variables: &[(&str, &str)]) -> Self {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/docker/compose");
         let text = fs::read_to_string(dir.join("compose.yaml")).unwrap();
@@ -38,7 +38,7 @@ impl Compose {
             text += rest;
         }
         let mut all: Value = yaml_serde::from_str(&text).unwrap();
-        // What is merged merges something itself.
+        // Twice, because merged anchors contain merges themselves.
         all.apply_merge().unwrap();
         all.apply_merge().unwrap();
         let services = all["services"].as_mapping().unwrap().iter();
@@ -47,7 +47,7 @@ impl Compose {
         Self { dir, services, volumes: tempfile::tempdir().unwrap() }
     }
 
-    /// What lies at a path in a container: the longest mount that leads there decides.
+    /// The host path for a path in a container, by the longest matching mount.
     fn outside(&self, service: &Value, path: &str) -> Option<PathBuf> {
         let mounts = service["volumes"].as_sequence().unwrap().iter().map(|it| {
             let mut parts = it.as_str().unwrap().split(':');
@@ -64,7 +64,7 @@ impl Compose {
         Some(if rest == Path::new("") { from } else { from.join(rest) })
     }
 
-    /// Runs a container that ends, as a process on the folders of its volumes.
+    /// Runs a one-shot container as a local process on its volume directories. Returns whether it succeeded.
     fn run(&self, service: &Value) -> bool {
         let args = service["command"].as_sequence().unwrap().iter().map(|arg| {
             let arg = arg.as_str().unwrap();
@@ -89,8 +89,7 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
     found
 }
 
-/// Goal: who breaks into a server finds no secret that this server has no use for. Method: the containers that make and
-/// copy secrets are run as processes; then each other one has the files that its configuration names, and no others.
+/// Least privilege: each server has exactly the secret files that its configuration names.
 #[test]
 fn a_container_has_the_secrets_it_uses_and_no_others() {
     let compose = Compose::read();
@@ -120,7 +119,8 @@ fn a_container_has_the_secrets_it_uses_and_no_others() {
     assert_eq!(servers, 10);
 }
 
-/// Goal: a lost volume of secrets takes nobody's password away. Method: it is gone, and all is started again.
+/// After the secrets volume is lost, regenerated secrets must not overwrite the login secret, on which all passwords
+/// depend.
 #[test]
 fn secrets_that_are_made_anew_do_not_replace_those_in_use() {
     let compose = Compose::read();
@@ -135,7 +135,7 @@ fn secrets_that_are_made_anew_do_not_replace_those_in_use() {
     assert_eq!(fs::read(&kept).unwrap(), before);
 }
 
-/// Goal: with two variables other computers reach the gateways, under the host's own name.
+/// `COFFER_BIND` and `COFFER_NAMES` expose the gateways under the host's name.
 #[test]
 fn gateways_can_be_reached_from_elsewhere() {
     let name = "files.example.org";
@@ -154,8 +154,7 @@ fn gateways_can_be_reached_from_elsewhere() {
     }
 }
 
-/// Goal: a host's disk is not filled by logs, and whoever is in a gateway's container needs no options to look at the cluster.
-/// Method: what the file says of each service, and that the files it names are there.
+/// Every service has log rotation, and `coffer` works in a gateway's container without options.
 #[test]
 fn logs_have_a_bound_and_a_gateway_knows_its_cluster() {
     let compose = Compose::read();

@@ -1,4 +1,4 @@
-//! `coffer found`: a cluster over several machines, each of which is a loopback address here.
+//! `coffer found`: a cluster on several machines, each simulated by a loopback address.
 
 use std::fs;
 use std::io::Write as _;
@@ -10,24 +10,24 @@ use std::process::{Child, Command, Output, Stdio};
 use coffer_chaos::{coffer_binary, wait_for};
 use tempfile::TempDir;
 
-/// Addresses of three machines that nothing else listens at: this process's id makes them its own.
+/// Three loopback addresses, derived from the PID so that concurrent tests do not collide.
 fn addresses() -> [Ipv4Addr; 3] {
     let [.., high, low] = std::process::id().to_be_bytes();
     let addresses = [1, 2, 3].map(|host| Ipv4Addr::new(127, 128 | high >> 1, low, host));
     for address in addresses {
-        TcpListener::bind((address, 7420)).expect("nobody else uses it");
+        TcpListener::bind((address, 7420)).expect("the address must be free");
     }
     addresses
 }
 
-/// Machines that were founded in one place, their folders moved elsewhere.
+/// A bootstrapped cluster, with each machine's directory moved to its own location.
 pub(crate) struct Machines {
     pub(crate) work: TempDir,
     runtime: TempDir,
     pub(crate) addresses: [Ipv4Addr; 3],
-    /// The environment of the servers that start from now on, and of all commands.
+    /// Environment variables for all commands, and for servers started later.
     pub(crate) settings: Vec<(String, String)>,
-    /// By `machine-role`.
+    /// Processes, named `machine-role`.
     running: Vec<(String, Child)>,
 }
 
@@ -59,7 +59,7 @@ impl Machines {
         self.work.path().join("cluster")
     }
 
-    /// Where the folder of a machine was put.
+    /// A machine's data directory.
     pub(crate) fn home(&self, machine: &str) -> PathBuf {
         self.work.path().join(format!("var-lib-{machine}"))
     }
@@ -99,13 +99,12 @@ impl Machines {
         fs::read_to_string(self.work.path().join(format!("{name}.log"))).unwrap()
     }
 
-    /// Waits until a process ends by itself.
     pub(crate) fn wait_for_exit(&mut self, name: &str) {
         let (_, child) = self.running.iter_mut().find(|(it, _)| it == name).unwrap();
         wait_for(&format!("{name} to exit"), || Ok(child.try_wait()?)).unwrap();
     }
 
-    /// SIGKILL to a machine, a role, one process, or everything.
+    /// Sends SIGKILL to a machine, a role or one process; `None` selects all.
     pub(crate) fn kill(&mut self, which: Option<&str>) {
         self.running.retain_mut(|(name, child)| {
             let dies = which
@@ -118,7 +117,7 @@ impl Machines {
         });
     }
 
-    /// The gateways of all machines.
+    /// The gateway addresses of all machines, separated by commas.
     fn servers(&self) -> String {
         self.addresses.map(|address| format!("{address}:7420")).join(",")
     }
@@ -152,7 +151,7 @@ impl Machines {
     }
 
     pub(crate) fn wait_until_well(&self) {
-        wait_for("everything to be well", || {
+        wait_for("the cluster to be healthy", || {
             let told = self.run(&["status"]);
             Ok(String::from_utf8_lossy(&told.stdout).starts_with("healthy: ").then_some(()))
         })
@@ -181,15 +180,14 @@ impl Drop for Machines {
 
 pub(crate) const NAMES: [&str; 3] = ["one", "two", "three"];
 
-/// `cp -r`: what is in the one folder goes over what is in the other.
+/// Copies the contents of `from` over `to`.
 pub(crate) fn copy_over(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-r").arg(from.join(".")).arg(to).output().unwrap();
     assert!(copied.status.success(), "{copied:?}");
 }
 
-/// Goal: a cluster over three machines stands without anything that only the administrator has, and any one
-/// machine may be lost with all that runs on it. Method: folders are made, moved, and run from; the
-/// machine that formed the group is killed while the others serve, and comes back.
+/// The cluster runs without the administrator's secrets, and serves while the machine that formed the Raft group is
+/// down.
 #[test]
 fn any_one_of_three_machines_may_be_lost() {
     let mut machines = Machines::found();
@@ -206,7 +204,7 @@ fn any_one_of_three_machines_may_be_lost() {
     let file = file.to_str().unwrap();
     machines.coffer(&["put", file, "/alice/first"]);
 
-    // Each gateway serves alone as well.
+    // Each gateway also works on its own.
     for address in machines.addresses {
         machines.coffer(&["--server", &format!("{address}:7420"), "ls", "/alice"]);
     }
@@ -224,8 +222,8 @@ fn any_one_of_three_machines_may_be_lost() {
     machines.wait_until_well();
 }
 
-/// Goal: a machine that is lost with all that was on it is replaced by the steps of docs/machines.md, and the new one
-/// counts. Method: the new one has the address of the lost one; once everything is well, another machine is lost.
+/// Follows docs/machines.md, reusing the lost machine's address. Losing another machine then shows that the new one is
+/// part of the quorum.
 #[test]
 fn a_lost_machine_is_replaced_by_a_new_one() {
     let mut machines = Machines::found();
@@ -265,8 +263,8 @@ fn a_lost_machine_is_replaced_by_a_new_one() {
     }
 }
 
-/// Goal: a cluster whose machines have all moved at once comes back with everything, by the steps of docs/machines.md, and also
-/// starts again once the new addresses are signed. Method: all get another address and other ports while they are off.
+/// All machines change address and port while down, and recover by docs/machines.md. They also restart after the new
+/// addresses are signed.
 #[test]
 fn machines_that_have_all_moved_find_each_other() {
     let mut machines = Machines::found();
@@ -317,7 +315,7 @@ fn machines_that_have_all_moved_find_each_other() {
     assert_eq!(machines.coffer(&["cat", "/alice/file"]), "from the former office");
 
     for (name, to) in &pairs {
-        // The folder knows by now where the gateways are.
+        // The cluster directory already has the new gateway addresses.
         let address = format!("{to}:8421");
         machines.coffer(&["member", "set", name, "--address", &address, "--dir", folder]);
     }
@@ -334,8 +332,7 @@ fn machines_that_have_all_moved_find_each_other() {
     assert!(!refused.status.success() && told.contains("expected host:port"), "{told}");
 }
 
-/// Goal: what cannot become a cluster is refused before anything is written. Method: bad calls, each by its
-/// reason; and a folder that already contains a cluster.
+/// Invalid arguments and an existing cluster are rejected before anything is written.
 #[test]
 fn a_cluster_that_cannot_be_is_not_founded() {
     let work = tempfile::tempdir().unwrap();
@@ -367,7 +364,7 @@ fn a_cluster_that_cannot_be_is_not_founded() {
     assert!(founded, "{told}");
     let (founded, told) = found(&["four=10.0.0.4", "five=10.0.0.5"]);
     assert!(!founded && told.contains("already contains a cluster"), "{told}");
-    // What is asked of a cluster that is there, or is not, is refused as quickly.
+    // Invalid `--renew` and `--add` calls are rejected too.
     let asked = |dir: &Path, args: &[&str]| {
         let mut command = Command::new(coffer_binary().unwrap());
         let output = command.arg("found").arg("--dir").arg(dir).args(args).output().unwrap();
@@ -384,7 +381,7 @@ fn a_cluster_that_cannot_be_is_not_founded() {
         let (done, told) = asked(dir, args);
         assert!(!done && told.contains(reason), "{args:?}: {told}");
     }
-    // Nor is another one made on top of it.
+    // `coffer dev` does not overwrite the cluster either.
     let descriptor = fs::read(dir.join("descriptor")).unwrap();
     let mut dev = Command::new(coffer_binary().unwrap());
     let dev = dev.args(["dev", "--listen", "127.0.0.1:0", "--dir"]).arg(&dir).output().unwrap();

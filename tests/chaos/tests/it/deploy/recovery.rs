@@ -25,7 +25,7 @@ const CONFIG: &str = "--config var-lib-one/metadata/config.toml";
 const NEW_CONFIG: &str = "--config var-lib-r/metadata/config.toml";
 
 impl Machines {
-    /// A cluster with alice and bob, whose nodes erase quickly what they may.
+    /// A running cluster with alice and bob, and fast garbage collection.
     fn in_use() -> Self {
         let mut machines = Self::found();
         let fast = [
@@ -122,7 +122,7 @@ impl Machines {
         })
     }
 
-    /// Everything that [`Self::work`] has left is there, and nothing else.
+    /// Asserts that exactly the results of [`Self::work`] are present.
     fn assert_has(&self, files: &Files) {
         let mut found = Files::new();
         for home in ["alice", "team"] {
@@ -233,7 +233,7 @@ fn metadata_restore_loses_only_later_changes() {
     wait_for("the backup to catch up", || Ok((stored_until() > Some(now)).then_some(()))).unwrap();
     machines.kill(Some("backup"));
 
-    // These are lost. The nodes must keep the chunks that only the backup refers to.
+    // These changes will be lost. The nodes must keep the chunks that only the backup refers to.
     machines.put("alice", "/alice/late", 6, 100);
     machines.put("bob", "/alice/shared/file", 7, 100);
     machines.ok("alice", "rm /alice/large");
@@ -326,7 +326,7 @@ fn metadata_restore_loses_only_later_changes() {
         machines.wait_for_exit(name);
         assert!(machines.log(name).contains("removed from the cluster"));
     }
-    // Until it has compared its chunks, the node reports none as missing.
+    // Until it has reconciled its chunks, the node reports none as missing.
     wait_for("the returned node to hold its share", || {
         let log = machines.log("three-storage");
         let since = log.split_once("recovered from an older state").map(|(_, since)| since);
@@ -343,7 +343,7 @@ fn metadata_restore_loses_only_later_changes() {
     machines.assert_has(&files);
     machines.ok("alice", "verify /alice");
 
-    // The same destination takes the new history.
+    // The new timeline can be backed up to the same destination.
     let copied = machines.json("admin", &format!("backup backup --to {} {NEW_CONFIG}", key.trim()));
     let verified =
         machines.json("admin", &format!("backup verify backup --key backup.key {NEW_CONFIG}"));

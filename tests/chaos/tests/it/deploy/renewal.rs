@@ -1,5 +1,5 @@
-//! Certificates end after a year. Where no authority runs they are renewed by `coffer found --renew`, and by `coffer
-//! dev` itself; servers go on meanwhile.
+//! Certificate renewal without an authority server: by `coffer found --renew`, or by `coffer dev` itself. Servers keep
+//! running.
 
 use std::fs;
 use std::path::Path;
@@ -13,16 +13,16 @@ use crate::deploy::machines::{Machines, NAMES, copy_over};
 
 const ROLES: [&str; 3] = ["metadata", "storage", "gateway"];
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
-/// By so much certificates begin in the past.
+/// How far certificates are backdated, to allow for clock skew.
 const SLOW_CLOCKS: Duration = Duration::from_secs(3600);
 
-/// Puts a certificate in the place of another, for the same process and key, that ends after `life`.
+/// Reissues a certificate for the same process and key, to expire after `life`.
 fn shorten(authority: &OneBoxCa, certificate: &Path, life: Duration) {
     let present = Present::read(certificate).unwrap();
     fs::write(certificate, authority.renew(&present, life).unwrap()).unwrap();
 }
 
-/// All files below a folder.
+/// Collects the names of all files below a directory.
 fn files(folder: &Path, found: &mut Vec<String>) {
     for entry in fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
@@ -34,9 +34,8 @@ fn files(folder: &Path, found: &mut Vec<String>) {
     }
 }
 
-/// Goal: a cluster over several machines whose certificates have ended works again once new ones are copied there, and
-/// nothing is started again. Method: the administrator has of one machine only the folder, as the former release left
-/// it, of another only its certificates, and of the third nothing, which is told and mended as told.
+/// Expired certificates are replaced without restarts. The administrator has one machine's whole directory, as an
+/// earlier release left it, only the certificates of another, and nothing of the third, which causes a warning.
 #[test]
 fn ended_certificates_are_renewed_while_the_servers_run() {
     let mut machines = Machines::found();
@@ -55,7 +54,7 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
     }
     fs::remove_dir_all(kept.join("one")).unwrap();
     fs::remove_dir_all(kept.join("three")).unwrap();
-    assert!(!machines.run(&["status"]).status.success(), "nobody gets in");
+    assert!(!machines.run(&["status"]).status.success(), "expired certificates must be rejected");
 
     let renew = || {
         let renewed = machines.run(&["found", "--renew", "--dir", dir.to_str().unwrap()]);
@@ -81,8 +80,7 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
     machines.wait_until_well();
 }
 
-/// Goal: `coffer dev` renews its certificates by itself when half of their life is over, at the start and later.
-/// Method: all have ended before a start but the gateway's, of which half is over soon after it.
+/// `coffer dev` renews certificates at half their lifetime: expired ones at startup, and the gateway's while running.
 #[test]
 fn a_cluster_on_one_machine_renews_its_certificates() {
     let mut cluster = Cluster::start().unwrap();

@@ -1,12 +1,11 @@
-//! Log files that others rotate, and the signal that they send.
+//! External log rotation and SIGHUP.
 
 use std::fs;
 
 use coffer_chaos::{Cluster, wait_for};
 use rustix::process::Signal;
 
-/// Goal: SIGHUP ends no server, is told in its log, and each goes on in a new audit log after the former was moved, also
-/// without the signal. Method: the audit logs of all processes are moved, all but one get the signal, and each writes again.
+/// SIGHUP is logged and stops no server. Each server reopens a moved audit log, even without the signal.
 #[test]
 fn servers_outlive_a_hangup_and_follow_their_audit_log() {
     let cluster = Cluster::start().unwrap();
@@ -26,7 +25,7 @@ fn servers_outlive_a_hangup_and_follow_their_audit_log() {
         })
         .unwrap();
         let told = || cluster.log(name).unwrap().matches("SIGHUP: ").count();
-        wait_for(&format!("{name} to tell of the signal"), || {
+        wait_for(&format!("{name} to log the signal"), || {
             Ok((told() == usize::from(name != "gateway")).then_some(()))
         })
         .unwrap();

@@ -1,7 +1,8 @@
-//! Whole stores of earlier releases, written by `scripts/build/make-store-fixture`, open in this one.
+//! Backward compatibility: this build opens the data of earlier releases, written by
+//! `scripts/build/make-store-fixture`.
 //!
-//! A store's addresses are signed, so it runs in its own network namespace, where its ports are always free. The
-//! clock of every process is set to shortly after the store was written, so certificates and the trash never expire.
+//! A store's addresses are signed, so it runs in its own network namespace, where its ports are always free. The clock
+//! of every process is set to shortly after the store was written, so certificates and the trash never expire.
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -1,4 +1,4 @@
-//! One build takes the place of another, process by process, while people work.
+//! Rolling upgrades under load.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -17,7 +17,7 @@ fn is_available(old: Build) -> bool {
     old.binary().is_ok() || commit.is_ok_and(|output| output.status.success())
 }
 
-/// Tells clients to stop, also where the test has failed.
+/// Stops the clients on drop, even if the test panics.
 struct Stopping<'a>(&'a AtomicBool);
 
 impl Drop for Stopping<'_> {
@@ -26,8 +26,8 @@ impl Drop for Stopping<'_> {
     }
 }
 
-/// Clients that put, rename and read files until told to stop, each always of one build: what is there at
-/// the end. None of their calls may fail.
+/// Runs `during` while one client of each build puts, renames and reads files, without any failure. Returns the files
+/// written.
 fn with_clients(
     cluster: &Cluster,
     old: Build,
@@ -75,10 +75,10 @@ fn with_clients(
     })
 }
 
-/// Waits until both clients have gone on for a while.
+/// Waits until the clients have written four more files.
 fn progress(done: &AtomicUsize) {
     let wanted = done.load(Ordering::Relaxed) + 4;
-    wait_for("clients to go on", || Ok((done.load(Ordering::Relaxed) >= wanted).then_some(())))
+    wait_for("clients to make progress", || Ok((done.load(Ordering::Relaxed) >= wanted).then_some(())))
         .unwrap();
 }
 
@@ -86,7 +86,7 @@ fn core_version(cluster: &Cluster) -> u64 {
     cluster.status("alice").unwrap()["core_version"].as_u64().unwrap()
 }
 
-/// Runs this build with Alice's password, on the machine of this name.
+/// Runs this build with Alice's password and the client state of `machine`.
 fn run_on(cluster: &Cluster, machine: &str, args: &[&str]) -> Output {
     let mut command = Command::new(Build::This.binary().unwrap());
     let settings = cluster.command(machine, &[]).unwrap();
@@ -107,7 +107,7 @@ fn warns_of_unsigned_answers(cluster: &Cluster) -> bool {
     String::from_utf8_lossy(&output.stderr).contains("does not sign its answers")
 }
 
-/// Everything is there, byte for byte, for clients of both builds.
+/// Checks that clients of both builds read back all files exactly.
 fn check_all(cluster: &Cluster, old: Build, files: &[(String, String)]) {
     for (word, build) in [("old", old), ("new", Build::This)] {
         let back = cluster.work_dir().unwrap().join(format!("back-{word}"));
@@ -137,7 +137,7 @@ fn check_users(cluster: &Cluster, old: Build) {
     }
 }
 
-/// What dave writes over, removes and replaces with programs of the previous build.
+/// Creates overwritten, removed and replaced files as dave, with the old build.
 fn leave_history(cluster: &Cluster, old: Build) {
     let work = cluster.work_dir().unwrap();
     let dave = |args: &[&str]| cluster.coffer_of(old, "dave", args).unwrap();
@@ -156,7 +156,7 @@ fn leave_history(cluster: &Cluster, old: Build) {
     dave(&["rm", "-r", "/dave/directory"]);
 }
 
-/// Nothing of that is lost: the new build lists all of it and brings it back.
+/// Checks that the new build lists and restores that history.
 fn check_history(cluster: &Cluster) {
     let dave = |args: &[&str]| cluster.coffer_of(Build::This, "dave", args).unwrap();
     let trash = dave(&["trash", "/dave"]);
@@ -215,7 +215,7 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
         for (place, name) in order.iter().enumerate() {
             replace(name, Build::This);
             if place == 0 {
-                // Whoever does not like what he sees goes back.
+                // The first process can be downgraded again.
                 replace(name, old);
                 replace(name, Build::This);
             }
@@ -242,7 +242,7 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
     check_history(&cluster);
 
     if is_unsigned {
-        // A login marks the keyring. After that, a gateway cannot tell a new machine that the cluster does not sign.
+        // A login marks the keyring, after which a gateway cannot downgrade a new client to unsigned answers.
         assert!(run_on(&cluster, "alice", &["login", "alice"]).status.success());
         cluster.stop_process("gateway").unwrap();
         cluster.start_process("gateway", old).unwrap();
@@ -250,7 +250,7 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
         insists_on_signed_answers(&cluster, "desktop", &[]);
     }
 
-    // And all of it once more, from the disks alone.
+    // Check again after a full restart.
     cluster.stop().unwrap();
     cluster.set_build(Build::This);
     cluster.start_again().unwrap();
@@ -261,9 +261,8 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
     check_all(&cluster, old, &files);
 }
 
-/// Goal: a cluster goes from one build to the next without a call that fails, whatever runs where meanwhile.
-/// Method: members first, then nodes, the gateway last, each stopped and started while clients of both
-/// builds put, rename and read; one process goes back in between; every byte is compared.
+/// Upgrades members, then nodes, then the gateway, with one temporary downgrade. No call from a client of either build
+/// may fail.
 /// Proves S47 of docs/semantics.md.
 #[test]
 fn a_cluster_is_upgraded_under_load_members_first() {
@@ -281,7 +280,7 @@ fn a_cluster_is_upgraded_under_load_members_first() {
     );
 }
 
-/// Goal and method are those of the test before, in the other order and from the previous release.
+/// The same upgrade in reverse order, from the previous release.
 /// Proves S47 of docs/semantics.md.
 #[test]
 fn a_cluster_is_upgraded_under_load_gateway_first() {

@@ -1,7 +1,7 @@
-//! A day compressed: files come, change, move and go, with a retention of seconds, and nothing grows but what is
-//! said to grow.
+//! Resource leak test: files are created, changed, moved and removed with a retention of seconds. Only the documented
+//! quantities may grow.
 //!
-//! `COFFER_CHURN_MINUTES` makes it longer; `make soak-churn MINUTES=…` does that.
+//! `COFFER_CHURN_MINUTES`, or `make soak-churn MINUTES=…`, sets a longer duration.
 
 #![allow(clippy::print_stderr)]
 
@@ -25,35 +25,33 @@ const MIB: u64 = 1 << 20;
 const MEMBERS: [&str; 3] = ["metadata-1", "metadata-2", "metadata-3"];
 const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 
-/// Those who work at a time.
+/// Concurrent workers.
 const WORKERS: u64 = 6;
-/// Files each of them keeps.
+/// Live files per worker.
 const KEPT: u64 = 8;
-/// One file of so many is too large to stand in its version.
+/// One file in this many is too large to be stored inline.
 const CHUNKED_EVERY: u64 = 4;
 const CHUNKED_BYTES: usize = 48 << 10;
-/// How long it is worked where nobody asks for more.
+/// Default duration.
 const CHURN: Duration = Duration::from_secs(30);
 
-/// What the bounds are in this test, and the settings that make them so.
+/// Limits that the test configures.
 const SEGMENT_BYTES: u64 = 4 * MIB;
 const DEAD_PERCENT: u64 = 50;
 const LOG_ENTRIES_MAX: u64 = 500;
-/// The most of a storage node's index: its write-ahead log, and rows that are not compacted yet.
+/// Size limit of a storage node's index: its write-ahead log and uncompacted rows.
 const INDEX_BYTES_MAX: u64 = 64 * MIB;
-/// Entries of the Raft log, and rows of the state that are not compacted yet: what two looks at a member's
-/// disk may differ by though nothing grows.
+/// Tolerance between two measurements of a member's disk, for Raft entries and uncompacted rows.
 const NOISE_BYTES: u64 = 8 * MIB;
-/// What the kept log takes for good, by docs/operations.md, "What grows": for each entry, and for each op in it.
+/// Permanent growth of the operation log per entry and per op; see "What grows" in docs/operations.md.
 const ENTRY_BYTES: u64 = 200;
 const OP_BYTES: u64 = 330;
-/// By how much a figure that is not to grow may be larger at the end: caches and buffers are not quite full
-/// when it is first looked at.
+/// Tolerance for memory growth, because caches and buffers are not yet full at the first measurement.
 const MEMORY_PERCENT: u64 = 20;
 const MEMORY_BYTES: u64 = 24 * MIB;
-/// Descriptors that are not files of a volume: connections come and go.
+/// Tolerance for descriptors other than data files, such as connections.
 const DESCRIPTORS: usize = 24;
-/// Files of a volume that a process has open: what RocksDB may have, and segments.
+/// Limit on a process's open data files: RocksDB's and segments.
 const FILES_MAX: usize = 600;
 
 fn churn_time() -> Duration {
@@ -62,7 +60,7 @@ fn churn_time() -> Duration {
     minutes.map_or(CHURN, |minutes| Duration::from_secs(minutes * 60))
 }
 
-/// Creates, overwrites, renames and removes until it is told to stop; leaves nothing. Counts ops.
+/// Creates, overwrites, renames and removes files until stopped, then removes everything. Counts ops in `done`.
 async fn work(
     session: Session,
     worker: u64,
@@ -105,7 +103,7 @@ async fn work(
     note(1);
 }
 
-/// A cluster that is churned.
+/// A cluster under the churn workload.
 struct Churned {
     cluster: Cluster,
     runtime: Runtime,
@@ -138,7 +136,7 @@ impl Churned {
         Self { cluster, runtime, session, rounds: 0 }
     }
 
-    /// Everybody works for so long.
+    /// Runs all workers for this long.
     fn churn(&mut self, time: Duration, done: &Arc<AtomicU64>) {
         self.rounds += 1;
         let stop = Arc::new(AtomicBool::new(false));
@@ -165,14 +163,14 @@ impl Churned {
         self.runtime.block_on(self.session.status()).unwrap()
     }
 
-    /// Waits until what was removed is purged and forgotten, and gives a member's disk once nothing is left
-    /// of it: members are restarted, which empties the write-ahead log.
+    /// Waits for purging and garbage collection, and returns each member's disk usage. Restarts the members first,
+    /// which empties their write-ahead logs.
     fn settled(&self) -> BTreeMap<&'static str, u64> {
         wait_for("what was removed to be purged", || {
             Ok((self.status().deleted_inodes == 0).then_some(()))
         })
         .unwrap();
-        wait_for("the nodes to forget what nothing needs", || {
+        wait_for("garbage collection", || {
             Ok(self.status().nodes.iter().all(|node| node.used_bytes == 0).then_some(()))
         })
         .unwrap();
@@ -184,10 +182,10 @@ impl Churned {
         MEMBERS.into_iter().map(|member| (member, self.steady_disk(member))).collect()
     }
 
-    /// A member's disk once it stays as it is.
+    /// A member's disk usage once it is stable.
     fn steady_disk(&self, name: &str) -> u64 {
         let (mut last, mut since) = (0, Instant::now());
-        wait_for("a member's disk to be as it stays", || {
+        wait_for("a member's disk usage to settle", || {
             let now = self.disk(name, "");
             if now.abs_diff(last) > 64 * KIB {
                 (last, since) = (now, Instant::now());
@@ -201,7 +199,7 @@ impl Churned {
         disk_bytes(&self.cluster.cluster_dir().join(name).join("data").join(below))
     }
 
-    /// What every process takes.
+    /// The resource usage of every process.
     fn taken(&self) -> BTreeMap<String, Taken> {
         let names = self.cluster.processes().unwrap();
         names.into_iter().map(|name| (name.clone(), self.taken_by(&name))).collect()
@@ -214,7 +212,7 @@ impl Churned {
         let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().unwrap();
         let volume = self.cluster.cluster_dir().join(name).join("data");
         let targets = fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
-        // One may be closed while it is looked at.
+        // A descriptor may be closed concurrently.
         let targets = targets.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
         let (files, others): (Vec<_>, Vec<_>) =
             targets.partition(|target| target.starts_with(&volume));
@@ -228,11 +226,11 @@ struct Taken {
     memory: u64,
     /// Open files of its volume.
     files: usize,
-    /// Connections and the like.
+    /// Other descriptors, such as connections.
     others: usize,
 }
 
-/// How many calls the audit logs of a cluster have, and those that were denied.
+/// The number of calls in the cluster's audit logs, and the denied ones.
 fn audited(cluster: &Cluster) -> (usize, Vec<String>) {
     let (mut calls, mut denied) = (0, Vec::new());
     for process in fs::read_dir(cluster.cluster_dir()).unwrap() {
@@ -259,10 +257,8 @@ fn disk_bytes(dir: &Path) -> u64 {
     entries.flatten().map(of).sum()
 }
 
-/// Goal: what is gone takes nothing, for however long this goes on; what grows for good grows as it is said to.
-/// Method: the same churn three times. After the first everything is warm, and what is there is looked at;
-/// the second and third have to add nothing but the log of their ops. Members are restarted between, so that
-/// also what a restart takes up is looked at.
+/// Runs the workload three times. The first run warms up and sets the baseline; the others may add only the log of
+/// their ops. Members are restarted before their disks are measured.
 #[test]
 fn a_churn_of_everything_leaves_no_growth() {
     let time = churn_time();
@@ -277,7 +273,7 @@ fn a_churn_of_everything_leaves_no_growth() {
     let end = churned.taken();
     let after = churned.settled();
 
-    // Bundles, and what the group puts into the log by itself.
+    // Bundles and system entries.
     let entries = churned.status().revision - revision;
     let ops = done.load(Ordering::Relaxed);
     let log_bytes = entries * ENTRY_BYTES + ops * OP_BYTES;
@@ -289,8 +285,8 @@ fn a_churn_of_everything_leaves_no_growth() {
         assert!(grown + NOISE_BYTES >= log_bytes / 4 * 3, "{member} grew only by {grown}");
     }
     for node in NODES {
-        // Nothing is live; segments that are still written to stay.
-        wait_for("segments to be given back", || {
+        // Nothing is live, but the active segments remain.
+        wait_for("segments to be reclaimed", || {
             Ok((churned.disk(node, "segments") <= 3 * SEGMENT_BYTES).then_some(()))
         })
         .unwrap();
@@ -306,7 +302,7 @@ fn a_churn_of_everything_leaves_no_growth() {
         assert!(end.others <= warm.others + DESCRIPTORS, "{name}: {warm:?} {end:?}");
         assert!(end.files <= FILES_MAX, "{name}: {end:?}");
     }
-    // Whatever honest clients do raises no alarm.
+    // A legitimate workload causes no denials.
     let (calls, denied) = audited(&churned.cluster);
     assert!(calls as u64 > ops, "{calls} calls are in the audit logs");
     assert!(denied.is_empty(), "{} calls were denied: {:?}", denied.len(), denied.first());

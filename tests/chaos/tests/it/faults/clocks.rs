@@ -1,4 +1,4 @@
-//! Clocks that are an hour off.
+//! Clock skew of one hour, on a client or a member.
 
 use coffer_chaos::faults::{Machine, Settings};
 use coffer_chaos::{Build, Cluster};
@@ -7,12 +7,11 @@ use coffer_service::clock::now_ms;
 use crate::faults::crashes::{check_all, lead, progress, with_writers};
 
 const HOUR_MS: i64 = 3_600_000;
-/// Log time follows the clocks of machines that may be busy.
+/// Tolerance for log time on a busy machine.
 const NEARLY_MS: u64 = 60_000;
 
-/// Goal: whoever's clock is an hour off is told that it is the clock, by how much, and what to do; nothing
-/// happens. Method: reading and writing with an open session, and a login, on a machine an hour ahead and
-/// on one an hour behind; with the clock set right the same session goes on.
+/// With a client clock an hour ahead or behind, commands change nothing and report the skew. The session works again
+/// with a correct clock.
 /// Proves S48 of docs/semantics.md.
 #[test]
 fn a_client_an_hour_off_is_told_so() {
@@ -34,7 +33,7 @@ fn a_client_an_hour_off_is_told_so() {
             let output = cluster.run_in("alice", args, &machine.clock(off_ms)).unwrap();
             let said = String::from_utf8_lossy(&output.stderr).into_owned();
             assert_eq!(output.status.code(), Some(13), "{args:?}: {said}");
-            // The call took a while, and the minutes are rounded up.
+            // Allow for the call's duration and for rounding.
             let told = (58..=62).any(|minutes| {
                 said.contains(&format!("this machine's clock is {minutes} minutes {direction}"))
             });
@@ -44,8 +43,7 @@ fn a_client_an_hour_off_is_told_so() {
     }
 }
 
-/// One member, which leads, has a clock that is off: nobody's call fails for it, log time stays right, and what
-/// hangs on it happens neither early nor late.
+/// With one skewed member, as follower and as leader, no call fails, log time stays correct, and nothing expires early.
 fn a_member_is_off(off_ms: i64) {
     let machine = Machine::new().unwrap();
     let cluster = Cluster::start().unwrap();
@@ -77,26 +75,23 @@ fn a_member_is_off(off_ms: i64) {
         }));
         let now = log_time();
         assert!(now >= before && now <= now_ms() + NEARLY_MS, "log time is {now}");
-        // It has gone on, too: what was done took its time from the clocks that are right.
+        // Log time also keeps advancing with the correct clocks.
         assert!(now + NEARLY_MS >= now_ms(), "log time stays behind: {now}");
     }
     let log = cluster.log(ill).unwrap();
     assert!(log.contains("this member's clock differs from the other members'"), "{log}");
-    // Half an hour of retention is not over, and the receipts of what was put were good.
+    // The 30-minute retention has not expired, and the receipts of the puts were valid.
     cluster.coffer("alice", &["restore", remote]).unwrap();
     cluster.coffer("alice", &["rm", remote]).unwrap();
     check_all(&cluster, &files);
 }
 
-/// Goal: one member whose clock is an hour ahead, leading or not, moves no log time, purges nothing early, and
-/// refuses nobody. Method: a file is removed with half an hour's retention, people write, and it is restored.
 /// Proves S48 of docs/semantics.md.
 #[test]
 fn a_member_an_hour_ahead_changes_nothing() {
     a_member_is_off(HOUR_MS);
 }
 
-/// Goal and method are those of the test before, with a clock an hour behind.
 /// Proves S48 of docs/semantics.md.
 #[test]
 fn a_member_an_hour_behind_changes_nothing() {

@@ -1,4 +1,4 @@
-//! Processes are killed while people work.
+//! Process crashes and disk failures under load.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,8 +8,7 @@ use coffer_chaos::faults::{Failure, Machine, Settings};
 use coffer_chaos::{Build, Cluster, wait_for};
 use rustix::process::Signal;
 
-/// Writers that each put numbered files, of names that begin with this word, until told to stop, and remember
-/// which were acknowledged.
+/// Runs `during` while four writers put numbered files whose names start with `word`. Returns the acknowledged files.
 pub(crate) fn with_writers(
     cluster: &Cluster,
     word: &str,
@@ -32,7 +31,7 @@ pub(crate) fn with_writers(
                         let local = work.join(format!("w{writer}"));
                         fs::write(&local, &content).unwrap();
                         let remote = format!("/alice/{word}-w{writer}-{number}");
-                        // No operation may fail: the client rides out what happens.
+                        // No put may fail: the client retries through the fault.
                         cluster
                             .coffer("alice", &["put", local.to_str().unwrap(), &remote])
                             .unwrap();
@@ -52,7 +51,7 @@ pub(crate) fn with_writers(
 /// Waits until `more` further files were acknowledged.
 pub(crate) fn progress(acknowledged: &AtomicUsize, more: usize) {
     let wanted = acknowledged.load(Ordering::Relaxed) + more;
-    wait_for("writers to go on", || {
+    wait_for("writers to make progress", || {
         Ok((acknowledged.load(Ordering::Relaxed) >= wanted).then_some(()))
     })
     .unwrap();
@@ -110,7 +109,7 @@ fn killed_storage_node_catches_up() {
         Ok(complete.then_some(()))
     })
     .unwrap();
-    // The two others die; what is left must be enough for every byte.
+    // After the other two are killed, this node alone must have all data.
     cluster.kill("storage-2").unwrap();
     cluster.kill("storage-3").unwrap();
     check_all(&cluster, &files);
@@ -141,8 +140,7 @@ fn a_storage_node_that_hangs_holds_nobody_up() {
     check_all(&cluster, &files);
 }
 
-/// Goal: a put that is killed on its way goes on where it was. Method: a fast machine is done before it can be
-/// killed, or has committed when it is; then a file of twice the size is put.
+/// Doubles the file size until a put can be killed before it commits.
 ///
 /// Proves S4 of docs/semantics.md.
 #[test]
@@ -154,7 +152,7 @@ fn an_interrupted_put_goes_on_where_it_stopped() {
     assert!(interrupted, "every put was done before it could be killed");
 }
 
-/// Whether a put of a file of `mib` MiB could be killed before it had committed; it went on then.
+/// Kills a put of `mib` MiB and repeats it. Returns whether it was interrupted before its commit, and resumed.
 fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
     let work = cluster.work_dir().unwrap();
     let (file, back) = (work.join("file"), work.join("back"));
@@ -162,7 +160,7 @@ fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
         (0..mib << 20).map(|at| (at >> 10) as u8 ^ (at >> 16) as u8 ^ (at >> 24) as u8).collect();
     fs::write(&file, &content).unwrap();
     let (file, remote) = (file.to_str().unwrap(), format!("/alice/of-{mib}"));
-    // What each node has, the most first.
+    // Chunks per node, in descending order.
     let chunks_stored = || -> Vec<u64> {
         let status = cluster.status("alice").unwrap();
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -179,7 +177,7 @@ fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
         Ok((on_two || child.try_wait()?.is_some()).then_some(()))
     })
     .unwrap();
-    // Who was done already cannot be killed.
+    // It may have finished already.
     let _ = child.kill();
     let killed = !child.wait().unwrap().success();
     let report = cluster.coffer("alice", &["put", file, &remote, "--json"]).unwrap();
@@ -190,8 +188,8 @@ fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
     cluster.coffer("alice", &["get", &remote, back.to_str().unwrap()]).unwrap();
     assert!(fs::read(&back).unwrap() == content);
     fs::remove_file(&back).unwrap();
-    // A put that nobody could kill, or only when all was done, is followed by another one, which makes a second version.
-    // One that was killed right after its commit had left nothing to do, and any other one had left the rest.
+    // If the first put completed, the second creates version 2. If it was killed just after its commit, nothing is left
+    // to send. Otherwise the second put resumes it.
     let goes_on = killed && version == 1 && sent + skipped > 0;
     if version == 2 || goes_on {
         assert_eq!(sent + skipped, u64::from(mib), "{report}");
@@ -204,12 +202,11 @@ fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
     goes_on
 }
 
-/// Who stops hands over to the first of the others, by their ids, that has all of the log. On a busy machine that may be
-/// another one at times.
+/// A stopping leader hands over to the up-to-date member with the lowest ID. On a busy machine that can vary, so allow
+/// many attempts.
 const ELECTIONS_MAX: usize = 30;
 
-/// Has this member, the first by its id, lead, or one of the others: who leads and is not wanted to is stopped, and
-/// started again.
+/// Restarts the leader until `member`, which has the lowest ID, is the leader or is not, as `leads` says.
 pub(crate) fn lead(
     cluster: &Cluster,
     member: &str,
@@ -225,21 +222,21 @@ pub(crate) fn lead(
         cluster.start_process_in(&leader, Build::This, &settings(&leader)).unwrap();
         cluster.wait_until_whole("alice").unwrap();
     }
-    panic!("after {ELECTIONS_MAX} elections it is still another one's turn");
+    panic!("after {ELECTIONS_MAX} elections the wrong member still leads");
 }
 
-/// Takes a member's volume away while people write, and gives it back: the member says what failed and ends,
-/// nobody's call fails, and afterwards it counts again.
+/// Fails a member's disk under load. The member logs the error and exits, no client call fails, and it rejoins once the
+/// disk works.
 fn a_members_volume_fails(how: Failure, leads: bool, says: &str) {
     let machine = Machine::new().unwrap();
     machine.fail(None).unwrap();
     let mut cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    // The folder's true name: that is what the system knows the open files by.
+    // Open files are matched by their canonical path.
     let folder = |name: &str| cluster.cluster_dir().canonicalize().unwrap().join(name).join("data");
     let members = cluster.members().unwrap();
     let [ill, other, ..] = members.as_slice() else { panic!("{members:?}") };
-    // Only one of them is on the machine that fails.
+    // Only one member has the faulty disk.
     let settings = |name: &str| match name == ill {
         true => machine.volume(&folder(name)),
         false => Settings::new(),
@@ -259,7 +256,7 @@ fn a_members_volume_fails(how: Failure, leads: bool, says: &str) {
         let told = last.iter().any(|line| line.contains("poisoned") && line.contains(says));
         assert!(told, "it does not say what failed: {last:#?}");
         progress(acknowledged, 16);
-        // With nothing mended it does not come back, and harms nobody by trying.
+        // While the fault lasts, a restart fails without affecting clients.
         cluster.start_process_in(ill, Build::This, &settings(ill)).unwrap();
         assert!(!cluster.wait_process(ill).unwrap().success());
         progress(acknowledged, 8);
@@ -269,7 +266,7 @@ fn a_members_volume_fails(how: Failure, leads: bool, says: &str) {
     machine.fail(None).unwrap();
     cluster.start_process(ill, Build::This).unwrap();
     cluster.wait_until_whole("alice").unwrap();
-    // It has caught up and counts: with another one gone there is a majority only with it.
+    // It has caught up: with another member down, the majority depends on it.
     cluster.kill(other).unwrap();
     let more = with_writers(&cluster, "more", |acknowledged| progress(acknowledged, 8));
     check_all(&cluster, &more);
@@ -278,17 +275,15 @@ fn a_members_volume_fails(how: Failure, leads: bool, says: &str) {
     check_all(&cluster, &files);
 }
 
-/// Goal: a member whose volume is full steps aside, loses nothing, and comes back when there is room. Method: one
-/// that follows gets no more room while people write; it is started again without room, and then with it.
+/// A follower with a full disk exits, loses nothing, and rejoins when there is space.
 /// Proves S49 of docs/semantics.md.
 #[test]
 fn a_member_whose_volume_is_full_steps_aside() {
     a_members_volume_fails(Failure::Full, false, "No space left on device");
 }
 
-/// Goal: a leader whose disk fails a sync acknowledges nothing on the strength of it, and lets others lead.
-/// Method: every sync of the leader's volume fails while people write; all that was acknowledged is there after
-/// everything was killed at once.
+/// A leader whose sync fails does not acknowledge the write, and exits. All acknowledged writes survive a later crash
+/// of the whole cluster.
 /// Proves S49 of docs/semantics.md.
 #[test]
 fn a_leader_whose_sync_fails_steps_aside() {

@@ -1,4 +1,4 @@
-//! Crowds at the doors of real processes: users are served, and no process grows.
+//! Connection floods: users are still served, and memory stays bounded.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,11 +11,11 @@ use tokio::time::timeout;
 
 /// More than one address may have (`connections_per_address_max`).
 const CROWD: usize = 1100;
-/// Connecting faster than the process accepts would only test the queue of the system.
+/// Connections per batch. Connecting faster than the process accepts would only test the kernel's backlog.
 const AT_ONCE: usize = 50;
 const LONG: Duration = Duration::from_secs(30);
 
-/// Connections from an address of their own that say nothing.
+/// Opens idle connections from one source address.
 async fn silent(to: SocketAddr, from: Ipv4Addr) -> Vec<TcpStream> {
     let mut streams = Vec::with_capacity(CROWD);
     while streams.len() < CROWD {
@@ -32,9 +32,7 @@ async fn silent(to: SocketAddr, from: Ipv4Addr) -> Vec<TcpStream> {
     streams
 }
 
-/// Goal: who holds all the connections one address may have, at every process, keeps no user from
-/// anything. Method: silent crowds at the gateway, the members and the nodes; a user registers, puts and
-/// gets meanwhile.
+/// One address holds its maximum of idle connections at every server, while a user registers, puts and gets.
 #[test]
 fn crowds_at_every_door_keep_no_user_out() {
     let cluster = Cluster::start().unwrap();
@@ -63,7 +61,7 @@ fn crowds_at_every_door_keep_no_user_out() {
     assert!(fs::read(&copy).unwrap() == fs::read(&file).unwrap());
     for (name, before) in names.iter().zip(before) {
         let grown = cluster.peak_memory(name).unwrap() - before;
-        // What a user's own calls take is in it.
+        // The bound includes the memory for the user's own calls.
         assert!(grown < 256 << 20, "{name} has grown by {grown} bytes");
     }
     drop(crowds);

@@ -1,5 +1,5 @@
-//! Chunks go straight to the storage nodes where a client reaches them, and through the gateway where it
-//! does not, at the start and in the middle.
+//! Chunk routing: directly to reachable storage nodes, with fallback to the gateway at the start of a transfer or
+//! during it.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -17,7 +17,7 @@ fn founded(cluster: &Cluster) -> Value {
     serde_json::from_slice(&text).unwrap()
 }
 
-/// A number that a process shows among its metrics; none where it shows no such line.
+/// A process's metric, if it exports one with this name.
 fn metric(cluster: &Cluster, process: &str, name: &str) -> Option<u64> {
     let founded = founded(cluster);
     let processes = founded["processes"].as_array().unwrap();
@@ -30,7 +30,7 @@ fn metric(cluster: &Cluster, process: &str, name: &str) -> Option<u64> {
     Some(line.trim().parse::<f64>().unwrap() as u64)
 }
 
-/// Chunk calls that came to the gateway, refused ones included.
+/// Chunk calls that the gateway received, including rejected ones.
 fn gateway_calls(cluster: &Cluster) -> u64 {
     let of = |method: &str| {
         let name = format!(
@@ -46,7 +46,7 @@ fn bytes_of_clients(cluster: &Cluster, what: &str) -> u64 {
     NODES.iter().filter_map(|node| metric(cluster, node, &name)).sum()
 }
 
-/// Runs a command, and gives by which ways its chunks went.
+/// Runs a command, and returns its route statistics.
 fn ways(cluster: &Cluster, args: &[&str]) -> Value {
     let args = [&["--verbose", "--json"], args].concat();
     let output = cluster.run("alice", &args).unwrap();
@@ -62,8 +62,7 @@ fn calls(ways: &Value, which: &str) -> u64 {
 
 /// Proves S68 of docs/semantics.md.
 ///
-/// Goal: chunks go to the nodes by themselves, the gateway carries none; where nodes are out of reach everything
-/// goes on through it, without an error. Method: what the processes count, and every byte compared.
+/// Checks the direct, automatic and gateway routes against the servers' metrics.
 #[test]
 fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
     let cluster = Cluster::start().unwrap();
@@ -74,13 +73,13 @@ fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
         Ok((status["path"]["reached_nodes"] == 3).then_some(()))
     })
     .unwrap();
-    // More than is under way at a time: what comes later knows which nodes are within reach.
+    // More than the in-flight window, so that later chunks are sent after the nodes have been probed.
     let content = noise(1, 40 * MIB + 77);
     let (file, back) = (work.join("file"), work.join("back"));
     std::fs::write(&file, &content).unwrap();
     let (file, back) = (file.to_str().unwrap(), back.to_str().unwrap());
 
-    // Only straight to them: no chunk call comes to the gateway.
+    // Direct only: the gateway receives no chunk call.
     let put = ways(&cluster, &["--path", "direct", "put", file, "/alice/direct"]);
     let get = ways(&cluster, &["--path", "direct", "get", "-f", "/alice/direct", back]);
     assert_eq!(std::fs::read(back).unwrap(), content);
@@ -88,13 +87,13 @@ fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
     assert_eq!((calls(&put, "gateway"), calls(&get, "gateway")), (0, 0));
     assert_eq!(gateway_calls(&cluster), 0);
     let (put, get) = (bytes_of_clients(&cluster, "put"), bytes_of_clients(&cluster, "get"));
-    // The third copy is the client's only where that node keeps up.
+    // The client sends the third replica only if that node keeps up.
     assert!(put >= 2 * content.len() as u64, "each chunk goes to two nodes at least: {put}");
     assert!(get >= content.len() as u64, "{get}");
     cluster.wait_until_whole("alice").unwrap();
 
-    // By itself a client finds the way, but does not wait for it for long.
-    wait_for("a get by the direct way", || {
+    // The automatic route finds the nodes, but does not wait long for them.
+    wait_for("a get by the direct route", || {
         let ways = ways(&cluster, &["get", "-f", "/alice/direct", back]);
         assert_eq!(std::fs::read(back)?, content);
         Ok((calls(&ways, "direct") > 0).then_some(()))
@@ -111,8 +110,7 @@ fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
 
 /// Proves S68 of docs/semantics.md.
 ///
-/// Goal: the direct way is cut in the middle of a put, and in the middle of a get, and nobody notices. Method:
-/// nodes are started again without the door of clients while a client that uses it is held.
+/// The nodes restart without their client port during a put, which continues through the gateway.
 #[test]
 fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
     let cluster = Cluster::start().unwrap();
@@ -121,7 +119,7 @@ fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
     let back = work.join("back");
     let back = back.to_str().unwrap();
 
-    // Standard input comes when the test gives it, so the put is under way for as long as it likes.
+    // The test controls standard input, so the put stays in flight as long as needed.
     let args = ["--verbose", "--json", "put", "-", "/alice/cut"];
     let mut put = cluster.spawn_fed("alice", &args).unwrap();
     let mut input = put.stdin.take().unwrap();
@@ -159,7 +157,7 @@ fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
     assert!(calls(&ways_of_put, "direct") > 0 && calls(&ways_of_put, "gateway") > 0, "{told}");
     assert!(gateway_calls(&cluster) > before);
 
-    // Whoever comes now finds no direct way, and reads the same bytes.
+    // A new client finds no direct route, and reads the same bytes.
     let got = ways(&cluster, &["get", "-f", "/alice/cut", back]);
     assert_eq!(calls(&got, "direct"), 0, "{got}");
     assert_eq!(std::fs::read(back).unwrap(), content);
@@ -167,7 +165,7 @@ fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
     assert_eq!(status["path"]["taken"], "gateway");
 }
 
-/// Ends a node and starts it again from a configuration without `clients`.
+/// Restarts a node without its `[clients]` section.
 fn shut_for_clients(cluster: &Cluster, node: &str) {
     let path = cluster.cluster_dir().join(node).join("config.toml");
     let text = std::fs::read_to_string(&path).unwrap();
@@ -180,8 +178,7 @@ fn shut_for_clients(cluster: &Cluster, node: &str) {
 
 /// Proves S68 of docs/semantics.md.
 ///
-/// Goal: a node that stops answering holds up a get for a bounded time, and it ends well. Method: one of three
-/// is stopped while a client that has found all of them reads.
+/// A download completes although one of the three nodes is stopped during it.
 #[test]
 fn unresponsive_node_causes_no_error() {
     let cluster = Cluster::start().unwrap();
@@ -193,7 +190,7 @@ fn unresponsive_node_causes_no_error() {
     cluster.coffer("alice", &["put", file.to_str().unwrap(), "/alice/file"]).unwrap();
     cluster.wait_until_whole("alice").unwrap();
 
-    // `cat` gives what it has as far as somebody takes it.
+    // `cat` blocks until its output is read, so the download is still in flight.
     let mut command = cluster.command("alice", &["cat", "/alice/file"]).unwrap();
     let mut cat = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let mut output = BufReader::new(cat.stdout.take().unwrap());
@@ -209,8 +206,7 @@ fn unresponsive_node_causes_no_error() {
 
 /// Proves S54 of docs/semantics.md.
 ///
-/// Goal: a session that was closed is refused by the nodes within seconds, with tickets that are good for
-/// longer. Method: a put of a session that goes on after another process has closed it.
+/// After a logout, the nodes reject a running put within seconds, although its tickets are still valid.
 #[test]
 fn a_closed_session_is_refused_by_the_nodes() {
     let cluster = Cluster::start().unwrap();
@@ -226,7 +222,7 @@ fn a_closed_session_is_refused_by_the_nodes() {
     cluster.coffer("alice", &["logout"]).unwrap();
     let mut sent = 0;
     wait_for("a node to refuse the closed session", || {
-        // A pipe that nobody reads any more is an answer, too.
+        // A broken pipe means that the put has already failed.
         let block = noise(100 + sent, MIB);
         sent += 1;
         let _ = input.write_all(&block);

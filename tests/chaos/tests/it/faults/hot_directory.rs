@@ -1,4 +1,4 @@
-//! Two clients and 64 writers in one directory: nothing is lost, and nobody sees half a rename.
+//! Contention in one directory: with two clients and 64 writers, no update is lost and renames are atomic.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -33,8 +33,8 @@ async fn names(session: &Session) -> BTreeSet<String> {
     names
 }
 
-/// What one writer does: its token goes back and forth between two names, it writes a file of its
-/// own again and again, makes one that it deletes, and writes the file all share.
+/// In each round, a writer renames its token file, overwrites its own file, creates and deletes a temporary file, and
+/// overwrites the shared file.
 async fn write(session: Session, writer: usize) -> Vec<u64> {
     let mut shared_versions = Vec::new();
     let (a, b) = (format!("/alice/hot/token-{writer}-a"), format!("/alice/hot/token-{writer}-b"));
@@ -95,7 +95,7 @@ fn two_clients_with_64_writers_lose_nothing_and_see_no_half_rename() {
         done.store(true, Ordering::Relaxed);
         assert!(watcher.await.unwrap() > 0);
 
-        // Every write of the shared file is a version of its own, and all are there.
+        // Every write of the shared file has its own version.
         let expected: BTreeSet<u64> = (1..=(WRITERS * ROUNDS) as u64).collect();
         assert_eq!(shared_versions, expected);
         let versions = sessions[1].versions(&path("/alice/hot/shared")).await.unwrap();
@@ -118,9 +118,8 @@ fn two_clients_with_64_writers_lose_nothing_and_see_no_half_rename() {
     });
 }
 
-/// Goal: a directory of very many entries is listed in pages, each entry on one of them, while others create
-/// and delete in it. Method: the measurement of this does it with a cluster of its own, and fails where an
-/// entry is on no page or on two; here with fewer entries.
+/// Runs `coffer bench listing`, which fails if an entry is missed or repeated while others create and delete in the
+/// directory.
 ///
 /// Proves S9 of docs/semantics.md.
 #[test]

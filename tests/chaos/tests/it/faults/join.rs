@@ -1,4 +1,4 @@
-//! Lost volumes are replaced by the standing policy, while people work and nobody administers.
+//! Automatic replacement of lost volumes under load, by the signed join policy.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use tokio::runtime::Runtime;
 
 use crate::faults::moving::{Worked, Worker, content_of, get, is_proven, operate, path};
 
-/// How long a volume has to be silent in these tests.
+/// How long a server must be unreachable before it is replaced.
 const SILENT: &str = "5s";
 
-/// A cluster with a policy, whose processes are started again when they die.
+/// A cluster with a join policy, whose processes restart automatically.
 fn with_policy() -> Cluster {
     let cluster = Cluster::start_set(1, &[("COFFER_STORAGE__REPORT_EVERY", "500ms")]).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -26,13 +26,13 @@ fn with_policy() -> Cluster {
     cluster
 }
 
-/// What is left of a process whose volume was taken away.
+/// A volume that was taken from its process, with its ID.
 struct Old {
     folder: PathBuf,
     id: String,
 }
 
-/// Takes the volume of a process away while it runs, and ends it. Stopped, it does not notice.
+/// Stops a process, moves its volume away and kills it.
 fn lose(cluster: &Cluster, name: &str) -> Old {
     let id = id_of(cluster, name);
     let (there, folder) =
@@ -57,19 +57,19 @@ fn id_of(cluster: &Cluster, name: &str) -> String {
     process["id"].as_str().unwrap().to_owned()
 }
 
-/// A server that `coffer dev` knows nothing of. It ends with the test.
+/// A server outside the control of `coffer dev`, killed on drop.
 struct Stray(Child);
 
 impl Stray {
-    /// Starts one in a folder like those of `coffer dev`, at other ports and with a join token.
+    /// Starts it from a copy of a server's directory, on other ports and with a join token.
     fn start(cluster: &Cluster, role: &str, folder: &Path, token: &Path) -> Self {
         let name = folder.file_name().unwrap().to_str().unwrap();
         let text = fs::read_to_string(folder.join("config.toml")).unwrap();
         let there = cluster.cluster_dir().join(name);
-        // It names what is beside its own folder.
+        // Make the relative paths absolute.
         let text = text.replace("\"../", &format!("\"{}/", cluster.cluster_dir().display()));
         let text = text.replace(there.to_str().unwrap(), folder.to_str().unwrap());
-        // Clients are let in at the port of the one that runs.
+        // Drop `[clients]`, whose port the running server uses.
         let text = match text.split_once("[clients]") {
             Some((head, rest)) => format!("{head}[tls]{}", rest.split_once("[tls]").unwrap().1),
             None => text,
@@ -95,13 +95,13 @@ impl Stray {
 
 impl Drop for Stray {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The events in the members' audit logs that tell of a refusal for this reason to this process.
+/// The members' audit events that reject process `id` for this reason.
 fn refused(cluster: &Cluster, reason: &str, id: &str) -> Vec<Value> {
     let members = (1..=3).map(|number| format!("metadata-{number}"));
     let logs = members.map(|name| cluster.cluster_dir().join(name).join("audit.jsonl"));
@@ -116,7 +116,7 @@ fn refused(cluster: &Cluster, reason: &str, id: &str) -> Vec<Value> {
         .collect()
 }
 
-/// The policy's join token, and one that no policy knows.
+/// The policy's join token, and an invalid one.
 fn tokens(cluster: &Cluster) -> (PathBuf, PathBuf) {
     let other = cluster.work_dir().unwrap().join("other-token");
     let token = coffer_join::token::JoinToken::random().unwrap();
@@ -124,7 +124,7 @@ fn tokens(cluster: &Cluster) -> (PathBuf, PathBuf) {
     (cluster.cluster_dir().join("secret/join-token"), other)
 }
 
-/// A new volume with a certificate, and everything else as a process of the cluster has it.
+/// Prepares a new volume, a certificate and a copy of the configuration of `like`.
 fn newcomer(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, String) {
     let folder = cluster.work_dir().unwrap().join("newcomer").join(like);
     fs::create_dir_all(&folder).unwrap();
@@ -151,7 +151,7 @@ struct Scene {
 impl Scene {
     fn set() -> Self {
         let cluster = with_policy();
-        // Replacements came with this version, and all members have to be there for it to come into force.
+        // Replacement needs this core version, which is activated only while all members are up.
         wait_for("the version of the state machine that has replacements", || {
             let version = cluster.status("alice")?["core_version"].as_u64();
             Ok((version >= Some(u64::from(CORE_VERSION_REPLACEMENT))).then_some(()))
@@ -171,7 +171,7 @@ impl Scene {
         self.runtime.block_on(self.watcher.status()).unwrap()
     }
 
-    /// Ends the work: nothing failed, and all of it reads back.
+    /// Stops the workload, and checks that nothing failed and all data reads back.
     fn check(self) {
         let Self { cluster, runtime, worker, .. } = self;
         let Worked { failures, content } = runtime.block_on(worker.stop());
@@ -189,16 +189,15 @@ impl Scene {
 /// Proves S42 of docs/semantics.md.
 /// Proves S43 of docs/semantics.md.
 ///
-/// Goal: a storage node that comes back without its volume has its place and share again, and no
-/// administrator did anything. Method: the volume is taken away under load; `coffer dev` starts the process
-/// again on a new one. Then the old one is brought back, and somebody tries with a token of their own.
+/// A storage node that restarts on an empty volume takes over its predecessor's partitions without an administrator.
+/// The old volume, and a server with a wrong token, are rejected.
 #[test]
 fn a_lost_node_is_replaced_under_load() {
     let scene = Scene::set();
     let cluster = &scene.cluster;
     let (token, other) = tokens(cluster);
 
-    // Whoever does not have the token does not get in, however long the others are silent.
+    // A server with a wrong token is never admitted.
     let (folder, id) = newcomer(cluster, "storage", "storage-2");
     let stranger = Stray::start(cluster, "storage", &folder, &other);
     wait_for("the stranger to be refused", || {
@@ -234,9 +233,8 @@ fn a_lost_node_is_replaced_under_load() {
 
 /// Proves S41 of docs/semantics.md.
 ///
-/// Goal: a metadata member that led and lost its volume is replaced, gets the state, and counts; its old
-/// volume is of no use. Method: as above, and then another member is stopped, so that there is a majority
-/// only with the new one.
+/// A leader that loses its volume is replaced, and the old volume is rejected. Stopping another member shows that the
+/// new one is part of the quorum.
 #[test]
 fn a_lost_member_that_led_is_replaced_under_load() {
     let scene = Scene::set();
@@ -244,7 +242,7 @@ fn a_lost_member_that_led_is_replaced_under_load() {
     let (token, _) = tokens(cluster);
     let lost = cluster.leader("alice").unwrap();
     let old = lose(cluster, &lost);
-    wait_for("the new member to count", || {
+    wait_for("the new member to become a voter", || {
         let Ok(status) = scene.runtime.block_on(scene.watcher.status()) else { return Ok(None) };
         let members = &status.members;
         let there = members.iter().all(|it| it.reachable && it.voter && it.id != old.id);

@@ -1,4 +1,4 @@
-//! Large files in small memory, and what small changes of them cost.
+//! Large files: bounded server memory, and cheap partial updates.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use coffer_chaos::Cluster;
 
 const MIB: u64 = 1 << 20;
-/// No process may need more, whatever the size of the file.
+/// Memory limit of every process, regardless of the file size.
 const MEMORY_MAX: u64 = 300 * MIB;
 /// Large enough to be far more than any buffer, small enough for every test run; `make big` runs
 /// 8 GiB.
@@ -30,7 +30,7 @@ fn a_large_file_needs_little_memory_and_a_small_change_costs_little() {
     let text = path.to_str().unwrap();
     cluster.coffer("alice", &["put", text, "/alice/file"]).unwrap();
 
-    // 4 KiB in the middle cost their slot and its path.
+    // Overwriting 4 KiB sends one chunk and its path in the manifest.
     let (patch, tail) = (work.join("patch"), work.join("tail"));
     fs::write(&patch, [0xA5; 4096]).unwrap();
     fs::write(&tail, vec![0x5A; MIB as usize]).unwrap();
@@ -52,7 +52,7 @@ fn a_large_file_needs_little_memory_and_a_small_change_costs_little() {
     assert_eq!(report["chunks_sent"], 1, "{report}");
     assert!(report["slot_bytes_sent"].as_u64().unwrap() < 4096, "{report}");
 
-    // 1 MiB at the end likewise.
+    // Appending 1 MiB is similarly cheap.
     let report = cluster
         .coffer("alice", &["put", "--append", tail.to_str().unwrap(), "/alice/file", "--json"])
         .unwrap();

@@ -1,5 +1,4 @@
-//! Many clients at a few files while processes are killed and stopped: what they saw must be what one
-//! store, doing one thing after the other, can have answered.
+//! Linearisability of concurrent reads and writes on a few files, while processes are killed and paused.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -19,7 +18,7 @@ const CLIENTS: usize = 8;
 const REGISTERS: usize = 3;
 const OPERATIONS: usize = 80;
 
-/// `COFFER_CHAOS_SEED` has clients and faults do something else; how the processes interleave is theirs.
+/// `COFFER_CHAOS_SEED` selects the operations and faults. The interleaving of processes is not deterministic.
 fn seed() -> u64 {
     std::env::var("COFFER_CHAOS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1)
 }
@@ -29,7 +28,7 @@ fn path(register: usize) -> RemotePath {
 }
 
 async fn write(session: &Session, register: usize, value: u64) -> Result<u64, ClientError> {
-    // Larger than what travels with the op, so that storage nodes have a part in it.
+    // Too large to be inline, so that storage nodes are involved.
     let mut content = vec![b'.'; 6000];
     content[..8].copy_from_slice(&value.to_le_bytes());
     let source = Box::new(std::io::Cursor::new(content));
@@ -49,7 +48,7 @@ async fn read(
     Ok((u64::from_le_bytes(first[..8].try_into().unwrap()), version))
 }
 
-/// What one client does, with the clock all share.
+/// Runs one client's random operations, timed by the shared clock.
 async fn client(
     session: Session,
     number: usize,
@@ -86,7 +85,7 @@ async fn client(
     done
 }
 
-/// Kills and stops processes, one at a time, until told to end. What died is started again.
+/// Kills or pauses one process at a time until `done`. Returns the number of faults.
 fn disturb(cluster: &Cluster, seed: u64, done: &AtomicBool) -> usize {
     let mut numbers = Numbers::of(!seed);
     let victims = ["metadata-1", "metadata-2", "metadata-3", "storage-1", "storage-2", "storage-3"];
@@ -106,7 +105,7 @@ fn disturb(cluster: &Cluster, seed: u64, done: &AtomicBool) -> usize {
             let _ = cluster.signal(victim, Signal::CONT);
         }
         disturbed += 1;
-        // Time to come back, so that there is one fault at a time.
+        // Allow recovery, so that faults do not overlap.
         thread::sleep(pause + Duration::from_secs(2));
     }
     disturbed
@@ -156,7 +155,7 @@ fn what_clients_see_under_faults_is_linearizable() {
         disturbing.join().unwrap()
     });
 
-    // What is there at the end, read by somebody who has seen nothing yet.
+    // Read the final state with a fresh client.
     let last: BTreeMap<usize, BTreeMap<u64, u64>> = runtime.block_on(async {
         let session = cluster.log_in("alice", "last").await.unwrap();
         let mut last = BTreeMap::new();
@@ -176,7 +175,7 @@ fn what_clients_see_under_faults_is_linearizable() {
         eprintln!("{violation}");
     }
     assert!(violations.is_empty(), "{} violations, COFFER_CHAOS_SEED={seed}", violations.len());
-    // One fault at a time is to cost nobody an operation.
+    // A single fault must not fail any operation.
     let unknown = operations.iter().filter(|operation| operation.ended.is_none()).count();
     let expected = CLIENTS * OPERATIONS + REGISTERS;
     assert_eq!((operations.len(), unknown), (expected, 0), "COFFER_CHAOS_SEED={seed}");

@@ -1,9 +1,8 @@
-//! The fault matrix: every fault, met by every role that it can meet, alone and in pairs, under the same work and before
-//! the same judge.
+//! The fault matrix: every fault on every applicable role, alone and in pairs, with one workload and one oracle.
 //!
-//! A [`Shot`] is a fault and a role; a run is a list of steps, each of one shot or of two at once. Between steps all is
-//! green again. What a seed decides is which shots there are, whom they meet, for how long, which bytes are damaged and
-//! what clients ask for; how the processes interleave is theirs. `docs/reliability.md` has the table.
+//! A [`Shot`] is a fault and a role. A run is a list of steps, each with one or two of them, and the cluster recovers
+//! between steps. The seed selects the faults, their targets and durations, the damaged bytes and the client
+//! operations, but not the interleaving of processes. `docs/reliability.md` has the table.
 
 #![allow(clippy::print_stdout)]
 
@@ -35,16 +34,14 @@ mod work;
 /// Operations that succeed before the first fault, and after each.
 const BEFORE: u64 = 30;
 const BETWEEN: u64 = 10;
-/// Everything that clients are asked for is done within this time while one process is ill, on a machine that has other
-/// things to do as well.
+/// Deadline for all required operations while one process is faulty, allowing for a busy machine.
 const DONE_WITHIN: Duration = Duration::from_secs(90);
-/// How often somebody looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Scrub intervals. Each pass reads every chunk, so only runs that damage files scrub often.
 const SCRUB_OFTEN: &str = "2s";
 const SCRUB_RARELY: &str = "20s";
 
-/// Plays a run and judges it.
+/// Executes one run and checks it with the oracle.
 fn play(stage: &mut Stage, seed: u64, steps: &[Vec<Shot>]) -> Result<()> {
     let began = Instant::now();
     let mut numbers = Numbers::of(seed);
@@ -94,7 +91,7 @@ fn play(stage: &mut Stage, seed: u64, steps: &[Vec<Shot>]) -> Result<()> {
 
 fn progress(ledger: &Ledger, more: u64) -> Result<()> {
     let wanted = ledger.done.load(Ordering::Relaxed) + more;
-    wait_for("clients to go on", || {
+    wait_for("clients to make progress", || {
         Ok((ledger.done.load(Ordering::Relaxed) >= wanted).then_some(()))
     })
 }
@@ -113,7 +110,7 @@ fn work_through(
             let name = shot.role.choose(stage, &taken, numbers)?;
             chosen.extend(name.map(|name| (*shot, name)));
         }
-        ensure!(!chosen.is_empty(), "nobody is met by {shots:?}");
+        ensure!(!chosen.is_empty(), "no process matches {shots:?}");
         let others_go_on = chosen.len() == 1 && chosen[0].0.leaves_others_at_work();
         let mut active = Vec::new();
         for (shot, name) in chosen {
@@ -121,7 +118,7 @@ fn work_through(
         }
         let began = ledger.now();
         ledger.ask_for_everything(numbers);
-        // This is how long the fault lasts at least.
+        // The minimum duration of the fault.
         std::thread::sleep(length(numbers));
         if others_go_on {
             everything_is_done(ledger, began).with_context(|| format!("{shots:?}"))?;
@@ -136,13 +133,13 @@ fn work_through(
     Ok(())
 }
 
-/// Waits until clients have done all that they were asked for. Nothing that began after the fault may fail.
+/// Waits until the clients have completed all required operations. None that began after the fault may fail.
 fn everything_is_done(ledger: &Ledger, began: u64) -> Result<()> {
     let since = Instant::now();
     loop {
         let failed = ledger.failed().into_iter().find(|it| it.began >= began && !it.is_conflict());
         if let Some(failed) = failed {
-            bail!("one process is ill, and this fails: {failed:?}");
+            bail!("an operation failed with one faulty process: {failed:?}");
         }
         let left = ledger.left();
         if left.is_empty() {
@@ -150,13 +147,13 @@ fn everything_is_done(ledger: &Ledger, began: u64) -> Result<()> {
         }
         ensure!(
             since.elapsed() < DONE_WITHIN,
-            "one process is ill, and nobody gets on with {left:?}"
+            "with one faulty process, these operations are stuck: {left:?}"
         );
         std::thread::sleep(LOOK_EVERY);
     }
 }
 
-/// Plays steps on a stage of their own; a failure says how to play it again.
+/// Runs the steps on a new cluster.
 fn play_all(seed: u64, scrub_every: &str, steps: &[Vec<Shot>]) {
     let mut stage = Stage::found(scrub_every).unwrap();
     println!("seed {seed}");
@@ -167,7 +164,7 @@ fn one_by_one(shots: &[(Fault, Role)]) -> Vec<Vec<Shot>> {
     shots.iter().map(|(fault, role)| vec![Shot { fault: *fault, role: *role }]).collect()
 }
 
-/// What a run of the soak does: one shot, or two.
+/// The steps of a soak run for this seed: one fault, or a pair.
 fn drawn(seed: u64) -> Vec<Vec<Shot>> {
     let mut numbers = Numbers::of(!seed);
     let all = Shot::all();
@@ -178,8 +175,7 @@ fn drawn(seed: u64) -> Vec<Vec<Shot>> {
     vec![if is_pair { vec![first, second] } else { vec![first] }]
 }
 
-/// Goal: processes that die, hang, or cannot be reached cost nobody anything that was acknowledged. Method: each
-/// of these faults in turn under load.
+/// Killed, paused and partitioned processes lose no acknowledged write.
 #[test]
 fn what_stops_or_is_cut_off_loses_nothing() {
     play_all(
@@ -196,8 +192,7 @@ fn what_stops_or_is_cut_off_loses_nothing() {
     );
 }
 
-/// Goal: a disk that is full, slow or broken, a wrong clock, and the lack of descriptors or memory. Method: each in
-/// turn under load.
+/// Full, slow and failing disks, clock skew, and exhausted descriptors or memory.
 #[test]
 fn a_machine_that_fails_its_process_loses_nothing() {
     play_all(
@@ -243,7 +238,7 @@ fn damaged_chunk_files_are_refused_or_mended() {
     );
 }
 
-/// So is corruption in a server's other files, which no scrub reads.
+/// Corruption in a server's other files, which are not scrubbed, is rejected or repaired.
 #[test]
 fn other_damaged_files_are_refused_or_mended() {
     play_all(
@@ -262,8 +257,8 @@ fn other_damaged_files_are_refused_or_mended() {
     );
 }
 
-/// Goal: two faults at once, and as many runs as one likes (`scripts/check/soak-processes`). Method: `COFFER_RUNS` seeds from
-/// `COFFER_SEED` on, one run each; without them, three pairs. A seed that fails is told, and the rest goes on.
+/// Runs `COFFER_RUNS` seeds from `COFFER_SEED` (see `scripts/check/soak-processes`), or by default three pairs. A
+/// failing seed is reported, and the others still run.
 #[test]
 fn pairs_of_faults_lose_nothing() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().expect("a number"));

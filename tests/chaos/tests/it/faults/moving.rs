@@ -1,4 +1,4 @@
-//! Servers come and go while people work: nobody's operation fails, and everything is there at the end.
+//! Adding, draining and replacing servers under load, without failed operations or data loss.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -12,16 +12,16 @@ use coffer_client::{PutOptions, Session, Silent};
 use coffer_model::name::RemotePath;
 use coffer_proto::v1::{GetStatusResponse, NodeStatus};
 
-/// Files a worker writes again and again, and reads back.
+/// The number of files that a worker overwrites and reads back.
 const FILES: u64 = 20;
 
-/// Somebody who writes and reads all the time.
+/// A background workload of continuous writes and reads.
 pub(crate) struct Worker {
     stop: Arc<AtomicBool>,
     done: tokio::task::JoinHandle<Worked>,
 }
 
-/// What came of it.
+/// A worker's failures, and the expected content of each file.
 #[derive(Default)]
 pub(crate) struct Worked {
     pub(crate) failures: Vec<String>,
@@ -32,12 +32,12 @@ pub(crate) fn path(file: u64) -> RemotePath {
     format!("/alice/file-{file}").parse().unwrap()
 }
 
-/// Other bytes for each round; more than fits without a chunk.
+/// Distinct content for each round, too large to be inline.
 pub(crate) fn content_of(round: u64) -> Vec<u8> {
     noise(round, 40_000)
 }
 
-/// What a worker does at least, however early it is told to stop.
+/// The minimum number of rounds, even if stopped early.
 const ROUNDS_MIN: u64 = 50;
 
 impl Worker {
@@ -52,7 +52,7 @@ impl Worker {
         let done = tokio::spawn(async move {
             let mut worked = Worked::default();
             let mut round = 0;
-            // A slow machine takes longer, and has worked as much.
+            // A slow machine takes longer, but does the same minimum of work.
             while !stopped.load(Ordering::Relaxed) || round < ROUNDS_MIN {
                 round += 1;
                 let file = round % FILES;
@@ -65,7 +65,7 @@ impl Worker {
                     }
                     Err(error) => worked.failures.push(format!("put in round {round}: {error}")),
                 }
-                // One that was written some time ago.
+                // Read a file from an earlier round.
                 let other = (round * 7) % FILES;
                 if let Some(expected) = worked.content.get(&other) {
                     match session.read_range(&path(other), None, 0, u64::MAX).await {
@@ -95,7 +95,7 @@ pub(crate) fn operate(cluster: &Cluster, args: &[&str]) -> String {
     cluster.coffer("operator", &args).unwrap()
 }
 
-/// Every node of the layout in force has proven its share of it.
+/// Whether every node has proven that it holds its share of the current layout.
 pub(crate) fn is_proven(status: &GetStatusResponse) -> bool {
     let proven = |node: &NodeStatus| node.proven_layout == status.layout_version;
     status.former_layouts == 0 && status.nodes.iter().filter(|node| node.in_layout).all(proven)
@@ -112,7 +112,7 @@ fn storage_nodes_come_and_go_under_load() {
     let status = || runtime.block_on(watcher.status()).unwrap();
     let worker = runtime.block_on(async { Worker::start(session) });
 
-    // One more, then one less.
+    // Add a node, then remove one.
     operate(&cluster, &["node", "add", "--wait"]);
     assert!(is_proven(&status()));
     let refused = cluster.run(
@@ -123,7 +123,7 @@ fn storage_nodes_come_and_go_under_load() {
     assert!(refused.contains("coffer node drain storage-1"), "{refused}");
     operate(&cluster, &["node", "drain", "storage-1", "--wait"]);
     operate(&cluster, &["node", "remove", "storage-1"]);
-    // One is lost for good; its share goes to another.
+    // A node is lost permanently, and its partitions move to a new one.
     cluster.kill("storage-2").unwrap();
     operate(&cluster, &["node", "add", "--no-layout"]);
     operate(&cluster, &["node", "drain", "storage-2", "--wait"]);
@@ -139,7 +139,7 @@ fn storage_nodes_come_and_go_under_load() {
         Ok(status().nodes.iter().all(|node| node.missing_chunks == 0).then_some(()))
     })
     .unwrap();
-    // None of the first two has anything to do with it any more.
+    // All data is readable without the two removed nodes.
     let session = runtime.block_on(cluster.log_in("alice", "reader")).unwrap();
     for (file, expected) in &worked.content {
         let found = runtime.block_on(session.read_range(&path(*file), None, 0, u64::MAX)).unwrap();
@@ -203,7 +203,7 @@ fn a_member_whose_volume_is_lost_is_replaced() {
     std::fs::remove_dir_all(cluster.cluster_dir().join(&lost).join("data")).unwrap();
 
     operate(&cluster, &["member", "replace", &lost]);
-    wait_for("the new member to count", || {
+    wait_for("the new member to become a voter", || {
         let status = cluster.status("alice")?;
         let members = status["members"].as_array().unwrap().clone();
         let there = members.iter().all(|it| it["reachable"] == true && it["voter"] == true);
@@ -211,7 +211,7 @@ fn a_member_whose_volume_is_lost_is_replaced() {
     })
     .unwrap();
     cluster.coffer("alice", &["put", file.to_str().unwrap(), "/alice/two"]).unwrap();
-    // It counts: with another of the first three gone there is a majority only with it.
+    // With another original member down, the majority depends on the new one.
     let processes = cluster.processes().unwrap();
     let others: Vec<&String> = processes.iter().filter(|it| it.starts_with("metadata")).collect();
     assert_eq!(others.len(), 3);
@@ -220,7 +220,7 @@ fn a_member_whose_volume_is_lost_is_replaced() {
     for path in ["/alice/one", "/alice/two", "/alice/three"] {
         assert_eq!(get(&cluster, path), content_of(1), "{path}");
     }
-    // Two of three are lost: nothing is invented.
+    // Without a majority, reads and writes fail.
     cluster.kill(others[1]).unwrap();
     let refused = cluster.run("alice", &["cat", "/alice/one"]).unwrap();
     assert_eq!(refused.status.code(), Some(9), "{}", String::from_utf8_lossy(&refused.stderr));

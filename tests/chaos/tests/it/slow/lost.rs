@@ -1,4 +1,4 @@
-//! Chunks that no storage node has a good copy of any more: who is told, and how the owner finds the files.
+//! Lost chunks: how the loss is reported, and how the owner finds the affected files.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 
-/// The segments of all nodes, with what is in them.
+/// The path and content of every segment on all nodes.
 fn segments(cluster: &Cluster) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
     for node in NODES {
@@ -23,9 +23,8 @@ fn segments(cluster: &Cluster) -> Vec<(PathBuf, Vec<u8>)> {
     found
 }
 
-/// Goal: where all copies of a chunk are damaged, `status` says that it is lost, `check` names the file to its owner and nothing
-/// else, without writing anything, and an administrator learns whose it is. Method: what the nodes have written for one of two
-/// files is overwritten on all three.
+/// All replicas of one file's chunk are corrupted. `status` reports the loss, `check` names only that file, and the
+/// audit log names its owner.
 #[test]
 fn lost_chunks_are_told_and_lead_to_their_file() {
     let settings = [("COFFER_STORAGE__REPORT_EVERY", "200ms")];
@@ -51,7 +50,7 @@ fn lost_chunks_are_told_and_lead_to_their_file() {
         let former = former.map_or(&[][..], |(_, bytes)| bytes);
         let is_new = |at: &usize| former.get(*at) != now.get(*at);
         let written: Vec<usize> = (0..now.len()).filter(is_new).collect();
-        // The middle of what was written is content, whatever stands around it.
+        // The middle of the new bytes is chunk data, not a record header.
         let Some(middle) = written.get(written.len() / 2) else { continue };
         let file = fs::File::options().write(true).open(&path).unwrap();
         file.write_all_at(&[0; 64], *middle as u64).unwrap();
@@ -66,7 +65,7 @@ fn lost_chunks_are_told_and_lead_to_their_file() {
     assert_eq!(told["damaged"][0]["path"], "/alice/bad", "{told}");
     assert!(told["damaged"][0]["reason"].as_str().unwrap().contains("chunk "), "{told}");
 
-    let page = wait_for("the loss to be told", || {
+    let page = wait_for("the loss to be reported", || {
         let page = cluster.coffer("alice", &["status"])?;
         Ok(page.contains("1 chunks are lost").then_some(page))
     })
@@ -74,7 +73,7 @@ fn lost_chunks_are_told_and_lead_to_their_file() {
     assert!(page.contains("coffer check PATH") && !page.contains("automatic"), "{page}");
     let log = |args: &[&str]| {
         let args = [&["audit", "log", "--action", "lose_chunk", "--json"], args].concat();
-        wait_for("the loss to be written down", || {
+        wait_for("the loss to be audited", || {
             let lines: Value = serde_json::from_str(&cluster.coffer("alice", &args)?)?;
             Ok(lines.as_array().and_then(|lines| lines.first().cloned()))
         })

@@ -1,4 +1,4 @@
-//! What somebody who runs a cluster looks at.
+//! Operator diagnostics: `status`, `doctor` and the listing commands.
 
 use coffer_chaos::{Cluster, wait_for};
 use serde_json::Value;
@@ -13,7 +13,7 @@ fn check<'a>(told: &'a Value, name: &str) -> &'a Value {
 fn a_lost_node_is_seen_and_named() {
     let cluster = Cluster::start().unwrap();
     let coffer = |args: &[&str]| cluster.coffer("alice", args).unwrap();
-    // Nobody has to be logged in to look.
+    // `doctor` needs no login.
     let well = coffer(&["doctor"]);
     assert!(well.contains("no problems found"), "{well}");
     coffer(&["register", "alice"]);
@@ -56,7 +56,7 @@ fn a_lost_node_is_seen_and_named() {
     let (first, rest) = page.split_once('\n').unwrap();
     assert!(first.starts_with("1 problem") && rest.starts_with("! storage node "), "{page}");
 
-    // Without a cluster the first cause is named, and what depends on it is left out.
+    // If the cluster is unreachable, the root cause is reported and dependent checks are skipped.
     let lost = cluster.run("bob", &["doctor", "--json", "--server", "127.0.0.1:9"]).unwrap();
     let told: Value = serde_json::from_slice(&lost.stdout).unwrap();
     assert_eq!(lost.status.code(), Some(15), "{told}");

@@ -1,4 +1,4 @@
-//! People's machines: how they find a cluster and each other, whom they serve, and who is there.
+//! Peers: discovery, presence, and authorisation of peer-to-peer transfers.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -33,10 +33,10 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::encrypted::{channel, with_proof};
 
 const MIB: usize = 1 << 20;
-/// What docs/peers.md promises of a machine with a new address.
+/// The time within which docs/peers.md guarantees that a new address is known.
 const MOVED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A process, mostly `coffer peer`, until it is dropped.
+/// A child process, usually `coffer peer`, that is killed on drop.
 struct Peer(Child);
 
 impl Peer {
@@ -64,7 +64,7 @@ impl Drop for Peer {
     }
 }
 
-/// How many bytes came from people's machines, as a command says with `--verbose --json`.
+/// Runs a command with `--verbose --json`, and returns the bytes that it got from peers.
 fn from_peers(mut command: Command) -> u64 {
     let output = command.stdin(Stdio::null()).output().unwrap();
     let told = String::from_utf8(output.stderr).unwrap();
@@ -79,8 +79,8 @@ fn users(peers: &str) -> Vec<String> {
     peers.iter().map(|peer| peer["user"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Goal: a machine gives a file to who may read it, and stops when they may not any more; who is killed is soon gone. Method: a
-/// slow reader, so that most of the file is still to come when he is taken off the list.
+/// A peer serves a file to an authorised reader, and stops a rate-limited download when access is revoked. A killed
+/// peer soon leaves the list.
 #[test]
 fn peer_serves_only_authorised_readers() {
     let cluster = Cluster::start().unwrap();
@@ -117,12 +117,12 @@ fn peer_serves_only_authorised_readers() {
     let mut said = BufReader::new(get.stderr.take().unwrap()).lines().map(Result::unwrap);
     let progress = said.find(|line| line.starts_with("get: ")).unwrap();
     assert!(progress.contains("MiB from peers"), "{progress}");
-    // Tickets of somebody who had access for less than 10 seconds run out by themselves (S54).
+    // The tickets of a user who had access for less than 10 seconds are left to expire (S54).
     wait_for("the access to be old enough", || Ok((shared.elapsed().as_secs() > 11).then_some(())))
         .unwrap();
     cluster.coffer("alice", &["unshare", "/alice/d", "bob"]).unwrap();
     let status = wait_for("the transfer to end", || Ok(get.try_wait()?)).unwrap();
-    assert!(!status.success(), "he has got all of it");
+    assert!(!status.success(), "the download must fail after the revocation");
 
     cluster.coffer("alice", &["share", "/alice/d", "bob"]).unwrap();
     drop(alice);
@@ -141,11 +141,11 @@ fn peer_serves_only_authorised_readers() {
     assert!(carols().iter().all(|peer| peer["id"] != before), "a closed session is listed");
 }
 
-/// A machine that keeps the last proof that it is shown, and gives nothing.
+/// A malicious peer that captures the last session proof, and serves nothing.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Option<Call>>>);
 
-/// A proof, and what was asked for with it.
+/// A session proof and its request.
 type Call = (Vec<u8>, pb::GetChunksRequest);
 
 #[tonic::async_trait]
@@ -174,8 +174,7 @@ impl ChunkService for Collector {
     }
 }
 
-/// Goal: a machine can do nothing with the proof that a caller shows it. Method: one that shows it to a gateway and to the
-/// machine of somebody else, who has the file and would serve the caller.
+/// A proof that a peer has captured is rejected by the gateway, and by another peer that has the file.
 #[test]
 fn a_proof_for_one_machine_is_good_for_no_other() {
     let cluster = Cluster::start().unwrap();
@@ -213,7 +212,7 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
             ..Default::default()
         };
         carol.heartbeat(beat.clone()).await.unwrap();
-        // A certificate is good for its own session only.
+        // A peer certificate is valid only for its own session.
         let bob = cluster.log_in("bob", "thief").await.unwrap();
         bob.heartbeat(beat.clone()).await.unwrap_err();
 
@@ -247,7 +246,7 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
     });
 }
 
-/// A channel to the machine that has a file, besides the caller's own.
+/// A channel to another peer that has the file.
 async fn honest_machine(
     session: &coffer_client::Session,
     file: pb::VersionOfFile,
@@ -267,12 +266,12 @@ async fn honest_machine(
     }
 }
 
-/// Somebody on a machine with a network of its own.
+/// A user on a host with its own network namespace.
 struct Person<'a> {
     networks: &'a Networks,
     name: &'a str,
     home: PathBuf,
-    /// In memory, where sessions live.
+    /// On tmpfs, for session files.
     runtime: TempDir,
 }
 
@@ -300,7 +299,7 @@ impl<'a> Person<'a> {
     }
 }
 
-/// A cluster on the machine `server`, until it is dropped.
+/// Starts a cluster on the host `server`, which is killed on drop.
 fn cluster_on_server(networks: &Networks, dir: &Path) -> Peer {
     start_cluster(
         networks.command("server", coffer_binary().unwrap()).unwrap(),
@@ -319,13 +318,12 @@ fn start_cluster(mut dev: Command, listen: &str, dir: &Path) -> Peer {
     dev
 }
 
-/// Goal: whoever joins a network finds the cluster and the others on it without being told where they are, also from a container;
-/// a file comes from the machine of its owner, and through the gateway once that is unreachable. Method: network namespaces.
-/// The storage nodes are out of reach for all but the gateway.
+/// Hosts and containers on one network discover the cluster and each other. A file comes from its owner's peer, or
+/// through the gateway when that is unreachable. Only the gateway can reach the storage nodes.
 #[test]
 fn machines_on_one_network_find_each_other() {
     let mut networks = Networks::of(&["server", "alice", "bob"]).unwrap();
-    // A machine with several interfaces announces on the right ones.
+    // A host with several interfaces must announce on the right ones.
     networks.add_container("alice", "container").unwrap();
     networks.ip("alice", "link add other type veth peer name unused").unwrap();
     networks.ip("alice", "address add 192.168.99.1/24 dev other").unwrap();
@@ -378,7 +376,7 @@ fn machines_on_one_network_find_each_other() {
     })
     .unwrap();
 
-    // The machine gets another address, as in another wireless network. Its connections are silent from then on.
+    // The host's address changes, as on another wireless network, and its connections hang.
     networks.ip("alice", "address del 10.88.0.2/24 dev eth0").unwrap();
     networks.ip("alice", "address add 10.88.0.22/24 dev eth0").unwrap();
     let moved = Instant::now();
@@ -392,7 +390,7 @@ fn machines_on_one_network_find_each_other() {
     let is_announced = || Ok(bob.coffer(&["discover", "--json"]).contains(&id).then_some(()));
     wait_for("an announcement from the new address", is_announced).unwrap();
 
-    // A service starts before its machine has a network.
+    // The peer starts before its host has a network.
     drop(peer);
     networks.ip("alice", "address del 10.88.0.22/24 dev eth0").unwrap();
     let _peer = Peer::start(alice.command(&["peer", "--visible"]));
@@ -400,7 +398,7 @@ fn machines_on_one_network_find_each_other() {
     wait_for("an announcement once there is a network", is_announced).unwrap();
 }
 
-/// Goal: a file is stored and fetched over a line that carries only a part of it within the time limit of a call.
+/// The link is too slow to carry the whole file within one call's timeout.
 #[test]
 fn a_slow_line_carries_whole_files() {
     let networks = Networks::of(&["server", "alice"]).unwrap();

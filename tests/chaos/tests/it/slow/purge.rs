@@ -1,4 +1,4 @@
-//! What is deleted, and what nobody ever finished, gives its room back; what is kept stays.
+//! Space reclamation: purged files and abandoned uploads free their space, and live files stay.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ fn segment_bytes(cluster: &Cluster, node: &str) -> u64 {
     fn sum(dir: &Path) -> u64 {
         let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
         let of = |entry: std::io::Result<std::fs::DirEntry>| {
-            // A segment may be removed while it is looked at.
+            // A segment may be removed concurrently.
             let Ok((entry, Ok(found))) = entry.map(|it| {
                 let found = it.metadata();
                 (it, found)
@@ -62,7 +62,7 @@ fn deleted_files_and_abandoned_puts_give_their_room_back() {
     cluster
         .coffer("alice", &["put", &file("below", &noise(3, 8 * MIB as usize)), "/alice/dir/below"])
         .unwrap();
-    // A put that is killed on its way leaves chunks that no commit names.
+    // A killed put leaves chunks that no commit references.
     let large = file("abandoned", &noise(4, 256 * MIB as usize));
     let mut put = cluster.spawn("alice", &["put", &large, "/alice/abandoned"]).unwrap();
 
@@ -92,12 +92,12 @@ fn deleted_files_and_abandoned_puts_give_their_room_back() {
         Ok((status.deleted_inodes == 0 && status.charged_bytes < 4 * MIB).then_some(()))
     })
     .unwrap();
-    wait_for("the nodes to forget what nothing needs", || {
+    wait_for("garbage collection", || {
         Ok((used(&status()) < Some(4 * MIB)).then_some(()))
     })
     .unwrap();
     let nodes = ["storage-1", "storage-2", "storage-3"];
-    wait_for("the disks to have their room back", || {
+    wait_for("disk space to be reclaimed", || {
         Ok(nodes.iter().all(|node| segment_bytes(&cluster, node) <= 16 * MIB).then_some(()))
     })
     .unwrap();
@@ -111,7 +111,7 @@ fn deleted_files_and_abandoned_puts_give_their_room_back() {
     assert!(status().nodes.iter().all(|node| node.missing_chunks == 0));
 }
 
-/// The interval between comparisons and `keep_purged` keep their defaults of six hours and seven days.
+/// The reconciliation interval and `keep_purged` keep their defaults of six hours and seven days.
 #[test]
 fn a_full_cluster_reclaims_purged_files_and_says_when() {
     let settings = [

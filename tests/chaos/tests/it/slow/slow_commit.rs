@@ -1,4 +1,4 @@
-//! A put that takes longer than storage nodes promise to keep what no commit names.
+//! A put that outlasts the receipts for its uncommitted chunks.
 
 use coffer_chaos::{Cluster, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
@@ -34,8 +34,8 @@ fn a_commit_after_its_receipts_have_run_out_sends_nothing_again_that_nodes_still
     assert!(put.try_wait().unwrap().is_none(), "it was too fast to be stopped on its way");
     let since = status()["log_time_ms"].as_u64();
     let mut turn = 0;
-    wait_for("the promises to have run out", || {
-        // Log time moves where somebody works.
+    wait_for("the receipts to expire", || {
+        // Writes advance log time.
         turn += 1;
         cluster.coffer("alice", &["mkdir", &format!("/alice/turn-{turn}")])?;
         Ok((status()["log_time_ms"].as_u64() > since.map(|since| since + 5000)).then_some(()))

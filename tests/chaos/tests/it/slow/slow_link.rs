@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 const TIME_PER_BYTE: Duration = Duration::from_nanos(31_250);
 const DELAY: Duration = Duration::from_millis(300);
 
-/// One direction, which all connections share: when it is free again.
+/// One direction of the link, shared by all connections: the time at which it is next idle.
 type Direction = Arc<Mutex<Instant>>;
 
 fn sleep_until(time: Instant) {
@@ -67,7 +67,7 @@ fn chunks_and_bundles_cross_a_slow_link() {
     let (work, content) = (cluster.work_dir().unwrap(), noise(1, 1 << 20));
     let [large, small] = ["large", "small"].map(|name| work.join(name).display().to_string());
     fs::write(&large, &content).unwrap();
-    // Their content is inline, so they make a large bundle.
+    // These files are inline, so they make a large bundle.
     fs::create_dir(&small).unwrap();
     (0..100).for_each(|n| fs::write(format!("{small}/{n}"), noise(n, 4000)).unwrap());
     let commands = [

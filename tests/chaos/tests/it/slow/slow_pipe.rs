@@ -1,4 +1,4 @@
-//! A put from a pipe that gives nothing for longer than storage nodes promise to keep what no commit names.
+//! A put from a pipe that stalls for longer than receipts last.
 
 use std::io::Write;
 
@@ -7,9 +7,7 @@ use serde_json::Value;
 
 const MIB: usize = 1 << 20;
 
-/// Goal: nothing that was stored is given up while the pipe is silent, and nothing is sent twice. Method: two
-/// slots come, then none until log time has gone on by several times what nodes promise, with others at
-/// work; then the last one comes.
+/// Two slots are written, then nothing for several receipt lifetimes, then the last. No chunk is lost or sent twice.
 ///
 /// Proves S51 of docs/semantics.md.
 #[test]
@@ -23,7 +21,7 @@ fn a_pipe_that_is_silent_for_longer_than_promises_last_becomes_a_file() {
     let mut pipe = put.stdin.take().unwrap();
     pipe.write_all(&content[..2 * MIB]).unwrap();
     let status = || cluster.status("alice").unwrap();
-    // Each on two nodes; the third copy of what no commit names may be missing.
+    // Two replicas each; the third replica of an uncommitted chunk may be missing.
     wait_for("two chunks to be stored", || {
         if let Some(ended) = put.try_wait()? {
             anyhow::bail!("the put has ended with {ended}");
@@ -36,8 +34,8 @@ fn a_pipe_that_is_silent_for_longer_than_promises_last_becomes_a_file() {
     .unwrap_or_else(|error| panic!("{error}: {:#}", status()["nodes"]));
     let since = status()["log_time_ms"].as_u64();
     let mut turn = 0;
-    wait_for("the first promises to have run out", || {
-        // Log time moves where somebody works.
+    wait_for("the first receipts to expire", || {
+        // Writes advance log time.
         turn += 1;
         cluster.coffer("alice", &["mkdir", &format!("/alice/turn-{turn}")])?;
         Ok((status()["log_time_ms"].as_u64() > since.map(|since| since + 15_000)).then_some(()))

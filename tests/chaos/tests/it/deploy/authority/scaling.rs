@@ -33,8 +33,8 @@ impl Release {
     }
 }
 
-/// Goal: the authority adds the node at a configured address, and no other process with the join token. Method: an impostor
-/// claims that address first. The administrator's key is provided late, and a further node is added by hand.
+/// The authority admits the node at a configured address, but not an impostor that has the join token and claims the
+/// address first. Also covers a late administrator key and adding a node by hand.
 #[test]
 fn only_the_node_at_a_configured_address_is_admitted() {
     let mut release = Release::new();

@@ -1,5 +1,5 @@
-//! As much of the Kubernetes API as the release's Job asks for: Secrets of one namespace, and what else is in it, for
-//! whom the release's Roles let.
+//! A fake Kubernetes API server for the chart's hook: Secrets and listings in one namespace, authorised by the
+//! release's Roles.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,10 +22,10 @@ use tokio_rustls::TlsAcceptor;
 
 use super::rendered::{NAMESPACE, Rendered};
 
-/// More than any Secret.
+/// Larger than any Secret.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// The API, its certificate, and what it keeps.
+/// The API server's CA and objects.
 pub(crate) struct Api {
     authority: OneBoxCa,
     kept: Mutex<Kept>,
@@ -36,9 +36,9 @@ struct Kept {
     secrets: BTreeMap<String, Secret>,
     roles: Vec<Role>,
     bindings: Vec<RoleBinding>,
-    /// What is in the namespace besides, by its resource.
+    /// Other objects in the namespace, by resource name.
     listed: BTreeMap<&'static str, Vec<Value>>,
-    /// Whose a token is.
+    /// Service accounts by token.
     tokens: BTreeMap<String, String>,
 }
 
@@ -70,7 +70,7 @@ impl Api {
         self.kept.lock().secrets.get(name).map(|secret| secret.data.clone().unwrap_or_default())
     }
 
-    /// Takes a Secret away, or puts it back.
+    /// Removes or replaces a Secret, and returns the previous one.
     pub(crate) fn swap_secret(&self, name: &str, with: Option<Secret>) -> Option<Secret> {
         let mut kept = self.kept.lock();
         let had = kept.secrets.remove(name);
@@ -78,12 +78,12 @@ impl Api {
         had
     }
 
-    /// Has other objects of a kind in the namespace from now on.
+    /// Sets the objects of a resource.
     pub(crate) fn list(&self, resource: &'static str, objects: Vec<Value>) {
         self.kept.lock().listed.insert(resource, objects);
     }
 
-    /// Answers at this address until the runtime ends.
+    /// Serves at this address until the runtime shuts down.
     pub(crate) async fn serve(self: Arc<Self>, address: SocketAddr) -> Result<()> {
         let names = [&address.ip().to_string(), "kubernetes.default.svc"];
         let issued = self.authority.issue(&names, &ProcessId::new("gateway", [0; 16])?)?;

@@ -1,5 +1,4 @@
-//! What takes a release's objects and sees to it that their pods are there: StatefulSets, Deployments and Jobs, in
-//! the order and with the waits that Kubernetes has.
+//! Simulated Kubernetes controllers for StatefulSets, Deployments and Jobs, with the real rollout order and waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -22,24 +21,24 @@ use super::plan::{Identity, Plan};
 use super::pod::{Image, Pod, Surroundings, address_of, claim_dir, found};
 use super::rendered::Rendered;
 
-/// A cluster of one machine.
+/// A single-node Kubernetes cluster.
 pub(crate) struct Kubernetes {
-    // Pods end before the machine does.
+    // Declared first, so that pods are dropped before the node.
     pods: Vec<Pod>,
     pub(crate) rendered: Rendered,
     pub(crate) api: Arc<Api>,
     image: Image,
     pub(crate) node: Node,
     dir: TempDir,
-    /// How many pods there have been.
+    /// The number of pods started so far.
     started: u32,
-    /// Templates that people gave a note, so that their pods are replaced.
+    /// The `kubectl rollout restart` count of each workload, which is part of its revision.
     restarts: BTreeMap<String, u32>,
-    /// How long pods took from their start until they were ready, and until a kubelet knew.
+    /// Each finished pod's time until it was ready, and until its probe reported that.
     start_times: Vec<(String, Duration, Duration)>,
 }
 
-/// Why it cannot be tried on this machine.
+/// The reason why this machine cannot run the simulation, if any.
 pub(crate) fn lacking() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("this is not root".to_owned());
@@ -48,7 +47,7 @@ pub(crate) fn lacking() -> Option<String> {
     if let Some(tool) = tools.into_iter().find(|tool| found(tool).is_err()) {
         return Some(format!("there is no {tool}"));
     }
-    // Inside of a container all of it may be forbidden.
+    // A container may forbid these operations.
     let script = "ip link add name try type bridge && \
                   ip link add name try0 type veth peer name try1 && mount -t tmpfs try /tmp";
     let tried = std::process::Command::new("unshare")
@@ -86,13 +85,13 @@ impl Kubernetes {
         })
     }
 
-    /// A folder for the test's own files.
+    /// A directory for the test's own files.
     pub(crate) fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// `helm install` and `helm upgrade`: the hook, then the objects. Nothing is waited for but the hook; where it
-    /// fails, everything stays as it was.
+    /// Simulates `helm install` or `helm upgrade`: runs the hook, then applies the objects without waiting. A failed
+    /// hook changes nothing.
     pub(crate) fn apply(&mut self, rendered: Rendered, hook: &str) -> Result<()> {
         self.api.apply(&rendered);
         self.tell_what_is_there()?;
@@ -121,7 +120,7 @@ impl Kubernetes {
         self.run(rendered.hook("pre-install").context("the chart has a hook")?)
     }
 
-    /// Has the API know the StatefulSets, their pods and volumes.
+    /// Publishes the StatefulSets, their pods and their volume claims in the API.
     fn tell_what_is_there(&self) -> Result<()> {
         let (mut pods, mut claims) = (Vec::new(), Vec::new());
         for set in &self.rendered.sets {
@@ -143,7 +142,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Runs a job to its end, and gives what it said.
+    /// Runs a Job to completion, and returns its log.
     pub(crate) fn run(&mut self, job: &Job) -> Result<String> {
         let owner = format!("Job {}", job.metadata.name.as_deref().unwrap_or_default());
         let spec = job.spec.as_ref().context("a Job has a spec")?;
@@ -162,7 +161,7 @@ impl Kubernetes {
         *self.restarts.entry(owner.to_owned()).or_default() += 1;
     }
 
-    /// Owners with pods, StatefulSets first.
+    /// The workloads that own pods, StatefulSets first.
     pub(crate) fn owners(&self) -> Vec<String> {
         let sets = self.rendered.sets.iter().map(|it| ("StatefulSet", &it.metadata));
         let deployments = self.rendered.deployments.iter().map(|it| ("Deployment", &it.metadata));
@@ -171,7 +170,7 @@ impl Kubernetes {
             .collect()
     }
 
-    /// The pods by their owners. One that is replaced gets another number.
+    /// Pod serial numbers by workload. A replaced pod gets a new number.
     pub(crate) fn numbers(&self) -> BTreeMap<String, BTreeSet<u32>> {
         let mut all: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         for pod in &self.pods {
@@ -180,17 +179,17 @@ impl Kubernetes {
         all
     }
 
-    /// Takes a pod and its volume away, as when a machine burns down.
+    /// Kills a pod and removes its volume, as if its machine were lost.
     pub(crate) fn lose(&mut self, name: &str) -> Result<()> {
-        let at = self.pods.iter().position(|pod| pod.name == name).context("it is there")?;
+        let at = self.pods.iter().position(|pod| pod.name == name).context("the pod exists")?;
         let mut pod = self.pods.remove(at);
         pod.kill(&self.node)?;
         let claim = claim_dir(self.dir.path(), &format!("data-{name}"));
         Ok(fs::rename(&claim, self.dir.path().join(format!("lost-{name}-{}", self.started)))?)
     }
 
-    /// Waits until all pods are those that the objects ask for, and have been ready for long enough. Gives how long
-    /// that took. A rollout replaces pods one after the other, so the deadline applies to each.
+    /// Waits until all pods match their templates and are available, and returns the time taken. The timeout applies to
+    /// each pod of a rollout.
     pub(crate) fn settle(&mut self, what: &str) -> Result<Duration> {
         let began = Instant::now();
         let settled = loop {
@@ -211,7 +210,7 @@ impl Kubernetes {
         settled
     }
 
-    /// Each controller looks once at what is there, and does what is next. True: nothing is left to do.
+    /// Runs one reconciliation step of each controller. Returns whether everything has converged.
     pub(crate) fn step(&mut self) -> Result<bool> {
         self.look_after_pods()?;
         self.node.check()?;
@@ -225,7 +224,7 @@ impl Kubernetes {
         Ok(settled)
     }
 
-    /// Pods that were told to stop are forgotten when they have. No other may end.
+    /// Probes all pods and removes those that have terminated. Fails if one exits unexpectedly.
     fn look_after_pods(&mut self) -> Result<()> {
         let mut at = 0;
         while at < self.pods.len() {
@@ -238,7 +237,7 @@ impl Kubernetes {
                         pod.is_stopping() && status.success(),
                         "{} ended with {status}{}\n{}",
                         pod.name,
-                        if pod.is_stopping() { "" } else { " and was not told to" },
+                        if pod.is_stopping() { "" } else { " unexpectedly" },
                         pod.end_of_log()
                     );
                     self.note_start_time(&pod);
@@ -278,8 +277,8 @@ impl Kubernetes {
         Ok(format!("{restarts} {}", serde_json::to_string(template)?))
     }
 
-    /// Pods are made all at once. Of an older template the last one is replaced first, and each when all after it
-    /// have been ready for long enough.
+    /// Creates missing pods in parallel. Replaces outdated pods from the highest ordinal down, each once the higher
+    /// ones are available.
     fn step_set(&mut self, set: &StatefulSet) -> Result<bool> {
         let name = set.metadata.name.clone().context("a StatefulSet has a name")?;
         let owner = format!("StatefulSet {name}");
@@ -316,7 +315,7 @@ impl Kubernetes {
         }
         for ordinal in (0..wanted).rev() {
             let named = format!("{name}-{ordinal}");
-            let pod = self.pods.iter_mut().find(|pod| pod.name == named).context("it is there")?;
+            let pod = self.pods.iter_mut().find(|pod| pod.name == named).context("the pod exists")?;
             if pod.is_stopping() {
                 return Ok(false);
             }
@@ -331,7 +330,7 @@ impl Kubernetes {
         Ok(settled)
     }
 
-    /// New pods come before old ones go, within the bounds of the Deployment's strategy.
+    /// Starts new pods before stopping old ones, within `maxSurge` and `maxUnavailable`.
     fn step_deployment(&mut self, deployment: &Deployment) -> Result<bool> {
         let name = deployment.metadata.name.clone().context("a Deployment has a name")?;
         let owner = format!("Deployment {name}");
@@ -372,7 +371,7 @@ impl Kubernetes {
         Ok(available >= wanted && !stopping)
     }
 
-    /// How long all pods took that were ever ready, until they were and until a kubelet knew.
+    /// For each pod that became ready: the time until it was, and until its probe reported that.
     pub(crate) fn start_times(&mut self) -> Vec<(String, Duration, Duration)> {
         let mut times = self.start_times.clone();
         for pod in &self.pods {
@@ -381,17 +380,17 @@ impl Kubernetes {
         times
     }
 
-    /// Finds out whether every process is what its template says.
+    /// Checks that every process matches its pod template.
     pub(crate) fn check(&self) -> Result<()> {
         self.pods.iter().try_for_each(Pod::check)
     }
 
-    /// Whether there is a pod whose memory and processor this machine does not let us bound.
+    /// Whether any pod runs without its memory and CPU limits, because this machine cannot set them.
     pub(crate) fn is_unbounded(&self) -> bool {
         self.pods.iter().any(|pod| !pod.is_bounded())
     }
 
-    /// Some pod whose name begins so.
+    /// The first pod whose name has this prefix.
     pub(crate) fn pod(&self, name: &str) -> Result<&Pod> {
         let pod = self.pods.iter().find(|pod| pod.name.starts_with(name));
         pod.with_context(|| format!("there is no pod {name}"))

@@ -1,8 +1,6 @@
-//! A machine for pods: a network of its own with a bridge, a name server, and what leads a Service's address to its
-//! pods.
+//! A simulated Kubernetes node: a network namespace with a bridge, a DNS server and a Service proxy.
 //!
-//! The network is a namespace without a name that a process holds. Pods' namespaces are held by their processes
-//! as well, so that nothing is left when the test ends, however it does.
+//! All namespaces are anonymous and held by processes, so nothing is left behind however the test ends.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,50 +22,48 @@ use tokio::runtime::Runtime;
 
 use super::rendered::NAMESPACE;
 
-/// The bridge's address, at which the name server answers.
+/// The bridge's address, where the DNS server listens.
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 /// The address of the Kubernetes API.
 pub(crate) const API: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 1);
-/// What clusters' names end with unless somebody chose otherwise.
+/// The default cluster domain.
 pub(crate) const DOMAIN: &str = "cluster.local";
-/// For so long connections to a Service are still led to a pod that was told to stop: nodes hear of it one by one.
+/// How long a Service still routes to a terminating pod, because endpoint updates take time to reach all nodes.
 const HEARD_LATE: Duration = Duration::from_secs(2);
 
-/// How often it is tried in that time.
+/// The interval between test connections during that time.
 const CONNECT_EVERY: Duration = Duration::from_millis(100);
 
-/// The machine.
 pub(crate) struct Node {
     holder: Child,
     pub(crate) runtime: Runtime,
     book: Arc<Mutex<Book>>,
 }
 
-/// Who is where.
+/// The pods and Services known to DNS and the proxy.
 #[derive(Default)]
 struct Book {
     pods: BTreeMap<String, Entry>,
     services: BTreeMap<String, Entrance>,
-    /// What must not have happened.
+    /// Violations, which [`Node::check`] reports.
     faults: Vec<String>,
 }
 
-/// A pod as the network sees it.
+/// A pod's network identity and readiness.
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) address: Ipv4Addr,
     pub(crate) labels: BTreeMap<String, String>,
-    /// The Service under whose name the pod has one.
+    /// The headless Service under which the pod has a DNS name.
     pub(crate) subdomain: Option<String>,
     pub(crate) ports: BTreeMap<String, u16>,
     pub(crate) ready: bool,
     pub(crate) stopping: Option<Instant>,
 }
 
-/// A Service.
 #[derive(Clone)]
 struct Entrance {
-    /// None: it is headless.
+    /// `None` for a headless Service.
     address: Option<Ipv4Addr>,
     selector: BTreeMap<String, String>,
     publish_not_ready: bool,
@@ -78,7 +74,7 @@ impl Entrance {
         self.selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
     }
 
-    /// Whether the pod's name stands in the name server.
+    /// Whether the pod has a DNS record under this Service.
     fn tells_of(&self, pod: &Entry) -> bool {
         self.selects(pod) && (self.publish_not_ready || pod.ready && pod.stopping.is_none())
     }
@@ -90,7 +86,7 @@ impl Entrance {
 }
 
 impl Node {
-    /// Makes the network and moves this thread into it, with all threads and processes it starts from now on.
+    /// Creates the network namespace and moves this thread into it. Later threads and processes inherit it.
     pub(crate) fn start() -> Result<Self> {
         let holder = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "unshare", "--net", "sleep", "infinity"])
@@ -117,7 +113,7 @@ impl Node {
         Ok(Self { holder, runtime, book })
     }
 
-    /// The process that holds the network.
+    /// The PID of the process that holds the namespace.
     pub(crate) fn holder(&self) -> u32 {
         self.holder.id()
     }
@@ -130,10 +126,10 @@ impl Node {
         book(&self.book).pods.remove(name);
     }
 
-    /// Finds out that a pod that is told to stop takes connections as long as Services may still lead to it.
+    /// Checks in the background that a terminating pod accepts connections while Services may still route to it.
     pub(crate) fn expect_still_served(&self, name: &str, pod: &Entry) {
         let book = book(&self.book);
-        // Where pods are named before they are ready, nobody counts on their being so.
+        // Services that publish pods before they are ready make no such guarantee.
         let mut leading = book.services.values().filter(|it| it.address.is_some());
         if pod.ready && leading.any(|it| !it.publish_not_ready && it.selects(pod)) {
             self.runtime.spawn(connect_on(name.to_owned(), pod.clone(), Arc::clone(&self.book)));
@@ -152,7 +148,7 @@ impl Node {
         book(&self.book).services.get(name).and_then(|service| service.address)
     }
 
-    /// Takes up a Service, a new one or one that is there.
+    /// Creates or updates a Service.
     pub(crate) fn apply_service(&self, service: &Service) -> Result<()> {
         let name = service.metadata.name.clone().context("a Service has a name")?;
         let spec = service.spec.as_ref().context("a Service has a spec")?;
@@ -204,7 +200,7 @@ fn ip(args: &str) -> Result<()> {
     Ok(())
 }
 
-/// Connects to all ports of a pod again and again, for as long as nodes may not have heard that it goes.
+/// Keeps connecting to all ports of a terminating pod until the endpoint update has propagated.
 async fn connect_on(name: String, pod: Entry, pods: Arc<Mutex<Book>>) {
     let began = Instant::now();
     while began.elapsed() < HEARD_LATE {
@@ -212,7 +208,7 @@ async fn connect_on(name: String, pod: Entry, pods: Arc<Mutex<Book>>) {
             if let Err(error) = TcpStream::connect((pod.address, *port)).await {
                 let when = began.elapsed();
                 let fault = format!(
-                    "{name} takes no connection to port {port} {when:.1?} after it was told to stop, and not all \
+                    "{name} rejects connections to port {port} {when:.1?} after it was told to stop, and not all \
                      nodes know yet: {error}"
                 );
                 book(&pods).faults.push(fault);
@@ -223,7 +219,7 @@ async fn connect_on(name: String, pod: Entry, pods: Arc<Mutex<Book>>) {
     }
 }
 
-/// Leads connections to a Service's address on to its pods, each to the next one.
+/// Proxies connections from a Service's address to its pods, round-robin.
 async fn lead(listener: TcpListener, name: String, target: IntOrString, pods: Arc<Mutex<Book>>) {
     let turn = AtomicUsize::new(0);
     while let Ok((mut from, _)) = listener.accept().await {
@@ -253,13 +249,13 @@ async fn lead(listener: TcpListener, name: String, target: IntOrString, pods: Ar
     }
 }
 
-/// A name server for Services and pods: RFC 1035, as far as resolvers ask for addresses.
+/// A minimal DNS server (RFC 1035) for the A records of Services and pods.
 async fn tell_names(socket: UdpSocket, names: Arc<Mutex<Book>>) {
     let mut question = [0; 512];
     while let Ok((length, from)) = socket.recv_from(&mut question).await {
         let answer = answer(&question[..length], &book(&names));
         if let Some(answer) = answer {
-            // Whoever does not hear it asks again.
+            // The resolver retries if the response is lost.
             let _ = socket.send_to(&answer, from).await;
         }
     }
@@ -285,18 +281,18 @@ fn answer(question: &[u8], book: &Book) -> Option<Vec<u8>> {
     let found = addresses(&labels.join("."), book);
     let told: &[Ipv4Addr] = if asked == TYPE_A { found.as_deref().unwrap_or(&[]) } else { &[] };
     let mut answer = question.get(..end)?.to_vec();
-    // An answer, with authority; recursion was desired and is there.
+    // Flags: response, authoritative, recursion desired and available.
     answer[2..4].copy_from_slice(&[0x85, 0x80 | if found.is_some() { 0 } else { NO_SUCH_NAME }]);
     answer[4..HEADER_BYTES].copy_from_slice(&[0, 1, 0, u8::try_from(told.len()).ok()?, 0, 0, 0, 0]);
     for address in told {
-        // The name of the question; an address of the Internet, good for five seconds, in four bytes.
+        // Pointer to the query name, type A, class IN, TTL 5 s, length 4.
         answer.extend([0xc0, 0x0c, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
         answer.extend(address.octets());
     }
     Some(answer)
 }
 
-/// What stands behind a name; none where there is no such name.
+/// Resolves a name; `None` means NXDOMAIN.
 fn addresses(name: &str, book: &Book) -> Option<Vec<Ipv4Addr>> {
     let name = name.strip_suffix(&format!(".svc.{DOMAIN}"))?;
     if name == "kubernetes.default" {

@@ -1,7 +1,6 @@
-//! What a pod's template says about its process: the program's arguments, environment, files, user and limits.
+//! Resolves a pod template into a process specification: arguments, environment, files, user and limits.
 //!
-//! Here nothing is done yet. Whatever a template says that this test does not know is refused: it would not be
-//! tried otherwise.
+//! Template features that the simulation does not support are rejected, because they would otherwise go untested.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -16,16 +15,16 @@ use super::api::Api;
 use super::node::API;
 use super::rendered::{NAMESPACE, Rendered, thousandths, units};
 
-/// What the image sets.
+/// The image's default environment.
 const IMAGE_ENV: [(&str, &str); 1] = [("PATH", "/usr/local/bin")];
 
-/// Who a pod is.
+/// A pod's name and IP address.
 pub(crate) struct Identity<'a> {
     pub(crate) name: &'a str,
     pub(crate) address: Ipv4Addr,
 }
 
-/// A pod's one process.
+/// The specification of a pod's only process.
 pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) args: Vec<String>,
@@ -33,7 +32,7 @@ pub(crate) struct Plan {
     pub(crate) mounts: Vec<Mount>,
     pub(crate) user: u32,
     pub(crate) group: u32,
-    /// The group that volumes belong to.
+    /// `fsGroup`: the group that owns the volumes.
     pub(crate) files_group: Option<u32>,
     pub(crate) no_new_privileges: bool,
     pub(crate) no_capabilities: bool,
@@ -49,25 +48,25 @@ pub(crate) struct Plan {
     pub(crate) grace: Duration,
 }
 
-/// A volume at its place.
+/// A volume mount.
 pub(crate) struct Mount {
     pub(crate) at: String,
     pub(crate) read_only: bool,
     pub(crate) volume: Held,
 }
 
-/// What is in a volume.
+/// The source of a volume.
 #[derive(Clone)]
 pub(crate) enum Held {
-    /// The volume of this claim.
+    /// A PersistentVolumeClaim.
     Claim(String),
-    /// Nothing at first, and at most so many bytes.
+    /// An `emptyDir`, with its size limit.
     Scratch { bytes_max: Option<u64> },
-    /// Files.
+    /// A projected volume.
     Files(Vec<Mounted>),
 }
 
-/// A file in a volume.
+/// A file in a projected volume.
 #[derive(Clone)]
 pub(crate) struct Mounted {
     pub(crate) path: String,
@@ -75,7 +74,7 @@ pub(crate) struct Mounted {
     pub(crate) content: Vec<u8>,
 }
 
-/// A probe by gRPC.
+/// A gRPC probe.
 #[derive(Clone)]
 pub(crate) struct Asked {
     pub(crate) port: u16,
@@ -87,7 +86,7 @@ pub(crate) struct Asked {
 }
 
 impl Plan {
-    /// What this template says for this pod. `claims` are those of a StatefulSet, by the names of their volumes.
+    /// Resolves a template for one pod. `claims` maps a StatefulSet's volume names to claim names.
     pub(crate) fn of(
         template: &PodTemplateSpec,
         identity: &Identity<'_>,
@@ -97,10 +96,10 @@ impl Plan {
     ) -> Result<Self> {
         let spec = template.spec.as_ref().context("a pod has a spec")?;
         let [container] = spec.containers.as_slice() else { bail!("a pod has one container") };
-        ensure!(spec.init_containers.is_none(), "init containers are not known here");
-        ensure!(spec.host_network != Some(true), "the host's network is not known here");
+        ensure!(spec.init_containers.is_none(), "init containers are not supported");
+        ensure!(spec.host_network != Some(true), "the host's network is not supported");
         ensure!(container.command.is_none(), "the image has no program but its entry point");
-        ensure!(container.env_from.is_none(), "envFrom is not known here");
+        ensure!(container.env_from.is_none(), "envFrom is not supported");
         ensure!(container.image.is_some(), "a container has an image");
         let account = spec.service_account_name.as_deref().unwrap_or("default");
         ensure!(
@@ -151,7 +150,7 @@ impl Plan {
         }
         let from = Sources { identity, account, rendered, api, claims };
         for mount in container.volume_mounts.iter().flatten() {
-            ensure!(mount.sub_path.is_none(), "subPath is not known here");
+            ensure!(mount.sub_path.is_none(), "subPath is not supported");
             let volume = from.volume(spec, &mount.name)?;
             plan.mounts.push(Mount {
                 at: mount.mount_path.clone(),
@@ -196,7 +195,7 @@ fn value(variable: &EnvVar, env: &[(String, String)], identity: &Identity<'_>) -
     })
 }
 
-/// Puts variables in for `$(NAME)`, as Kubernetes does: `$$` is a dollar sign, and a name that nobody set stays.
+/// Expands `$(NAME)` as Kubernetes does: `$$` is a dollar sign, and unknown names are left unchanged.
 fn expand(text: &str, env: &[(String, String)]) -> String {
     let (mut out, mut rest) = (String::new(), text);
     while let Some(at) = rest.find('$') {
@@ -237,16 +236,16 @@ fn asked(probe: Option<&Probe>) -> Result<Option<Asked>> {
     }))
 }
 
-/// How long a pod is left in peace before it is told to stop.
+/// The `preStop` sleep before SIGTERM.
 fn linger(container: &Container) -> Result<Duration> {
     let hooks = container.lifecycle.clone().unwrap_or_default();
-    ensure!(hooks.post_start.is_none(), "postStart is not known here");
+    ensure!(hooks.post_start.is_none(), "postStart is not supported");
     let Some(before) = hooks.pre_stop else { return Ok(Duration::ZERO) };
     let sleep = before.sleep.context("the image has no program for preStop")?;
     Ok(Duration::from_secs(u64::try_from(sleep.seconds)?))
 }
 
-/// Where files come from.
+/// The objects from which volumes are resolved.
 struct Sources<'a> {
     identity: &'a Identity<'a>,
     account: &'a str,
@@ -267,7 +266,7 @@ impl Sources<'_> {
                 Ok(Held::Scratch { bytes_max: it.size_limit.as_ref().map(units).transpose()? })
             }
             Volume { projected: Some(it), .. } => Ok(Held::Files(self.files(it)?)),
-            _ => bail!("a volume of the kind of {name} is not known here"),
+            _ => bail!("a volume of the kind of {name} is not supported"),
         }
     }
 
@@ -292,19 +291,19 @@ impl Sources<'_> {
                     let content = match field {
                         Some("metadata.namespace") => NAMESPACE.into(),
                         Some("metadata.name") => self.identity.name.into(),
-                        _ => bail!("{} is of a field that is not known here", item.path),
+                        _ => bail!("{} is of a field that is not supported", item.path),
                     };
                     files.push(Mounted { path: item.path.clone(), mode, content });
                 }
             } else {
-                bail!("a source of files that is not known here: {source:?}");
+                bail!("a source of files that is not supported: {source:?}");
             }
         }
         Ok(files)
     }
 
     fn config_map(&self, name: &str) -> Option<BTreeMap<String, Vec<u8>>> {
-        // Every namespace has this one.
+        // Every namespace has this ConfigMap.
         if name == "kube-root-ca.crt" {
             let certificate = self.api.certificate().as_bytes().to_vec();
             return Some(BTreeMap::from([("ca.crt".to_owned(), certificate)]));
@@ -314,7 +313,7 @@ impl Sources<'_> {
     }
 }
 
-/// Takes the keys that are asked for, or all.
+/// Adds the selected keys as files, or all keys if `items` is `None`.
 fn pick(
     files: &mut Vec<Mounted>,
     name: &str,

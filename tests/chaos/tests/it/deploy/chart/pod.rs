@@ -1,7 +1,7 @@
-//! A pod: one process, shut in as a container is, and asked how it is as a kubelet does.
+//! A simulated pod: one process, isolated like a container and probed like a kubelet would.
 //!
-//! The process has namespaces of its own for network, mounts, processes, names and control groups, a root with
-//! nothing in it but what the image and the volumes have, and the user, rights and bounds that its plan says.
+//! The process has its own network, mount, PID, UTS and cgroup namespaces, a root with only the image and its volumes,
+//! and the user, capabilities and limits of its [`Plan`].
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -29,32 +29,31 @@ use super::node::{DOMAIN, Entry, HOST, Node};
 use super::plan::{Asked, Held, Mount, Mounted, Plan};
 use super::rendered::NAMESPACE;
 
-/// Where the image has the program, and starts it.
+/// The image's entry point.
 const PROGRAM: &str = "/usr/local/bin/coffer";
-/// What shuts the program in, and is of no use to it.
+/// The directory of the tools that drop privileges, which the program does not use.
 const START: &str = ".start";
-/// How often it is looked whether a process is ready, for the time it took.
+/// Polling interval for measuring the time until a process is ready.
 const MEASURE_EVERY: Duration = Duration::from_millis(50);
-/// How often in a row a probe may say something else than the process. Once it may, while the process hands its health
-/// port over from waiting to serving.
+/// Limit on consecutive probe results that contradict the process's own health. One can occur while the process hands
+/// its health port from the waiting to the serving state.
 const CONTRADICTIONS_MAX: u32 = 3;
-/// Where a process may leave why it ended.
+/// The container's termination message file.
 const LAST_WORDS: &str = "/dev/termination-log";
-/// Where control groups are.
 const GROUPS: &str = "/sys/fs/cgroup";
 
 /// The share of CPU time of all pods together, in threads outside the group. By default, a group gets the share of one
 /// thread, so on a busy machine ten pods would starve.
 const CPU_WEIGHT_THREADS: u32 = 16;
 
-/// In the machine's network: a cable, one end of it in the bridge; then the pod's own namespaces.
+/// Runs in the node's namespace: creates a veth pair on the bridge, then the pod's namespaces.
 const OUTSIDE: &str = r#"
 ip link add name "$LINK" type veth peer name "$LINK-p"
 ip link set "$LINK" master bridge up
 exec unshare --net --uts --ipc --mount --propagation private sh -euc "$INSIDE" sh "$@"
 "#;
 
-/// In the pod's: the other end, the root and the volumes; then the container's own namespaces.
+/// Runs in the pod's namespaces: sets up the interface, root and volumes, then creates the container's namespaces.
 const INSIDE: &str = r#"
 nsenter --net="/proc/$NODE/ns/net" ip link set "$LINK-p" netns $$
 ip link set lo up
@@ -68,30 +67,30 @@ eval "$MOUNTS"
 exec unshare --cgroup --pid --fork --kill-child sh -euc "$CONTAINER" sh "$@"
 "#;
 
-/// In the container's: what is left to be mounted can only be so here.
+/// Runs in the container's namespaces: mounts `/proc`, which needs the new PID namespace.
 const CONTAINER: &str = r#"
 mount -t proc -o nosuid,nodev,noexec proc "$ROOT/proc"
 mount -o "remount,$ROOT_MODE" "$ROOT"
 exec "$@"
 "#;
 
-/// What the pods' image has in it.
+/// The unpacked container image.
 pub(crate) struct Image {
     dir: PathBuf,
-    /// The dynamic linker's name beside what shuts the program in.
+    /// The file name of the dynamic linker in [`START`].
     linker: String,
 }
 
 impl Image {
-    /// The program with the libraries it names, as deploy/docker/make-image packs them.
+    /// Copies the program and its shared libraries, as deploy/docker/make-image does.
     pub(crate) fn pack(dir: &Path) -> Result<Self> {
         let program = coffer_binary()?;
         let to = dir.join(PROGRAM.trim_start_matches('/'));
-        fs::create_dir_all(to.parent().context("it lies in a folder")?)?;
+        fs::create_dir_all(to.parent().context("the path has a parent")?)?;
         fs::copy(&program, &to)?;
         for library in libraries(&program)? {
             let to = dir.join(library.trim_start_matches('/'));
-            fs::create_dir_all(to.parent().context("it lies in a folder")?)?;
+            fs::create_dir_all(to.parent().context("the path has a parent")?)?;
             fs::copy(&library, to)?;
         }
         let start = dir.join(START);
@@ -107,7 +106,7 @@ impl Image {
     }
 }
 
-/// The shared libraries a program needs, by the path they are looked for at.
+/// The paths of a program's shared libraries.
 fn libraries(program: &Path) -> Result<Vec<String>> {
     let output = Command::new("ldd").arg(program).output().context("cannot run ldd")?;
     ensure!(output.status.success(), "ldd {} fails", program.display());
@@ -120,49 +119,49 @@ fn libraries(program: &Path) -> Result<Vec<String>> {
     Ok(paths.collect())
 }
 
-/// Where a program of this machine is.
+/// Finds a program in `PATH`.
 pub(crate) fn found(program: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut all = std::env::split_paths(&path).map(|folder| folder.join(program));
     all.find(|it| it.is_file()).with_context(|| format!("there is no {program}"))
 }
 
-/// What pods of a cluster have in common.
+/// The context in which a pod starts.
 pub(crate) struct Surroundings<'a> {
     pub(crate) node: &'a Node,
     pub(crate) image: &'a Image,
-    /// A folder for roots, volumes and logs.
+    /// The directory for roots, volumes and logs.
     pub(crate) dir: &'a Path,
-    /// The number of this pod: no other one has it, before or after.
+    /// The pod's unique serial number.
     pub(crate) number: u32,
 }
 
-/// The address of the pod of this number.
+/// The IP address for a pod's serial number.
 pub(crate) fn address_of(number: u32) -> Result<Ipv4Addr> {
     let (high, low) = (number / 250, number % 250);
     Ok(Ipv4Addr::new(10, 77, u8::try_from(high + 1)?, u8::try_from(low + 1)?))
 }
 
-/// A pod that was started.
+/// A running pod.
 pub(crate) struct Pod {
     pub(crate) name: String,
     pub(crate) number: u32,
-    /// The object whose pod it is.
+    /// The workload that owns it.
     pub(crate) owner: String,
-    /// The template it was made from.
+    /// The revision of its template.
     pub(crate) revision: String,
-    /// None once its process has ended.
+    /// `None` once the process has exited.
     child: Option<Child>,
     health: Arc<Mutex<Health>>,
     prober: JoinHandle<()>,
     stopping: Option<Stopping>,
     groups: Vec<PathBuf>,
     log: PathBuf,
-    /// Writes the log; it ends when the last process of the pod has.
+    /// Writes the log, until the pod's last process exits.
     writer: Option<thread::JoinHandle<()>>,
     entry: Entry,
     plan: Arc<Plan>,
-    /// What the container's command is put behind, so that it is run in there.
+    /// The command prefix that runs a program in the container.
     inside: Vec<String>,
 }
 
@@ -172,16 +171,16 @@ struct Stopping {
     told: bool,
 }
 
-/// What probes have found.
+/// The results of probing.
 #[derive(Default)]
 struct Health {
-    /// Since when the pod is ready.
+    /// When the pod became ready.
     ready: Option<Instant>,
-    /// How long it took until a kubelet knew that it is, the first time.
+    /// Time from the start until the readiness probe first succeeded.
     first: Option<Duration>,
-    /// How long it took until it was.
+    /// Time from the start until the process was actually ready.
     work: Option<Duration>,
-    /// Why a kubelet would end it.
+    /// The reason why a kubelet would kill it.
     fault: Option<String>,
 }
 
@@ -272,12 +271,12 @@ impl Pod {
         self.health().ready.is_some() && !self.is_stopping()
     }
 
-    /// Whether it has been ready for so long.
+    /// Whether it has been ready for at least `least`.
     pub(crate) fn is_available(&self, least: Duration) -> bool {
         self.is_ready() && self.health().ready.is_some_and(|since| since.elapsed() >= least)
     }
 
-    /// How long it took until it was ready the first time, and until a kubelet knew.
+    /// The time until it was first ready, and until its probe reported that.
     pub(crate) fn start_times(&self) -> Option<(Duration, Duration)> {
         let health = self.health();
         Some((health.work?, health.first?))
@@ -296,8 +295,8 @@ impl Pod {
             .context("cannot run nsenter")
     }
 
-    /// Finds out whether the process is what its plan says, by what the kernel says of it: its arguments, environment,
-    /// user, rights and root; and whether it listens at exactly the ports of its template.
+    /// Checks against `/proc` that the arguments, environment, user, capabilities, root and listening ports match the
+    /// plan.
     pub(crate) fn check(&self) -> Result<()> {
         let process = self.process()?.with_context(|| format!("{} does not run", self.name))?;
         let proc = PathBuf::from(format!("/proc/{}", process.as_raw_nonzero()));
@@ -337,13 +336,13 @@ impl Pod {
         }
         let written = File::create(proc.join("root/written"));
         let refused = written.is_err_and(|it| it.kind() == io::ErrorKind::ReadOnlyFilesystem);
-        ensure!(refused == plan.read_only_root, "{}: the root refuses: {refused}", self.name);
+        ensure!(refused == plan.read_only_root, "{}: the root is read-only: {refused}", self.name);
         let mut ports = BTreeSet::new();
         for table in ["net/tcp", "net/tcp6"] {
             let table = fs::read_to_string(proc.join(table))?;
             for line in table.lines() {
                 let fields: Vec<&str> = line.split_whitespace().collect();
-                // 0A: it listens.
+                // 0A is `TCP_LISTEN`.
                 if let [_, local, _, "0A", ..] = fields[..] {
                     let port = local.rsplit(':').next().unwrap_or_default();
                     ports.insert(u16::from_str_radix(port, 16)?);
@@ -370,7 +369,7 @@ impl Pod {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Deletes the pod as the API does: it is told to stop when its hook is over.
+    /// Starts graceful deletion: SIGTERM follows the `preStop` delay.
     pub(crate) fn stop(&mut self, node: &Node) {
         if self.stopping.is_none() {
             self.stopping = Some(Stopping { since: Instant::now(), told: false });
@@ -378,13 +377,13 @@ impl Pod {
         }
     }
 
-    /// What a kubelet does with the pod again and again. Says how it has ended, once it has.
+    /// One kubelet sync of the pod. Returns its exit status once it has exited.
     pub(crate) fn look_after(&mut self, node: &Node) -> Result<Option<ExitStatus>> {
         let Some(child) = &mut self.child else { bail!("{} has ended already", self.name) };
         if let Some(status) = child.try_wait()? {
             self.prober.abort();
             self.child = None;
-            // All it said is in the log before anybody reads it.
+            // Wait until all its output is in the log.
             let _ = self.writer.take().map(thread::JoinHandle::join);
             node.forget_pod(&self.name);
             self.leave_groups();
@@ -399,7 +398,7 @@ impl Pod {
                 bail!("{} is not done after {since:?}\n{}", self.name, self.end_of_log());
             }
             if since >= self.plan.linger && !stopping.told {
-                // A pod that stops is not asked any more whether it lives.
+                // A terminating pod is not probed.
                 self.prober.abort();
                 self.signal(Signal::TERM)?;
                 stopping.told = true;
@@ -413,7 +412,7 @@ impl Pod {
         Ok(None)
     }
 
-    /// The process in the container, as it is called from outside.
+    /// The host PID of the container's process.
     fn process(&self) -> Result<Option<Pid>> {
         let Some(child) = &self.child else { return Ok(None) };
         let id = child.id();
@@ -427,7 +426,7 @@ impl Pod {
         Ok(kill_process(process, signal)?)
     }
 
-    /// SIGKILL, and nothing else of what a kubelet does.
+    /// Sends SIGKILL, without graceful deletion.
     pub(crate) fn kill(&mut self, node: &Node) -> Result<()> {
         self.signal(Signal::KILL)?;
         self.prober.abort();
@@ -445,14 +444,14 @@ impl Pod {
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// Whether control groups bound it.
+    /// Whether cgroups limit it.
     pub(crate) fn is_bounded(&self) -> bool {
         !self.groups.is_empty()
     }
 
     fn leave_groups(&mut self) {
         for group in self.groups.drain(..) {
-            // The last one of them to be left takes the folder above it along.
+            // Removing the parent succeeds only for the last cgroup.
             let _ = fs::remove_dir(&group);
             let _ = group.parent().map(fs::remove_dir);
         }
@@ -481,8 +480,8 @@ fn is_empty(group: &Path) -> bool {
     fs::read_to_string(group.join("cgroup.procs")).is_ok_and(|text| text.is_empty())
 }
 
-/// A pipe to a pod's log. It belongs to the pod's user, as a container runtime has it: who may write to standard output
-/// may open it again as well.
+/// A pipe to a pod's log. As with a container runtime, the pod's user owns it, so that the process can reopen its
+/// standard output.
 fn output_into(log: &Path, plan: &Plan) -> Result<(io::PipeWriter, thread::JoinHandle<()>)> {
     let (mut from, to) = io::pipe()?;
     rustix::fs::fchown(&to, Some(Uid::from_raw(plan.user)), Some(Gid::from_raw(plan.group)))?;
@@ -491,7 +490,7 @@ fn output_into(log: &Path, plan: &Plan) -> Result<(io::PipeWriter, thread::JoinH
     Ok((to, writer))
 }
 
-/// The command that gives up what the process must not have, and becomes the program.
+/// The command that drops privileges and executes the program.
 fn shut_in(plan: &Plan, linker: &str) -> Vec<String> {
     let mut command = vec![
         format!("/{START}/{linker}"),
@@ -516,7 +515,7 @@ fn shut_in(plan: &Plan, linker: &str) -> Vec<String> {
     command
 }
 
-/// Makes the control groups that bound the pod, where this machine lets us.
+/// Creates the cgroups for the pod's limits, where this machine allows it.
 fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
     let name = format!("coffer-chart-{}", std::process::id());
     let mut bounds: Vec<(&str, &str, String)> = Vec::new();
@@ -526,7 +525,7 @@ fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
         bounds.push(("memory", file, bytes.to_string()));
     }
     if let Some(thousandths) = plan.cpu_thousandths {
-        // Of a period of a tenth of a second, which is the kernel's own choice.
+        // The quota is per 100 ms, the kernel's default period.
         let quota = thousandths * 100;
         match unified {
             true => bounds.push(("cpu", "cpu.max", format!("{quota} 100000"))),
@@ -554,7 +553,7 @@ fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
         match made {
             Ok(()) if joined.contains(&group) => {}
             Ok(()) => joined.push(group),
-            // A machine that is a container itself may not let us: then there is no such bound.
+            // In a container this may be forbidden; the limit is then not applied.
             Err(_) => {
                 let _ = fs::remove_dir(&group);
                 let _ = fs::remove_dir(&above);
@@ -564,7 +563,7 @@ fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
     Ok(joined)
 }
 
-/// What mounts the root and the volumes, for a shell.
+/// The shell script that mounts the root and the volumes.
 fn mounts(
     plan: &Plan,
     around: &Surroundings<'_>,
@@ -664,7 +663,7 @@ fn quoted(path: &Path) -> String {
     format!("'{}'", path.display())
 }
 
-/// The folder of a claim's volume. Who takes the volume away renames it.
+/// The directory of a claim's volume. Renaming it simulates the loss of the volume.
 pub(crate) fn claim_dir(dir: &Path, claim: &str) -> PathBuf {
     dir.join("claims").join(claim)
 }
@@ -673,7 +672,7 @@ fn claimed(dir: &Path, claim: &str, group: Option<u32>) -> Result<PathBuf> {
     let volume = claim_dir(dir, claim);
     if !volume.exists() {
         fs::create_dir_all(&volume)?;
-        // What a kubelet makes of a new volume for a pod with fsGroup.
+        // The ownership and mode that a kubelet gives a new volume with `fsGroup`.
         chown(&volume, Some(0), Some(group.unwrap_or(0)))?;
         let mode = if group.is_some() { 0o2775 } else { 0o755 };
         fs::set_permissions(&volume, fs::Permissions::from_mode(mode))?;
@@ -681,14 +680,14 @@ fn claimed(dir: &Path, claim: &str, group: Option<u32>) -> Result<PathBuf> {
     Ok(volume)
 }
 
-/// Lays files out as a kubelet does: in a folder of their own, to which a link leads.
+/// Writes a projected volume as a kubelet does: a timestamped directory behind a `..data` symlink.
 fn write_files(folder: &Path, files: &[Mounted], group: Option<u32>) -> Result<()> {
     let data = folder.join("..2020_01_01");
     fs::create_dir_all(&data)?;
     for file in files {
         let path = data.join(&file.path);
         ensure!(!path.exists(), "{} comes from two sources", file.path);
-        fs::create_dir_all(path.parent().context("it lies in a folder")?)?;
+        fs::create_dir_all(path.parent().context("the path has a parent")?)?;
         fs::write(&path, &file.content)?;
         chown(&path, Some(0), Some(group.unwrap_or(0)))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(file.mode))?;
@@ -700,9 +699,9 @@ fn write_files(folder: &Path, files: &[Mounted], group: Option<u32>) -> Result<(
     Ok(symlink("..2020_01_01", folder.join("..data"))?)
 }
 
-/// Asks a pod again and again, as a kubelet does.
+/// Runs a pod's probes.
 async fn ask(plan: Arc<Plan>, address: Ipv4Addr, began: Instant, health: Arc<Mutex<Health>>) {
-    // A Job listens nowhere, and nobody waits for it to be ready.
+    // A Job has no ports and no probes.
     if plan.ports.is_empty() {
         return;
     }
@@ -733,11 +732,11 @@ impl Asker<'_> {
         while let Err(why) = probe(self.address, startup).await {
             failures += 1;
             ensure!(failures < startup.failures_max, "{why:#}");
-            // Whoever lives has started, however long it waits for others.
+            // If the process is alive, its startup probe must pass, even while it waits for other servers.
             contradictions = if self.says(ALIVE).await.is_ok() { contradictions + 1 } else { 0 };
             ensure!(
                 contradictions < CONTRADICTIONS_MAX,
-                "it lives, and its startup probe says that it does not: {why:#}"
+                "it is alive, but its startup probe fails: {why:#}"
             );
             tokio::time::sleep(startup.period).await;
         }
@@ -746,7 +745,7 @@ impl Asker<'_> {
 
     async fn lives(&self) {
         let Some(liveness) = &self.plan.liveness else {
-            return self.is_at_fault("nobody asks it whether it lives");
+            return self.is_at_fault("it has no liveness probe");
         };
         tokio::time::sleep(liveness.delay).await;
         let (mut failures, mut contradictions) = (0, 0);
@@ -758,13 +757,13 @@ impl Asker<'_> {
                     failures += 1;
                     contradictions += 1;
                     if self.says(ALIVE).await.is_ok() {
-                        // Sooner than a kubelet asks again: few pods are not ready for that long.
+                        // Retry sooner than a kubelet would, because few pods stay unready for a whole period.
                         pause = MEASURE_EVERY;
                     } else {
                         contradictions = 0;
                     }
                     if failures >= liveness.failures_max || contradictions >= CONTRADICTIONS_MAX {
-                        return self.is_at_fault(&format!("it does not live: {why:#}"));
+                        return self.is_at_fault(&format!("the liveness probe failed: {why:#}"));
                     }
                 }
             }
@@ -774,7 +773,7 @@ impl Asker<'_> {
 
     async fn wants_work(&self) {
         let Some(readiness) = &self.plan.readiness else {
-            return self.is_at_fault("nobody asks it whether it is ready");
+            return self.is_at_fault("it has no readiness probe");
         };
         tokio::time::sleep(readiness.delay).await;
         let (mut failures, mut first) = (0, true);
@@ -804,7 +803,7 @@ impl Asker<'_> {
         }
     }
 
-    /// Looks closer than a kubelet, to know how long the process itself takes.
+    /// Polls faster than a kubelet, to measure when the process becomes ready.
     async fn closely(&self) {
         while self.says(READY).await.is_err() {
             tokio::time::sleep(MEASURE_EVERY).await;
@@ -812,7 +811,7 @@ impl Asker<'_> {
         lock(self.health).work = Some(self.began.elapsed());
     }
 
-    /// What the process says whatever its probes ask for.
+    /// Queries the health port directly, regardless of the configured probes.
     async fn says(&self, service: &str) -> Result<()> {
         let asked = Asked {
             port: *self.plan.ports.get("health").context("there is no port named health")?,
@@ -834,7 +833,7 @@ fn lock(health: &Mutex<Health>) -> MutexGuard<'_, Health> {
     health.lock()
 }
 
-/// Asks once, over a connection of its own.
+/// Runs one probe over a new connection.
 async fn probe(address: Ipv4Addr, asked: &Asked) -> Result<()> {
     let to = SocketAddr::from((address, asked.port));
     let answer = tokio::time::timeout(asked.timeout, async {

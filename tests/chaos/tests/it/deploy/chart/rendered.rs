@@ -1,4 +1,4 @@
-//! What Helm makes of the chart, as the objects a cluster would be given.
+//! Renders the chart with `helm template` and parses it into Kubernetes objects.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -19,9 +19,9 @@ use serde_json::Value;
 /// The release's name, and that of its namespace.
 pub(crate) const RELEASE: &str = "coffer";
 pub(crate) const NAMESPACE: &str = "coffer";
-/// The oldest Kubernetes the chart is for. A Helm that `go install` built takes itself for an older one.
+/// The oldest Kubernetes version that the chart supports. Helm built by `go install` defaults to an older one.
 const KUBERNETES: &str = "1.31.0";
-/// What is for a cluster's scheduler, network and evictions, and nothing that a process would notice here.
+/// Kinds that do not affect the simulated processes.
 const ELSEWHERE: [&str; 2] = ["NetworkPolicy", "PodDisruptionBudget"];
 
 /// The objects of a release.
@@ -39,7 +39,7 @@ pub(crate) struct Rendered {
 }
 
 impl Rendered {
-    /// The default chart with some values, each `key=value`.
+    /// Renders the chart with `key=value` overrides.
     pub(crate) fn of(helm: &Path, values: &[&str]) -> Result<Self> {
         let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/helm/coffer");
         let output = Command::new(helm)
@@ -81,7 +81,7 @@ impl Rendered {
         Ok(rendered)
     }
 
-    /// The job that Helm runs at this time, if there is one.
+    /// The Job for a Helm hook, if any.
     pub(crate) fn hook(&self, when: &str) -> Option<&Job> {
         self.jobs.iter().find(|job| {
             let notes = job.metadata.annotations.as_ref();
@@ -111,7 +111,7 @@ fn with_decimal_modes(text: &str) -> Result<String> {
     Ok(lines.join("\n"))
 }
 
-/// Helm, where scripts/check/test-chart finds it too.
+/// Finds Helm in the same places as scripts/check/test-chart.
 pub(crate) fn helm() -> Option<PathBuf> {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools");
     let go = env::var_os("GOPATH").map(PathBuf::from);
@@ -124,7 +124,7 @@ pub(crate) fn helm() -> Option<PathBuf> {
         .find(|helm| helm.is_file())
 }
 
-/// A quantity in whole units, thousandths rounded up.
+/// A quantity in whole units, rounded up.
 pub(crate) fn units(quantity: &Quantity) -> Result<u64> {
     let thousandths = thousandths(quantity)?;
     Ok(thousandths.div_ceil(1000))

@@ -1,5 +1,5 @@
-//! What is written: every write has a value of its own, which decides the content and its size class, and stands in the
-//! time of the file, so that attributes and listings tell it too.
+//! Deterministic file content. Each write has a unique value, which determines its content and size class. The value is
+//! also the file's mtime, so stats and listings identify the write.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,30 +13,31 @@ use coffer_history::Numbers;
 use coffer_model::chunk::ChunkClass;
 use coffer_model::manifest::CHANGES_MAX;
 
-/// The bits of a value that tell the size class.
+/// The low bits of a value, which encode the size class.
 const SIZE_BITS: u32 = 3;
-/// What of a staged version is no hole: so many bytes at its beginning, around the end of its first part, and at its end.
+/// Length of each data extent in a staged version: at its start, across the end of its first part, and at its end. The
+/// rest is holes.
 const SPOT_BYTES: usize = 3000;
 
-/// How large a file is, by what is done differently.
+/// File size classes, one per upload code path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Size {
-    /// Within the version, up to 4 KiB.
+    /// Inline, up to 4 KiB.
     Inline,
     /// One chunk.
     Chunk,
-    /// Some chunks.
+    /// Several chunks.
     Several,
-    /// 4 MiB and more: an upload of a local file is taken up again where it was interrupted.
+    /// At least 4 MiB, so that the upload of a local file is resumable.
     Large,
-    /// More slots than one op changes: a part of the version is staged first. Nearly all of it is holes.
+    /// More slots than one op can change, so that a part is staged first. Mostly holes.
     Staged,
 }
 
 impl Size {
     const ALL: [Self; 5] = [Self::Inline, Self::Chunk, Self::Several, Self::Large, Self::Staged];
 
-    /// One of those that clients write all the time.
+    /// A random size for the background workload.
     pub(crate) fn draw(numbers: &mut Numbers) -> Self {
         match numbers.below(20) {
             0..7 => Self::Inline,
@@ -45,7 +46,7 @@ impl Size {
         }
     }
 
-    /// The value that a number stands for, where the content is to have this size.
+    /// Combines a sequence number and this size class into a value.
     pub(crate) fn value(self, number: u64) -> u64 {
         number << SIZE_BITS | Self::ALL.iter().position(|it| *it == self).unwrap_or(0) as u64
     }
@@ -60,12 +61,12 @@ impl Size {
     }
 }
 
-/// How long the part of a staged version is that is staged first.
+/// The length of the first, staged part of a version.
 fn part_bytes() -> u64 {
     CHANGES_MAX as u64 * ChunkClass::Small.bytes()
 }
 
-/// The bytes of a staged version that are no holes, with their offsets, and its length.
+/// The data extents of a staged version with their offsets, and its length.
 pub(crate) fn spots(value: u64) -> (Vec<(u64, Vec<u8>)>, u64) {
     let bytes = noise(value, 3 * SPOT_BYTES);
     let spot = |number: usize| bytes[number * SPOT_BYTES..(number + 1) * SPOT_BYTES].to_vec();
@@ -75,7 +76,7 @@ pub(crate) fn spots(value: u64) -> (Vec<(u64, Vec<u8>)>, u64) {
     (offsets.into_iter().enumerate().map(|(at, offset)| (offset, spot(at))).collect(), length)
 }
 
-/// The bytes that a write brings. Their first eight are its value.
+/// The bytes of a write, of which the first eight are its value.
 pub(crate) fn piece(value: u64) -> Vec<u8> {
     let mut numbers = Numbers::of(value);
     let length = match Size::of(value) {
@@ -90,15 +91,15 @@ pub(crate) fn piece(value: u64) -> Vec<u8> {
     bytes
 }
 
-/// The value that bytes begin with.
+/// The value in the first eight bytes.
 pub(crate) fn value_of(bytes: &[u8]) -> Option<u64> {
     bytes.first_chunk().map(|first| u64::from_le_bytes(*first))
 }
 
-/// Writes that changed a part of what was there: what that was, and from where on they changed it.
+/// Partial writes by value: the value of the base version, and the offset.
 pub(crate) type Laid = BTreeMap<u64, (u64, usize)>;
 
-/// The whole content after a write.
+/// The full file content after a write.
 pub(crate) fn content(value: u64, laid: &Laid) -> Vec<u8> {
     let own = piece(value);
     let Some((base, at)) = laid.get(&value) else { return own };
@@ -109,7 +110,7 @@ pub(crate) fn content(value: u64, laid: &Laid) -> Vec<u8> {
     bytes
 }
 
-/// Makes a local file with the content and the time of a value.
+/// Creates a local file with the content and mtime for a value.
 pub(crate) fn write_local(path: &Path, value: u64) -> io::Result<()> {
     let file = File::create(path)?;
     if Size::of(value) == Size::Staged {
@@ -124,7 +125,7 @@ pub(crate) fn write_local(path: &Path, value: u64) -> io::Result<()> {
     file.set_modified(UNIX_EPOCH + Duration::from_nanos(value))
 }
 
-/// The value that the time of a local file tells.
+/// The value in a local file's mtime.
 pub(crate) fn value_of_local(path: &Path) -> io::Result<u64> {
     let since = path.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))

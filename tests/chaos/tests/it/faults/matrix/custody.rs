@@ -1,4 +1,4 @@
-//! A user whose keys the gateway has, and a program of theirs that uses the files API.
+//! The files API workload, for a user in gateway custody.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,15 +19,15 @@ use tonic::{Request, Status};
 use super::content::{Size, piece, value_of};
 use super::ledger::{Errand, Ledger, Pen, Way, Why};
 
-/// How often a put is repeated by its request id until it is answered.
+/// Maximum attempts of a put with one request ID.
 const PUTS_MAX: usize = 4;
 const STREAMED_BYTES: usize = 1 << 20;
-/// How long it waits for something to do.
+/// Polling interval while there is no task.
 const IDLE: Duration = Duration::from_millis(20);
-/// Where a range begins, and how long it is.
+/// Offset and length of the range read.
 const RANGE: (usize, usize) = (70_000, 9000);
 
-/// Makes the user, and gives the token of a session.
+/// Registers the user, and returns a session token.
 pub(crate) async fn register(channel: Channel) -> Result<String> {
     let request = pb::RegisterRequest {
         name: "bob".to_owned(),
@@ -38,14 +38,14 @@ pub(crate) async fn register(channel: Channel) -> Result<String> {
     Ok(made.session.context("a session is begun")?.token)
 }
 
-/// The program.
+/// A client of the files API.
 pub(crate) struct Custody {
     channel: Channel,
     token: String,
     pen: Pen,
 }
 
-/// How a name stands in the history.
+/// The history key for a path.
 fn entry(path: &str) -> String {
     format!("bob:{path}")
 }
@@ -60,7 +60,7 @@ impl Custody {
         Self { channel, token, pen: Pen { client, ledger: Arc::clone(ledger) } }
     }
 
-    /// Works until it is over.
+    /// Runs tasks until the run is over.
     pub(crate) async fn run(self) {
         while !self.pen.ledger.is_over.load(Ordering::Relaxed) {
             match self.pen.ledger.take(Way::Files) {
@@ -96,14 +96,14 @@ impl Custody {
         self.pen.ledger.now()
     }
 
-    /// Notes what became of a write that began then.
+    /// Records the outcome of a write.
     fn wrote<T>(&self, path: &str, value: u64, began: u64, answer: Result<T, Status>) -> Option<T> {
         let (ended, answer) = self.answered(began, answer).unzip();
         self.pen.note(&entry(path), began, ended, Act::Write(value));
         answer
     }
 
-    /// The life of one file: put, read, copied, moved, found, removed and brought back.
+    /// One file's lifecycle: put, read, copy, move, find, remove and restore.
     async fn live(&self, size: Size) -> Option<()> {
         let value = self.pen.ledger.value(size);
         let folder = format!("/bob/{value}");
@@ -170,7 +170,7 @@ impl Custody {
         Some(())
     }
 
-    /// Puts with a request id until there is an answer, and once more: that makes no second version.
+    /// Retries a put with one request ID until it succeeds, then repeats it, which must not create a second version.
     async fn put(&self, path: &str, value: u64) -> Option<()> {
         let request = pb::PutRequest {
             path: path.to_owned(),
@@ -215,7 +215,7 @@ impl Custody {
         self.wrote(path, value, began, put).map(drop)
     }
 
-    /// Reads a file, and notes what it holds.
+    /// Reads a file, and records its value.
     async fn look(&self, path: &str) -> Option<()> {
         let began = self.now();
         let (ended, bytes) = self.answered(began, self.read(path).await)?;
@@ -269,7 +269,7 @@ impl Custody {
         Some(())
     }
 
-    /// Lists a folder and looks for what is in it; both have to give these paths.
+    /// Lists and searches a directory; both must return `expected`.
     async fn find(&self, folder: &str, expected: &[&str]) -> Option<()> {
         let (began, path) = (self.now(), folder.to_owned());
         let list = pb::FilesServiceListRequest { path: path.clone(), ..Default::default() };
@@ -289,7 +289,7 @@ impl Custody {
         Some(())
     }
 
-    /// Reads everything there is once more; nothing may fail now.
+    /// Reads all final files. Nothing may fail.
     pub(crate) async fn read_all(&self) -> Result<()> {
         for kept in self.pen.ledger.kept() {
             let Some(path) = kept.strip_prefix("bob:") else { continue };

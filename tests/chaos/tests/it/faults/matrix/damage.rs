@@ -1,4 +1,4 @@
-//! Bytes that rot: files in which some are flipped or zeroed, or which have lost their end.
+//! File corruption: flipped bytes, zeroed ranges and truncation.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use coffer_history::Numbers;
 
-/// Which file.
+/// The kind of file to corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// Of the chunks.
+    /// A segment of chunks.
     Segment,
     /// The database of a storage node.
     Index,
@@ -20,11 +20,11 @@ pub(crate) enum Part {
     Log,
     Identity,
     Config,
-    /// Certificate, key, or the authority's certificate.
+    /// The certificate, its key or the CA certificate.
     Certificate,
 }
 
-/// In which way.
+/// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum How {
     Flip,
@@ -32,12 +32,12 @@ pub(crate) enum How {
     Zero,
 }
 
-/// What no byte of a text becomes text by, and no byte stays as it is by.
+/// XOR mask that changes every byte, and makes ASCII text invalid.
 const FLIP: u8 = 0xa5;
 const FLIPPED_MAX: u64 = 16;
 const ZEROED_MAX: u64 = 64 << 10;
 
-/// What was done to a file, and what it was before.
+/// An applied corruption, with the original bytes.
 #[derive(Debug)]
 pub(crate) struct Damage {
     file: File,
@@ -48,7 +48,7 @@ pub(crate) struct Damage {
 }
 
 impl Damage {
-    /// Damages one file of this kind; none if there is none with anything in it.
+    /// Corrupts a random file of this kind; `None` if all are empty.
     pub(crate) fn make(
         folder: &Path,
         part: Part,
@@ -65,7 +65,7 @@ impl Damage {
         }
         let (path, used) = files.swap_remove(usize::try_from(numbers.below(files.len() as u64))?);
         let file = File::options().read(true).write(true).open(&path)?;
-        // The half that was written later is the one in which something stands that counts.
+        // Favour the second half, which is more likely to hold live data.
         let at = if numbers.below(2) == 0 {
             numbers.below(used)
         } else {
@@ -90,7 +90,7 @@ impl Damage {
         Ok(Some(Self { file, path, at, was, is_cut: how == How::Truncate }))
     }
 
-    /// Puts back what was there, in the same file, whatever its name is by now.
+    /// Restores the original bytes, even if the file has been renamed.
     pub(crate) fn undo(&self) -> Result<()> {
         let length = self.file.metadata()?.len();
         let mut from = 0;
@@ -98,15 +98,16 @@ impl Damage {
             let again = usize::try_from(length.saturating_sub(self.at))?.min(self.was.len());
             let mut there = vec![0; again];
             self.file.read_exact_at(&mut there, self.at)?;
-            // Who has written to the end that it found keeps that. Who wrote on where it was has left a hole.
+            // After a truncation, keep any data that the process appended at the new end. If it wrote at its old
+            // offset, fill the hole.
             from = if there.iter().all(|byte| *byte == 0) { 0 } else { again };
         }
         let at = self.at + u64::try_from(from)?;
-        self.file.write_all_at(&self.was[from..], at).context("cannot put back what was there")
+        self.file.write_all_at(&self.was[from..], at).context("cannot restore the original bytes")
     }
 }
 
-/// Where the last byte stands that is not zero.
+/// The length of a file without its trailing zeros.
 fn used(path: &Path) -> Result<u64> {
     let bytes = fs::read(path)?;
     let last = bytes.iter().rposition(|byte| *byte != 0);

@@ -1,4 +1,4 @@
-//! The faults: which there are, whom they can meet, how they are brought about, and how they end.
+//! The fault types, the roles they apply to, and how each is injected and cleared.
 
 use std::fs;
 use std::io::{Seek, SeekFrom, Write};
@@ -15,16 +15,16 @@ use super::damage::{Damage, How, Part};
 use super::net::Line;
 use super::stage::Stage;
 
-/// A storage node keeps 64 MiB free beside a new segment; a volume with less than that has no room for one.
+/// Free space left on a filled storage volume: less than the 64 MiB reserve that a new segment requires.
 const LEFT_BYTES: u64 = 30 << 20;
 const HOUR_MS: i64 = 3_600_000;
-/// What a process may take more than it has when it is given no more memory.
+/// Address space that a process may still allocate under the memory fault.
 const MEMORY_LEFT: u64 = 1 << 20;
-/// What the exit codes of a server say (`coffer --help`).
+/// Server exit codes; see `coffer --help`.
 const CONFIGURATION: i32 = 17;
 pub(crate) const VOLUME: i32 = 18;
 
-/// Whom a fault meets.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     Leader,
@@ -40,7 +40,7 @@ impl Role {
         matches!(self, Self::Leader | Self::Follower)
     }
 
-    /// One of the processes of this role that are not taken; none if all are.
+    /// A random process of this role that is not in `taken`, if any.
     pub(crate) fn choose(
         self,
         stage: &Stage,
@@ -63,20 +63,19 @@ impl Role {
     }
 }
 
-/// What goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// SIGKILL.
     Kill,
     /// SIGSTOP, and later SIGCONT.
     Stop,
-    /// Nobody hears it, and it hears nobody.
+    /// A full network partition.
     Cut,
-    /// Nobody reaches it, and it reaches others.
+    /// Inbound connections are blocked, and outbound ones work.
     CutInwards,
-    /// All that is said to it or by it comes late.
+    /// Added network latency in both directions.
     SlowNet,
-    /// There is no room left on its volume.
+    /// The volume is full.
     Full,
     SyncFails,
     ReadFails,
@@ -84,18 +83,17 @@ pub(crate) enum Fault {
     SlowDisk,
     ClockAhead,
     ClockBehind,
-    /// It cannot open another file or connection.
+    /// File descriptors are exhausted.
     Descriptors,
-    /// It gets no more memory.
+    /// Memory allocation fails.
     Memory,
-    /// A file is damaged while the process does not run; it is started, and meets that.
+    /// A file is corrupted while the process is down, and it is then started.
     DamageStopped(Part, How),
-    /// A file is damaged under the running process; later it is started again, and meets that.
+    /// A file is corrupted while the process runs, and it is restarted later.
     DamageRunning(Part, How),
 }
 
 impl Fault {
-    /// Every fault.
     pub(crate) fn all() -> Vec<Self> {
         let mut all = vec![
             Self::Kill,
@@ -130,7 +128,7 @@ impl Fault {
         all
     }
 
-    /// The part that is damaged, if it is one.
+    /// The kind of file that this fault corrupts, if any.
     pub(crate) const fn part(self) -> Option<Part> {
         match self {
             Self::DamageStopped(part, _) | Self::DamageRunning(part, _) => Some(part),
@@ -138,7 +136,7 @@ impl Fault {
         }
     }
 
-    /// Whether it can meet this role.
+    /// Whether the fault applies to this role.
     pub(crate) fn meets(self, role: Role) -> bool {
         match self {
             Self::Full | Self::SyncFails | Self::ReadFails | Self::WriteFails | Self::SlowDisk => {
@@ -153,7 +151,7 @@ impl Fault {
         }
     }
 
-    /// Whether it may cost a disk of what was on it.
+    /// Whether the fault can destroy a disk's data.
     pub(crate) fn destroys(self) -> bool {
         let part = self.part();
         matches!(part, Some(Part::Segment | Part::Index | Part::Store | Part::Log))
@@ -161,7 +159,7 @@ impl Fault {
     }
 }
 
-/// A fault and whom it meets.
+/// A fault and its target role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shot {
     pub(crate) fault: Fault,
@@ -169,7 +167,7 @@ pub(crate) struct Shot {
 }
 
 impl Shot {
-    /// All that can be.
+    /// All valid combinations.
     pub(crate) fn all() -> Vec<Self> {
         let of = |fault: Fault| {
             let roles = Role::ALL.into_iter().filter(move |role| fault.meets(*role));
@@ -178,27 +176,27 @@ impl Shot {
         Fault::all().into_iter().flat_map(of).collect()
     }
 
-    /// Whether everybody else can do everything meanwhile: what one member or storage node does, others do as well, and
-    /// there is one gateway.
+    /// Whether the cluster stays fully available: members and storage nodes are redundant, but there is only one
+    /// gateway.
     pub(crate) fn leaves_others_at_work(self) -> bool {
         self.role != Role::Gateway
     }
 
-    /// Whether both at once are within what is promised: one disk of a kind may be lost, not two.
+    /// Whether the pair is within the guarantees: only one disk of each kind may be lost.
     pub(crate) fn goes_with(self, other: Self) -> bool {
         let is_one_kind = self.role.is_member() == other.role.is_member();
         !(self.fault.destroys() && other.fault.destroys() && is_one_kind)
     }
 }
 
-/// A fault that is under way.
+/// An injected fault that has not yet been cleared.
 pub(crate) struct Active {
     shot: Shot,
     pub(crate) name: String,
     undo: Undo,
 }
 
-/// What ends it.
+/// How to clear a fault.
 enum Undo {
     Start,
     Continue,
@@ -207,13 +205,13 @@ enum Undo {
     Clock,
     Filler,
     Limit(Resource, Rlimit),
-    /// Nothing was there to be damaged.
+    /// There was no file to corrupt.
     Nothing,
     Bytes(Damage),
 }
 
 impl Active {
-    /// Brings a fault about.
+    /// Injects a fault.
     pub(crate) fn begin(
         stage: &Stage,
         shot: Shot,
@@ -275,7 +273,7 @@ impl Active {
         Ok(Self { shot, name, undo })
     }
 
-    /// Ends the fault. What it has ended is started again by whoever waits for everything to be green.
+    /// Clears the fault. `wait_until_green` restarts any process that has died.
     pub(crate) fn end(self, stage: &Stage) -> Result<()> {
         let Self { shot, name, undo } = self;
         match undo {
@@ -296,12 +294,12 @@ impl Active {
     }
 }
 
-/// What a process that has lost bytes may do: refuse to start and say why, or mend it by itself. Refused, it is
-/// given the bytes back.
+/// Checks that a process with a corrupt file either repairs it or exits with the right code. In the latter case,
+/// restores the file.
 fn meet(stage: &Stage, fault: Fault, name: &str, damage: Damage) -> Result<()> {
     let part = fault.part().context("bytes were damaged")?;
     if matches!(fault, Fault::DamageRunning(..)) && stage.cluster.is_own(name) {
-        // It may have ended of it by itself.
+        // It may already have exited because of the corruption.
         stage.cluster.end_process(name)?;
         stage.start(name)?;
     }
@@ -320,16 +318,16 @@ fn meet(stage: &Stage, fault: Fault, name: &str, damage: Damage) -> Result<()> {
         Part::Config | Part::Certificate => CONFIGURATION,
         _ => VOLUME,
     };
-    // A store that was open when it was damaged, or is read later, ends the process as any failed disk does.
+    // Corruption that is detected after the store is open poisons it, like any disk failure.
     let is_failed_later = matches!(part, Part::Store | Part::Log) && log.contains("poisoned");
     if status.code() != Some(expected) && !is_failed_later {
         bail!("{name} ended with {status} for {}:\n{last:#?}", damage.path.display());
     }
-    ensure!(!matches!(part, Part::Segment | Part::Index), "{name} does not mend it: {last:#?}");
+    ensure!(!matches!(part, Part::Segment | Part::Index), "{name} does not repair it: {last:#?}");
     damage.undo()
 }
 
-/// Waits until a process has ended, and says how, or until it is known to serve: none.
+/// Waits until a process exits, or serves (`None`).
 fn end_or_serve(stage: &Stage, name: &str) -> Result<Option<std::process::ExitStatus>> {
     wait_for("a process with damaged files to serve or end", || {
         if !stage.cluster.is_own(name) {
@@ -352,7 +350,7 @@ fn panel(stage: &Stage, name: &str, failure: Failure) -> Result<Undo> {
     Ok(Undo::Panel(failure))
 }
 
-/// Fills a volume: a member's whole, a storage node's but for less than it needs for another segment.
+/// Fills a member's volume completely, or a storage node's until no new segment fits.
 fn fill(stage: &Stage, name: &str) -> Result<Undo> {
     let volume = stage.volume(name);
     let room = statvfs(&volume)?;
@@ -361,7 +359,7 @@ fn fill(stage: &Stage, name: &str) -> Result<Undo> {
     let mut file = fs::File::create(volume.join("filler"))?;
     let zeros = vec![0_u8; 1 << 20];
     let mut rest = free.saturating_sub(left);
-    // Most of it is only allocated, which spares the kernel a gigabyte of zeros.
+    // Allocate most of it, to avoid writing a gigabyte of zeros.
     let allocated = rest.saturating_sub(LEFT_BYTES);
     if fallocate(&file, FallocateFlags::empty(), 0, allocated).is_ok() {
         file.seek(SeekFrom::End(0))?;
@@ -369,7 +367,7 @@ fn fill(stage: &Stage, name: &str) -> Result<Undo> {
     }
     while rest > 0 {
         let piece = rest.min(zeros.len() as u64);
-        // The process writes, too, and may have the rest.
+        // The process also writes, and may have taken the remaining space.
         if file.write_all(&zeros[..usize::try_from(piece)?]).is_err() {
             break;
         }
@@ -378,7 +376,7 @@ fn fill(stage: &Stage, name: &str) -> Result<Undo> {
     Ok(Undo::Filler)
 }
 
-/// Lowers a limit of a running process. The hard one stays, for nobody could raise it again.
+/// Lowers a soft resource limit of a running process. The hard limit stays, because it could not be raised again.
 fn limit(pid: Pid, resource: Resource, to: u64) -> Result<Undo> {
     let maximum = getrlimit(resource).maximum;
     let before = prlimit(Some(pid), resource, Rlimit { current: Some(to), maximum })?;
@@ -392,7 +390,7 @@ fn address_space(pid: Pid) -> Result<u64> {
     Ok(kib * 1024)
 }
 
-/// How long a fault lasts.
+/// A random fault duration.
 pub(crate) fn length(numbers: &mut Numbers) -> Duration {
     Duration::from_millis(1500 + numbers.below(2500))
 }

@@ -1,4 +1,4 @@
-//! Several gateways, one of which is ill.
+//! Failover between gateways when one has a skewed clock.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -8,10 +8,10 @@ use coffer_chaos::faults::Machine;
 use coffer_chaos::{Cluster, coffer_binary, wait_for};
 
 const HOUR_MS: i64 = 3_600_000;
-/// Each command takes either gateway first.
+/// Enough commands for each gateway to be tried first.
 const COMMANDS: usize = 10;
 
-/// A second gateway of a cluster, on a machine whose clock is off. It ends with the value.
+/// A second gateway with a skewed clock, killed on drop.
 struct Late {
     child: Child,
     address: String,
@@ -44,8 +44,7 @@ impl Drop for Late {
     }
 }
 
-/// Goal: a gateway whose clock is an hour off costs nobody a command where there is another one, and where there is none
-/// the message names that gateway's clock, and not the one that is right. Method: both in the list, then that one alone.
+/// With another gateway listed, no command fails. Alone, the error blames the gateway's clock, not the client's.
 #[test]
 fn a_gateway_an_hour_off_is_left_for_another_one() {
     let machine = Machine::new().unwrap();

@@ -1,4 +1,4 @@
-//! What the clients share: what they did and saw, and what they are asked for in every step.
+//! State shared by the clients: the history of operations, and the tasks required in each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,47 +13,47 @@ use tonic::Status;
 
 use super::content::{Laid, Size, content};
 
-/// By which way a client goes.
+/// How a client reaches the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// Chunks go through the gateway, too.
+    /// Chunks go through the gateway.
     Gateway,
-    /// Chunks go straight to the storage nodes.
+    /// Chunks go directly to the storage nodes.
     Nodes,
-    /// The files API, where the gateway has the keys.
+    /// The files API, in gateway custody.
     Files,
 }
 
-/// One kind of thing that users do.
+/// A kind of user operation that every step must exercise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Errand {
-    /// `put FILE`, which takes up an interrupted upload.
+    /// `put FILE`, which resumes an interrupted upload.
     PutFile(Size),
     /// `put -`.
     PutPipe(Size),
-    /// With a write id, and once more with the same.
+    /// A put with a write ID, repeated with the same ID.
     PutNamed(Size),
     Append,
     Overwrite,
-    /// A directory there and back.
+    /// Upload and download of a directory tree.
     Tree,
     Sync,
     Copy,
     Replace,
-    /// Removed, and brought back.
+    /// Remove and undelete.
     Remove,
-    /// An older version brought back.
+    /// Restore of an older version.
     Restore,
     Versions,
     List,
     Find,
     Get,
     Range,
-    /// The life of a file by the files API, put with a request id.
+    /// A file's lifecycle through the files API, with a request ID.
     Files(Size),
 }
 
-/// Each kind at least once, the long ones first; who does it, where that matters.
+/// Each kind at least once, the long ones first, with the route where it matters.
 const ERRANDS: [(Errand, Option<Way>); 22] = [
     (Errand::PutNamed(Size::Large), Some(Way::Gateway)),
     (Errand::PutFile(Size::Large), Some(Way::Gateway)),
@@ -95,13 +95,12 @@ pub(crate) struct Failed {
 }
 
 impl Failed {
-    /// Whether somebody else was faster, which is no fault.
+    /// Whether a concurrent write won, which is not a fault.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self.why, Why::Engine(ClientError::Conflict { .. }))
     }
 }
 
-/// What all clients share.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     clock: Instant,
@@ -109,19 +108,19 @@ pub(crate) struct Ledger {
     pub(crate) is_over: AtomicBool,
     pub(crate) done: AtomicU64,
     events: Mutex<Vec<Event>>,
-    /// Files that are never touched again, with their values.
+    /// Files that are never modified again, with their values.
     kept: Mutex<BTreeMap<String, u64>>,
     laid: Mutex<Laid>,
     failed: Mutex<Vec<Failed>>,
-    /// Answers that cannot be right and are about no content.
+    /// Invalid responses, other than wrong content.
     wrong: Mutex<Vec<String>>,
     errands: Mutex<Errands>,
 }
 
-/// What a fault has to meet.
+/// The tasks that must complete during the current fault.
 #[derive(Debug, Default)]
 struct Errands {
-    /// Nobody has begun these yet; each may want one way.
+    /// Not yet started, each with its required route, if any.
     left: Vec<(Errand, Option<Way>)>,
     begun: Vec<Errand>,
 }
@@ -150,7 +149,7 @@ impl Ledger {
         u64::try_from(self.clock.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// A value that no other write has.
+    /// A unique value for a write.
     pub(crate) fn value(&self, size: Size) -> u64 {
         size.value(self.values.fetch_add(1, Ordering::Relaxed))
     }
@@ -171,12 +170,12 @@ impl Ledger {
         locked(&self.kept).keys().cloned().collect()
     }
 
-    /// Notes which part of what a write has changed.
+    /// Records a partial write's base value and offset.
     pub(crate) fn lay(&self, value: u64, over: u64, at: usize) {
         locked(&self.laid).insert(value, (over, at));
     }
 
-    /// The whole content after the write of a value.
+    /// The full file content after the write of a value.
     pub(crate) fn content(&self, value: u64) -> Vec<u8> {
         let laid = locked(&self.laid).clone();
         content(value, &laid)
@@ -198,10 +197,10 @@ impl Ledger {
         locked(&self.wrong).clone()
     }
 
-    /// Asks the clients for every kind of thing once.
+    /// Queues every kind of task once.
     pub(crate) fn ask_for_everything(&self, numbers: &mut Numbers) {
         let mut errands = ERRANDS.to_vec();
-        // The long ones stay in front; of the others any may come first.
+        // Shuffle all but the long tasks, which stay in front.
         let short = errands.iter().position(|(_, way)| way.is_none()).unwrap_or(0);
         for at in (short + 1..errands.len()).rev() {
             let other =
@@ -211,13 +210,13 @@ impl Ledger {
         locked(&self.errands).left = errands;
     }
 
-    /// What is still to be done of it.
+    /// The tasks that are queued or running.
     pub(crate) fn left(&self) -> Vec<Errand> {
         let errands = locked(&self.errands);
         errands.left.iter().map(|(errand, _)| *errand).chain(errands.begun.clone()).collect()
     }
 
-    /// The next thing for a client that goes this way.
+    /// Takes the next task for a client with this route.
     pub(crate) fn take(&self, own: Way) -> Option<Errand> {
         let mut errands = locked(&self.errands);
         let fits = |way: Option<Way>| way.map_or(own != Way::Files, |way| way == own);
@@ -227,7 +226,7 @@ impl Ledger {
         Some(errand)
     }
 
-    /// An errand has ended, well or not.
+    /// Marks a task as finished, whether or not it succeeded.
     pub(crate) fn ended(&self, errand: Errand) {
         let mut errands = locked(&self.errands);
         if let Some(at) = errands.begun.iter().position(|it| *it == errand) {
@@ -236,7 +235,7 @@ impl Ledger {
     }
 }
 
-/// One client's pen.
+/// Records one client's operations in the ledger.
 #[derive(Clone)]
 pub(crate) struct Pen {
     pub(crate) client: usize,
@@ -249,7 +248,7 @@ impl Pen {
         self.ledger.note(Event { client, entry, began, ended, act });
     }
 
-    /// The answer to what began then, and when it came; none if it failed.
+    /// Returns the completion time and value of a successful result, or records the failure.
     pub(crate) fn answered<T, E>(
         &self,
         began: u64,

@@ -1,9 +1,9 @@
-//! The network between the processes: in front of each of them a proxy that knows who calls, and passes it on, holds
-//! it up, or cuts it off.
+//! Network fault injection: a proxy in front of each process identifies the caller, and forwards, delays or blocks its
+//! traffic.
 //!
-//! The processes connect as 127.0.1.n, to 127.0.2.1 instead of 127.0.0.1 (`faults.c`), at the same port. Clients
-//! connect to 127.0.2.1 by themselves, and are number 0. A cut loses nothing that TCP would not send again: what is
-//! under way waits until the cut is over or somebody gives up.
+//! `faults.c` makes process n connect from 127.0.1.n, and to 127.0.2.1 instead of 127.0.0.1, on the same port. Clients
+//! connect to 127.0.2.1 directly, and are number 0. A partition drops no data, like TCP with retransmission: bytes in
+//! flight wait until it heals or one side gives up.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,31 +14,31 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
-/// Where the proxies listen, and where those are who cannot be told from others.
+/// The address on which the proxies listen.
 pub(crate) const PROXY: Ipv4Addr = Ipv4Addr::new(127, 0, 2, 1);
-/// Where they connect from.
+/// The source address of the proxies' outbound connections.
 const OURS: Ipv4Addr = Ipv4Addr::new(127, 0, 2, 2);
 const PIECE_BYTES: usize = 64 << 10;
-/// How late a slow network delivers.
+/// The latency of a slow link.
 const LATE: Duration = Duration::from_millis(60);
 
-/// What the network does to one process.
+/// The state of one process's network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Line {
     Good,
     Slow,
-    /// Nobody hears it, and it hears nobody.
+    /// Blocked in both directions.
     Cut,
-    /// It reaches others, and nobody reaches it.
+    /// Inbound connections are blocked, and outbound ones work.
     CutInwards,
 }
 
-/// The lines of all processes, by their numbers.
+/// The link states of all processes, by number.
 #[derive(Clone)]
 pub(crate) struct Net(Arc<watch::Sender<Vec<Line>>>);
 
 impl Net {
-    /// Proxies for processes at these ports of 127.0.0.1; the first one is number 1.
+    /// Starts proxies for these ports of 127.0.0.1, numbered from 1.
     pub(crate) async fn start(ports: &[u16]) -> std::io::Result<Self> {
         let net = Self(Arc::new(watch::Sender::new(vec![Line::Good; ports.len() + 1])));
         for (number, port) in ports.iter().enumerate() {
@@ -63,7 +63,7 @@ impl Net {
         }
     }
 
-    /// Passes one connection on until either side ends it.
+    /// Proxies one connection until it closes.
     async fn pass(self, caller: TcpStream, from: usize, to: usize, port: u16) {
         let _ = caller.set_nodelay(true);
         self.open(from, to).await;
@@ -73,7 +73,7 @@ impl Net {
             (caller.into_split(), callee.into_split());
         let there = self.clone().pump(from_caller, to_callee, from, to);
         let back = self.clone().pump(from_callee, to_caller, from, to);
-        // An end is passed on like anything else; the other direction ends by itself.
+        // A half-close is forwarded, and the other direction ends on its own.
         tokio::join!(there, back);
     }
 
@@ -89,13 +89,13 @@ impl Net {
         }
     }
 
-    /// Waits until something gets through between a caller and who is called.
+    /// Waits until traffic can pass between two processes, including any added latency.
     async fn open(&self, caller: usize, called: usize) {
         let mut lines = self.0.subscribe();
         let is_through = |lines: &Vec<Line>| {
             lines[caller] != Line::Cut && !matches!(lines[called], Line::Cut | Line::CutInwards)
         };
-        // The sender is held by this very value.
+        // Cannot fail, because `self` holds the sender.
         let lines = lines.wait_for(is_through).await;
         let is_slow =
             lines.is_ok_and(|lines| lines[caller] == Line::Slow || lines[called] == Line::Slow);
@@ -105,7 +105,7 @@ impl Net {
     }
 }
 
-/// Connects from an address at which nobody listens, or the connection could take the port of a process that is
+/// Connects from an address on which nothing listens, so that the source port cannot collide with a server that is
 /// about to start.
 async fn connect(port: u16) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
@@ -113,7 +113,7 @@ async fn connect(port: u16) -> std::io::Result<TcpStream> {
     socket.connect((Ipv4Addr::LOCALHOST, port).into()).await
 }
 
-/// Who connects from there.
+/// The process number for a source address; 0 for clients.
 fn number_of(from: SocketAddr) -> usize {
     match from.ip() {
         IpAddr::V4(ip) if ip.octets()[..3] == [127, 0, 1] => usize::from(ip.octets()[3]),

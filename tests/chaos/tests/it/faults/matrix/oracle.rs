@@ -1,4 +1,4 @@
-//! What has to hold whatever went wrong: the one judge of all runs.
+//! The oracle: invariants that must hold after every run, whatever the faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,17 +24,17 @@ use super::stage::Stage;
 use super::work::{CLIENTS, Client};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Chunks asked for in one call, which brings 4 MiB at most.
+/// Chunks per call, whose response is limited to 4 MiB.
 const PULLED: usize = 3;
-/// Every chunk of these clusters of three nodes is on all of them.
+/// With three nodes, every chunk is on all of them.
 const COPIES: usize = 3;
 
-/// Everything that has to hold once all is green again. The clients have ended.
+/// Checks all invariants, after the cluster has recovered and the clients have stopped.
 pub(crate) fn judge(stage: &Stage, ledger: &Arc<Ledger>, seed: u64) -> Result<()> {
     for Failed { client, why, .. } in ledger.failed() {
         ensure!(is_expected(&why), "client {client} met an error that no fault explains: {why:?}");
     }
-    // What was damaged may be met late, by who had served until then.
+    // A process that was serving may run into corruption late.
     stage.wait_until_green()?;
     let session = stage.session("last", ChunkRoute::Auto)?;
     let last = Client::new(session, Way::Nodes, CLIENTS + 1, seed, ledger)?;
@@ -45,8 +45,8 @@ pub(crate) fn judge(stage: &Stage, ledger: &Arc<Ledger>, seed: u64) -> Result<()
             last.read_all().await?;
             custody.read_all().await
         })
-        .context("all is green, and not everything can be read")?;
-    ensure!(ledger.wrong().is_empty(), "these answers cannot be: {:#?}", ledger.wrong());
+        .context("some data is unreadable after recovery")?;
+    ensure!(ledger.wrong().is_empty(), "invalid responses: {:#?}", ledger.wrong());
     let broken = check(&ledger.events());
     if !broken.is_empty() {
         let told: Vec<String> = broken.iter().map(ToString::to_string).collect();
@@ -56,13 +56,13 @@ pub(crate) fn judge(stage: &Stage, ledger: &Arc<Ledger>, seed: u64) -> Result<()
             .filter(|event| told[0].contains(&format!("{:?}", event.entry)))
             .map(|event| format!("{event:?}"))
             .collect();
-        bail!("{} promises are broken:\n{}\n{}", told.len(), told.join("\n"), about.join("\n"));
+        bail!("{} guarantees are violated:\n{}\n{}", told.len(), told.join("\n"), about.join("\n"));
     }
     no_panics(stage)?;
     copies(stage)
 }
 
-/// Whether a client may be told this while something is broken: that it is not available for now.
+/// Whether a fault may cause this error: only temporary errors are allowed.
 fn is_expected(why: &Why) -> bool {
     let error = match why {
         Why::Engine(error) => error,
@@ -82,7 +82,7 @@ fn is_expected(why: &Why) -> bool {
     )
 }
 
-/// Nobody panics, but who has no memory left, which ends the process otherwise.
+/// No process may panic. Running out of memory aborts without a panic.
 fn no_panics(stage: &Stage) -> Result<()> {
     for process in &stage.processes {
         let log = stage.cluster.log(&process.name)?;
@@ -95,7 +95,7 @@ fn no_panics(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// Every chunk that a commit names is on every node that is to have it: each is read from each.
+/// Reads every committed chunk from every node that should hold it.
 fn copies(stage: &Stage) -> Result<()> {
     let mut told = String::new();
     let all = wait_for("every copy of every chunk to be good", || {
@@ -112,7 +112,7 @@ fn copies(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-/// How many chunks there are, and which copies are not there or not good.
+/// The number of chunks, and the replicas that are missing or corrupt.
 async fn lacking(stage: &Stage) -> Result<(usize, Vec<String>)> {
     let nodes: Vec<String> = stage
         .processes
@@ -132,7 +132,7 @@ async fn lacking(stage: &Stage) -> Result<(usize, Vec<String>)> {
     let chunks = chunks?;
     let mut lacking = Vec::new();
     for (turn, node) in nodes.iter().enumerate() {
-        // A node is asked by another one.
+        // Authenticate as another node.
         let asking = &nodes[(turn + 1) % nodes.len()];
         let channel = channel(stage, asking, node)?;
         let mut client =
@@ -154,7 +154,7 @@ async fn lacking(stage: &Stage) -> Result<(usize, Vec<String>)> {
     Ok((chunks.len(), lacking))
 }
 
-/// The chunks that commits name, as a member tells a storage node.
+/// Lists the committed chunks from a member, authenticated as a storage node.
 async fn committed(stage: &Stage, node: &str, member: &str) -> Result<Vec<ChunkId>> {
     let mut after = Bytes::new();
     let mut chunks = Vec::new();

@@ -1,5 +1,5 @@
-//! Where the faults happen: a cluster whose processes are all children of the test, each with a panel
-//! (`faults.c`) and behind a proxy of its own. It is founded once, and set back to that before each run.
+//! The cluster under test. Each process is a child of the test, with its own fault control file (`faults.c`) and proxy.
+//! The cluster is bootstrapped once, and reset to that state before each run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use super::ledger::Ledger;
 use super::net::{Net, PROXY};
 use crate::api::encrypted::channel;
 
-/// What is done every some hours or days otherwise is done all the time.
+/// Short intervals, so that background tasks run constantly.
 const SETTINGS: [(&str, &str); 6] = [
     ("COFFER_STORAGE__SETTLE", "500ms"),
     ("COFFER_STORAGE__POLL_EVERY", "100ms"),
@@ -35,31 +35,30 @@ const SETTINGS: [(&str, &str); 6] = [
     ("COFFER_STORAGE__SCRUB_BYTES_PER_SECOND", "1GiB"),
     ("COFFER_STORAGE__SEGMENT_BYTES", "4MiB"),
 ];
-/// Volumes that can be filled have so much room.
+/// tmpfs options for volumes that a test fills.
 const SMALL_VOLUME: &str = "size=1g,mode=0700";
-/// Everything is green again within this time, on a machine that has other things to do as well.
+/// Deadline for recovery, allowing for a busy machine.
 const GREEN_WITHIN: Duration = Duration::from_secs(120);
-/// Until then members have heard from a process that was started again.
+/// Time until the members have a fresh report from a restarted process.
 const HEARD_AFTER: Duration = Duration::from_secs(8);
-/// How often somebody looks.
+/// Timeout of a status call.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Starts of a process that ends at once because somebody else has its port for a moment.
+/// Limit on restarts. A start can fail if another socket briefly holds the port.
 const STARTS_MAX: usize = 20;
-/// What a storage node says that refuses writes until then.
+/// Part of the fault message of a storage node that rejects writes until it is restarted.
 const WANTS_A_START: &str = "until it is restarted";
 
 /// One process of the cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Process {
     pub(crate) name: String,
-    /// Beginning with 1, for the network.
+    /// Its number in [`Net`], from 1.
     pub(crate) number: usize,
     pub(crate) id: String,
     pub(crate) port: u16,
 }
 
-/// The stage.
 pub(crate) struct Stage {
     pub(crate) cluster: Cluster,
     pub(crate) runtime: Runtime,
@@ -68,17 +67,17 @@ pub(crate) struct Stage {
     machine: Machine,
     founded: TempDir,
     session: (TempDir, SessionFile),
-    /// Of the session of bob, whose keys the gateway has.
+    /// The session token of bob, who is in gateway custody.
     token: String,
     mounted: Vec<PathBuf>,
-    /// What is damaged in volumes of processes that serve all the same.
+    /// Corruptions in the volumes of processes that started despite them.
     damaged: RefCell<Vec<(String, Damage)>>,
-    /// What was started again because it said that it has to be, and when.
+    /// When processes were restarted because they asked for it.
     restarted: RefCell<BTreeMap<String, Instant>>,
 }
 
 impl Stage {
-    /// Founds the cluster; nothing runs then.
+    /// Bootstraps the cluster, and leaves it stopped.
     pub(crate) fn found(scrub_every: &str) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let settings = [&SETTINGS[..], &[("COFFER_STORAGE__SCRUB_EVERY", scrub_every)]].concat();
@@ -100,7 +99,7 @@ impl Stage {
         })?;
         let token = runtime
             .block_on(async { custody::register(channel(&cluster, &cluster.address)).await })?;
-        // The directory of the workload is there in every run.
+        // The workload's directory is part of the initial state.
         cluster.coffer("alice", &["mkdir", "/alice/w"])?;
         cluster.stop()?;
         let founded = tempfile::Builder::new().prefix("coffer-founded").tempdir()?;
@@ -127,7 +126,7 @@ impl Stage {
         geteuid().is_root()
     }
 
-    /// Sets everything back and starts it. The volumes of `small` can be filled.
+    /// Resets the cluster and starts it. The processes in `small` get volumes that can be filled.
     pub(crate) fn set_up(&mut self, small: &[String]) -> Result<()> {
         self.clear()?;
         copy(self.founded.path(), &self.cluster.cluster_dir())?;
@@ -150,7 +149,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Ends everything, and removes what it left.
+    /// Kills all processes and removes their data.
     pub(crate) fn clear(&mut self) -> Result<()> {
         self.net.mend();
         self.damaged.take();
@@ -197,12 +196,12 @@ impl Stage {
         self.cluster.start_process_in(name, Build::This, &self.settings())
     }
 
-    /// What was damaged in a volume is put back if its process refuses it later.
+    /// Remembers a corruption, to undo it if the process later rejects its volume.
     pub(crate) fn remember_damage(&self, name: &str, damage: Damage) {
         self.damaged.borrow_mut().push((name.to_owned(), damage));
     }
 
-    /// Starts every process that has ended, or has to be started again by what it says.
+    /// Restarts every process that has exited or reports that it needs a restart.
     fn revive(&self, status: Option<&GetStatusResponse>) -> Result<Vec<String>> {
         let mut revived = Vec::new();
         for process in &self.processes {
@@ -230,12 +229,12 @@ impl Stage {
         Ok(revived)
     }
 
-    /// Whether it was started again just now: what it said last is remembered until it says something else.
+    /// Whether it was restarted so recently that the status may still show its old fault.
     fn is_told(&self, name: &str) -> bool {
         self.restarted.borrow().get(name).is_some_and(|it| it.elapsed() < HEARD_AFTER)
     }
 
-    /// A session of alice with a memory of its own, behind the proxies, whose chunks go by this path.
+    /// A session of alice through the proxies, with its own state directory and this chunk route.
     pub(crate) fn session(&self, client: &str, path: ChunkRoute) -> Result<Session> {
         let state = self.session.1.load()?;
         let memory = self.cluster.work_dir()?.join(client);
@@ -243,7 +242,7 @@ impl Stage {
         Ok(Session::resume_by(state, &StateDir::at(memory), path)?)
     }
 
-    /// A program of bob's, behind the proxies.
+    /// A files API client for bob, through the proxies.
     pub(crate) fn custody(&self, client: usize, ledger: &Arc<Ledger>) -> Custody {
         let _context = self.runtime.enter();
         let address = format!("{PROXY}:{}", self.process("gateway").port);
@@ -251,10 +250,10 @@ impl Stage {
         Custody::new(channel, self.token.clone(), client, ledger)
     }
 
-    /// What the cluster says of itself, if it says so soon.
+    /// The cluster's status, with a short timeout.
     fn status(&self, session: &Session) -> Result<GetStatusResponse> {
         let asked = async { tokio::time::timeout(ANSWER_WITHIN, session.status()).await };
-        Ok(self.runtime.block_on(asked).context("nobody answers")??)
+        Ok(self.runtime.block_on(asked).context("the status call timed out")??)
     }
 
     /// The process that leads the metadata group.
@@ -268,7 +267,7 @@ impl Stage {
         })
     }
 
-    /// Waits until every process is there and none lacks anything, starting again what ends. Says how long it took.
+    /// Waits until the cluster is healthy, restarting processes that exit. Returns the time taken.
     pub(crate) fn wait_until_green(&self) -> Result<Duration> {
         let began = Instant::now();
         let session = self.session("watcher", ChunkRoute::Gateway)?;
@@ -287,7 +286,7 @@ impl Stage {
             }
             let revived = self.revive(status.as_ref().ok())?;
             starts += revived.len();
-            ensure!(starts <= STARTS_MAX, "{revived:?} do not stay: {why}\n{}", self.logs());
+            ensure!(starts <= STARTS_MAX, "{revived:?} keep exiting: {why}\n{}", self.logs());
             std::thread::sleep(LOOK_EVERY);
         }
     }
@@ -310,15 +309,15 @@ impl Stage {
 
 impl Drop for Stage {
     fn drop(&mut self) {
-        // The folders go away with the cluster; mounts must not stay behind.
+        // The directories are removed with the cluster, but mounts must be undone.
         let _ = self.clear();
     }
 }
 
-/// Why not everything is as it should be; none if it is.
+/// The reason why the cluster is unhealthy, if it is.
 fn not_green(status: &GetStatusResponse) -> Option<String> {
     if !status.members.iter().any(|it| it.leader) {
-        return Some("nobody leads".to_owned());
+        return Some("there is no leader".to_owned());
     }
     if let Some(member) = status.members.iter().find(|it| !it.reachable || !it.voter) {
         return Some(format!("member {} is not there", member.id));
@@ -334,7 +333,7 @@ fn not_green(status: &GetStatusResponse) -> Option<String> {
     })
 }
 
-/// Keeps the session and takes it up again: a state is for one session.
+/// Clones a session state by saving and reloading it, because each session consumes one.
 fn file_state(
     file: &SessionFile,
     state: &coffer_client::SessionState,
@@ -359,7 +358,7 @@ fn path_of(path: &Path) -> Result<&str> {
     path.to_str().context("the path is text")
 }
 
-/// Copies what is in a folder into another one, with times and modes.
+/// Copies a directory's contents, preserving times and modes.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     run("cp", &["-a", "--", &format!("{}/.", path_of(from)?), path_of(to)?])

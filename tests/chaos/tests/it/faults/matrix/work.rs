@@ -1,6 +1,5 @@
-//! The work under which faults happen: clients that do all that users do, and remember what they did and saw. Most of the
-//! time they write, read, rename and remove small files, all of them the same ones; in every step each [`Errand`] is
-//! done as well.
+//! The workload that runs during faults, with every operation recorded. Clients mostly write, read, rename and remove
+//! the same few small files. In each step they also run every [`Errand`].
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -21,11 +20,11 @@ use super::content::{Size, piece, spots, value_of_local, write_local};
 use super::ledger::{Errand, Ledger, Pen, Way, Why};
 
 pub(crate) const CLIENTS: usize = 5;
-/// Names that all clients write, remove, rename over and read.
+/// The number of names on which all clients contend.
 const SHARED: u64 = 6;
 /// Without a pause, the clients would use every core while the test only waits for a fault to end.
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
-/// Clients without an errand slow down until all errands are done, which leaves the CPU to the long ones.
+/// Clients without a task slow down until all tasks are done, which leaves the CPU to the long ones.
 const PAUSE_DURING_ERRANDS: std::time::Duration = std::time::Duration::from_millis(250);
 
 fn path(entry: &str) -> RemotePath {
@@ -40,13 +39,13 @@ fn shared(number: u64) -> String {
     format!("shared-{number}")
 }
 
-/// One client at work.
+/// One workload client.
 pub(crate) struct Client {
     session: Session,
     way: Way,
     numbers: Numbers,
     pen: Pen,
-    /// Files of this machine.
+    /// Directory for local files.
     local: TempDir,
 }
 
@@ -65,7 +64,7 @@ impl Client {
         Ok(Self { session, way, numbers, pen, local })
     }
 
-    /// Works until it is over.
+    /// Runs operations until the run is over.
     pub(crate) async fn run(mut self) {
         while !self.pen.ledger.is_over.load(Ordering::Relaxed) {
             let done = match self.pen.ledger.take(self.way) {
@@ -130,12 +129,12 @@ impl Client {
         self.pen.answered(began, answer, Why::Engine)
     }
 
-    /// A name that nobody else touches.
+    /// A unique name that no other client uses.
     fn own(&self, what: &str) -> String {
         format!("{what}-{}-{}", self.pen.client, self.pen.ledger.value(Size::Inline))
     }
 
-    /// Notes what became of a write that began then.
+    /// Records the outcome of a write.
     fn wrote(
         &self,
         entry: &str,
@@ -183,18 +182,18 @@ impl Client {
     async fn put_file(&self, size: Size) -> Option<()> {
         let (entry, value) = (self.own("file"), self.pen.ledger.value(size));
         let local = self.local.path().join(&entry);
-        write_local(&local, value).expect("this machine has room");
+        write_local(&local, value).expect("the local write succeeds");
         let began = self.now();
         let options = PutOptions { class: size.class(), ..PutOptions::standard() };
         let put = self.session.put_file(&local, &path(&entry), &options, &Silent).await;
         let done = self.wrote(&entry, value, began, put.map(drop));
-        std::fs::remove_file(&local).expect("it is ours");
+        std::fs::remove_file(&local).expect("the local file can be removed");
         done?;
         self.pen.ledger.keep(&entry, value);
         self.look(&entry).await
     }
 
-    /// Puts with a write id, and again, as whoever got no answer does: that makes no second version.
+    /// Repeats a put with the same write ID, which must not create a second version.
     async fn put_named(&self, size: Size) -> Option<()> {
         let (entry, value) = (self.own("named"), self.pen.ledger.value(size));
         let options = PutOptions {
@@ -216,7 +215,7 @@ impl Client {
         Some(())
     }
 
-    /// Changes a part of a file: at its end, or in its middle.
+    /// Appends to a file, or overwrites a range of it.
     async fn lay(&self, appends: bool) -> Option<()> {
         let entry = self.own(if appends { "appended" } else { "overwritten" });
         let base = self.write_sized(&entry, Size::Several).await?;
@@ -237,17 +236,17 @@ impl Client {
         self.look(&entry).await
     }
 
-    /// Puts a directory, or makes a remote one like it, and gets it back.
+    /// Uploads a tree by put or sync, and downloads it again.
     async fn tree(&self, syncs: bool) -> Option<()> {
         let tree = self.own(if syncs { "synced" } else { "tree" });
         let local = self.local.path().join(&tree);
-        std::fs::create_dir_all(local.join("below")).expect("this machine has room");
+        std::fs::create_dir_all(local.join("below")).expect("the local write succeeds");
         let mut files = BTreeMap::new();
         for (name, size) in
             [("inline", Size::Inline), ("chunk", Size::Chunk), ("below/several", Size::Several)]
         {
             let value = self.pen.ledger.value(size);
-            write_local(&local.join(name), value).expect("this machine has room");
+            write_local(&local.join(name), value).expect("the local write succeeds");
             files.insert(name, value);
         }
         let began = self.now();
@@ -285,12 +284,12 @@ impl Client {
             self.pen.note(&format!("{tree}/{name}"), began, Some(ended), seen);
         }
         for folder in [local, back] {
-            std::fs::remove_dir_all(folder).expect("it is ours");
+            std::fs::remove_dir_all(folder).expect("the local file can be removed");
         }
         Some(())
     }
 
-    /// What a file that was fetched says of the remote one.
+    /// The read result that a downloaded file represents.
     fn seen_locally(&self, file: &Path) -> Act {
         let (Ok(bytes), Ok(said)) = (std::fs::read(file), value_of_local(file)) else {
             return Act::Read(None);
@@ -337,7 +336,7 @@ impl Client {
         Some(())
     }
 
-    /// What a name holds, by its content.
+    /// Reads a file and checks its content against the value in its mtime.
     async fn read(&self, entry: &str) -> Result<Act, ClientError> {
         let mut reader = match self.session.open(&path(entry), None).await {
             Err(ClientError::NotFound { .. }) => return Ok(Act::Read(None)),
@@ -364,7 +363,7 @@ impl Client {
         Ok(if is_right { Act::Read(Some(said)) } else { Act::WrongBytes })
     }
 
-    /// Gets a file to this machine.
+    /// Downloads a file to local disk.
     async fn get(&self, entry: &str) -> Option<()> {
         let (began, local) = (self.now(), self.local.path().join("got"));
         let options = GetOptions { overwrite: true, ..GetOptions::standard() };
@@ -378,13 +377,13 @@ impl Client {
         Some(())
     }
 
-    /// Reads a part from the middle.
+    /// Reads a range from the middle.
     async fn range(&self, entry: &str) -> Option<()> {
         let began = self.now();
         let read = async {
             let length = self.session.open(&path(entry), None).await?.length();
             let (from, to) = (length / 3, length - length / 6);
-            // By now another file may have the name.
+            // The file may have been replaced since its length was read.
             let mut reader = self.session.open_range(&path(entry), None, from, to).await?;
             let mut read = Vec::new();
             while let Some(piece) = reader.next().await? {
@@ -425,7 +424,7 @@ impl Client {
                 if !numbers.iter().copied().eq((1..=numbers.len() as u64).rev()) {
                     self.pen.ledger.is_wrong(format!("{entry} has the versions {numbers:?}"));
                 }
-                // What is gone is listed too.
+                // The list also includes removed versions.
                 let current = versions.first().filter(|it| it.gone.is_none());
                 Ok(current.map(|it| it.mtime_ns.cast_unsigned()))
             }
@@ -447,7 +446,7 @@ impl Client {
         Some(())
     }
 
-    /// Goes through the directory as `find` does.
+    /// Walks the directory as `find` does.
     async fn find(&self) -> Option<()> {
         let (kept, began) = (self.pen.ledger.kept(), self.now());
         let walked = async {
@@ -464,7 +463,7 @@ impl Client {
         Some(())
     }
 
-    /// What was kept before somebody looked has to be there.
+    /// Records a listing as a read of every shared name and of every file that was final before it began.
     fn saw_all(&self, held: &BTreeMap<String, u64>, kept: Vec<String>, began: u64, ended: u64) {
         let kept = kept.into_iter().filter(|entry| !entry.contains(['/', ':']));
         for entry in (0..SHARED).map(shared).chain(kept) {
@@ -481,13 +480,14 @@ impl Client {
         };
         let answered = self.answered(began, removed);
         let ended = answered.map(|it| it.0);
-        // Removes of one thing at once by one user are one op, and each is told that it is done.
+        // Concurrent removals of one item by one user are the same op and all succeed, so success does not prove that
+        // it existed.
         let was_there = answered.map(|it| it.1).filter(|was_there| !was_there);
         self.pen.note(entry, began, ended, Act::Remove { was_there });
         ended.map(drop)
     }
 
-    /// Writes a file of its own, and renames it over a shared name.
+    /// Writes a private file, and renames it over a shared name.
     async fn replace(&mut self, entry: &str) -> Option<()> {
         let own = self.own("own");
         let value = self.write(&own).await?;
@@ -499,7 +499,7 @@ impl Client {
         ended.map(drop)
     }
 
-    /// Reads everything there is once more; nothing may fail now.
+    /// Reads all final and shared files. Nothing may fail.
     pub(crate) async fn read_all(&self) -> Result<(), ClientError> {
         let kept = self.pen.ledger.kept();
         let own = kept.into_iter().filter(|entry| !entry.contains(':'));
