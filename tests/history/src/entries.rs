@@ -1,69 +1,64 @@
-//! Names that several clients write, remove, rename over and read, without versions to go by.
+//! A linearizability checker for names that clients write, remove, rename and read, without versions.
 //!
-//! A name is a register that holds a value or nothing. Whether its history is linearizable (Herlihy and Wing,
-//! 1990) is searched for as Wing and Gong (1993) did, one name at a time, since linearizability is local: an
-//! operation may come next if none that is left ended before it began. What was tried is remembered (Lowe,
-//! 2017), and a read that fits comes first, for it changes nothing. What one client reads cannot go back either,
-//! for its operations come one after the other in real time.
+//! A name is a register that holds a value or nothing. Linearizability (Herlihy and Wing, 1990) is local, so each name
+//! is checked separately with the search of Wing and Gong (1993): an operation may come next if no remaining one ended
+//! before it began. Visited states are memoised (Lowe, 2017), and a matching read goes first because it changes
+//! nothing. Monotonic reads follow, since one client's operations are sequential.
 //!
-//! A rename is two operations here: what it did to either name.
+//! A rename counts as two operations, one on each name.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 
-/// How many states of one name are looked at.
+/// Maximum states explored per name.
 const STATES_MAX: usize = 300_000;
 
-/// One operation on one name. Times are of one clock, in nanoseconds.
+/// One operation on one name. Times are in nanoseconds on a shared clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Which client.
     pub client: usize,
-    /// Which name.
+    /// The name.
     pub entry: String,
-    /// When it was asked for.
+    /// When it was invoked.
     pub began: u64,
-    /// When it was answered; none if nobody knows what became of it.
+    /// When it returned; `None` if the outcome is unknown.
     pub ended: Option<u64>,
-    /// What it was.
     pub act: Act,
 }
 
 /// What an operation did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// Had the name hold a value that no other write wrote first: a put, a rename over it, or bringing it back.
+    /// Set the name to a value that no other write introduced: a put, a rename onto it or a restore.
     Write(u64),
-    /// Had the name hold nothing: a remove, or a rename away from it. Whether it held something before is
-    /// known where there was an answer.
+    /// Cleared the name: a remove, or a rename away from it.
     Remove {
-        /// Whether there was something.
+        /// Whether the name existed; `None` if there was no response.
         was_there: Option<bool>,
     },
-    /// Saw a value, or nothing: by content, by attributes or in a listing.
+    /// Observed a value or its absence, through content, attributes or a listing.
     Read(Option<u64>),
-    /// Saw bytes that are not those of the value they are said to be.
+    /// Read content that does not match its claimed value.
     WrongBytes,
 }
 
-/// Something that a store which keeps its word never does.
+/// A consistency violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Broken {
-    /// Bytes were given out that nobody wrote.
+    /// A read returned corrupt content.
     WrongBytes(Event),
-    /// A value was seen that nobody wrote before.
+    /// A read returned a value that had not been written.
     OutOfThinAir(Event),
-    /// What was acknowledged is not there, and nobody has removed it or written over it since.
+    /// An acknowledged write disappeared without being removed or overwritten.
     Lost(Event),
-    /// An older value was seen than was there already.
+    /// A read returned an outdated value.
     Stale(Event),
-    /// What was removed is there again.
+    /// A removed value reappeared.
     Resurrected(Event),
-    /// No order of the operations explains what was seen.
+    /// No order of the operations explains the observations.
     NoOrder(Event),
-    /// The search was given up.
+    /// The search exceeded its state limit.
     Undecided {
-        /// For this name.
         entry: String,
     },
 }
@@ -82,7 +77,7 @@ impl fmt::Display for Broken {
     }
 }
 
-/// Checks a history, name by name: at most one fault is told of each.
+/// Checks a history, and reports at most one violation per name.
 pub fn check(events: &[Event]) -> Vec<Broken> {
     let mut entries: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
     for event in events {
@@ -94,7 +89,7 @@ pub fn check(events: &[Event]) -> Vec<Broken> {
         .collect()
 }
 
-/// Whether each value that was seen is one that somebody had begun to write.
+/// Checks that every value read comes from a write that had begun.
 fn check_values(events: &[&Event]) -> Option<Broken> {
     let mut written = BTreeMap::new();
     for event in events {
@@ -114,7 +109,7 @@ fn check_values(events: &[&Event]) -> Option<Broken> {
     })
 }
 
-/// What has been put in order, and what the name holds then.
+/// A search state: the linearized operations as a bit set, and the resulting value.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Point {
     done: Vec<u64>,
@@ -137,7 +132,7 @@ impl Point {
     }
 }
 
-/// What the name holds after an operation; none if that cannot come next.
+/// The value after an operation; `None` if the operation cannot come next.
 fn step(holds: Option<u64>, act: Act) -> Option<Option<u64>> {
     match act {
         Act::Write(value) => Some(Some(value)),
@@ -150,23 +145,22 @@ fn step(holds: Option<u64>, act: Act) -> Option<Option<u64>> {
     }
 }
 
-/// Operations on one name in the order of their beginning, and which of them had an effect that somebody saw.
+/// One name's operations by start time, and the values that were read.
 struct History<'a> {
     events: Vec<&'a Event>,
     seen: BTreeSet<u64>,
 }
 
 impl History<'_> {
-    /// Whether it is not known to have happened, and nobody has seen that it did.
+    /// Whether the operation's outcome is unknown and no read observed it.
     fn is_unseen(&self, number: usize) -> bool {
         let event = self.events[number];
         let is_seen = matches!(event.act, Act::Write(value) if self.seen.contains(&value));
         event.ended.is_none() && !is_seen
     }
 
-    /// The operations that may come next: none that is left ended before they began. Of those of which nobody
-    /// has seen anything, only the first write and the first remove, for they are all alike, and only where
-    /// they change whether there is something.
+    /// The operations that may come next: no remaining one ended before they began. Unobserved operations are
+    /// interchangeable, so only the first that changes whether the name exists is included.
     fn next(&self, point: &Point) -> Vec<usize> {
         let (mut found, mut first_end) = (Vec::new(), u64::MAX);
         let mut has_unseen = false;
@@ -187,15 +181,15 @@ impl History<'_> {
             }
             found.push(number);
         }
-        // What is certain to have happened comes before what may not have.
+        // Try completed operations before those with an unknown outcome.
         found.sort_by_key(|number| self.events[*number].ended.unwrap_or(u64::MAX));
         found
     }
 }
 
-/// Searches for an order.
+/// Searches for a linearization.
 fn order(mut events: Vec<&Event>) -> Option<Broken> {
-    // What was only looked for and got no answer says nothing.
+    // A read without a response constrains nothing.
     events.retain(|event| event.ended.is_some() || !matches!(event.act, Act::Read(_)));
     events.sort_by_key(|event| event.began);
     let needed = events.iter().filter(|event| event.ended.is_some()).count();
@@ -242,7 +236,7 @@ fn order(mut events: Vec<&Event>) -> Option<Broken> {
     Some(explain(&furthest, &history))
 }
 
-/// What the operation tells that has to come next and does not fit.
+/// Classifies the violation from the operation that must come next but does not fit.
 fn explain(point: &Point, history: &History<'_>) -> Broken {
     let (candidates, events) = (history.next(point), &history.events);
     let does_not_fit = |number: &&usize| step(point.holds, events[**number].act).is_none();
@@ -289,7 +283,7 @@ mod tests {
             event(0, 0, 10, Act::Write(10)),
             event(1, 5, 30, Act::Write(11)),
             event(2, 5, 30, REMOVED),
-            // Both orders of what is under way are seen, but in turn.
+            // Reads observe the concurrent operations one after the other.
             event(3, 12, 15, Act::Read(Some(10))),
             event(3, 16, 18, Act::Read(None)),
             event(3, 19, 25, Act::Read(Some(11))),
@@ -320,7 +314,7 @@ mod tests {
         let removed = event(1, 2, None, PERHAPS_REMOVED);
         let gone = event(2, 7, 8, Act::Read(None));
         assert_eq!(check(&[written.clone(), removed, old.clone(), gone]), []);
-        // But once it has been seen, it has happened.
+        // Once observed, the write has taken effect.
         let back = event(2, 9, 10, Act::Read(Some(10)));
         let found = check(&[written, unknown, old, new, back.clone()]);
         assert_eq!(found, [Broken::Stale(back)]);
@@ -346,7 +340,7 @@ mod tests {
         let later = event(1, 8, 9, Act::Write(12));
         let found = check(&[written.clone(), over, stale.clone(), later.clone()]);
         assert_eq!(found, [Broken::Stale(stale)]);
-        // One client goes back during a write: each read alone would have been good.
+        // One client's reads go back during a write. Each read alone would be valid.
         let long = event(1, 2, 20, Act::Write(11));
         let new = event(2, 4, 5, Act::Read(Some(11)));
         let old = event(2, 6, 7, Act::Read(Some(10)));
@@ -364,7 +358,7 @@ mod tests {
         assert_eq!(found, [Broken::Resurrected(back.clone())]);
         let found = check(&[written.clone(), removed.clone(), gone, back.clone()]);
         assert_eq!(found, [Broken::Resurrected(back)]);
-        // It can only be removed once.
+        // A value can be removed only once.
         let twice = event(2, 6, 7, REMOVED);
         let found = check(&[written, removed, twice.clone()]);
         assert_eq!(found, [Broken::NoOrder(twice)]);
@@ -381,7 +375,7 @@ mod tests {
             event(1, 10, 11, Act::Read(Some(10))),
         ];
         assert_eq!(check(&history), []);
-        // Not before somebody asked for it.
+        // The value must not reappear before the restore begins.
         let early = event(2, 6, 7, Act::Read(Some(10)));
         let found = check(&[&history[..], std::slice::from_ref(&early)].concat());
         assert_eq!(found, [Broken::Resurrected(early)]);
@@ -411,7 +405,7 @@ mod tests {
 
     #[test]
     fn a_busy_history_is_decided() {
-        // Six clients at once, all the time, and a tenth of the outcomes unknown.
+        // Six clients write concurrently, and a tenth of the outcomes are unknown.
         let mut events = Vec::new();
         for turn in 0..200_u64 {
             for client in 0..6 {

@@ -1,13 +1,12 @@
-//! What clients did and saw, and whether a store that keeps its word can have answered so.
+//! A linearizability checker for histories of client operations.
 //!
-//! Files are registers with versions: every write says which version it became, every read which one it
-//! saw. That makes linearizability (Herlihy and Wing, 1990) easy to check. If the versions of a register
-//! agree with real time, ordering its operations by version, each write before the reads of it, is a
-//! linearization; if they do not, there is none.
+//! Files are versioned registers: each write reports the version that it created, and each read the version that it
+//! saw. That makes linearizability (Herlihy and Wing, 1990) easy to check. If the versions agree with real time,
+//! ordering the operations by version, each write before its reads, is a linearization; otherwise there is none.
 //!
-//! Names that are also removed and renamed have no versions that go through; for these there is [`entries`].
+//! [`entries`] checks names that are also removed and renamed, which have no continuous versions.
 //!
-//! [`Numbers`] are what such tests draw from, so that a seed repeats them.
+//! [`Numbers`] is the seeded random number generator of these tests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,78 +18,67 @@ pub mod entries;
 pub struct Numbers(fastrand::Rng);
 
 impl Numbers {
-    /// The numbers of a seed.
     pub const fn of(seed: u64) -> Self {
         Self(fastrand::Rng::with_seed(seed))
     }
 
-    /// The next number.
     pub fn next_number(&mut self) -> u64 {
         self.0.u64(..)
     }
 
-    /// The next number, brought below `bound`, which is not 0.
+    /// A random number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0.u64(..bound)
     }
 
-    /// The numbers of a seed of their own, for a part that draws by itself.
+    /// Derives an independent generator.
     #[must_use]
     pub fn split(&mut self) -> Self {
         Self(self.0.fork())
     }
 }
 
-/// One operation of one client. Times are of one clock, in nanoseconds.
+/// One operation of one client. Times are in nanoseconds on a shared clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Which client.
     pub client: usize,
-    /// Which register.
     pub register: usize,
-    /// When it was asked for.
+    /// When it was invoked.
     pub began: u64,
-    /// When it was answered; none if nobody knows what became of it.
+    /// When it returned; `None` if the outcome is unknown.
     pub ended: Option<u64>,
-    /// What it was.
     pub action: Action,
 }
 
 /// What an operation did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Wrote a value that no other write wrote. The version is known where it was acknowledged.
+    /// Wrote a unique value.
     Write {
-        /// The value.
         value: u64,
-        /// The version it became.
+        /// The resulting version, if the write was acknowledged.
         version: Option<u64>,
     },
-    /// Saw a version with its value.
+    /// Read a version and its value.
     Read {
-        /// The value.
         value: u64,
-        /// The version.
         version: u64,
     },
 }
 
-/// Something that a store which keeps its word never does.
+/// A consistency violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// Two values were seen as one version.
+    /// One version was seen with two values.
     TwoValues {
-        /// The register.
         register: usize,
-        /// The version.
         version: u64,
     },
-    /// A value was seen that nobody wrote before.
+    /// A read returned a value that had not been written.
     OutOfThinAir(Operation),
-    /// A write was acknowledged as a version that is not later than one which was there before the
-    /// write began.
+    /// A write was acknowledged with a version no later than one that existed before it began.
     WroteThePast(Operation),
-    /// A read saw an older version than one that was there before the read began.
+    /// A read returned a version older than one that existed before it began.
     ReadThePast(Operation),
     /// An acknowledged write is not among the versions at the end.
     Lost(Operation),
@@ -129,8 +117,8 @@ pub fn check(
     violations
 }
 
-/// Whether each version has one value, each value a write that began before it was seen, and each
-/// acknowledged write is still there.
+/// Checks that each version has one value, that each value read comes from a write that had begun, and that no
+/// acknowledged write is lost.
 fn check_values(
     register: usize,
     operations: &[&Operation],
@@ -165,7 +153,7 @@ fn check_values(
     }
 }
 
-/// Whether versions agree with real time: what ended before something else began comes before it.
+/// Checks that versions agree with real time: an operation that ended before another began is ordered first.
 fn check_order(operations: &[&Operation], violations: &mut Vec<Violation>) {
     let version_of = |operation: &Operation| match operation.action {
         Action::Write { version, .. } => version,
@@ -229,7 +217,7 @@ mod tests {
     fn good_histories_pass() {
         let concurrent = [
             write(0, 0, 10, 100, 1),
-            // Two at once, in either order; a read during both sees either.
+            // Two concurrent writes may apply in either order, and an overlapping read may see either.
             write(1, 20, 60, 101, 3),
             write(2, 20, 50, 102, 2),
             read(3, 25, 55, 102, 2),
@@ -237,7 +225,7 @@ mod tests {
             read(3, 70, 80, 101, 3),
         ];
         assert_eq!(check(&concurrent, &last(&[(1, 100), (2, 102), (3, 101)])), []);
-        // Whether a write of unknown outcome took effect is open, then and for ever.
+        // A write with an unknown outcome may or may not take effect.
         let lost_answer = [write(0, 0, 10, 100, 1), unknown(1, 5, 101), read(2, 20, 30, 101, 2)];
         assert_eq!(check(&lost_answer, &last(&[(1, 100), (2, 101)])), []);
         let never = [write(0, 0, 10, 100, 1), unknown(1, 5, 101), read(2, 20, 30, 100, 1)];
@@ -251,7 +239,7 @@ mod tests {
         let first = write(0, 0, 10, 100, 1);
         let second = write(1, 20, 30, 101, 2);
 
-        // A read that began after version 2 was acknowledged, or seen, goes back to version 1.
+        // A read that began after version 2 was acknowledged or read returns version 1.
         let stale = read(2, 40, 50, 100, 1);
         let found = check(&[first.clone(), second.clone(), stale.clone()], &two);
         assert_eq!(found, [Violation::ReadThePast(stale.clone())]);
@@ -260,13 +248,13 @@ mod tests {
         let found = check(&[first.clone(), overlapping, seen, stale.clone()], &two);
         assert_eq!(found, [Violation::ReadThePast(stale)]);
 
-        // A write that began after version 2 became version 1.
+        // A write that began after version 2 is acknowledged as version 1.
         let late = write(0, 40, 50, 100, 1);
         let found = check(&[write(1, 20, 30, 101, 2), late.clone()], &two);
         assert_eq!(found, [Violation::WroteThePast(late)]);
 
-        // Two writes became one version; an acknowledged write is gone; a value came from nowhere, or
-        // from the future.
+        // Two writes share a version; an acknowledged write is lost; a value is never written, or read before its
+        // write.
         let twin = write(2, 15, 35, 102, 2);
         let found = check(&[first.clone(), second.clone(), twin], &two);
         assert!(found.contains(&Violation::TwoValues { register: 0, version: 2 }), "{found:?}");
