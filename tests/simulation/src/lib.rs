@@ -1,7 +1,7 @@
-//! What the simulations of the metadata group and of the storage nodes share: a network without sockets, on
-//! which real gRPC goes from host to host in tokio's time, and whose faults come from a seed.
+//! Shared support for the metadata and storage simulations: an in-memory network that carries real gRPC in tokio's
+//! virtual time, with seeded faults.
 //!
-//! It is for tests only, and no shipped program contains it.
+//! For tests only; no shipped program contains it.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -18,12 +18,12 @@ mod scheduling;
 pub use net::{Host, Line, Met, Net, Weather};
 pub use scheduling::seeded_runtime;
 
-/// A number that the environment says.
+/// Parses a numeric environment variable.
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
-/// Whether somebody asks for seeds of their own, and wants to see how each of them does.
+/// Whether the environment selects seeds, in which case each run's result is printed.
 pub fn is_asked() -> bool {
     number("SEEDS").is_some() || number("COFFER_SEED").is_some()
 }
@@ -38,10 +38,10 @@ pub fn seeds(quick: u64, extended: u64) -> Range<u64> {
     first..first + count
 }
 
-/// What has to be free in memory for a run to be there: several times what all runs at a time have ever taken.
+/// Free space that `/dev/shm` needs for runs to use it: several times their peak combined usage.
 const MEMORY_BYTES_MIN: u64 = 1 << 30;
 
-/// A place on the disk for a run. What a disk does is simulated, so memory does where there is plenty of it.
+/// A temporary directory for a run. Disk behaviour is simulated, so it is in memory if there is enough.
 pub fn work_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
     let free = rustix::fs::statvfs(memory).map_or(0, |volume| volume.f_bavail * volume.f_frsize);
@@ -49,12 +49,11 @@ pub fn work_dir() -> TempDir {
     in_memory.flatten().unwrap_or_else(|| tempfile::tempdir().unwrap())
 }
 
-/// How long a folder may keep changing.
+/// How long to retry copying a directory that keeps changing.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Copies a folder as it is at one moment, as a crash would leave it. RocksDB may be at work there, on threads of its
-/// own: a copy during which a file appeared, vanished or became longer would name files it does not have, and is
-/// begun again.
+/// Copies a directory as of one instant, as a crash would leave it. RocksDB's background threads may be active, so the
+/// copy restarts if a file appears, vanishes or grows.
 pub fn copy_dir(from: &Path, to: &Path) {
     let began = Instant::now();
     loop {
@@ -78,7 +77,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// The files in a folder and below it, with their lengths; without what RocksDB tells people.
+/// The lengths of all files under a directory, except RocksDB's informational logs.
 fn lengths(folder: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(folder)? {

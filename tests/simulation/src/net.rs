@@ -1,5 +1,5 @@
-//! The simulated network: a connection is a pipe in memory with gRPC on it, and between the pipe and the
-//! services of the member at its end stands what happens to messages on their way.
+//! The simulated network. Each connection is an in-memory pipe that carries gRPC, with a fault injection layer in front
+//! of the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -26,34 +26,34 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Endpoint, Server};
 use tower::{Service, ServiceExt as _, service_fn};
 
-/// What a pipe holds.
+/// The buffer size of a pipe.
 const PIPE_BYTES: usize = 256 << 10;
-/// How often a message that is held back looks whether it can go on.
+/// How often a blocked message checks whether its link has reopened.
 const HELD_LOOK: Duration = Duration::from_millis(20);
-/// The method whose messages come in a stream; they fare all together.
+/// The streaming method. Faults apply to its stream as a whole.
 const STREAM: &str = "/StreamSnapshot";
 
-/// Somebody on the network.
+/// A host on the network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Host {
     /// A metadata member.
     Member(usize),
-    /// Somebody who is no process of the cluster's own.
+    /// A caller outside the cluster.
     Client(usize),
     /// A storage node.
     Node(usize),
 }
 
-/// How messages fare, in cases of a thousand.
+/// Message fault rates, per thousand.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Weather {
-    /// Never arrive, and nobody says so.
+    /// Dropped silently.
     pub lost: u64,
-    /// End their connection instead of arriving.
+    /// Reset their connection instead of arriving.
     pub reset: u64,
-    /// Arrive twice.
+    /// Delivered twice.
     pub doubled: u64,
-    /// Take up to `slow_ms` longer, so that others overtake them.
+    /// Delayed by up to `slow_ms`, which reorders them.
     pub slow: u64,
     /// See `slow`.
     pub slow_ms: u64,
@@ -62,21 +62,20 @@ pub struct Weather {
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Calls = tower::util::BoxCloneSyncService<Request<Body>, Response<Body>, Error>;
 
-/// A member that can be called, for as long as it lives.
+/// A host's service and its liveness token.
 #[derive(Clone)]
 struct Served {
     calls: Calls,
     alive: CancellationToken,
 }
 
-/// The network.
 pub struct Net {
     peers: BTreeMap<Host, ProcessId>,
     state: Mutex<State>,
 }
 
 struct State {
-    /// Each way between two hosts draws from numbers of its own, made of this and the hosts.
+    /// Each directed link has its own generator, derived from this seed and its hosts.
     seed: u64,
     ways: BTreeMap<(Host, Host), Numbers>,
     served: BTreeMap<Host, Served>,
@@ -87,7 +86,7 @@ struct State {
     trace: Trace,
 }
 
-/// All messages of a run, and what became of them: FNV-1a over them.
+/// An FNV-1a hash of all messages of a run and their outcomes.
 struct Trace {
     hash: u64,
     began: Instant,
@@ -102,24 +101,23 @@ impl Trace {
     }
 }
 
-/// How often what was met.
+/// Message and fault counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Met {
-    /// All messages.
     pub messages: u64,
-    /// Those that never arrived.
+    /// Messages dropped.
     pub lost: u64,
-    /// Those that ended their connection.
+    /// Messages that reset their connection.
     pub reset: u64,
-    /// Those that arrived twice.
+    /// Messages delivered twice.
     pub doubled: u64,
-    /// Those that took longer.
+    /// Messages delayed.
     pub slow: u64,
-    /// Streams of snapshots.
+    /// Snapshot streams.
     pub snapshots: u64,
 }
 
-/// What happens to one message.
+/// The outcome of one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
     Arrives,
@@ -140,7 +138,7 @@ async fn pause(ms: u64) {
 }
 
 impl Net {
-    /// A network of hosts, each with the identity by which it is known to others.
+    /// Creates a network of hosts with the given identities.
     pub fn new(mut numbers: Numbers, peers: BTreeMap<Host, ProcessId>) -> Arc<Self> {
         let state = State {
             seed: numbers.next_number(),
@@ -159,7 +157,7 @@ impl Net {
         self.state.lock()
     }
 
-    /// From now on `host` answers calls, until it dies.
+    /// Serves `calls` at `host` until `alive` is cancelled.
     pub fn serve<S>(&self, host: Host, calls: S, alive: CancellationToken)
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
@@ -173,18 +171,18 @@ impl Net {
         self.state().served.insert(host, Served { calls, alive });
     }
 
-    /// Nobody answers at `host` any more.
+    /// Stops serving at `host`.
     pub fn forget(&self, host: Host) {
         self.state().served.remove(&host);
     }
 
-    /// From now on messages fare like this.
+    /// Sets the fault rates.
     pub fn set_weather(&self, weather: Weather) {
         self.state().weather = weather;
     }
 
-    /// What goes these ways does not arrive. With `cut` connections both ways break as well; without
-    /// it nobody notices but by silence.
+    /// Blocks these directed links. With `cut`, connections in both directions are also reset; otherwise they just
+    /// stall.
     pub fn block(&self, ways: &[(Host, Host)], cut: bool) {
         let mut state = self.state();
         state.blocked.extend(ways);
@@ -197,24 +195,24 @@ impl Net {
         }
     }
 
-    /// What goes these ways arrives again.
+    /// Unblocks these directed links.
     pub fn unblock(&self, ways: &[(Host, Host)]) {
         self.state().blocked.retain(|way| !ways.contains(way));
     }
 
-    /// Nothing is blocked, and all messages arrive.
+    /// Clears all partitions and faults.
     pub fn calm(&self) {
         let mut state = self.state();
         state.blocked.clear();
         state.weather = Weather::default();
     }
 
-    /// How often what was met so far.
+    /// The counters so far.
     pub fn met(&self) -> Met {
         self.state().met
     }
 
-    /// The hash of all messages and what became of them.
+    /// The hash of all messages and their outcomes.
     pub fn trace(&self) -> u64 {
         self.state().trace.hash
     }
@@ -223,7 +221,7 @@ impl Net {
         self.state().blocked.contains(&(from, to))
     }
 
-    /// Draws from the numbers of one way.
+    /// Draws from the generator of one directed link.
     fn draw<T>(&self, from: Host, to: Host, draw: impl FnOnce(&mut Numbers, &Weather) -> T) -> T {
         let State { seed, ways, weather, .. } = &mut *self.state();
         let place = |host| match host {
@@ -236,7 +234,7 @@ impl Net {
         draw(way, weather)
     }
 
-    /// Takes a message as far as it goes.
+    /// Delays a message and decides its outcome.
     async fn carry(&self, from: Host, to: Host, what: &str) -> Fate {
         let (fate, later_ms, is_slow, is_held) = self.draw(from, to, |numbers, weather| {
             let fate = match numbers.below(1000) {
@@ -250,7 +248,7 @@ impl Net {
             (fate, later_ms, is_slow, numbers.below(2) == 0)
         });
         pause(later_ms).await;
-        // What is blocked is lost, or arrives when the way is free again.
+        // On a blocked link, a message is either lost or held until the link reopens.
         let fate = if self.is_blocked(from, to) && !is_held {
             Fate::Lost
         } else {
@@ -280,7 +278,7 @@ impl Net {
     }
 }
 
-/// From one host to another.
+/// A directed link between two hosts.
 #[derive(Clone)]
 pub struct Line {
     net: Arc<Net>,
@@ -290,12 +288,12 @@ pub struct Line {
 }
 
 impl Line {
-    /// A line from one host, for as long as it lives, to another.
+    /// Creates a link that works until `from_alive` is cancelled.
     pub fn new(net: &Arc<Net>, from: Host, from_alive: CancellationToken, to: Host) -> Self {
         Self { net: Arc::clone(net), from, from_alive, to }
     }
 
-    /// A channel on this line, connected when it is used.
+    /// A lazily connected channel over this link.
     pub fn channel(self, endpoint: Endpoint) -> Channel {
         let connector = service_fn(move |_: http::Uri| {
             let line = self.clone();
@@ -306,8 +304,7 @@ impl Line {
 
     async fn connect(self) -> io::Result<Wire> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
-        // The first message of a connection takes as long as others, and is held where they are; who
-        // connects gives up by itself.
+        // Connecting has the same latency and blocking as a message. The caller applies its own timeout.
         pause(self.net.draw(self.from, self.to, |numbers, _| numbers.below(4))).await;
         while self.net.is_blocked(self.from, self.to) || self.net.is_blocked(self.to, self.from) {
             sleep(HELD_LOOK).await;
@@ -338,7 +335,7 @@ impl fmt::Debug for Line {
     }
 }
 
-/// The calls that arrive on one connection.
+/// The server side of one connection, which injects faults into its calls.
 #[derive(Clone)]
 struct Arrivals {
     line: Line,
@@ -357,12 +354,12 @@ impl Service<Request<Body>> for Arrivals {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (answer, answered) = oneshot::channel();
-        // A message that is on its way arrives, also when its sender has given up or is dead.
+        // A message in flight is delivered even if its sender has given up or died.
         tokio::spawn(self.clone().take(request, answer));
         Box::pin(async move {
             match answered.await {
                 Ok(answer) => answer,
-                // It is lost, and nobody says so.
+                // The message was dropped silently.
                 Err(_) => std::future::pending().await,
             }
         })
@@ -408,7 +405,7 @@ impl Arrivals {
         };
         match net.carry(*to, *from, &path).await {
             Fate::Arrives => {
-                // Who asked may have given up.
+                // The caller may have given up.
                 let _ = answer.send(answered);
             }
             Fate::Lost => {}
@@ -417,7 +414,7 @@ impl Arrivals {
     }
 }
 
-/// Has a call handled; none if the member dies meanwhile.
+/// Handles a call; `None` if the host dies meanwhile.
 async fn handle(served: Served, request: Request<Body>) -> Option<Result<Response<Body>, Error>> {
     let Served { calls, alive } = served;
     tokio::select! {
@@ -427,7 +424,7 @@ async fn handle(served: Served, request: Request<Body>) -> Option<Result<Respons
     }
 }
 
-/// All bytes of a message.
+/// Collects a request body.
 async fn whole(mut body: Body) -> Result<Bytes, tonic::Status> {
     use http_body::Body as _;
     let mut bytes = BytesMut::new();
@@ -439,7 +436,7 @@ async fn whole(mut body: Body) -> Result<Bytes, tonic::Status> {
     Ok(bytes.freeze())
 }
 
-/// A message that is all there.
+/// A body with one buffered frame.
 struct Once(Option<Bytes>);
 
 impl http_body::Body for Once {
