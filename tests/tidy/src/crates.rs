@@ -48,7 +48,7 @@ fn dependencies(dir: &str) -> Vec<String> {
     names.filter(|name| !testing.contains(&format!("\"dep:{name}\""))).collect()
 }
 
-/// It would put the state machine into the client.
+/// The feature would link the state machine into the client.
 #[test]
 fn only_dev_dependencies_enable_the_feature_testing() {
     for dir in ALLOWED.iter().map(|(dir, _)| *dir).chain([".", "crates/cli"]) {
@@ -87,7 +87,7 @@ fn every_library_has_a_rule() {
     }
 }
 
-/// Plaintext is nowhere in a server but in the files API.
+/// A server handles plaintext only in the files API.
 #[test]
 fn the_gateway_uses_the_client_only_to_host_the_files_api() {
     for (path, code) in production(&["gateway/src"]) {
