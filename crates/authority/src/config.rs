@@ -8,12 +8,12 @@ use coffer_service::config::{ConfigError, Reader, read};
 use coffer_service::tls::TlsFiles;
 use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 
-use crate::names::NamesOf;
+use crate::names::AllowedNames;
 
 pub(crate) const TLS_DIR: &str = "tls";
 const DAY_MS: u64 = 86_400_000;
 /// Valid range of `replace_after`; matches the CLI's range for the replacement policy.
-const SILENT_MS: std::ops::RangeInclusive<u64> = 5_000..=30 * DAY_MS;
+const REPLACE_AFTER_MS: std::ops::RangeInclusive<u64> = 5_000..=30 * DAY_MS;
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -52,7 +52,7 @@ pub struct Config {
     /// `names_of.storage`: Host names that storage nodes may request.
     ///
     /// `names_of.gateway`: Host names that gateways may request. In all three lists, a label may be `*`.
-    pub names_of: NamesOf,
+    pub names_of: AllowedNames,
     /// `admit.gateway`: A gateway's address. If set, the authority adds a storage node that waits at a new address in `nodes`.
     ///
     /// `admit.weight`: The relative share of the data for such a node.
@@ -114,7 +114,7 @@ impl Config {
         let patterns = "a list of host names, in which a label may be *";
         let replace_after = reader
             .has("replace_after")
-            .then(|| reader.duration_ms("replace_after", SILENT_MS, 600_000));
+            .then(|| reader.duration_ms("replace_after", REPLACE_AFTER_MS, 600_000));
         let config = Self {
             listen: reader.socket_addr("listen"),
             health_listen: reader.optional_parsed("health_listen", "an IP address and a port"),
@@ -135,7 +135,7 @@ impl Config {
                 20_000..=365 * DAY_MS,
                 30 * DAY_MS,
             ),
-            names_of: reader.table("names_of", |names_of| NamesOf {
+            names_of: reader.table("names_of", |names_of| AllowedNames {
                 member: names_of.list_of_parsed("metadata", patterns),
                 node: names_of.list_of_parsed("storage", patterns),
                 gateway: names_of.list_of_parsed("gateway", patterns),
@@ -185,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    const NEEDED: &str = r#"
+    const MINIMAL_CONFIG: &str = r#"
 listen = "[::]:7423"
 data_dir = "data"
 ca = "ca.pem"
@@ -202,12 +202,12 @@ nodes = ["n-0:7422", "n-1:7422"]
     }
 
     #[test]
-    fn what_is_left_out_has_a_default() {
-        let config = parsed(NEEDED).unwrap();
+    fn omitted_settings_use_defaults() {
+        let config = parsed(MINIMAL_CONFIG).unwrap();
         assert_eq!(config.replace_after, None);
         assert_eq!(config.certificate_life, Duration::from_secs(30 * 86_400));
         assert!(!config.open_registration);
-        let config = parsed(&format!("replace_after = \"10m\"\n{NEEDED}")).unwrap();
+        let config = parsed(&format!("replace_after = \"10m\"\n{MINIMAL_CONFIG}")).unwrap();
         assert_eq!(config.replace_after, Some(Duration::from_secs(600)));
     }
 
@@ -216,15 +216,15 @@ nodes = ["n-0:7422", "n-1:7422"]
     fn names_come_from_the_environment() {
         let variable = ("COFFER_AUTHORITY__NAMES_OF__GATEWAY", "localhost,files.example.org");
         let variables = [(variable.0.to_owned(), variable.1.to_owned())];
-        let text = format!("{NEEDED}[names_of]\nstorage = [\"n-0\"]\n");
+        let text = format!("{MINIMAL_CONFIG}[names_of]\nstorage = [\"n-0\"]\n");
         let config = parse(&text, variables, "COFFER_AUTHORITY", Config::read).unwrap();
         assert!(config.names_of.allow(Applicant::Gateway, "files.example.org"));
         assert!(config.names_of.allow(Applicant::Node, "n-0"));
     }
 
     #[test]
-    fn all_faults_are_told_together() {
-        let text = NEEDED
+    fn all_config_errors_are_reported_together() {
+        let text = MINIMAL_CONFIG
             .replace("names = [\"authority\"]", "replace_after = \"1s\"")
             .replace("\"m-0:7421\"", "\"m-0:7421\", \"m-1:7421\"")
             .replace(", \"n-1:7422\"", "")

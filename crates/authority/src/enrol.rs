@@ -39,7 +39,7 @@ const BACKOFF: Backoff =
 const RENEW_EVERY_MAX: Duration = Duration::from_secs(600);
 const RENEW_EVERY_MIN: Duration = Duration::from_secs(10);
 /// At startup, a certificate with less remaining validity is renewed first.
-const LIFE_LEFT_MIN: Duration = Duration::from_secs(60);
+const REMAINING_VALIDITY_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
@@ -90,21 +90,21 @@ pub async fn enrol(
     health: Option<std::net::SocketAddr>,
     shutdown: &Shutdown,
 ) -> Result<Enrolled, EnrolError> {
-    let mut application = Application::new(config, applicant, volume)?;
-    if !application.has_all() {
-        let waited = alive_while(health, application.wait(shutdown)).await;
+    let mut enroller = Enroller::new(config, applicant, volume)?;
+    if !enroller.is_enrolled() {
+        let waited = alive_while(health, enroller.wait(shutdown)).await;
         waited.map_err(EnrolError::Health)??;
         // Rebuild the request so that it includes the cluster ID.
-        application = Application::new(config, applicant, volume)?;
+        enroller = Enroller::new(config, applicant, volume)?;
     }
-    let is_founder = application.is_founder();
+    let is_founder = enroller.is_founder();
     // The first renewal is delayed until the server has read the files, so that it cannot pair a new key with the
     // previous certificate.
-    shutdown.spawn("renew the certificate", application.renew(shutdown.clone()));
+    shutdown.spawn("renew the certificate", enroller.renew(shutdown.clone()));
     Ok(Enrolled { is_founder })
 }
 
-struct Application {
+struct Enroller {
     config: EnrolConfig,
     statement: Statement,
     request: pb::EnrolRequest,
@@ -112,13 +112,13 @@ struct Application {
     files: TlsFiles,
 }
 
-impl Application {
+impl Enroller {
     fn new(config: &EnrolConfig, applicant: Applicant, volume: &Path) -> Result<Self, EnrolError> {
         let token = JoinToken::read(&config.join_token_file)?;
         // The volume lock is released on return; the server acquires it afterwards.
         let identity = ProcessIdentity::load_or_create(volume, applicant.role(), None)?;
         let (request, key_pem) = new_request()?;
-        let descriptor = kept(&config.dir.join(DESCRIPTOR_FILE))?;
+        let descriptor = read_or_empty(&config.dir.join(DESCRIPTOR_FILE))?;
         let statement = Statement {
             version: STATEMENT_VERSION,
             applicant,
@@ -140,7 +140,7 @@ impl Application {
             signature: signature.as_bytes().to_vec().into(),
             token_signature: token_signature.as_bytes().to_vec().into(),
             descriptor: descriptor.into(),
-            layout: kept(&config.dir.join(LAYOUT_FILE))?.into(),
+            layout: read_or_empty(&config.dir.join(LAYOUT_FILE))?.into(),
         };
         Ok(Self {
             config: config.clone(),
@@ -157,16 +157,16 @@ impl Application {
 
     /// Whether an earlier start left a valid certificate and the bootstrap records, so that the authority is not
     /// needed.
-    fn has_all(&self) -> bool {
-        let lasts = self.life_left() > LIFE_LEFT_MIN;
+    fn is_enrolled(&self) -> bool {
+        let is_valid = self.remaining_validity() > REMAINING_VALIDITY_MIN;
         let certificates = read_certificates(&self.files.certificate).unwrap_or_default();
         let is_ours = process_of_certificate(&certificates)
             .is_some_and(|peer| peer.id() == &self.statement.id);
-        lasts && is_ours && self.first().is_some() && self.config.dir.join(LAYOUT_FILE).exists()
+        is_valid && is_ours && self.first().is_some() && self.config.dir.join(LAYOUT_FILE).exists()
     }
 
     /// Remaining validity of the certificate; zero if the TLS files are unusable.
-    fn life_left(&self) -> Duration {
+    fn remaining_validity(&self) -> Duration {
         LiveTls::load(self.files.clone(), ClientAuth::Required)
             .ok()
             .and_then(|tls| tls.expires())
@@ -188,33 +188,33 @@ impl Application {
     }
 
     async fn wait(&self, shutdown: &Shutdown) -> Result<(), EnrolError> {
-        let (mut jitter, mut attempt, mut said) = (Jitter::random(), 0, String::new());
+        let (mut jitter, mut attempt, mut last_logged) = (Jitter::random(), 0, String::new());
         loop {
-            let tried = tokio::select! {
+            let outcome = tokio::select! {
                 () = shutdown.cancelled() => return Err(EnrolError::Stopped),
-                tried = self.attempt() => tried?,
+                outcome = self.attempt() => outcome?,
             };
-            let (why, hint) = match tried {
+            let (why, hint) = match outcome {
                 Ok(awaited) if awaited.is_empty() => return Ok(()),
                 Ok(awaited) => {
                     (format!("bootstrap is waiting for these servers: {awaited:?}"), None)
                 }
-                Err(refusal) => {
-                    let reason = reason_of(&refusal).map(|reason| reason.code).unwrap_or_default();
+                Err(rejection) => {
+                    let reason = reason_of(&rejection).map(|reason| reason.code).unwrap_or_default();
                     if reason == Reason::ForeignVolume || reason == Reason::IdTaken {
-                        let why = refusal.message().to_owned();
+                        let why = rejection.message().to_owned();
                         return Err(EnrolError::Refused { reason, why });
                     }
-                    let told = format!(
+                    let message = format!(
                         "the authority did not issue a certificate: {} {reason}",
-                        refusal.message()
+                        rejection.message()
                     );
-                    (told, retry_delay(&refusal))
+                    (message, retry_delay(&rejection))
                 }
             };
-            if why != said {
+            if why != last_logged {
                 tracing::warn!(authority = self.config.authority, why, "waiting for the authority");
-                (said, attempt) = (why, 0);
+                (last_logged, attempt) = (why, 0);
             }
             let delay = BACKOFF.delay(attempt, &mut jitter).unwrap_or(BACKOFF.max);
             attempt = attempt.saturating_add(1);
@@ -238,20 +238,20 @@ impl Application {
             ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
         let channel = connect_lazy(address, host_of(address), tls, &options)?;
         let mut client = AuthorityServiceClient::new(channel).max_decoding_message_size(16 << 20);
-        let answer = match contained(client.enrol(self.request.clone())).await {
-            Ok(answer) => answer.into_inner(),
-            Err(refusal) => return Ok(Err(refusal)),
+        let response = match contained(client.enrol(self.request.clone())).await {
+            Ok(response) => response.into_inner(),
+            Err(rejection) => return Ok(Err(rejection)),
         };
-        if answer.awaited.is_empty() {
-            self.keep(&answer)?;
+        if response.awaited.is_empty() {
+            self.save(&response)?;
         }
-        Ok(Ok(answer.awaited))
+        Ok(Ok(response.awaited))
     }
 
-    fn keep(&self, answer: &pb::EnrolResponse) -> Result<(), EnrolError> {
+    fn save(&self, response: &pb::EnrolResponse) -> Result<(), EnrolError> {
         let dir = self.config.dir.join("tls");
         create_private_dir(&dir).map_err(io_error("create", &dir))?;
-        let records = [(DESCRIPTOR_FILE, &answer.descriptor), (LAYOUT_FILE, &answer.layout)];
+        let records = [(DESCRIPTOR_FILE, &response.descriptor), (LAYOUT_FILE, &response.layout)];
         for (file, bytes) in records {
             let path = self.config.dir.join(file);
             // Bootstrap records are immutable, so never overwrite them.
@@ -259,14 +259,14 @@ impl Application {
                 write(&path, bytes)?;
             }
         }
-        write(&self.files.ca, answer.trusted_pem.as_bytes())?;
+        write(&self.files.ca, response.trusted_pem.as_bytes())?;
         write(&self.files.key, self.key_pem.as_bytes())?;
-        write(&self.files.certificate, answer.certificate_pem.as_bytes())
+        write(&self.files.certificate, response.certificate_pem.as_bytes())
     }
 
     async fn renew(self, shutdown: Shutdown) {
         let mut delay = RENEW_EVERY_MIN;
-        let mut said = String::new();
+        let mut last_logged = String::new();
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -275,27 +275,27 @@ impl Application {
             let failure = match self.attempt().await {
                 Ok(Ok(awaited)) if awaited.is_empty() => None,
                 Ok(Ok(awaited)) => Some(format!("the authority is waiting for {awaited:?}")),
-                Ok(Err(refusal)) => Some(refusal.message().to_owned()),
+                Ok(Err(rejection)) => Some(rejection.message().to_owned()),
                 Err(error) => Some(error.to_string()),
             };
-            let left = self.life_left();
+            let left = self.remaining_validity();
             let wanted = (left / 2).clamp(RENEW_EVERY_MIN, RENEW_EVERY_MAX);
             match failure {
                 None => {
-                    if !said.is_empty() {
+                    if !last_logged.is_empty() {
                         tracing::info!("certificate renewal resumed");
-                        said.clear();
+                        last_logged.clear();
                     }
                     delay = wanted;
                 }
                 Some(why) => {
-                    if why != said {
+                    if why != last_logged {
                         tracing::warn!(
                             why,
                             seconds_left = left.as_secs(),
                             "cannot renew the certificate"
                         );
-                        said = why;
+                        last_logged = why;
                     }
                     delay = wanted.min(Duration::from_secs(60));
                 }
@@ -314,7 +314,7 @@ fn cluster_of(descriptor: &[u8]) -> Option<ClusterId> {
 }
 
 /// Reads a file; a missing file reads as empty.
-fn kept(path: &Path) -> Result<Vec<u8>, EnrolError> {
+fn read_or_empty(path: &Path) -> Result<Vec<u8>, EnrolError> {
     match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read.map_err(io_error("read", path)),

@@ -16,7 +16,7 @@ use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
 use tonic::Code;
 
 use crate::config::Config;
-use crate::founding::{FoundingError, Records};
+use crate::bootstrap::{BootstrapError, Records};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANNELS_MAX: usize = 128;
@@ -26,7 +26,7 @@ pub enum InquiryError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(transparent)]
-    Records(#[from] FoundingError),
+    Records(#[from] BootstrapError),
     #[error("the cluster has not been bootstrapped yet")]
     NoCluster,
     #[error("no majority of the metadata members is reachable")]

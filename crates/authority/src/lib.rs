@@ -7,14 +7,14 @@
 
 mod config;
 mod enrol;
-mod founding;
+mod bootstrap;
 mod inquiry;
 mod names;
 mod serve;
 
 pub use config::{Admit, Config, EnrolConfig, read_config, read_enrol_config};
 pub use enrol::{EnrolError, Enrolled, enrol};
-pub use founding::{First, FoundingError, Records};
+pub use bootstrap::{First, BootstrapError, Records};
 pub use inquiry::{Inquiry, InquiryError};
 pub use serve::{Error, run};
 

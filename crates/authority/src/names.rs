@@ -28,7 +28,7 @@ impl FromStr for Pattern {
 }
 
 impl Pattern {
-    fn fits(&self, name: &str) -> bool {
+    fn matches(&self, name: &str) -> bool {
         let labels: Vec<&str> = name.split('.').collect();
         let fits = |(label, pattern): (&&str, &String)| {
             is_label(label) && (pattern == "*" || label.eq_ignore_ascii_case(pattern))
@@ -39,13 +39,13 @@ impl Pattern {
 
 /// The host names that each server role may request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NamesOf {
+pub struct AllowedNames {
     pub member: Vec<Pattern>,
     pub node: Vec<Pattern>,
     pub gateway: Vec<Pattern>,
 }
 
-impl NamesOf {
+impl AllowedNames {
     /// Whether a server of this role may request `name`.
     pub(crate) fn allow(&self, applicant: Applicant, name: &str) -> bool {
         let patterns = match applicant {
@@ -53,7 +53,7 @@ impl NamesOf {
             Applicant::Node => &self.node,
             Applicant::Gateway => &self.gateway,
         };
-        patterns.iter().any(|pattern| pattern.fits(name))
+        patterns.iter().any(|pattern| pattern.matches(name))
     }
 }
 
@@ -63,10 +63,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_is_one_label() {
+    fn wildcard_matches_one_label() {
         let pattern: Pattern = "*.storage.here.svc".parse().unwrap();
         for name in ["storage-0.storage.here.svc", "STORAGE-0.Storage.here.svc"] {
-            assert!(pattern.fits(name), "{name}");
+            assert!(pattern.matches(name), "{name}");
         }
         for name in [
             "storage.here.svc",
@@ -77,7 +77,7 @@ mod tests {
             "storage-0.storage.here.svc.",
             "storage-0.storage.here.svc.evil",
         ] {
-            assert!(!pattern.fits(name), "{name}");
+            assert!(!pattern.matches(name), "{name}");
         }
         for text in ["", "a..b", "a*.b", "a b", ".a"] {
             assert_eq!(text.parse::<Pattern>(), Err(InvalidPattern), "{text}");
@@ -85,8 +85,8 @@ mod tests {
     }
 
     #[test]
-    fn each_role_has_its_own() {
-        let names = NamesOf { gateway: vec!["localhost".parse().unwrap()], ..NamesOf::default() };
+    fn patterns_apply_per_role() {
+        let names = AllowedNames { gateway: vec!["localhost".parse().unwrap()], ..AllowedNames::default() };
         assert!(names.allow(Applicant::Gateway, "localhost"));
         assert!(!names.allow(Applicant::Node, "localhost"));
     }

@@ -36,19 +36,19 @@ use tonic::{Code, Request, Response, Status};
 use tower::Layer;
 
 use crate::config::{Config, TLS_DIR};
-use crate::founding::{Founding, FoundingError, Plan};
+use crate::bootstrap::{Bootstrap, BootstrapError, Plan};
 use crate::{ADMINISTRATOR, ROLE};
 
 /// How long requests in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Refresh interval of the certificate and volume metrics.
-const LOOK_AT_PROCESS_EVERY: Duration = Duration::from_secs(10);
+const PROCESS_METRICS_INTERVAL: Duration = Duration::from_secs(10);
 /// Renewal interval of the authority's own certificate.
-const OWN_CERTIFICATE_EVERY: Duration = Duration::from_secs(3600);
+const OWN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum size of a descriptor or layout in a request.
 const RECORD_BYTES_MAX: usize = 2 << 20;
 /// Retry hint sent with an internal error.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -71,7 +71,7 @@ pub enum Error {
         source: IdentityError,
     },
     #[error("cannot use the cluster's records")]
-    Founding(#[from] FoundingError),
+    Bootstrap(#[from] BootstrapError),
     #[error("cannot read {}", path.display())]
     Read {
         path: PathBuf,
@@ -105,24 +105,24 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         members: config.members.clone(),
         nodes: config.nodes.clone(),
         open_registration: config.open_registration,
-        replacement: config.replace_after.map(|silent| ReplacementPolicy {
-            silent_ms_min: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX),
+        replacement: config.replace_after.map(|after| ReplacementPolicy {
+            silent_ms_min: u64::try_from(after.as_millis()).unwrap_or(u64::MAX),
             join_token: token.hash(),
         }),
     };
-    let founding = Founding::open(&config.data_dir, plan)?;
-    if founding.records().is_none() {
+    let bootstrap = Bootstrap::open(&config.data_dir, plan)?;
+    if bootstrap.records().is_none() {
         // Fail at startup, rather than when the servers are already waiting.
         administrator(&config)?;
     }
-    for (key, instead) in founding.without_effect() {
+    for (key, instead) in bootstrap.ignored_settings() {
         tracing::info!(
             key,
             instead,
             "this setting applies only at bootstrap; the new value is ignored"
         );
     }
-    let own = Own { peer: identity.process_id().clone(), config: config.clone() };
+    let own = OwnCertificate { peer: identity.process_id().clone(), config: config.clone() };
     let files = own.issue()?;
     let tls = LiveTls::load(files, ClientAuth::None)?;
     let listener = TcpListener::bind(config.listen)
@@ -145,11 +145,11 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     let process = Arc::new(process.map_err(WatchError::Metrics)?);
     shutdown.spawn(
         "look at certificate and volume",
-        process.watch(LOOK_AT_PROCESS_EVERY, shutdown.token()),
+        process.watch(PROCESS_METRICS_INTERVAL, shutdown.token()),
     );
     let stats = ServerStats::shown_in(&metrics).map_err(WatchError::Metrics)?;
     shutdown.spawn("renew the own certificate", own.renew(shutdown.clone()));
-    match founding.records() {
+    match bootstrap.records() {
         Some(records) => {
             tracing::info!(address = %config.listen, cluster = %records.cluster, "authority serving");
         }
@@ -160,9 +160,9 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
             "authority serving; the cluster is founded when all of these have applied"
         ),
     }
-    let desk =
-        Desk(Arc::new(Inner { token: token.public_key(), founding: Mutex::new(founding), config }));
-    let service = AuthorityServiceServer::new(desk)
+    let enrolment =
+        EnrolmentService(Arc::new(Inner { token: token.public_key(), founding: Mutex::new(bootstrap), config }));
+    let service = AuthorityServiceServer::new(enrolment)
         .max_decoding_message_size(STATEMENT_BYTES_MAX + 2 * RECORD_BYTES_MAX)
         .max_encoding_message_size(4 * RECORD_BYTES_MAX);
     let routes = Routes::new(health.service()).add_service(service);
@@ -186,12 +186,12 @@ fn administrator(config: &Config) -> Result<impl Signer, Error> {
 }
 
 /// Issues and renews the authority's own certificate.
-struct Own {
+struct OwnCertificate {
     peer: ProcessId,
     config: Config,
 }
 
-impl Own {
+impl OwnCertificate {
     fn issue(&self) -> Result<TlsFiles, Error> {
         let names: Vec<&str> = self.config.names.iter().map(String::as_str).collect();
         let issued =
@@ -204,7 +204,7 @@ impl Own {
         create_private_dir(&dir).map_err(failed(&dir))?;
         let trusted = std::fs::read(&self.config.ca)
             .map_err(|source| Error::Read { path: self.config.ca.clone(), source })?;
-        let chain = issued.certificate_pem + &leading(&self.config.issuer, &self.config.ca)?;
+        let chain = issued.certificate_pem + &intermediate_chain(&self.config.issuer, &self.config.ca)?;
         write_atomically(&files.key, issued.key_pem.as_bytes(), PRIVATE_FILE)
             .map_err(failed(&files.key))?;
         write_atomically(&files.certificate, chain.as_bytes(), PRIVATE_FILE)
@@ -214,7 +214,7 @@ impl Own {
     }
 
     async fn renew(self, shutdown: Shutdown) {
-        let every = OWN_CERTIFICATE_EVERY.min(self.config.certificate_life / 2);
+        let every = OWN_RENEWAL_INTERVAL.min(self.config.certificate_life / 2);
         let own = Arc::new(self);
         loop {
             tokio::select! {
@@ -234,7 +234,7 @@ impl Own {
 }
 
 /// The intermediate certificates (PEM) to append to an issued certificate; empty if the issuer is itself trusted.
-fn leading(issuer: &Path, trusted: &Path) -> Result<String, Error> {
+fn intermediate_chain(issuer: &Path, trusted: &Path) -> Result<String, Error> {
     let issuers = read_certificates(issuer)?;
     let trusted = read_certificates(trusted)?;
     if issuers.first().is_some_and(|issuer| trusted.contains(issuer)) {
@@ -247,13 +247,13 @@ fn leading(issuer: &Path, trusted: &Path) -> Result<String, Error> {
 struct Inner {
     config: Config,
     token: PublicKey,
-    founding: Mutex<Founding>,
+    founding: Mutex<Bootstrap>,
 }
 
-struct Desk(Arc<Inner>);
+struct EnrolmentService(Arc<Inner>);
 
 #[tonic::async_trait]
-impl AuthorityService for Desk {
+impl AuthorityService for EnrolmentService {
     async fn enrol(
         &self,
         request: Request<pb::EnrolRequest>,
@@ -270,7 +270,7 @@ impl AuthorityService for Desk {
         let request = request.into_inner();
         tokio::task::spawn_blocking(move || inner.answer(&statement, request))
             .await
-            .map_err(|_| failed(&"the task ended"))?
+            .map_err(|_| internal_error(&"the task ended"))?
             .map(Response::new)
     }
 }
@@ -336,8 +336,8 @@ impl Inner {
         statement: &Statement,
         request: pb::EnrolRequest,
     ) -> Result<pb::EnrolResponse, Status> {
-        let mut founding = self.founding.lock();
-        if !founding.is_key_of(statement) {
+        let mut bootstrap = self.founding.lock();
+        if !bootstrap.key_matches_id(statement) {
             return Err(status(
                 Code::PermissionDenied,
                 Reason::IdTaken,
@@ -345,29 +345,29 @@ impl Inner {
                 &[],
             ));
         }
-        self.settle(&mut founding, statement, request)?;
-        let awaited = match founding.records() {
+        self.check_cluster(&mut bootstrap, statement, request)?;
+        let awaited = match bootstrap.records() {
             Some(_) => Vec::new(),
-            None => founding.note(statement, Instant::now()),
+            None => bootstrap.note(statement, Instant::now()),
         };
-        if founding.records().is_none() && awaited.is_empty() {
-            let administrator = administrator(&self.config).map_err(|error| failed(&error))?;
-            let trusted = read_certificates(&self.config.ca).map_err(|error| failed(&error))?;
+        if bootstrap.records().is_none() && awaited.is_empty() {
+            let administrator = administrator(&self.config).map_err(|error| internal_error(&error))?;
+            let trusted = read_certificates(&self.config.ca).map_err(|error| internal_error(&error))?;
             let authority = trusted[0].to_vec();
-            founding.found(authority, &administrator).map_err(|error| failed(&error))?;
-            if let Some(records) = founding.records() {
+            bootstrap.create_records(authority, &administrator).map_err(|error| internal_error(&error))?;
+            if let Some(records) = bootstrap.records() {
                 tracing::info!(cluster = %records.cluster, "the cluster is founded");
             }
         }
-        let Some(records) = founding.records().cloned() else {
+        let Some(records) = bootstrap.records().cloned() else {
             return Ok(pb::EnrolResponse { awaited, ..pb::EnrolResponse::default() });
         };
-        founding.keep_key(statement).map_err(|error| failed(&error))?;
+        bootstrap.record_key(statement).map_err(|error| internal_error(&error))?;
         // Issuing a certificate does not need the bootstrap lock.
-        drop(founding);
-        let certificate_pem = self.issue(statement).map_err(|error| failed(&error))?;
+        drop(bootstrap);
+        let certificate_pem = self.issue(statement).map_err(|error| internal_error(&error))?;
         let trusted_pem =
-            std::fs::read_to_string(&self.config.ca).map_err(|error| failed(&error))?;
+            std::fs::read_to_string(&self.config.ca).map_err(|error| internal_error(&error))?;
         Ok(pb::EnrolResponse {
             certificate_pem,
             trusted_pem,
@@ -379,9 +379,9 @@ impl Inner {
 
     /// Checks that a server with a cluster ID belongs to this cluster. If the authority has lost its records, recovers
     /// them from the request.
-    fn settle(
+    fn check_cluster(
         &self,
-        founding: &mut Founding,
+        bootstrap: &mut Bootstrap,
         statement: &Statement,
         request: pb::EnrolRequest,
     ) -> Result<(), Status> {
@@ -390,7 +390,7 @@ impl Inner {
             let facts = [("cluster", cluster.to_string())];
             Err(status(Code::FailedPrecondition, Reason::ForeignVolume, why, &facts))
         };
-        match founding.records() {
+        match bootstrap.records() {
             Some(records) if records.cluster == cluster => Ok(()),
             Some(_) => foreign(
                 "this server's volume belongs to another cluster; mount the correct volume or an empty one",
@@ -400,14 +400,14 @@ impl Inner {
                  bootstrap records",
             ),
             None => {
-                let administrator = administrator(&self.config).map_err(|error| failed(&error))?;
-                let taken = founding.take_up(
+                let administrator = administrator(&self.config).map_err(|error| internal_error(&error))?;
+                let adopted = bootstrap.adopt_records(
                     cluster,
                     &administrator.public_key(),
                     request.descriptor.into(),
                     request.layout.into(),
                 );
-                match taken {
+                match adopted {
                     Ok(true) => {
                         tracing::warn!(
                             %cluster,
@@ -416,10 +416,10 @@ impl Inner {
                         );
                         Ok(())
                     }
-                    Ok(false) | Err(FoundingError::Descriptor(_) | FoundingError::Layout(_)) => {
+                    Ok(false) | Err(BootstrapError::Descriptor(_) | BootstrapError::Layout(_)) => {
                         foreign("the cluster records sent by this server failed verification")
                     }
-                    Err(error) => Err(failed(&error)),
+                    Err(error) => Err(internal_error(&error)),
                 }
             }
         }
@@ -435,19 +435,19 @@ impl Inner {
             &peer,
             self.config.certificate_life,
         )?;
-        Ok(certificate + &leading(&self.config.issuer, &self.config.ca)?)
+        Ok(certificate + &intermediate_chain(&self.config.issuer, &self.config.ca)?)
     }
 }
 
 /// An internal error. Details go to the log, not to the caller.
-fn failed(error: &dyn fmt::Display) -> Status {
+fn internal_error(error: &dyn fmt::Display) -> Status {
     tracing::error!(%error, "cannot process an enrolment request");
     status_with_retry(
         Code::Unavailable,
         Reason::AuthorityFailed,
         "the authority cannot process the request; check its log",
         &[],
-        ASK_AGAIN,
+        RETRY_DELAY,
     )
 }
 
@@ -458,7 +458,7 @@ mod tests {
 
     /// Covers an issuer that is trusted directly (first or later in the file) and one that is not.
     #[test]
-    fn the_issuer_comes_along_where_nobody_knows_it() {
+    fn chain_includes_untrusted_issuer() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
             let path = dir.path().join(name);
@@ -468,8 +468,8 @@ mod tests {
         let (one, _) = OneBoxCa::new_pems().unwrap();
         let (other, _) = OneBoxCa::new_pems().unwrap();
         let issuer = file("issuer.pem", &one);
-        assert_eq!(leading(&issuer, &file("same.pem", &one)).unwrap(), "");
-        assert_eq!(leading(&issuer, &file("both.pem", &format!("{other}{one}"))).unwrap(), "");
-        assert_eq!(leading(&issuer, &file("root.pem", &other)).unwrap(), one);
+        assert_eq!(intermediate_chain(&issuer, &file("same.pem", &one)).unwrap(), "");
+        assert_eq!(intermediate_chain(&issuer, &file("both.pem", &format!("{other}{one}"))).unwrap(), "");
+        assert_eq!(intermediate_chain(&issuer, &file("root.pem", &other)).unwrap(), one);
     }
 }

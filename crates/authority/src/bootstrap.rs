@@ -26,11 +26,11 @@ const KEYS_FILE: &str = "keys";
 /// Maximum number of server IDs whose keys are stored.
 const KEYS_MAX: usize = 100_000;
 /// A server counts as present for this long after its last request. Waiting servers retry every few seconds.
-const PRESENT_FOR: Duration = Duration::from_secs(20);
+const PRESENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A failure to create, store or recover the bootstrap records.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundingError {
+pub enum BootstrapError {
     #[error("cannot {action} {}", path.display())]
     Io {
         action: &'static str,
@@ -78,10 +78,10 @@ pub struct Records {
 
 impl Records {
     /// Makes and signs the records of a new cluster that has one administrator.
-    pub fn first(first: First, administrator: &impl Signer) -> Result<Self, FoundingError> {
+    pub fn first(first: First, administrator: &impl Signer) -> Result<Self, BootstrapError> {
         let First { authority, members, nodes, replacement, open_registration } = first;
         let mut nonce = [0; 16];
-        getrandom::fill(&mut nonce).map_err(FoundingError::Random)?;
+        getrandom::fill(&mut nonce).map_err(BootstrapError::Random)?;
         let cosigners =
             members.iter().map(|it| it.key).chain(nodes.iter().map(|it| it.key)).collect();
         let descriptor = Descriptor {
@@ -105,15 +105,15 @@ impl Records {
     }
 
     /// The records on the authority's volume, if it has any.
-    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, FoundingError> {
+    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, BootstrapError> {
         let path = dir.join(CLUSTER_FILE);
         let Some(bytes) = read(&path)? else { return Ok(None) };
         let (descriptor, layout) =
-            decode("records", &bytes).map_err(|_| FoundingError::Damaged { path })?;
+            decode("records", &bytes).map_err(|_| BootstrapError::Damaged { path })?;
         Self::check(descriptor, layout).map(Some)
     }
 
-    fn check(descriptor: Vec<u8>, layout: Vec<u8>) -> Result<Self, FoundingError> {
+    fn check(descriptor: Vec<u8>, layout: Vec<u8>) -> Result<Self, BootstrapError> {
         let signed: SignedDescriptor =
             decode("cluster descriptor", &descriptor).map_err(DescriptorError::Malformed)?;
         let (cluster, first) = signed.verify_first(None)?;
@@ -132,7 +132,7 @@ pub(crate) struct Plan {
 }
 
 /// Bootstrap state, in progress or complete.
-pub(crate) struct Founding {
+pub(crate) struct Bootstrap {
     dir: PathBuf,
     plan: Plan,
     records: Option<Records>,
@@ -141,13 +141,13 @@ pub(crate) struct Founding {
     keys: BTreeMap<(Applicant, [u8; 16]), PublicKey>,
 }
 
-impl Founding {
-    pub(crate) fn open(dir: &Path, plan: Plan) -> Result<Self, FoundingError> {
+impl Bootstrap {
+    pub(crate) fn open(dir: &Path, plan: Plan) -> Result<Self, BootstrapError> {
         let records = Records::read(dir)?;
         let path = dir.join(KEYS_FILE);
         let keys = match read(&path)? {
             Some(bytes) => decode::<Vec<(Applicant, [u8; 16], PublicKey)>>("keys", &bytes)
-                .map_err(|_| FoundingError::Damaged { path })?
+                .map_err(|_| BootstrapError::Damaged { path })?
                 .into_iter()
                 .map(|(applicant, id, key)| ((applicant, id), key))
                 .collect(),
@@ -162,17 +162,17 @@ impl Founding {
 
     /// Bootstrap-only settings that differ from the first descriptor and are therefore ignored, each with the command
     /// that changes it in a running cluster.
-    pub(crate) fn without_effect(&self) -> Vec<(&'static str, &'static str)> {
+    pub(crate) fn ignored_settings(&self) -> Vec<(&'static str, &'static str)> {
         let Some(first) = self.records.as_ref().map(|records| &records.first) else {
             return Vec::new();
         };
-        let silent =
+        let replace_after_ms =
             |policy: &Option<ReplacementPolicy>| policy.as_ref().map(|policy| policy.silent_ms_min);
         let mut keys = Vec::new();
         if self.plan.open_registration != first.open_registration {
             keys.push(("open_registration", "coffer cluster set registration"));
         }
-        if silent(&self.plan.replacement) != silent(&first.replacement) {
+        if replace_after_ms(&self.plan.replacement) != replace_after_ms(&first.replacement) {
             keys.push(("replace_after", "coffer cluster auto-replace"));
         }
         keys
@@ -180,69 +180,69 @@ impl Founding {
 
     /// Whether the statement's key is consistent with every known key for its server ID. Gateway IDs carry no authority
     /// and are not tracked.
-    pub(crate) fn is_key_of(&self, statement: &Statement) -> bool {
-        let named = self.records.as_ref().and_then(|records| match statement.applicant {
+    pub(crate) fn key_matches_id(&self, statement: &Statement) -> bool {
+        let listed = self.records.as_ref().and_then(|records| match statement.applicant {
             Applicant::Member => records.first.member_key(MemberId::of_volume(&statement.id)),
             Applicant::Node => records.first.node_key(NodeId::from_bytes(statement.id)),
             Applicant::Gateway => None,
         });
-        let kept = self.keys.get(&(statement.applicant, statement.id));
-        named.is_none_or(|key| key == statement.key) && kept.is_none_or(|key| *key == statement.key)
+        let stored = self.keys.get(&(statement.applicant, statement.id));
+        listed.is_none_or(|key| key == statement.key) && stored.is_none_or(|key| *key == statement.key)
     }
 
     /// Permanently binds the server ID to its key.
-    pub(crate) fn keep_key(&mut self, statement: &Statement) -> Result<(), FoundingError> {
+    pub(crate) fn record_key(&mut self, statement: &Statement) -> Result<(), BootstrapError> {
         let id = (statement.applicant, statement.id);
         if statement.applicant == Applicant::Gateway || self.keys.contains_key(&id) {
             return Ok(());
         }
         if self.keys.len() >= KEYS_MAX {
-            return Err(FoundingError::TooManyKeys);
+            return Err(BootstrapError::TooManyKeys);
         }
         self.keys.insert(id, statement.key);
         let all: Vec<_> =
             self.keys.iter().map(|((applicant, id), key)| (*applicant, *id, *key)).collect();
-        let kept = self.write(KEYS_FILE, &encode(&all));
-        if kept.is_err() {
+        let stored = self.write(KEYS_FILE, &encode(&all));
+        if stored.is_err() {
             self.keys.remove(&id);
         }
-        kept
+        stored
     }
 
     /// Adopts the records of the cluster that an enrolling server already belongs to, provided that `administrator` is
     /// in its first descriptor. The join token alone must not let a server substitute another cluster.
-    pub(crate) fn take_up(
+    pub(crate) fn adopt_records(
         &mut self,
         of: ClusterId,
         administrator: &PublicKey,
         descriptor: Vec<u8>,
         layout: Vec<u8>,
-    ) -> Result<bool, FoundingError> {
+    ) -> Result<bool, BootstrapError> {
         let records = Records::check(descriptor, layout)?;
         if records.cluster != of || !records.first.administrators.contains(administrator) {
             return Ok(false);
         }
-        self.keep(records)?;
+        self.persist(records)?;
         Ok(true)
     }
 
     /// Marks the server as present and returns the initial addresses that have not enrolled recently.
     pub(crate) fn note(&mut self, statement: &Statement, now: Instant) -> Vec<String> {
-        if self.wants(statement.applicant).contains(&statement.address) {
+        if self.expected_addresses(statement.applicant).contains(&statement.address) {
             self.present.insert(statement.address.clone(), (statement.clone(), now));
         }
-        let is_there = |address: &&String, applicant| {
+        let is_present = |address: &&String, applicant| {
             self.present.get(*address).is_some_and(|(statement, seen)| {
                 statement.applicant == applicant
-                    && now.saturating_duration_since(*seen) < PRESENT_FOR
+                    && now.saturating_duration_since(*seen) < PRESENCE_TIMEOUT
             })
         };
-        let members = self.plan.members.iter().filter(|it| !is_there(it, Applicant::Member));
-        let nodes = self.plan.nodes.iter().filter(|it| !is_there(it, Applicant::Node));
+        let members = self.plan.members.iter().filter(|it| !is_present(it, Applicant::Member));
+        let nodes = self.plan.nodes.iter().filter(|it| !is_present(it, Applicant::Node));
         members.chain(nodes).cloned().collect()
     }
 
-    fn wants(&self, applicant: Applicant) -> &[String] {
+    fn expected_addresses(&self, applicant: Applicant) -> &[String] {
         match applicant {
             Applicant::Member => &self.plan.members,
             Applicant::Node => &self.plan.nodes,
@@ -251,11 +251,11 @@ impl Founding {
     }
 
     /// Creates and persists the bootstrap records from the servers that are present.
-    pub(crate) fn found(
+    pub(crate) fn create_records(
         &mut self,
         authority: Vec<u8>,
         administrator: &impl Signer,
-    ) -> Result<(), FoundingError> {
+    ) -> Result<(), BootstrapError> {
         let of = |address: &String| self.present.get(address).map(|(statement, _)| statement);
         let members: Vec<Member> = self
             .plan
@@ -287,20 +287,20 @@ impl Founding {
             replacement: self.plan.replacement.clone(),
             open_registration: self.plan.open_registration,
         };
-        self.keep(Records::first(first, administrator)?)
+        self.persist(Records::first(first, administrator)?)
     }
 
     /// Persists the records. No other records are handed out afterwards.
-    fn keep(&mut self, records: Records) -> Result<(), FoundingError> {
+    fn persist(&mut self, records: Records) -> Result<(), BootstrapError> {
         self.write(CLUSTER_FILE, &encode(&(&records.descriptor, &records.layout)))?;
         self.present.clear();
         self.records = Some(records);
         Ok(())
     }
 
-    fn write(&self, file: &str, bytes: &[u8]) -> Result<(), FoundingError> {
+    fn write(&self, file: &str, bytes: &[u8]) -> Result<(), BootstrapError> {
         let path = self.dir.join(file);
-        write_atomically(&path, bytes, PRIVATE_FILE).map_err(|source| FoundingError::Io {
+        write_atomically(&path, bytes, PRIVATE_FILE).map_err(|source| BootstrapError::Io {
             action: "write",
             path,
             source,
@@ -308,11 +308,11 @@ impl Founding {
     }
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>, FoundingError> {
+fn read(path: &Path) -> Result<Option<Vec<u8>>, BootstrapError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(FoundingError::Io { action: "read", path: path.to_owned(), source }),
+        Err(source) => Err(BootstrapError::Io { action: "read", path: path.to_owned(), source }),
     }
 }
 
@@ -348,106 +348,106 @@ mod tests {
         }
     }
 
-    fn founded(dir: &Path) -> (Founding, PublicKey) {
-        let mut founding = Founding::open(dir, plan()).unwrap();
+    fn bootstrapped(dir: &Path) -> (Bootstrap, PublicKey) {
+        let mut bootstrap = Bootstrap::open(dir, plan()).unwrap();
         let now = Instant::now();
-        founding.note(&statement(Applicant::Member, 1, "m-0:1"), now);
-        founding.note(&statement(Applicant::Node, 2, "n-0:1"), now);
-        assert!(founding.note(&statement(Applicant::Node, 3, "n-1:1"), now).is_empty());
+        bootstrap.note(&statement(Applicant::Member, 1, "m-0:1"), now);
+        bootstrap.note(&statement(Applicant::Node, 2, "n-0:1"), now);
+        assert!(bootstrap.note(&statement(Applicant::Node, 3, "n-1:1"), now).is_empty());
         // Any signer can act as the administrator here.
         let administrator = JoinToken::random().unwrap();
-        founding.found(b"authority".to_vec(), &administrator).unwrap();
-        (founding, administrator.public_key())
+        bootstrap.create_records(b"authority".to_vec(), &administrator).unwrap();
+        (bootstrap, administrator.public_key())
     }
 
     /// Stale requests, wrong roles and unlisted addresses do not count as present.
     #[test]
-    fn everybody_has_to_be_there_at_one_time() {
+    fn bootstrap_needs_all_servers_present() {
         let dir = tempfile::tempdir().unwrap();
-        let mut founding = Founding::open(dir.path(), plan()).unwrap();
+        let mut bootstrap = Bootstrap::open(dir.path(), plan()).unwrap();
         let now = Instant::now();
-        founding.note(&statement(Applicant::Member, 1, "m-0:1"), now);
-        founding.note(&statement(Applicant::Node, 2, "n-0:1"), now);
-        let later = now + PRESENT_FOR;
-        let awaited = founding.note(&statement(Applicant::Node, 3, "n-1:1"), later);
+        bootstrap.note(&statement(Applicant::Member, 1, "m-0:1"), now);
+        bootstrap.note(&statement(Applicant::Node, 2, "n-0:1"), now);
+        let later = now + PRESENCE_TIMEOUT;
+        let awaited = bootstrap.note(&statement(Applicant::Node, 3, "n-1:1"), later);
         assert_eq!(awaited, ["m-0:1", "n-0:1"]);
-        founding.note(&statement(Applicant::Node, 4, "m-0:1"), later);
-        founding.note(&statement(Applicant::Gateway, 5, "n-0:1"), later);
-        let awaited = founding.note(&statement(Applicant::Node, 6, "elsewhere:1"), later);
+        bootstrap.note(&statement(Applicant::Node, 4, "m-0:1"), later);
+        bootstrap.note(&statement(Applicant::Gateway, 5, "n-0:1"), later);
+        let awaited = bootstrap.note(&statement(Applicant::Node, 6, "elsewhere:1"), later);
         assert_eq!(awaited, ["m-0:1", "n-0:1"]);
     }
 
     /// A pod returns with a new volume before bootstrap, and the authority restarts after it. Bootstrap happens once
     /// and lists the latest volume.
     #[test]
-    fn what_was_founded_stays() {
+    fn bootstrap_records_survive_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let mut founding = Founding::open(dir.path(), plan()).unwrap();
-        founding.note(&statement(Applicant::Node, 9, "n-0:1"), Instant::now());
-        drop(founding);
-        let records = founded(dir.path()).0.records().cloned().unwrap();
-        let named: Vec<NodeId> = records.first.nodes.iter().map(|node| node.id).collect();
-        assert_eq!(named, [NodeId::from_bytes([2; 16]), NodeId::from_bytes([3; 16])]);
-        let again = Founding::open(dir.path(), plan()).unwrap();
+        let mut bootstrap = Bootstrap::open(dir.path(), plan()).unwrap();
+        bootstrap.note(&statement(Applicant::Node, 9, "n-0:1"), Instant::now());
+        drop(bootstrap);
+        let records = bootstrapped(dir.path()).0.records().cloned().unwrap();
+        let listed: Vec<NodeId> = records.first.nodes.iter().map(|node| node.id).collect();
+        assert_eq!(listed, [NodeId::from_bytes([2; 16]), NodeId::from_bytes([3; 16])]);
+        let again = Bootstrap::open(dir.path(), plan()).unwrap();
         assert_eq!(again.records().unwrap().cluster, records.cluster);
         std::fs::write(dir.path().join(CLUSTER_FILE), b"else").unwrap();
-        assert!(matches!(Founding::open(dir.path(), plan()), Err(FoundingError::Damaged { .. })));
+        assert!(matches!(Bootstrap::open(dir.path(), plan()), Err(BootstrapError::Damaged { .. })));
     }
 
     #[test]
-    fn what_has_no_effect_is_said() {
+    fn ignored_settings_are_reported() {
         let dir = tempfile::tempdir().unwrap();
         let open = Plan { open_registration: true, ..plan() };
-        assert!(Founding::open(dir.path(), open.clone()).unwrap().without_effect().is_empty());
-        let (founding, _) = founded(dir.path());
-        assert!(founding.without_effect().is_empty());
+        assert!(Bootstrap::open(dir.path(), open.clone()).unwrap().ignored_settings().is_empty());
+        let (bootstrap, _) = bootstrapped(dir.path());
+        assert!(bootstrap.ignored_settings().is_empty());
         let never = ReplacementPolicy { silent_ms_min: 5_000, join_token: Hash::of("t", b"") };
         let changed = Plan { replacement: Some(never), ..open };
-        let told = Founding::open(dir.path(), changed).unwrap().without_effect();
-        let keys: Vec<&str> = told.into_iter().map(|(key, _)| key).collect();
+        let ignored = Bootstrap::open(dir.path(), changed).unwrap().ignored_settings();
+        let keys: Vec<&str> = ignored.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, ["open_registration", "replace_after"]);
     }
 
     /// The binding survives restarts, and the descriptor still enforces it if the `keys` file is lost.
     #[test]
-    fn an_id_has_one_key() {
+    fn server_id_is_bound_to_one_key() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut founding, _) = founded(dir.path());
+        let (mut bootstrap, _) = bootstrapped(dir.path());
         let newcomer = statement(Applicant::Node, 7, "n-0:1");
-        founding.keep_key(&newcomer).unwrap();
-        let mut founding = Founding::open(dir.path(), plan()).unwrap();
+        bootstrap.record_key(&newcomer).unwrap();
+        let mut bootstrap = Bootstrap::open(dir.path(), plan()).unwrap();
         let forged = |number| Statement {
             key: PublicKey::from_bytes([99; 32]),
             ..statement(Applicant::Node, number, "n-0:1")
         };
-        assert!(founding.is_key_of(&newcomer) && !founding.is_key_of(&forged(7)));
+        assert!(bootstrap.key_matches_id(&newcomer) && !bootstrap.key_matches_id(&forged(7)));
         std::fs::remove_file(dir.path().join(KEYS_FILE)).unwrap();
-        founding.keys.clear();
-        assert!(founding.is_key_of(&forged(7)) && !founding.is_key_of(&forged(2)));
-        assert!(founding.is_key_of(&statement(Applicant::Gateway, 2, "")));
+        bootstrap.keys.clear();
+        assert!(bootstrap.key_matches_id(&forged(7)) && !bootstrap.key_matches_id(&forged(2)));
+        assert!(bootstrap.key_matches_id(&statement(Applicant::Gateway, 2, "")));
     }
 
     /// An authority without records adopts only valid records of the named cluster.
     #[test]
-    fn records_are_taken_up_as_they_are() {
+    fn adopts_only_matching_valid_records() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (founding, administrator) = founded(old.path());
-        let records = founding.records().cloned().unwrap();
-        let mut founding = Founding::open(new.path(), plan()).unwrap();
+        let (bootstrap, administrator) = bootstrapped(old.path());
+        let records = bootstrap.records().cloned().unwrap();
+        let mut bootstrap = Bootstrap::open(new.path(), plan()).unwrap();
         let other = ClusterId::from_bytes([1; 32]);
         let Records { descriptor, layout, cluster, .. } = records;
-        let mut take_up = |of, administrator: &PublicKey, layout: &[u8]| {
-            founding.take_up(of, administrator, descriptor.clone(), layout.to_vec())
+        let mut adopt = |of, administrator: &PublicKey, layout: &[u8]| {
+            bootstrap.adopt_records(of, administrator, descriptor.clone(), layout.to_vec())
         };
-        assert!(!take_up(other, &administrator, &layout).unwrap());
+        assert!(!adopt(other, &administrator, &layout).unwrap());
         // Valid records, but signed by a different administrator.
-        assert!(!take_up(cluster, &PublicKey::from_bytes([9; 32]), &layout).unwrap());
-        let mut bent = layout.clone();
-        *bent.last_mut().unwrap() ^= 1;
-        assert!(take_up(cluster, &administrator, &bent).is_err());
+        assert!(!adopt(cluster, &PublicKey::from_bytes([9; 32]), &layout).unwrap());
+        let mut corrupted = layout.clone();
+        *corrupted.last_mut().unwrap() ^= 1;
+        assert!(adopt(cluster, &administrator, &corrupted).is_err());
         assert!(!new.path().join(CLUSTER_FILE).exists());
-        assert!(take_up(cluster, &administrator, &layout).unwrap());
-        let again = Founding::open(new.path(), plan()).unwrap();
+        assert!(adopt(cluster, &administrator, &layout).unwrap());
+        let again = Bootstrap::open(new.path(), plan()).unwrap();
         assert_eq!(again.records().unwrap().cluster, cluster);
     }
 }
