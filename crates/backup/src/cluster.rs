@@ -75,7 +75,7 @@ pub(crate) fn invalid_answer(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("a server sent an invalid answer: {error}"))
 }
 
-fn is_refusal(status: &Status) -> bool {
+fn is_rejection(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::FailedPrecondition)
 }
 
@@ -122,7 +122,7 @@ impl Cluster {
 
     /// Tries the members in turn, starting at index `first`, and returns the first response with its member's index.
     /// Members that failed recently are tried last.
-    async fn ask<T, F: Future<Output = Result<T, Status>>>(
+    async fn call_any_member<T, F: Future<Output = Result<T, Status>>>(
         &self,
         first: usize,
         call: impl Fn(Channel) -> F,
@@ -145,9 +145,9 @@ impl Cluster {
             let channel =
                 self.members.channel(self.access.moved.present(address), host_of(address));
             match contained(call(channel.map_err(invalid_answer)?)).await {
-                Ok(answer) => return Ok((at, answer)),
+                Ok(response) => return Ok((at, response)),
                 Err(status) => {
-                    if !is_refusal(&status) {
+                    if !is_rejection(&status) {
                         failed().insert(address.clone(), Instant::now());
                     }
                     failures.push(status);
@@ -156,10 +156,10 @@ impl Cluster {
         }
         // Prefer a member's rejection to a connection error.
         let failure = failures.into_iter().max_by_key(|it| {
-            (is_refusal(it), reason_of(it).is_some(), it.code() == Code::Unimplemented)
+            (is_rejection(it), reason_of(it).is_some(), it.code() == Code::Unimplemented)
         });
         Err(match failure.expect("a descriptor has a member") {
-            status if is_refusal(&status) => status,
+            status if is_rejection(&status) => status,
             status if status.code() == Code::Unimplemented => {
                 Status::unavailable("the metadata members do not support backups yet; upgrade them")
             }
@@ -175,14 +175,14 @@ impl Cluster {
         loop {
             let known = self.descriptor();
             let known_number = known.number;
-            let answer = self.ask(self.last.load(Ordering::Relaxed), |channel| async move {
+            let response = self.call_any_member(self.last.load(Ordering::Relaxed), |channel| async move {
                 let mut request = Request::new(GetDescriptorRequest { known_number });
                 // This process may use a gateway's certificate, and must not be mistaken for a gateway of an earlier
                 // release.
                 request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
                 ClusterServiceClient::new(channel).get_descriptor(request).await
             });
-            let successors = answer.await?.1.into_inner().successors;
+            let successors = response.await?.1.into_inner().successors;
             let latest = known.follow(&self.access.cluster, successors).map_err(invalid_answer)?;
             if latest.number == known_number {
                 return Ok(());
@@ -202,7 +202,7 @@ impl Cluster {
 
     /// Streams the Raft entries after a point, or a full snapshot.
     pub(crate) async fn metadata(&self, after: Option<BackupPoint>) -> Result<Metadata, Status> {
-        let asked = self.ask(self.last.load(Ordering::Relaxed) + 1, |channel| async move {
+        let response = self.call_any_member(self.last.load(Ordering::Relaxed) + 1, |channel| async move {
             let request =
                 pb::ReadMetadataRequest { proof: self.proof(), after: point_bytes(after) };
             let mut records = client(channel).read_metadata(request).await?.into_inner();
@@ -210,7 +210,7 @@ impl Cluster {
             let point = decode("backup point", &first.point).map_err(invalid_answer)?;
             Ok(Metadata { point, is_state: first.is_state, records })
         });
-        let (at, metadata) = asked.await?;
+        let (at, metadata) = response.await?;
         self.last.store(at, Ordering::Relaxed);
         Ok(metadata)
     }
@@ -239,16 +239,16 @@ impl Cluster {
                 && (list.next > after || after >= until);
             is_valid.then_some(list).ok_or_else(|| invalid_answer("chunks out of order"))
         };
-        let (at, first) = self.ask(self.last.load(Ordering::Relaxed), call).await?;
+        let (at, first) = self.call_any_member(self.last.load(Ordering::Relaxed), call).await?;
         if after >= until {
             return Ok(first);
         }
-        united(first, self.ask(at + 1, call).await?.1)
+        merge_chunk_lists(first, self.call_any_member(at + 1, call).await?.1)
     }
 }
 
 /// The union of two chunk lists, truncated to the range that both cover.
-pub(crate) fn united(
+pub(crate) fn merge_chunk_lists(
     mut list: pb::ListChunksResponse,
     other: pb::ListChunksResponse,
 ) -> Result<pb::ListChunksResponse, Status> {

@@ -41,9 +41,9 @@ pub struct Destination {
 
 impl Destination {
     /// Opens a directory or `s3://BUCKET/PREFIX`. With `create`, a missing directory is made.
-    pub fn open(place: &str, create: bool) -> Result<Self, BackupError> {
-        let Some((scheme, rest)) = place.trim().split_once("://") else {
-            let path = PathBuf::from(place);
+    pub fn open(location: &str, create: bool) -> Result<Self, BackupError> {
+        let Some((scheme, rest)) = location.trim().split_once("://") else {
+            let path = PathBuf::from(location);
             let opened = if create { create_private_dir(&path) } else { Ok(()) };
             let dir = opened.and_then(|()| fs::read_dir(&path)).and_then(|_| path.canonicalize());
             let dir = dir.map_err(|source| BackupError::Directory { path, source })?;
@@ -64,7 +64,7 @@ impl Destination {
             .map_err(|error| BackupError::Destination(error.to_string()))?;
         Ok(Self {
             store: Arc::new(PrefixStore::new(bucket_store(bucket)?, prefix)),
-            name: place.trim().to_owned(),
+            name: location.trim().to_owned(),
             dir: None,
         })
     }

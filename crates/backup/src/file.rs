@@ -65,7 +65,7 @@ impl Header {
 
 /// The destination and keys for writing backup files.
 #[derive(Clone)]
-pub(crate) struct Author {
+pub(crate) struct WriteContext {
     pub(crate) destination: Destination,
     pub(crate) cluster: ClusterId,
     pub(crate) secret: Arc<BackupSecret>,
@@ -85,7 +85,7 @@ pub(crate) struct Writer {
     records: u64,
 }
 
-impl Author {
+impl WriteContext {
     /// Writes a file with the records that `fill` adds. Returns its size.
     pub(crate) async fn write(
         &self,

@@ -17,16 +17,16 @@ use crate::catalog::Catalog;
 use crate::cluster::Cluster;
 use crate::destination::Destination;
 use crate::error::BackupError;
-use crate::file::Author;
+use crate::file::WriteContext;
 use crate::packs::Packs;
 use crate::sets::{Sets, Tip, expire};
 
 /// The role in a backup process's metrics.
 pub const ROLE: &str = "backup";
 /// A change is stored within this time plus the duration of one round.
-const ROUND_EVERY: Duration = Duration::from_secs(5);
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// How often expired files are removed and missing chunks are retried.
-const MAINTAIN_EVERY: Duration = Duration::from_secs(3600);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -40,7 +40,7 @@ pub struct Options {
 
 /// Statistics of one backup run.
 #[derive(Clone, Copy, Debug)]
-pub struct Copied {
+pub struct BackupStats {
     /// The cluster state that the backup restores to.
     pub point: BackupPoint,
     /// Whether the run began a new set.
@@ -57,24 +57,24 @@ pub struct Copied {
 /// A backup of one cluster to one destination.
 pub struct Job {
     cluster: Cluster,
-    author: Author,
+    author: WriteContext,
     options: Options,
 }
 
 /// The latest stored tip, and the time (ms) at which it was the cluster's current state.
-type Current = watch::Receiver<Option<(Tip, u64)>>;
+type TipReceiver = watch::Receiver<Option<(Tip, u64)>>;
 
 impl Job {
     /// Performs no I/O.
     pub fn new(cluster: Cluster, destination: Destination, options: Options) -> Self {
         let (id, secret) = (cluster.access.cluster, Arc::clone(&cluster.access.secret));
         let author =
-            Author { destination, cluster: id, secret, recipients: options.recipients.clone() };
+            WriteContext { destination, cluster: id, secret, recipients: options.recipients.clone() };
         Self { cluster, author, options }
     }
 
     /// Stores what has changed since the last run, and removes what has expired.
-    pub async fn run_once(&self) -> Result<Copied, BackupError> {
+    pub async fn run_once(&self) -> Result<BackupStats, BackupError> {
         let began_ms = now_ms();
         let mut sets = Sets::open(&self.cluster, &self.author, self.options.keep).await?;
         // Clean up first, in case the destination is full.
@@ -89,7 +89,7 @@ impl Job {
             report("tidy the packs", packs.maintain(&tip, is_new_set).await);
         }
         let (chunks, chunk_bytes) = packs.copied;
-        Ok(Copied {
+        Ok(BackupStats {
             point: tip.point,
             is_new_set,
             metadata_bytes,
@@ -119,15 +119,15 @@ impl Job {
         tracing::info!(destination = self.author.destination.name, "following the cluster");
         let (stored, current) = watch::channel(None);
         let metadata = async {
-            let (mut rounds, mut failures) = (interval(ROUND_EVERY), Failures::of("metadata"));
+            let (mut rounds, mut failures) = (interval(ROUND_INTERVAL), FailureLog::of("metadata"));
             rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 rounds.tick().await;
-                let asked_ms = now_ms();
+                let requested_ms = now_ms();
                 if let Some((tip, bytes)) = failures.note(sets.catch_up().await) {
-                    gauges.metadata.set(number(asked_ms / 1000));
+                    gauges.metadata.set(number(requested_ms / 1000));
                     gauges.bytes.add(number(bytes));
-                    stored.send_replace(Some((tip, asked_ms)));
+                    stored.send_replace(Some((tip, requested_ms)));
                 }
             }
         };
@@ -137,7 +137,7 @@ impl Job {
                     "remove expired sets",
                     self.clean_up().await.map(|bytes| gauges.bytes.set(number(bytes))),
                 );
-                sleep(MAINTAIN_EVERY).await;
+                sleep(MAINTENANCE_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -147,20 +147,20 @@ impl Job {
         }
     }
 
-    async fn follow_chunks(&self, mut current: Current, gauges: &Gauges) -> Infallible {
+    async fn follow_chunks(&self, mut current: TipReceiver, gauges: &Gauges) -> Infallible {
         let Some((time, missing)) = &gauges.chunks else { return std::future::pending().await };
         let (mut packs, mut failures) =
-            (Packs::new(&self.cluster, &self.author), Failures::of("chunks"));
+            (Packs::new(&self.cluster, &self.author), FailureLog::of("chunks"));
         let (mut next_maintenance, mut repacked_ms) = (Instant::now(), now_ms());
         while current.changed().await.is_ok() {
-            let Some((tip, asked_ms)) = *current.borrow_and_update() else { continue };
+            let Some((tip, requested_ms)) = *current.borrow_and_update() else { continue };
             let before = packs.copied.1;
             if failures.note(packs.catch_up(&tip).await).is_some() {
-                time.set(number(asked_ms / 1000));
+                time.set(number(requested_ms / 1000));
                 if tip.set > repacked_ms || next_maintenance <= Instant::now() {
                     report("tidy the packs", packs.maintain(&tip, tip.set > repacked_ms).await);
                     (next_maintenance, repacked_ms) =
-                        (Instant::now() + MAINTAIN_EVERY, repacked_ms.max(tip.set));
+                        (Instant::now() + MAINTENANCE_INTERVAL, repacked_ms.max(tip.set));
                 }
             }
             missing.set(number(packs.missing));
@@ -182,13 +182,13 @@ fn report(what: &str, result: Result<(), BackupError>) {
 }
 
 /// Rate-limited logging of a loop's failures and recovery.
-struct Failures {
+struct FailureLog {
     part: &'static str,
     /// When the ongoing failure was last logged.
     logged: Option<Instant>,
 }
 
-impl Failures {
+impl FailureLog {
     const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
     const fn of(part: &'static str) -> Self {

@@ -19,7 +19,7 @@ mod upload;
 pub use cluster::{Access, Cluster};
 pub use destination::Destination;
 pub use error::BackupError;
-pub use job::{Copied, Job, Options, ROLE};
+pub use job::{BackupStats, Job, Options, ROLE};
 pub use read::{Backup, Contents, Record, Records, SetSummary, Until};
 pub use upload::{Uploaded, restore_chunks};
 

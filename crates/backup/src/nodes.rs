@@ -68,7 +68,7 @@ impl Nodes {
         &mut self,
         chunks: &[ChunkId],
     ) -> Result<BTreeMap<ChunkId, Bytes>, Status> {
-        let (mut found, mut asked) = (BTreeMap::new(), BTreeSet::new());
+        let (mut found, mut tried) = (BTreeMap::new(), BTreeSet::new());
         loop {
             let mut calls = BTreeMap::<NodeId, Vec<ChunkId>>::new();
             for chunk in
@@ -76,26 +76,26 @@ impl Nodes {
             {
                 let next = self
                     .holders(chunk)
-                    .find(|node| !self.failed.contains_key(node) && asked.insert((*node, *chunk)));
+                    .find(|node| !self.failed.contains_key(node) && tried.insert((*node, *chunk)));
                 next.into_iter().for_each(|node| calls.entry(node).or_default().push(*chunk));
             }
             if calls.is_empty() {
                 break;
             }
-            let answers =
+            let responses =
                 join_all(calls.iter().map(|(node, chunks)| self.pull(*node, chunks))).await;
-            for (node, answer) in calls.keys().zip(answers) {
-                match answer {
+            for (node, response) in calls.keys().zip(responses) {
+                match response {
                     Ok(chunks) => found.extend(chunks),
                     Err(status) => _ = self.failed.insert(*node, cause_of(&status)),
                 }
             }
         }
         let absent = chunks.iter().filter(|chunk| !found.contains_key(*chunk));
-        let silent = absent
+        let unreachable = absent
             .flat_map(|chunk| self.holders(chunk))
             .find_map(|node| self.failed.get_key_value(&node));
-        match silent {
+        match unreachable {
             Some((node, why)) => Err(Status::unavailable(format!(
                 "cannot fetch a chunk from storage node {node}: {why}"
             ))),
@@ -112,12 +112,12 @@ impl Nodes {
         while !chunks.is_empty() {
             let chunk_ids = chunks.iter().map(|id| id.as_bytes().to_vec().into()).collect();
             let request = pb::PullChunksRequest { chunk_ids, grant: self.grant.clone() };
-            let answer = contained(client.pull_chunks(request)).await?.into_inner().chunks;
+            let response = contained(client.pull_chunks(request)).await?.into_inner().chunks;
             // Chunks after the last returned one either did not fit into the response or are absent.
-            let Some(last) = answer.iter().rposition(|bytes| !bytes.is_empty()) else { break };
+            let Some(last) = response.iter().rposition(|bytes| !bytes.is_empty()) else { break };
             let intact = chunks
                 .iter()
-                .zip(answer)
+                .zip(response)
                 .filter_map(|(id, bytes)| SealedChunk::check(*id, bytes).ok());
             found.extend(intact.map(|chunk| (chunk.id(), chunk.into_bytes())));
             chunks = chunks.get(last + 1..).unwrap_or_default();
@@ -135,7 +135,7 @@ impl Nodes {
                 .filter(|node| self.clients.contains_key(node) && !self.failed.contains_key(node));
             nodes.for_each(|node| calls.entry(node).or_default().push(chunk.bytes().clone()));
         }
-        let answers = join_all(calls.into_iter().map(|(node, chunks)| {
+        let responses = join_all(calls.into_iter().map(|(node, chunks)| {
             let (mut client, grant) = (self.clients[&node].clone(), self.grant.clone());
             async move {
                 (
@@ -145,8 +145,8 @@ impl Nodes {
                 )
             }
         }));
-        for (node, answer) in answers.await {
-            self.failed.extend(answer.err().map(|status| (node, cause_of(&status))));
+        for (node, response) in responses.await {
+            self.failed.extend(response.err().map(|status| (node, cause_of(&status))));
         }
         for chunk in chunks {
             let (stored, lacking): (Vec<_>, Vec<_>) =

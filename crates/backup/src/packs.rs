@@ -8,7 +8,7 @@ use coffer_service::clock::now_ms;
 use crate::catalog::{Catalog, Span, chain, coverage, pack_name};
 use crate::cluster::{Cluster, is_other_log};
 use crate::error::BackupError;
-use crate::file::{Author, Content, Reader};
+use crate::file::{WriteContext, Content, Reader};
 use crate::nodes::{BATCH, Nodes, id_of};
 use crate::sets::Tip;
 
@@ -21,7 +21,7 @@ const SPARSE_BYTES_MIN: u64 = 1 << 20;
 
 pub(crate) struct Packs<'a> {
     cluster: &'a Cluster,
-    author: &'a Author,
+    author: &'a WriteContext,
     /// The series and the feed position that it reaches; `None` until checked against the cluster's log.
     end: Option<(u64, u64)>,
     /// The set that was current when `end` was checked.
@@ -40,7 +40,7 @@ struct Fetched {
 }
 
 impl<'a> Packs<'a> {
-    pub(crate) const fn new(cluster: &'a Cluster, author: &'a Author) -> Self {
+    pub(crate) const fn new(cluster: &'a Cluster, author: &'a WriteContext) -> Self {
         Self { cluster, author, end: None, checked_in: 0, copied: (0, 0), missing: 0 }
     }
 

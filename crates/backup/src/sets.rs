@@ -9,7 +9,7 @@ use object_store::{ObjectMeta, ObjectStoreExt as _};
 use crate::catalog::{Catalog, changes_name, state_name};
 use crate::cluster::Cluster;
 use crate::error::{BackupError, storage};
-use crate::file::{Author, Content, Reader};
+use crate::file::{WriteContext, Content, Reader};
 
 /// A new set begins when the changes exceed both this size and the snapshot's, to keep restores short. Each file adds
 /// `FILE_WEIGHT_BYTES` for the cost of its request.
@@ -27,7 +27,7 @@ pub(crate) struct Tip {
 
 pub(crate) struct Sets<'a> {
     pub(crate) cluster: &'a Cluster,
-    pub(crate) author: &'a Author,
+    pub(crate) author: &'a WriteContext,
     pub(crate) keep: Duration,
     tip: Option<Tip>,
     /// The ID of the newest set, even if it cannot be continued.
@@ -38,7 +38,7 @@ impl<'a> Sets<'a> {
     /// Finds the end of the last run. Fails if the destination holds another cluster's backup.
     pub(crate) async fn open(
         cluster: &'a Cluster,
-        author: &'a Author,
+        author: &'a WriteContext,
         keep: Duration,
     ) -> Result<Self, BackupError> {
         let catalog = Catalog::list(&author.destination).await?;
@@ -135,7 +135,7 @@ impl<'a> Sets<'a> {
 /// Removes the sets that are not needed to go back by `keep`, after verifying the snapshot that replaces them. With
 /// `with_chunks`, also keeps the newest set whose chunks are stored.
 pub(crate) async fn expire(
-    author: &Author,
+    author: &WriteContext,
     keep: Duration,
     with_chunks: bool,
 ) -> Result<(), BackupError> {

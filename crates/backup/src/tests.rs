@@ -16,13 +16,13 @@ use object_store::path::Path;
 use tempfile::TempDir;
 
 use crate::catalog::{Catalog, changes_name, pack_name, state_name};
-use crate::cluster::united;
-use crate::file::{Author, Content};
+use crate::cluster::merge_chunk_lists;
+use crate::file::{WriteContext, Content};
 use crate::{Backup, BackupError, Destination, Record, Until, sets};
 
-struct Kit {
+struct Fixture {
     dir: TempDir,
-    author: Author,
+    author: WriteContext,
     key: BackupKey,
 }
 
@@ -46,12 +46,12 @@ fn point(index: u64) -> BackupPoint {
     }
 }
 
-impl Kit {
+impl Fixture {
     fn new() -> Self {
         let (dir, key) = (tempfile::tempdir().unwrap(), BackupKey::generate());
         let destination = Destination::open(dir.path().to_str().unwrap(), true).unwrap();
         let recipients = vec![BackupKey::generate().recipient(), key.recipient()];
-        let author = Author {
+        let author = WriteContext {
             destination,
             cluster: ClusterId::from_bytes([1; 32]),
             secret: secret(&dir),
@@ -93,111 +93,111 @@ impl Kit {
 }
 
 #[tokio::test]
-async fn every_truncation_and_every_altered_byte_is_rejected() {
-    let kit = Kit::new();
-    let file = kit.write(state_name(1, 5), Content::State, 5).await;
+async fn truncated_or_altered_file_is_rejected() {
+    let fixture = Fixture::new();
+    let file = fixture.write(state_name(1, 5), Content::State, 5).await;
     let intact = fs::read(&file).unwrap();
     assert!(!intact.windows(6).any(|it| it == b"secret"));
-    assert_eq!(kit.restore(Until::End).await.unwrap(), [5]);
+    assert_eq!(fixture.restore(Until::End).await.unwrap(), [5]);
     for at in 0..intact.len() {
         let mut altered = intact.clone();
         altered[at] ^= 0x10;
         for (how, bytes) in [("cut", &intact[..at]), ("altered", &altered)] {
             fs::write(&file, bytes).unwrap();
-            assert!(kit.restore(Until::End).await.is_err(), "{how} at {at}");
+            assert!(fixture.restore(Until::End).await.is_err(), "{how} at {at}");
             assert_eq!(
-                kit.open().await.verify(None).await.unwrap().problems.len(),
+                fixture.open().await.verify(None).await.unwrap().problems.len(),
                 1,
                 "{how} at {at}"
             );
         }
     }
     fs::write(&file, [&intact[..], b"x"].concat()).unwrap();
-    assert!(kit.restore(Until::End).await.is_err());
+    assert!(fixture.restore(Until::End).await.is_err());
 }
 
 #[tokio::test]
-async fn a_wrong_key_a_forged_file_and_a_moved_file_are_rejected() {
-    let kit = Kit::new();
-    let file = kit.write(state_name(1, 5), Content::State, 5).await;
-    let (backup, other) = (kit.open().await, BackupKey::generate());
+async fn wrong_key_forgery_and_rename_are_rejected() {
+    let fixture = Fixture::new();
+    let file = fixture.write(state_name(1, 5), Content::State, 5).await;
+    let (backup, other) = (fixture.open().await, BackupKey::generate());
     let error = backup.records(Until::End, &other).await.err().unwrap();
-    assert!(error.to_string().contains(&kit.key.recipient().to_string()), "{error}");
+    assert!(error.to_string().contains(&fixture.key.recipient().to_string()), "{error}");
 
     // The forger knows the public key and the cluster's ID.
-    let forger = Author { secret: secret(&kit.dir), ..kit.author.clone() };
+    let forger = WriteContext { secret: secret(&fixture.dir), ..fixture.author.clone() };
     forger.write(&state_name(2, 9), (Content::State, point(9)), async |_| Ok(())).await.unwrap();
-    assert!(matches!(kit.restore(Until::End).await, Err(BackupError::Foreign(_))));
+    assert!(matches!(fixture.restore(Until::End).await, Err(BackupError::Foreign(_))));
 
-    fs::copy(file, kit.dir.path().join(state_name(2, 9).as_ref())).unwrap();
-    assert!(matches!(kit.restore(Until::End).await, Err(BackupError::Damaged { .. })));
+    fs::copy(file, fixture.dir.path().join(state_name(2, 9).as_ref())).unwrap();
+    assert!(matches!(fixture.restore(Until::End).await, Err(BackupError::Damaged { .. })));
 }
 
 #[tokio::test]
-async fn a_restore_stops_at_a_time_at_the_last_chunk_or_before_a_gap() {
-    let kit = Kit::new();
-    kit.write(state_name(10_000, 10), Content::State, 10).await;
+async fn restore_stops_at_target_or_gap() {
+    let fixture = Fixture::new();
+    fixture.write(state_name(10_000, 10), Content::State, 10).await;
     let mut files = Vec::new();
     // The second and third overlap, as when two processes write.
     for (after, last) in [(10, 20), (20, 25), (20, 30), (30, 40), (40, 50)] {
-        files.push(kit.write(changes_name(10_000, after, last), Content::Changes, last).await);
+        files.push(fixture.write(changes_name(10_000, after, last), Content::Changes, last).await);
     }
     let at = |seconds: u64| Until::Time(LogTime::from_unix_ms(seconds * 1000 + 999));
-    assert_eq!(kit.restore(Until::End).await.unwrap(), [10, 20, 30, 40, 50]);
-    assert_eq!(kit.restore(at(20)).await.unwrap(), [10, 20]);
-    assert!(matches!(kit.restore(at(9)).await, Err(BackupError::NotFound(_))));
-    assert!(matches!(kit.restore(Until::Chunks).await, Err(BackupError::NotFound(_))));
+    assert_eq!(fixture.restore(Until::End).await.unwrap(), [10, 20, 30, 40, 50]);
+    assert_eq!(fixture.restore(at(20)).await.unwrap(), [10, 20]);
+    assert!(matches!(fixture.restore(at(9)).await, Err(BackupError::NotFound(_))));
+    assert!(matches!(fixture.restore(Until::Chunks).await, Err(BackupError::NotFound(_))));
     for range in [(0, 15), (15, 35), (45, 50)] {
-        kit.write(pack_name(10_000, range, 1, 0), Content::Chunks, 50).await;
+        fixture.write(pack_name(10_000, range, 1, 0), Content::Chunks, 50).await;
     }
-    assert_eq!(kit.restore(Until::Chunks).await.unwrap(), [10, 20, 30]);
+    assert_eq!(fixture.restore(Until::Chunks).await.unwrap(), [10, 20, 30]);
 
     fs::remove_file(&files[3]).unwrap();
-    let error = kit.restore(Until::End).await.unwrap_err();
+    let error = fixture.restore(Until::End).await.unwrap_err();
     assert!(
         matches!(error, BackupError::Incomplete { usable_until, .. } if usable_until == point(30).time),
         "{error}"
     );
-    assert_eq!(kit.restore(at(30)).await.unwrap(), [10, 20, 30]);
+    assert_eq!(fixture.restore(at(30)).await.unwrap(), [10, 20, 30]);
     assert_eq!(
-        kit.open().await.verify(Some(&kit.key)).await.unwrap().problems.len(),
+        fixture.open().await.verify(Some(&fixture.key)).await.unwrap().problems.len(),
         2,
         "the changes and the packs have a gap"
     );
 }
 
 #[tokio::test]
-async fn a_set_expires_only_behind_an_intact_one_that_is_old_enough() {
-    let (kit, keep, hour) = (Kit::new(), Duration::from_secs(7200), 3_600_000);
+async fn set_expires_only_after_intact_successor() {
+    let (fixture, keep, hour) = (Fixture::new(), Duration::from_secs(7200), 3_600_000);
     let [first, second, third] = [5, 3, 1].map(|hours| now_ms() - hours * hour);
-    kit.write(state_name(first, 1), Content::State, 1).await;
-    kit.write(changes_name(first, 1, 2), Content::Changes, 2).await;
-    kit.write(state_name(third, 9), Content::State, 9).await;
-    let foreign = kit.dir.path().join(format!("metadata/{first}/notes.txt"));
+    fixture.write(state_name(first, 1), Content::State, 1).await;
+    fixture.write(changes_name(first, 1, 2), Content::Changes, 2).await;
+    fixture.write(state_name(third, 9), Content::State, 9).await;
+    let foreign = fixture.dir.path().join(format!("metadata/{first}/notes.txt"));
     fs::write(&foreign, "mine").unwrap();
-    let left = async || kit.catalog().await.sets.into_keys().collect::<Vec<_>>();
-    sets::expire(&kit.author, keep, false).await.unwrap();
-    assert_eq!(left().await, [first, third]);
+    let remaining = async || fixture.catalog().await.sets.into_keys().collect::<Vec<_>>();
+    sets::expire(&fixture.author, keep, false).await.unwrap();
+    assert_eq!(remaining().await, [first, third]);
 
-    let state = kit.write(state_name(second, 5), Content::State, 5).await;
+    let state = fixture.write(state_name(second, 5), Content::State, 5).await;
     let intact = fs::read(&state).unwrap();
     fs::write(&state, &intact[..intact.len() - 1]).unwrap();
-    sets::expire(&kit.author, keep, false).await.unwrap_err();
-    assert_eq!(left().await, [first, second, third]);
+    sets::expire(&fixture.author, keep, false).await.unwrap_err();
+    assert_eq!(remaining().await, [first, second, third]);
 
     fs::write(&state, intact).unwrap();
-    kit.write(pack_name(first, (0, 2), first, 0), Content::Chunks, 2).await;
-    sets::expire(&kit.author, keep, true).await.unwrap();
-    assert_eq!(left().await, [first, second, third], "only the first has its chunks");
-    sets::expire(&kit.author, keep, false).await.unwrap();
-    assert_eq!(left().await, [second, third]);
+    fixture.write(pack_name(first, (0, 2), first, 0), Content::Chunks, 2).await;
+    sets::expire(&fixture.author, keep, true).await.unwrap();
+    assert_eq!(remaining().await, [first, second, third], "only the first has its chunks");
+    sets::expire(&fixture.author, keep, false).await.unwrap();
+    assert_eq!(remaining().await, [second, third]);
     assert!(foreign.exists());
 }
 
 #[tokio::test]
-async fn a_pack_expires_only_behind_a_complete_replacement_that_every_set_can_use() {
-    let kit = Kit::new();
-    kit.write(state_name(100, 1), Content::State, 1).await;
+async fn pack_expires_only_after_complete_replacement() {
+    let fixture = Fixture::new();
+    fixture.write(state_name(100, 1), Content::State, 1).await;
     let packs = [
         (10, (0, 9), 10, 0), // from an earlier history
         (50, (0, 4), 50, 0),
@@ -209,22 +209,22 @@ async fn a_pack_expires_only_behind_a_complete_replacement_that_every_set_can_us
         (50, (12, 16), 91, 1), // incomplete
     ];
     for (series, range, written, missing) in packs {
-        kit.write(pack_name(series, range, written, missing), Content::Chunks, 16).await;
+        fixture.write(pack_name(series, range, written, missing), Content::Chunks, 16).await;
     }
     let expired = async |feed| {
         let mut written: Vec<u64> =
-            kit.catalog().await.expired_packs(feed).iter().map(|it| it.written_ms).collect();
+            fixture.catalog().await.expired_packs(feed).iter().map(|it| it.written_ms).collect();
         written.sort_unstable();
         written
     };
     assert_eq!(expired(16).await, [50, 51]);
-    kit.write(pack_name(50, (12, 16), 92, 0), Content::Chunks, 16).await;
+    fixture.write(pack_name(50, (12, 16), 92, 0), Content::Chunks, 16).await;
     assert_eq!(expired(17).await, [50, 51, 53, 91]);
     assert_eq!(expired(16).await, [10, 50, 51, 53, 91]);
 }
 
 #[test]
-fn one_member_cannot_keep_a_chunk_out_of_the_backup() {
+fn merged_list_includes_chunks_one_member_omits() {
     let chunk = |&(position, id): &(u64, u8)| ListedChunk {
         position,
         chunk_id: vec![id; 32].into(),
@@ -236,6 +236,6 @@ fn one_member_cannot_keep_a_chunk_out_of_the_backup() {
         ..Default::default()
     };
     let honest = list(&[(1, 1), (2, 2)], 2);
-    assert_eq!(united(list(&[(2, 2), (7, 7)], 9), honest.clone()).unwrap(), honest);
-    united(list(&[(2, 3)], 2), honest).unwrap_err();
+    assert_eq!(merge_chunk_lists(list(&[(2, 2), (7, 7)], 9), honest.clone()).unwrap(), honest);
+    merge_chunk_lists(list(&[(2, 3)], 2), honest).unwrap_err();
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use coffer_backup::{Cluster, Copied, Destination, Job, Options, ROLE};
+use coffer_backup::{Cluster, BackupStats, Destination, Job, Options, ROLE};
 use coffer_client::ClientError;
 use coffer_service::config::units;
 use coffer_service::observe::metrics::Metrics;
@@ -174,7 +174,7 @@ impl BackupArgs {
     async fn once(&self, console: &Console) -> Result<()> {
         let copied =
             interruptible(async |shutdown| Ok(self.job(shutdown).await?.run_once().await?)).await?;
-        let Copied { point, is_new_set, metadata_bytes, chunks, chunk_bytes, missing_chunks } =
+        let BackupStats { point, is_new_set, metadata_bytes, chunks, chunk_bytes, missing_chunks } =
             copied;
         let mut text = format!(
             "backed up revision {} of {}: wrote {} of metadata",
