@@ -12,7 +12,7 @@ use coffer_model::name::{RemotePath, UserName};
 use serde_json::json;
 
 use crate::provision::bootstrap::authority_file;
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::{output, sizes};
 use ceilings::Ceilings;
 use cpu::Processes;
@@ -25,7 +25,7 @@ use repair::RepairArgs;
 use sharing::SharingArgs;
 use signing::SigningArgs;
 use table::Table;
-use works::Works;
+use workloads::Workloads;
 
 mod backup;
 mod ceilings;
@@ -41,7 +41,7 @@ mod repair;
 mod sharing;
 mod signing;
 mod table;
-mod works;
+mod workloads;
 
 const MIB: usize = 1 << 20;
 /// Size of a small file: the largest that is stored inline, without a chunk.
@@ -120,9 +120,9 @@ pub(crate) async fn run(args: BenchArgs, by: ChunkRoute, as_json: bool) -> Resul
         None => folder.tempdir(),
     }
     .context("cannot create the benchmark directory")?;
-    if let Some(what) = args.what {
+    if let Some(command) = args.what {
         let mut cluster = start(&folder.path().join("cluster")).await?;
-        let shown = measure_one(what, folder.path(), &mut cluster).await;
+        let shown = measure_one(command, folder.path(), &mut cluster).await;
         cluster.stop().await;
         let (value, text) = shown?;
         if as_json {
@@ -154,11 +154,11 @@ pub(crate) async fn run(args: BenchArgs, by: ChunkRoute, as_json: bool) -> Resul
 
 /// Runs one benchmark subcommand and returns its result as JSON and as text.
 async fn measure_one(
-    what: BenchCommand,
+    command: BenchCommand,
     folder: &Path,
-    cluster: &mut Temporary,
+    cluster: &mut TempCluster,
 ) -> Result<(serde_json::Value, String)> {
-    Ok(match what {
+    Ok(match command {
         BenchCommand::Listing(args) => {
             let measured = listing::measure(args, folder, cluster).await?;
             (measured.json(), measured.text())
@@ -198,9 +198,9 @@ async fn measure_one(
     })
 }
 
-async fn start(dir: &Path) -> Result<Temporary> {
+async fn start(dir: &Path) -> Result<TempCluster> {
     output::remark("starting a cluster: 3 metadata members, 3 storage nodes, 1 gateway");
-    Temporary::start(dir).await
+    TempCluster::start(dir).await
 }
 
 async fn measure(args: &BenchArgs, by: ChunkRoute, folder: &Path) -> Result<(Table, Ceilings)> {
@@ -209,10 +209,10 @@ async fn measure(args: &BenchArgs, by: ChunkRoute, folder: &Path) -> Result<(Tab
     for run in 1..=args.runs {
         output::remark(&format!("run {run} of {}: measuring hardware limits", args.runs));
         ceilings.add(ceilings::measure(folder).await?);
-        let of_run = folder.join(format!("run-{run}"));
-        let cluster_dir = of_run.join("cluster");
+        let run_dir = folder.join(format!("run-{run}"));
+        let cluster_dir = run_dir.join("cluster");
         let cluster = start(&cluster_dir).await?;
-        let done = measure_on(args, by, &of_run, &cluster, &pattern, &mut table).await;
+        let done = measure_on(args, by, &run_dir, &cluster, &pattern, &mut table).await;
         cluster.stop().await;
         done?;
         // Keep the local trees until the end: some file systems create files several times more slowly just after a
@@ -227,7 +227,7 @@ async fn measure_on(
     args: &BenchArgs,
     by: ChunkRoute,
     folder: &Path,
-    cluster: &Temporary,
+    cluster: &TempCluster,
     pattern: &Arc<[u8]>,
     table: &mut Table,
 ) -> Result<()> {
@@ -236,7 +236,7 @@ async fn measure_on(
     let by_gateway = user.log_in("by-gateway").await?;
     user.by = by;
     let session = user.log_in("state").await?;
-    let works = Works {
+    let workloads = Workloads {
         args,
         folder,
         user: &user,
@@ -246,7 +246,7 @@ async fn measure_on(
         pattern,
         table,
     };
-    works.all().await?;
+    workloads.all().await?;
     by_gateway.close().await?;
     session.close().await?;
     Ok(())
@@ -264,8 +264,8 @@ struct User {
 
 impl User {
     /// Registers a user with a random password.
-    async fn register(folder: &Path, cluster: &Temporary) -> Result<Self> {
-        let gateway = cluster.founded.gateway().context("the cluster has no gateway")?;
+    async fn register(folder: &Path, cluster: &TempCluster) -> Result<Self> {
+        let gateway = cluster.spec.gateway().context("the cluster has no gateway")?;
         let endpoint = Endpoint {
             server: gateway.to_string(),
             server_name: None,

@@ -468,7 +468,7 @@ impl Command {
             Self::Found(args) => machines::run(&console.global, &args).await,
             #[cfg(feature = "server")]
             Self::Server(command) => command.run(console.global).await,
-            Self::Try(args) => smoke_test::try_out(console.global, args).await,
+            Self::Try(args) => smoke_test::run_smoke_test(console.global, args).await,
         }
     }
 }

@@ -80,12 +80,12 @@ impl Console {
         session.can_save_marks().await.context(
             "cannot save local state, so nothing was done; set XDG_STATE_HOME to a writable directory",
         )?;
-        let done = with_figures(&session, work(&session).await).await;
+        let result = with_quota_details(&session, work(&session).await).await;
         if let Some(warning) = session.ransomware_warning().await {
             output::warn_of_ransomware(&warning);
         }
         // After an outage or a failed verification, the checks stay pending for the next command.
-        let error = done.as_ref().err().and_then(anyhow::Error::downcast_ref::<ClientError>);
+        let error = result.as_ref().err().and_then(anyhow::Error::downcast_ref::<ClientError>);
         let is_checked = !error.is_some_and(|it| it.is_temporary() || it.is_verification_failure());
         let contradiction = if is_checked {
             session.cross_check().await.err()
@@ -95,17 +95,17 @@ impl Console {
         // Save the verified state even if the command failed.
         let saved = session.save_marks().await;
         session.settle().await;
-        self.tell_ways(&session);
+        self.print_route_stats(&session);
         let mut skipped = session.skipped();
         skipped.extend(contradiction);
         // The last skipped item becomes the command's error, unless the command has its own.
-        let done = done.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
+        let result = result.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
         skipped.into_iter().for_each(|error| output::report(&error.into()));
-        if let Some(error) = done.as_ref().err().and_then(anyhow::Error::downcast_ref) {
+        if let Some(error) = result.as_ref().err().and_then(anyhow::Error::downcast_ref) {
             output::note_suspicion(error);
         }
         report_suspicions(&session).await;
-        done?;
+        result?;
         match saved {
             // The command itself succeeded, so only warn.
             Err(error @ ClientError::Local { .. }) => {
@@ -151,26 +151,26 @@ impl Console {
     }
 
     /// With `--verbose`, prints which routes the chunks took.
-    fn tell_ways(&self, session: &Session) {
+    fn print_route_stats(&self, session: &Session) {
         if self.global.verbose {
-            let ways = session.ways();
+            let routes = session.ways();
             if self.global.json {
-                output::json_remark(&output::ways_json(&ways));
+                output::json_remark(&output::routes_json(&routes));
             } else {
-                output::remark(&output::ways_text(&ways));
+                output::remark(&output::routes_text(&routes));
             }
         }
     }
 
     /// Prints `value` with `--json`, and nothing otherwise.
-    pub(crate) fn noted(&self, value: &Value) {
+    pub(crate) fn show_if_json(&self, value: &Value) {
         if self.global.json {
             output::json(value);
         }
     }
 
     /// Reports a completed action: `value` with `--json`, otherwise `text` on standard error.
-    pub(crate) fn told(&self, value: &Value, text: &str) {
+    pub(crate) fn report_status(&self, value: &Value, text: &str) {
         if self.global.json { output::json(value) } else { output::remark(text) }
     }
 
@@ -199,24 +199,24 @@ async fn report_suspicions(session: &Session) {
 }
 
 /// Adds the current usage and limit to a quota error, if the cluster can be queried.
-pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
-    let Err(error) = done else { return Ok(()) };
+pub(crate) async fn with_quota_details(session: &Session, result: Result<()>) -> Result<()> {
+    let Err(error) = result else { return Ok(()) };
     let Some(ClientError::QuotaExceeded { owner: Some(owner) }) = error.downcast_ref() else {
         return Err(error);
     };
     let text = match (session.usage_of(owner).await, session.status().await) {
         (Ok(usage), Ok(status)) if owner == session.name() => {
-            figures_text("your files", &usage, status.retention_ms)
+            quota_details_text("your files", &usage, status.retention_ms)
         }
         (Ok(usage), Ok(status)) => {
-            figures_text(&format!("the files of group {owner}"), &usage, status.retention_ms)
+            quota_details_text(&format!("the files of group {owner}"), &usage, status.retention_ms)
         }
         _ => format!("files in /{owner} count towards the quota of {owner}"),
     };
     Err(error.context(text))
 }
 
-fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
+fn quota_details_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
     format!(
         "{files} use {} of {allowed}, and this write would exceed the quota; {}; `coffer purge` frees space sooner",

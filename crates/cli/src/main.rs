@@ -31,15 +31,15 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
-    allow_all_files();
+    raise_open_file_limit();
     if std::env::args_os().any(|argument| argument == "--json") {
-        output::for_programs();
+        output::enable_json();
     }
     let matches = command_line()
-        .try_get_matches_from(as_typed(std::env::args_os()))
-        .unwrap_or_else(|error| refuse(&error));
+        .try_get_matches_from(normalise_args(std::env::args_os()))
+        .unwrap_or_else(|error| exit_with_usage(&error));
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| refuse(&error));
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error));
     coffer_client::on_warning(output::warn);
     if !cli.global.json {
         coffer_client::when_waiting(output::remark);
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
 }
 
 /// Rewrites `-name` and `-type` after `find`, for compatibility with find(1).
-fn as_typed(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
+fn normalise_args(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut is_find = false;
     let word = |word: OsString| {
         is_find |= word == "find";
@@ -82,7 +82,7 @@ fn as_typed(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
 }
 
 /// Prints a usage error or the requested help, and exits.
-fn refuse(error: &clap::Error) -> ! {
+fn exit_with_usage(error: &clap::Error) -> ! {
     #[cfg(not(feature = "server"))]
     if let Some(clap::error::ContextValue::String(name)) =
         error.get(clap::error::ContextKind::InvalidSubcommand)
@@ -104,7 +104,7 @@ fn refuse(error: &clap::Error) -> ! {
         output::report_as(USAGE, &text);
         std::process::exit(i32::from(USAGE));
     }
-    if error.use_stderr() && output::is_for_programs() {
+    if error.use_stderr() && output::is_json() {
         let text = error.render().to_string();
         output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
         std::process::exit(i32::from(USAGE));
@@ -114,7 +114,7 @@ fn refuse(error: &clap::Error) -> ! {
 
 /// Raises the soft limit on open files to the hard limit, for this process and its children. The low default exists for
 /// programs that use `select`, which this one does not.
-fn allow_all_files() {
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     // On failure, continue with the lower limit: components size their pools from the actual limit.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
@@ -127,11 +127,11 @@ mod tests {
 
     /// A storage node with a terabyte has thousands of files, and the default limit is 1,024.
     #[test]
-    fn the_limit_of_open_files_is_raised_to_what_the_system_allows() {
+    fn open_file_limit_is_raised() {
         let limit = getrlimit(Resource::Nofile);
         let lower = limit.maximum.map(|maximum| maximum - 1);
         setrlimit(Resource::Nofile, Rlimit { current: lower, ..limit }).unwrap();
-        allow_all_files();
+        raise_open_file_limit();
         assert_eq!(getrlimit(Resource::Nofile).current, limit.maximum);
     }
 }

@@ -21,10 +21,10 @@ use super::cpu::Processes;
 use super::noise::{self, Noise};
 use super::processes::{disk_bytes, resident};
 use super::table::quantile;
-use super::works::each;
+use super::workloads::each;
 use super::{MIB, SMALL_BYTES, User, path};
 use crate::server::access::AccessArgs;
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::output::{self, size_text};
 
 const MEMBER: &str = "metadata-1";
@@ -75,7 +75,7 @@ struct Bench<'a> {
 pub(super) async fn measure(
     args: BackupArgs,
     folder: &Path,
-    cluster: &Temporary,
+    cluster: &TempCluster,
 ) -> Result<Measured> {
     let session = User::register(folder, cluster).await?.log_in("state").await?;
     let config = cluster.dir().join(MEMBER).join("config.toml");
@@ -159,7 +159,7 @@ impl Bench<'_> {
     }
 
     async fn run(&self, name: &'static str, args: &[&str]) -> Result<Run> {
-        let (began, before) = (Instant::now(), disk_bytes(&self.folder.join("full")));
+        let (started, before) = (Instant::now(), disk_bytes(&self.folder.join("full")));
         let mut command = Command::new(std::env::current_exe()?);
         command
             .args(args)
@@ -178,7 +178,7 @@ impl Bench<'_> {
         };
         ensure!(status.success(), "the {name} run has failed");
         let written_bytes = disk_bytes(&self.folder.join("full")).saturating_sub(before);
-        Ok(Run { name, seconds: began.elapsed().as_secs_f64(), peak_bytes, written_bytes })
+        Ok(Run { name, seconds: started.elapsed().as_secs_f64(), peak_bytes, written_bytes })
     }
 }
 

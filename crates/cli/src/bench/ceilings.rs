@@ -37,7 +37,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::table::median;
-use super::works::tree_mib_per_file;
+use super::workloads::tree_mib_per_file;
 use super::{MIB, SMALL_BYTES};
 
 /// Bytes that each thread encrypts or hashes.
@@ -51,19 +51,19 @@ const NAMES: usize = 100_000;
 const MESSAGE_BYTES: usize = 4 * MIB;
 /// Large messages to send, in total and concurrently.
 const MESSAGES: usize = 128;
-const MESSAGES_AT_ONCE: usize = 4;
+const MESSAGE_CONCURRENCY: usize = 4;
 /// Empty calls to make, sequentially and concurrently.
-const CALLS_ALONE: usize = 500;
+const SEQUENTIAL_CALLS: usize = 500;
 const CALLS: usize = 16_000;
-const CALLS_AT_ONCE: usize = 64;
+const CALL_CONCURRENCY: usize = 64;
 
 /// Replicas of each chunk.
 const REPLICAS: f64 = 3.0;
 /// Sequential RPCs per write: client to gateway, gateway to leader, leader to follower. A read takes as many, because
 /// the leader confirms its leadership.
-const CALLS_IN_TURN: f64 = 3.0;
+const SERIAL_HOPS: f64 = 3.0;
 /// RPCs per operation under concurrency: client to gateway, and gateway to leader.
-const CALLS_EACH: f64 = 2.0;
+const CALLS_PER_OP: f64 = 2.0;
 
 const CIPHER_ONE: &str = "cipher, one core";
 const CIPHER: &str = "cipher, all cores";
@@ -73,7 +73,7 @@ const DISK: &str = "disk, written and synced once";
 const SYNC: &str = "disk, 4 KiB and a sync each";
 const TLS_UP: &str = "gRPC over TLS on loopback, to the server";
 const TLS_DOWN: &str = "gRPC over TLS on loopback, from the server";
-const CALL_ALONE: &str = "gRPC calls without content, one at a time";
+const CALL_SEQUENTIAL: &str = "gRPC calls without content, one at a time";
 const CALL: &str = "gRPC calls without content, 64 at a time";
 const NAME: &str = "names opened, all cores";
 
@@ -103,14 +103,14 @@ impl Ceilings {
         match work {
             "put_large_gateway" => self.put_bytes(1.0 + REPLICAS, "cipher and TLS over 4 hops"),
             "get_large_gateway" => self.get_bytes(2.0, "cipher and TLS over 2 hops"),
-            _ if work.starts_with("put_large") => self.put_straight(),
-            _ if work.starts_with("get_large") => self.get_straight(),
+            _ if work.starts_with("put_large") => self.put_direct(),
+            _ if work.starts_with("get_large") => self.get_direct(),
             "create_4k_1" => {
-                let seconds = CALLS_IN_TURN / self.get(CALL_ALONE)? + 1.0 / self.get(SYNC)?;
+                let seconds = SERIAL_HOPS / self.get(CALL_SEQUENTIAL)? + 1.0 / self.get(SYNC)?;
                 Some((1.0 / seconds, "3 calls and a sync, one after the other".to_owned()))
             }
             "read_4k_1" => {
-                let rate = self.get(CALL_ALONE)? / CALLS_IN_TURN;
+                let rate = self.get(CALL_SEQUENTIAL)? / SERIAL_HOPS;
                 Some((rate, "3 calls, one after the other".to_owned()))
             }
             "ls_10k_cold" | "ls_10k_warm" => {
@@ -118,7 +118,7 @@ impl Ceilings {
             }
             // One node reads, hashes and sends; the other hashes and writes.
             "repair" => {
-                let computed = together(&[(self.get(TLS_DOWN)?, 1.0), (self.get(HASH)?, 2.0)]);
+                let computed = combined_rate(&[(self.get(TLS_DOWN)?, 1.0), (self.get(HASH)?, 2.0)]);
                 let written = self.get(DISK)?;
                 Some(if written < computed {
                     (written, "the disk".to_owned())
@@ -127,22 +127,22 @@ impl Ceilings {
                 })
             }
             "sync_local_walk" | "sync_unchanged" => None,
-            "tree_put" => self.tree(self.put_straight()?),
-            "tree_get" => self.tree(self.get_straight()?),
-            _ => Some((self.get(CALL)? / CALLS_EACH, "2 calls each".to_owned())),
+            "tree_put" => self.tree(self.put_direct()?),
+            "tree_get" => self.tree(self.get_direct()?),
+            _ => Some((self.get(CALL)? / CALLS_PER_OP, "2 calls each".to_owned())),
         }
     }
 
-    fn put_straight(&self) -> Option<(f64, String)> {
+    fn put_direct(&self) -> Option<(f64, String)> {
         self.put_bytes(REPLICAS, "cipher and TLS to 3 nodes")
     }
 
-    fn get_straight(&self) -> Option<(f64, String)> {
+    fn get_direct(&self) -> Option<(f64, String)> {
         self.get_bytes(1.0, "cipher and TLS from a node")
     }
 
     fn put_bytes(&self, hops: f64, what: &str) -> Option<(f64, String)> {
-        let computed = together(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_UP)?, hops)]);
+        let computed = combined_rate(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_UP)?, hops)]);
         let written = self.get(DISK)? / REPLICAS;
         Some(if written < computed {
             (written, "the disk, 3 copies".to_owned())
@@ -152,12 +152,12 @@ impl Ceilings {
     }
 
     fn get_bytes(&self, hops: f64, what: &str) -> Option<(f64, String)> {
-        let computed = together(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_DOWN)?, hops)]);
+        let computed = combined_rate(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_DOWN)?, hops)]);
         Some((computed, what.to_owned()))
     }
 
     fn tree(&self, (bytes, what): (f64, String)) -> Option<(f64, String)> {
-        let seconds = tree_mib_per_file() / bytes + CALLS_EACH / self.get(CALL)?;
+        let seconds = tree_mib_per_file() / bytes + CALLS_PER_OP / self.get(CALL)?;
         Some((1.0 / seconds, format!("2 calls each; {what}")))
     }
 
@@ -179,7 +179,7 @@ impl Ceilings {
 }
 
 /// The combined rate of sequential stages, each given as (rate, repetitions).
-fn together(parts: &[(f64, f64)]) -> f64 {
+fn combined_rate(parts: &[(f64, f64)]) -> f64 {
     1.0 / parts.iter().map(|(rate, times)| times / rate).sum::<f64>()
 }
 
@@ -187,11 +187,11 @@ fn together(parts: &[(f64, f64)]) -> f64 {
 pub(super) async fn measure(dir: &Path) -> Result<Vec<Sample>> {
     let threads = available_parallelism().map_or(2, usize::from);
     let mut samples = vec![
-        Sample(CIPHER_ONE, "MiB/s", seal_on(1)?),
-        Sample(CIPHER, "MiB/s", seal_on(threads)?),
-        Sample(HASH_ONE, "MiB/s", hash_on(1)),
-        Sample(HASH, "MiB/s", hash_on(threads)),
-        Sample(NAME, "names/s", names_on(threads)?),
+        Sample(CIPHER_ONE, "MiB/s", encrypt_rate(1)?),
+        Sample(CIPHER, "MiB/s", encrypt_rate(threads)?),
+        Sample(HASH_ONE, "MiB/s", hash_rate(1)),
+        Sample(HASH, "MiB/s", hash_rate(threads)),
+        Sample(NAME, "names/s", name_decrypt_rate(threads)?),
     ];
     let (write, sync) = disk(dir)?;
     samples.push(Sample(DISK, "MiB/s", write));
@@ -199,21 +199,21 @@ pub(super) async fn measure(dir: &Path) -> Result<Vec<Sample>> {
     let loopback = Loopback::start(dir).await?;
     samples.push(Sample(TLS_UP, "MiB/s", loopback.bytes(Loopback::send).await?));
     samples.push(Sample(TLS_DOWN, "MiB/s", loopback.bytes(Loopback::receive).await?));
-    samples.push(Sample(CALL_ALONE, "calls/s", loopback.calls(CALLS_ALONE, 1).await?));
-    samples.push(Sample(CALL, "calls/s", loopback.calls(CALLS, CALLS_AT_ONCE).await?));
+    samples.push(Sample(CALL_SEQUENTIAL, "calls/s", loopback.calls(SEQUENTIAL_CALLS, 1).await?));
+    samples.push(Sample(CALL, "calls/s", loopback.calls(CALLS, CALL_CONCURRENCY).await?));
     loopback.stop().await?;
     Ok(samples)
 }
 
 /// Runs `work` on `threads` threads and returns the elapsed seconds.
 fn on_threads(threads: usize, work: impl Fn() + Sync) -> f64 {
-    let began = Instant::now();
+    let started = Instant::now();
     scope(|scope| {
         for _ in 0..threads {
             scope.spawn(&work);
         }
     });
-    began.elapsed().as_secs_f64()
+    started.elapsed().as_secs_f64()
 }
 
 #[allow(clippy::cast_precision_loss)]
@@ -221,11 +221,11 @@ fn per_second(count: usize, seconds: f64) -> f64 {
     count as f64 / seconds
 }
 
-fn mib_per_second(bytes: usize, took: Duration) -> f64 {
-    per_second(bytes, took.as_secs_f64()) / per_second(MIB, 1.0)
+fn mib_per_second(bytes: usize, elapsed: Duration) -> f64 {
+    per_second(bytes, elapsed.as_secs_f64()) / per_second(MIB, 1.0)
 }
 
-fn seal_on(threads: usize) -> Result<f64> {
+fn encrypt_rate(threads: usize) -> Result<f64> {
     let write = WriteId::from_bytes([1; 16]);
     let key = DirectorySecret::generate().file_key_for(&write);
     let context = ChunkContext {
@@ -245,7 +245,7 @@ fn seal_on(threads: usize) -> Result<f64> {
     Ok(per_second(threads * COMPUTED_BYTES / MIB, seconds))
 }
 
-fn hash_on(threads: usize) -> f64 {
+fn hash_rate(threads: usize) -> f64 {
     let bytes = vec![5; MIB];
     let seconds = on_threads(threads, || {
         for _ in 0..COMPUTED_BYTES / MIB {
@@ -255,7 +255,7 @@ fn hash_on(threads: usize) -> f64 {
     per_second(threads * COMPUTED_BYTES / MIB, seconds)
 }
 
-fn names_on(threads: usize) -> Result<f64> {
+fn name_decrypt_rate(threads: usize) -> Result<f64> {
     let secret = DirectorySecret::generate();
     let context = NameContext {
         cluster: ClusterId::from_bytes([2; 32]),
@@ -278,19 +278,19 @@ fn names_on(threads: usize) -> Result<f64> {
 fn disk(dir: &Path) -> Result<(f64, f64)> {
     let path = dir.join("disk");
     let block = vec![5; 4 * MIB];
-    let began = Instant::now();
+    let started = Instant::now();
     let mut file = File::create(&path).context("cannot write the disk benchmark file")?;
     for _ in 0..WRITTEN_BYTES / block.len() {
         file.write_all(&block)?;
     }
     file.sync_data()?;
-    let write = mib_per_second(WRITTEN_BYTES, began.elapsed());
-    let began = Instant::now();
+    let write = mib_per_second(WRITTEN_BYTES, started.elapsed());
+    let started = Instant::now();
     for _ in 0..SYNCS {
         file.write_all(&block[..SMALL_BYTES])?;
         file.sync_data()?;
     }
-    let sync = per_second(SYNCS, began.elapsed().as_secs_f64());
+    let sync = per_second(SYNCS, started.elapsed().as_secs_f64());
     std::fs::remove_file(&path)?;
     Ok((write, sync))
 }
@@ -312,10 +312,10 @@ impl ChunkService for Sink {
         _: Request<pb::GetChunksRequest>,
     ) -> Result<Response<pb::GetChunksResponse>, Status> {
         let fetched = vec![pb::Fetched { chunk_id: Bytes::new(), data: self.0.clone() }];
-        let mut answer = Response::new(pb::GetChunksResponse { fetched });
-        let pieces = answer.get_ref().in_pieces();
-        attach(answer.extensions_mut(), pieces);
-        Ok(answer)
+        let mut response = Response::new(pb::GetChunksResponse { fetched });
+        let pieces = response.get_ref().in_pieces();
+        attach(response.extensions_mut(), pieces);
+        Ok(response)
     }
 
     async fn renew_receipts(
@@ -388,40 +388,40 @@ impl Loopback {
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut workers = JoinSet::new();
-        for _ in 0..MESSAGES_AT_ONCE {
+        for _ in 0..MESSAGE_CONCURRENCY {
             let (client, block) = (self.client.clone(), self.block.clone());
             workers.spawn(async move {
-                for _ in 0..MESSAGES / MESSAGES_AT_ONCE {
+                for _ in 0..MESSAGES / MESSAGE_CONCURRENCY {
                     transfer(client.clone(), block.clone()).await?;
                 }
                 Ok::<_, Status>(())
             });
         }
-        while let Some(ended) = workers.join_next().await {
-            ended??;
+        while let Some(joined) = workers.join_next().await {
+            joined??;
         }
-        Ok(mib_per_second(MESSAGES * MESSAGE_BYTES, began.elapsed()))
+        Ok(mib_per_second(MESSAGES * MESSAGE_BYTES, started.elapsed()))
     }
 
     /// Calls per second at the given concurrency.
-    async fn calls(&self, count: usize, at_once: usize) -> Result<f64> {
-        let began = Instant::now();
+    async fn calls(&self, count: usize, concurrency: usize) -> Result<f64> {
+        let started = Instant::now();
         let mut workers = JoinSet::new();
-        for _ in 0..at_once {
+        for _ in 0..concurrency {
             let mut client = self.client.clone();
             workers.spawn(async move {
-                for _ in 0..count / at_once {
+                for _ in 0..count / concurrency {
                     client.renew_receipts(pb::RenewReceiptsRequest::default()).await?;
                 }
                 Ok::<_, Status>(())
             });
         }
-        while let Some(ended) = workers.join_next().await {
-            ended??;
+        while let Some(joined) = workers.join_next().await {
+            joined??;
         }
-        Ok(per_second(count, began.elapsed().as_secs_f64()))
+        Ok(per_second(count, started.elapsed().as_secs_f64()))
     }
 
     async fn stop(self) -> Result<()> {

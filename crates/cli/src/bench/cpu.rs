@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use rustix::param::clock_ticks_per_second;
 
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 
 /// The role and PID of each process whose CPU time is measured.
 pub(super) struct Processes(Vec<(&'static str, u32)>);
 
 impl Processes {
-    pub(super) fn of(cluster: &Temporary) -> Self {
+    pub(super) fn of(cluster: &TempCluster) -> Self {
         let roles = cluster.roles().into_iter().map(|(role, pid)| (role.name(), pid));
         Self(roles.chain([("client", std::process::id())]).collect())
     }

@@ -16,17 +16,17 @@ use tokio::time::{sleep, timeout};
 use crate::bench::processes::until_ready;
 use crate::bench::table::quantile;
 use crate::bench::{User, path};
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::output;
 
 /// Pause between events, so that each is measured in isolation.
-const REST: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Timeout for a restarted member to become ready.
-const SERVES_WITHIN: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Poll interval while waiting for a leader.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a leader election.
-const LED_WITHIN: Duration = Duration::from_secs(60);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The content of each file that a client writes.
 const CONTENT: [u8; 512] = [7; 512];
 
@@ -46,43 +46,43 @@ pub(crate) struct FailoverArgs {
 enum Event {
     Killed,
     /// The killed member was started again.
-    CameBack,
+    Rejoined,
     /// The leader was stopped gracefully and restarted immediately.
     Restarted,
 }
 
 impl Event {
-    const ALL: [Self; 3] = [Self::Killed, Self::CameBack, Self::Restarted];
+    const ALL: [Self; 3] = [Self::Killed, Self::Rejoined, Self::Restarted];
 
     const fn name(self) -> &'static str {
         match self {
             Self::Killed => "leader killed",
-            Self::CameBack => "the killed one came back",
+            Self::Rejoined => "the killed one came back",
             Self::Restarted => "leader restarted in order",
         }
     }
 }
 
 /// An event and the longest client stall that it caused.
-struct Seen {
+struct Sample {
     event: Event,
     stall: Duration,
 }
 
 pub(super) struct Measured {
     clients: u32,
-    seen: Vec<Seen>,
+    samples: Vec<Sample>,
     /// Successful requests, over all clients.
     done: u64,
     /// Requests that failed after retries.
     failed: u64,
     /// The longest stall in the baseline period, without events.
-    quiet: Duration,
+    baseline: Duration,
 }
 
 /// Counters shared by all clients.
 #[derive(Default)]
-struct Told {
+struct Counters {
     /// The longest gap between two responses to one client since the last `take_stall`.
     stall: Duration,
     done: u64,
@@ -91,43 +91,43 @@ struct Told {
 
 #[derive(Default)]
 struct Log {
-    told: Mutex<Told>,
+    counters: Mutex<Counters>,
     /// The time of each client's last response.
     waiting: Mutex<Vec<Instant>>,
     stop: AtomicBool,
 }
 
 impl Log {
-    fn told(&self) -> parking_lot::MutexGuard<'_, Told> {
-        self.told.lock()
+    fn counters(&self) -> parking_lot::MutexGuard<'_, Counters> {
+        self.counters.lock()
     }
 
     fn waiting(&self) -> parking_lot::MutexGuard<'_, Vec<Instant>> {
         self.waiting.lock()
     }
 
-    fn answered(&self, client: usize) {
+    fn record_response(&self, client: usize) {
         let stall = self.waiting().get_mut(client).map(|since| {
             let stall = since.elapsed();
             *since = Instant::now();
             stall
         });
-        let mut told = self.told();
-        told.done += 1;
-        told.stall = told.stall.max(stall.unwrap_or_default());
+        let mut counters = self.counters();
+        counters.done += 1;
+        counters.stall = counters.stall.max(stall.unwrap_or_default());
     }
 
     /// Returns and resets the longest stall, including stalls still in progress.
     fn take_stall(&self) -> Duration {
-        let going_on = self.waiting().iter().map(Instant::elapsed).max().unwrap_or_default();
-        std::mem::take(&mut self.told().stall).max(going_on)
+        let ongoing = self.waiting().iter().map(Instant::elapsed).max().unwrap_or_default();
+        std::mem::take(&mut self.counters().stall).max(ongoing)
     }
 }
 
 pub(super) async fn measure(
     args: FailoverArgs,
     folder: &Path,
-    cluster: &mut Temporary,
+    cluster: &mut TempCluster,
 ) -> Result<Measured> {
     let user = User::register(folder, cluster).await?;
     let watcher = user.log_in("watcher").await?;
@@ -139,40 +139,40 @@ pub(super) async fn measure(
         log.waiting().push(Instant::now());
         clients.push(tokio::spawn(work(session, number, Arc::clone(&log))));
     }
-    sleep(REST).await;
+    sleep(SETTLE_TIME).await;
     log.take_stall();
-    sleep(REST).await;
-    let quiet = log.take_stall();
-    let mut seen = Vec::new();
+    sleep(SETTLE_TIME).await;
+    let baseline = log.take_stall();
+    let mut samples = Vec::new();
     let mut note = |event: Event| {
         let stall = log.take_stall();
         output::remark(&format!("{}: {:.2} s", event.name(), stall.as_secs_f64()));
-        seen.push(Seen { event, stall });
+        samples.push(Sample { event, stall });
     };
     for _ in 0..args.times {
         let leader = leader(&watcher, cluster).await?;
         log.take_stall();
         cluster.end(&leader, Signal::KILL).await?;
-        sleep(REST).await;
+        sleep(SETTLE_TIME).await;
         note(Event::Killed);
         start(&leader, cluster).await?;
-        sleep(REST).await;
-        note(Event::CameBack);
+        sleep(SETTLE_TIME).await;
+        note(Event::Rejoined);
     }
     for _ in 0..args.times {
         let leader = leader(&watcher, cluster).await?;
         log.take_stall();
         cluster.end(&leader, Signal::TERM).await?;
         start(&leader, cluster).await?;
-        sleep(REST).await;
+        sleep(SETTLE_TIME).await;
         note(Event::Restarted);
     }
     log.stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.await.context("a client task failed")??;
     }
-    let told = log.told();
-    Ok(Measured { clients: args.clients, seen, done: told.done, failed: told.failed, quiet })
+    let counters = log.counters();
+    Ok(Measured { clients: args.clients, samples, done: counters.done, failed: counters.failed, baseline })
 }
 
 /// Alternates writes and reads until stopped.
@@ -187,49 +187,49 @@ async fn work(session: Session, number: u32, log: Arc<Log>) -> Result<()> {
         };
         match done {
             Ok(()) => {
-                log.answered(at);
+                log.record_response(at);
                 count += 1;
             }
             Err(error) => {
                 output::remark(&format!("client {number}: {error}"));
-                log.told().failed += 1;
+                log.counters().failed += 1;
             }
         }
     }
     Ok(())
 }
 
-async fn leader(session: &Session, cluster: &Temporary) -> Result<String> {
-    let asking = async {
+async fn leader(session: &Session, cluster: &TempCluster) -> Result<String> {
+    let poll = async {
         loop {
             let status = session.status().await;
             let id = status.ok().and_then(|status| {
                 status.members.into_iter().find(|member| member.leader).map(|member| member.id)
             });
-            let named = cluster.founded.processes.iter().find(|it| Some(&it.id) == id.as_ref());
-            if let Some(process) = named {
+            let leader_process = cluster.spec.processes.iter().find(|it| Some(&it.id) == id.as_ref());
+            if let Some(process) = leader_process {
                 return process.name.clone();
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(LED_WITHIN, asking).await.context("no leader was elected in time")
+    timeout(ELECTION_TIMEOUT, poll).await.context("no leader was elected in time")
 }
 
-async fn start(name: &str, cluster: &mut Temporary) -> Result<()> {
-    cluster.start_again(name)?;
-    let health = cluster.founded.processes.iter().find(|process| process.name == name);
+async fn start(name: &str, cluster: &mut TempCluster) -> Result<()> {
+    cluster.restart_server(name)?;
+    let health = cluster.spec.processes.iter().find(|process| process.name == name);
     let health =
         health.and_then(|process| process.health).context("the server has no health address")?;
-    timeout(SERVES_WITHIN, until_ready(health))
+    timeout(READY_TIMEOUT, until_ready(health))
         .await
         .context("the server did not become ready in time")?
 }
 
 impl Measured {
     fn stalls(&self, event: Event) -> Vec<f64> {
-        let of = self.seen.iter().filter(|seen| seen.event == event);
-        of.map(|seen| seen.stall.as_secs_f64()).collect()
+        let of = self.samples.iter().filter(|samples| samples.event == event);
+        of.map(|samples| samples.stall.as_secs_f64()).collect()
     }
 
     pub(super) fn json(&self) -> Value {
@@ -238,13 +238,13 @@ impl Measured {
             .map(|event| {
                 let stalls = self.stalls(event);
                 let (median, longest) = (quantile(&stalls, 0.5), quantile(&stalls, 1.0));
-                let told = json!({ "stalls_s": stalls, "median_s": median, "longest_s": longest });
-                (event.name().to_owned(), told)
+                let summary = json!({ "stalls_s": stalls, "median_s": median, "longest_s": longest });
+                (event.name().to_owned(), summary)
             })
             .collect();
         json!({
             "clients": self.clients, "events": events, "answered": self.done, "failed": self.failed,
-            "quiet_longest_s": self.quiet.as_secs_f64(),
+            "quiet_longest_s": self.baseline.as_secs_f64(),
         })
     }
 
@@ -261,7 +261,7 @@ impl Measured {
             "longest",
             "baseline",
             "",
-            self.quiet.as_secs_f64()
+            self.baseline.as_secs_f64()
         );
         for event in Event::ALL {
             let stalls = self.stalls(event);

@@ -15,7 +15,7 @@ use tokio::process::Command;
 
 use crate::bench::{User, path};
 use crate::provision::bootstrap::authority_file;
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::output;
 
 const CONTENT: &[u8] = b"written before the membership changes";
@@ -49,7 +49,7 @@ struct Reads {
 pub(super) async fn measure(
     args: GroupsArgs,
     folder: &Path,
-    cluster: &Temporary,
+    cluster: &TempCluster,
 ) -> Result<Measured> {
     let user = User::register(folder, cluster).await?;
     let (admin, engine) = (user.log_in("admin").await?, user.engine("members").await?);
@@ -71,18 +71,18 @@ pub(super) async fn measure(
 
     let visitor = register("visitor").await?;
     let changes = [add(visitor.clone()), GroupChange::Remove { user: visitor }];
-    let began = Instant::now();
+    let started = Instant::now();
     for (done, change) in (0..args.changes).zip(changes.iter().cycle()) {
         if done.is_multiple_of(CHANGES_PER_PROGRESS_LINE) {
             output::remark(&format!(
                 "{done} of {} membership changes after {:.1?}",
                 args.changes,
-                began.elapsed()
+                started.elapsed()
             ));
         }
         admin.change_group(&old, change).await?;
     }
-    let changes_s = began.elapsed().as_secs_f64();
+    let changes_s = started.elapsed().as_secs_f64();
 
     // Alternating, so that background load affects both groups alike.
     let (mut in_new, mut in_old) = (Vec::new(), Vec::new());
@@ -98,7 +98,7 @@ pub(super) async fn measure(
     })
 }
 
-async fn read_on_new_machine(user: &User, cluster: &Temporary, group: &UserName) -> Result<Reads> {
+async fn read_on_new_machine(user: &User, cluster: &TempCluster, group: &UserName) -> Result<Reads> {
     let runtime = TempDir::new_in("/dev/shm").context("cannot create a session directory")?;
     let run = async |state: &TempDir, args: [&str; 2]| {
         let output = Command::new(std::env::current_exe()?)
@@ -123,10 +123,10 @@ async fn read_on_new_machine(user: &User, cluster: &Temporary, group: &UserName)
     run(&TempDir::new_in(&user.folder)?, ["login", &format!("{group}-member")]).await?;
     let (state, file) = (TempDir::new_in(&user.folder)?, format!("/{group}/file"));
     let cat = async || {
-        let began = Instant::now();
+        let started = Instant::now();
         let content = run(&state, ["cat", &file]).await?;
         ensure!(content == CONTENT, "{file} has the wrong content");
-        Ok(began.elapsed().as_secs_f64())
+        Ok(started.elapsed().as_secs_f64())
     };
     Ok(Reads { first_cat_s: cat().await?, second_cat_s: cat().await? })
 }

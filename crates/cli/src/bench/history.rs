@@ -11,15 +11,15 @@ use coffer_client::{Moment, PutOptions, Session, SetBackMode, Silent};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::bench::processes::{Audited, audited, disk_bytes};
+use crate::bench::processes::{AuditTotals, audited, disk_bytes};
 use crate::bench::table::quantile;
 use crate::bench::{User, path};
 use crate::provision::bootstrap::Role;
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::output;
 
 /// Number of concurrent writers.
-const AT_ONCE: u64 = 64;
+const CONCURRENCY: u64 = 64;
 /// How many times each directory is listed.
 const LISTINGS: usize = 9;
 
@@ -43,15 +43,15 @@ pub(super) struct Measured {
     fresh_ms: f64,
     /// Disk bytes per save on one member, including its log.
     bytes_per_save: u64,
-    set_back: Duration,
+    restore_time: Duration,
     /// Audit log totals for the run.
-    audited: Audited,
+    audited: AuditTotals,
 }
 
 pub(super) async fn measure(
     args: HistoryArgs,
     folder: &Path,
-    cluster: &Temporary,
+    cluster: &TempCluster,
 ) -> Result<Measured> {
     let user = User::register(folder, cluster).await?;
     let session = user.log_in("writer").await?;
@@ -71,9 +71,9 @@ pub(super) async fn measure(
         let lister = user.log_in(&format!("lister-{number}")).await?;
         for (name, times) in [("saved", &mut saved), ("fresh", &mut fresh)] {
             let directory = path(&format!("/bench/{name}"))?;
-            let began = Instant::now();
+            let started = Instant::now();
             let listed = lister.list(&directory, false).await?;
-            times.push(began.elapsed().as_secs_f64() * 1000.0);
+            times.push(started.elapsed().as_secs_f64() * 1000.0);
             ensure!(
                 listed.len() as u64 == args.names,
                 "unexpected entry count {} in {directory}",
@@ -83,30 +83,30 @@ pub(super) async fn measure(
     }
 
     output::remark(&format!("changing {} files", args.files));
-    let named = |number| format!("/bench/files/{}", number);
-    fill(&session, args.files, named).await?;
+    let path_of = |number| format!("/bench/files/{}", number);
+    fill(&session, args.files, path_of).await?;
     let directory = path("/bench/files")?;
-    let then = session.status().await?.revision;
-    fill(&session, args.files, named).await?;
+    let revision = session.status().await?.revision;
+    fill(&session, args.files, path_of).await?;
     output::remark("restoring them");
-    let began = Instant::now();
-    let moment = Moment::Revision(then);
-    let back =
+    let started = Instant::now();
+    let moment = Moment::Revision(revision);
+    let report =
         session.restore_tree(&directory, moment, SetBackMode::Apply, Arc::new(Silent)).await?;
-    let set_back = began.elapsed();
+    let restore_time = started.elapsed();
     ensure!(
-        (back.changed, back.failed) == (args.files, 0),
+        (report.changed, report.failed) == (args.files, 0),
         "only {} files were restored",
-        back.changed
+        report.changed
     );
     let median = |times: &[f64]| quantile(times, 0.5).unwrap_or_default();
     let (saved_ms, fresh_ms) = (median(&saved), median(&fresh));
     let audited = audited(cluster.dir())?;
-    Ok(Measured { args, saved_ms, fresh_ms, bytes_per_save, set_back, audited })
+    Ok(Measured { args, saved_ms, fresh_ms, bytes_per_save, restore_time, audited })
 }
 
 /// Average disk usage of the members.
-fn member_bytes(cluster: &Temporary) -> u64 {
+fn member_bytes(cluster: &TempCluster) -> u64 {
     let members = cluster.processes().into_iter().map(|(name, _)| name);
     let members: Vec<_> = members.filter(|name| name.starts_with(Role::Metadata.name())).collect();
     let bytes = members.iter().map(|name| disk_bytes(&cluster.dir().join(name).join("data")));
@@ -117,26 +117,26 @@ fn member_bytes(cluster: &Temporary) -> u64 {
 pub(super) async fn fill(
     session: &Session,
     files: u64,
-    named: impl Fn(u64) -> String + Copy + Send + 'static,
+    path_of: impl Fn(u64) -> String + Copy + Send + 'static,
 ) -> Result<()> {
     let next = Arc::new(AtomicU64::new(0));
-    let mut makers = JoinSet::new();
-    for _ in 0..AT_ONCE {
+    let mut writers = JoinSet::new();
+    for _ in 0..CONCURRENCY {
         let (session, next) = (session.clone(), Arc::clone(&next));
-        makers.spawn(async move {
+        writers.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= files {
                     return Ok::<_, anyhow::Error>(());
                 }
                 let content = number.to_le_bytes();
-                let file = path(&named(number))?;
+                let file = path(&path_of(number))?;
                 session.put_bytes(&content, &file, &PutOptions::standard()).await?;
             }
         });
     }
-    while let Some(made) = makers.join_next().await {
-        made.context("a writer task failed")??;
+    while let Some(joined) = writers.join_next().await {
+        joined.context("a writer task failed")??;
     }
     Ok(())
 }
@@ -145,16 +145,16 @@ pub(super) async fn fill(
 /// names.
 async fn save(session: &Session, args: HistoryArgs) -> Result<()> {
     let mut editors = JoinSet::new();
-    for editor in 0..AT_ONCE {
+    for editor in 0..CONCURRENCY {
         let session = session.clone();
         editors.spawn(async move {
-            let spare = path(&format!("/bench/saved/.{editor}.tmp"))?;
+            let temporary = path(&format!("/bench/saved/.{editor}.tmp"))?;
             let mut save = editor;
             while save < args.saves {
-                let number = editor + save / AT_ONCE * AT_ONCE % (args.names / AT_ONCE * AT_ONCE);
-                session.put_bytes(b"saved", &spare, &PutOptions::standard()).await?;
-                session.rename(&spare, &path(&format!("/bench/saved/{number}"))?).await?;
-                save += AT_ONCE;
+                let number = editor + save / CONCURRENCY * CONCURRENCY % (args.names / CONCURRENCY * CONCURRENCY);
+                session.put_bytes(b"saved", &temporary, &PutOptions::standard()).await?;
+                session.rename(&temporary, &path(&format!("/bench/saved/{number}"))?).await?;
+                save += CONCURRENCY;
             }
             Ok::<_, anyhow::Error>(())
         });
@@ -174,7 +174,7 @@ impl Measured {
             "list_fresh_ms": self.fresh_ms,
             "member_bytes_per_save": self.bytes_per_save,
             "files_set_back": self.args.files,
-            "set_back_s": self.set_back.as_secs_f64(),
+            "set_back_s": self.restore_time.as_secs_f64(),
             "audited_calls": self.audited.calls,
             "denied_calls": self.audited.denied,
         })
@@ -193,7 +193,7 @@ impl Measured {
             self.saved_ms / self.fresh_ms,
             self.bytes_per_save,
             self.args.files,
-            self.set_back.as_secs_f64(),
+            self.restore_time.as_secs_f64(),
             self.audited.text()
         )
     }

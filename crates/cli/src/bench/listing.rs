@@ -15,17 +15,17 @@ use tokio::task::JoinSet;
 
 use crate::bench::processes::resident;
 use crate::bench::{User, path};
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::output;
 
 /// Concurrent creates; the engine batches them into bundles.
-const MAKING: u64 = 512;
+const CREATE_CONCURRENCY: u64 = 512;
 /// Tasks that create and delete entries during the listing.
 const CHURNERS: usize = 4;
 /// Attempts at a listing whose snapshot expires.
 const ATTEMPTS: u32 = 5;
 /// Entries created between progress lines.
-const TOLD_EVERY: u64 = 100_000;
+const PROGRESS_EVERY: u64 = 100_000;
 
 /// `coffer bench listing`
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -45,7 +45,7 @@ pub(super) struct Measured {
     pages: u64,
     /// Creates and deletes during the listing.
     changes: u64,
-    begun_anew: u32,
+    restarts: u32,
     /// Peak resident bytes: before the listing, and at the end.
     memory: Vec<(String, u64, u64)>,
 }
@@ -53,16 +53,16 @@ pub(super) struct Measured {
 pub(super) async fn measure(
     args: ListingArgs,
     folder: &Path,
-    cluster: &Temporary,
+    cluster: &TempCluster,
 ) -> Result<Measured> {
     let user = User::register(folder, cluster).await?;
     let session = user.log_in("filler").await?;
     let directory = path("/bench/many")?;
     session.mkdir(&directory, false).await?;
     output::remark(&format!("creating {} entries", args.entries));
-    let began = Instant::now();
+    let started = Instant::now();
     fill(&session, &directory, args.entries).await?;
-    let fill = began.elapsed();
+    let fill = started.elapsed();
     let before = memory(cluster)?;
 
     output::remark("listing them during concurrent creates and deletes");
@@ -74,16 +74,16 @@ pub(super) async fn measure(
             .collect()
     };
     let lister = user.log_in("lister").await?;
-    let began = Instant::now();
-    let (mut begun_anew, mut pages) = (0, Ok(0));
+    let started = Instant::now();
+    let (mut restarts, mut pages) = (0, Ok(0));
     for attempt in 1..=ATTEMPTS {
-        begun_anew = attempt - 1;
+        restarts = attempt - 1;
         pages = list(&lister, &directory, args).await;
-        if !is_gone(&pages) {
+        if !is_listing_expired(&pages) {
             break;
         }
     }
-    let list = began.elapsed();
+    let list = started.elapsed();
     done.store(true, Ordering::Relaxed);
     let mut changes = 0;
     for churner in churners {
@@ -99,10 +99,10 @@ pub(super) async fn measure(
         })
         .collect();
     let entries = args.entries;
-    Ok(Measured { entries, fill, list, pages, changes, begun_anew, memory })
+    Ok(Measured { entries, fill, list, pages, changes, restarts, memory })
 }
 
-fn is_gone(pages: &Result<u64>) -> bool {
+fn is_listing_expired(pages: &Result<u64>) -> bool {
     let error = pages.as_ref().err().and_then(|error| error.downcast_ref());
     matches!(error, Some(ClientError::ListingGone))
 }
@@ -113,24 +113,24 @@ fn name_of(number: u64) -> String {
 
 /// Creates the entries concurrently through the API.
 async fn fill(session: &Session, directory: &RemotePath, entries: u64) -> Result<()> {
-    let mut makers = JoinSet::new();
-    for first in 0..MAKING.min(entries) {
+    let mut writers = JoinSet::new();
+    for first in 0..CREATE_CONCURRENCY.min(entries) {
         let (session, directory) = (session.clone(), directory.clone());
-        makers.spawn(async move {
+        writers.spawn(async move {
             let mut number = first;
             while number < entries {
                 let file = path(&format!("{directory}/{}", name_of(number)))?;
                 session.put_bytes(b"x", &file, &PutOptions::standard()).await?;
-                if number > 0 && number.is_multiple_of(TOLD_EVERY) {
+                if number > 0 && number.is_multiple_of(PROGRESS_EVERY) {
                     output::remark(&format!("{number} of {entries}"));
                 }
-                number += MAKING;
+                number += CREATE_CONCURRENCY;
             }
             Ok::<_, anyhow::Error>(())
         });
     }
-    while let Some(made) = makers.join_next().await {
-        made.context("a writer task failed")??;
+    while let Some(joined) = writers.join_next().await {
+        joined.context("a writer task failed")??;
     }
     Ok(())
 }
@@ -169,13 +169,13 @@ async fn list(session: &Session, directory: &RemotePath, args: ListingArgs) -> R
             break;
         }
     }
-    let lacking = seen.iter().filter(|seen| !**seen).count();
-    ensure!(lacking == 0, "{lacking} of {} entries were not listed", args.entries);
+    let missing = seen.iter().filter(|seen| !**seen).count();
+    ensure!(missing == 0, "{missing} of {} entries were not listed", args.entries);
     Ok(pages)
 }
 
 /// Peak resident memory of each process; this process is the client.
-fn memory(cluster: &Temporary) -> Result<Vec<(String, u64)>> {
+fn memory(cluster: &TempCluster) -> Result<Vec<(String, u64)>> {
     let own = ("client".to_owned(), std::process::id());
     let all = [own].into_iter().chain(cluster.processes());
     all.map(|(name, pid)| Ok((name, resident(pid)?.peak))).collect()
@@ -192,7 +192,7 @@ impl Measured {
             .collect();
         json!({
             "entries": self.entries, "pages": self.pages, "changes_meanwhile": self.changes,
-            "begun_anew": self.begun_anew, "fill_s": self.fill.as_secs_f64(),
+            "begun_anew": self.restarts, "fill_s": self.fill.as_secs_f64(),
             "list_s": self.list.as_secs_f64(), "memory": memory,
         })
     }
@@ -212,7 +212,7 @@ impl Measured {
         );
         text += &format!(
             "\n{} concurrent changes; listing restarted {} times\n\n{:<14} {:>12} {:>12}  MiB resident",
-            self.changes, self.begun_anew, "peak", "before", "at the end"
+            self.changes, self.restarts, "peak", "before", "at the end"
         );
         for (name, before, peak) in &self.memory {
             text += &format!("\n{name:<14} {:>12} {:>12}", before >> 20, peak >> 20);

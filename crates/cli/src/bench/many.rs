@@ -18,24 +18,24 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::bench::processes::{
-    Audited, Resident, audited, disk_bytes, forget_peak, resident, until_ready,
+    AuditTotals, Resident, audited, disk_bytes, reset_peak, resident, until_ready,
 };
 use crate::bench::table::quantile;
 use crate::bench::{User, path};
 use crate::provision::bootstrap::Role;
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::{output, sizes};
 
 /// Progress poll interval.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The fill is measured in this many equal parts.
 const PARTS: u64 = 10;
 /// Timeout for a restarted member to become ready.
-const SERVES_WITHIN: Duration = Duration::from_secs(300);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a member with an empty volume to become a voter.
-const INSTALLED_WITHIN: Duration = Duration::from_secs(3600);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Writers that keep running while a member installs the snapshot.
-const MAKING_MEANWHILE: u64 = 4;
+const BACKGROUND_WRITERS: u64 = 4;
 
 /// `coffer bench many`
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -62,7 +62,7 @@ pub(super) struct Measured {
     empty: BTreeMap<String, Process>,
     parts: Vec<Part>,
     /// Audit log totals for the fill. No call should have been denied.
-    audited: Audited,
+    audited: AuditTotals,
     restarts: Vec<Restart>,
     install: Option<Install>,
 }
@@ -89,8 +89,8 @@ struct Part {
 struct Restart {
     member: String,
     signal: &'static str,
-    ended_after: Duration,
-    served_after: Duration,
+    exited_after: Duration,
+    ready_after: Duration,
 }
 
 /// Measurements of a snapshot install on an empty volume.
@@ -113,7 +113,7 @@ struct Install {
 pub(super) async fn measure(
     args: ManyArgs,
     folder: &Path,
-    cluster: &mut Temporary,
+    cluster: &mut TempCluster,
 ) -> Result<Measured> {
     let session = User::register(folder, cluster).await?.log_in("filler").await?;
     let empty = processes(cluster)?;
@@ -185,10 +185,10 @@ impl Work {
             getrandom::fill(&mut content)
                 .context("cannot get random bytes from the operating system")?;
             let file = path(&format!("{}/file-{number}", self.directory(number)))?;
-            let began = Instant::now();
+            let started = Instant::now();
             self.session.put_bytes(&content, &file, &PutOptions::standard()).await?;
-            let took = began.elapsed().as_secs_f64() * 1000.0;
-            self.latencies_ms.lock().push(took);
+            let elapsed = started.elapsed().as_secs_f64() * 1000.0;
+            self.latencies_ms.lock().push(elapsed);
             self.made.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
@@ -205,7 +205,7 @@ impl Work {
 }
 
 /// Current resource usage of every process, including the client.
-fn processes(cluster: &Temporary) -> Result<BTreeMap<String, Process>> {
+fn processes(cluster: &TempCluster) -> Result<BTreeMap<String, Process>> {
     let own = ("client".to_owned(), std::process::id());
     let all = [own].into_iter().chain(cluster.processes());
     let of = |(name, pid): (String, u32)| {
@@ -216,29 +216,29 @@ fn processes(cluster: &Temporary) -> Result<BTreeMap<String, Process>> {
 }
 
 /// Creates all files, sampling at the end of each part.
-async fn fill(work: &Arc<Work>, cluster: &Temporary) -> Result<Vec<Part>> {
+async fn fill(work: &Arc<Work>, cluster: &TempCluster) -> Result<Vec<Part>> {
     let files = work.args.files;
     output::remark(&format!("creating {files} files of {} bytes", work.args.bytes));
     work.prepare(files).await?;
-    let mut makers = JoinSet::new();
+    let mut writers = JoinSet::new();
     for _ in 0..work.args.in_flight {
-        makers.spawn(Arc::clone(work).make(files));
+        writers.spawn(Arc::clone(work).make(files));
     }
     let (mut parts, mut since, mut before) = (Vec::new(), Instant::now(), 0);
     while parts.len() < usize::try_from(PARTS)? {
-        while let Some(ended) = makers.try_join_next() {
-            ended.context("a writer task failed")??;
+        while let Some(result) = writers.try_join_next() {
+            result.context("a writer task failed")??;
         }
         let due = files * (parts.len() as u64 + 1) / PARTS;
         let made = work.made();
         if made < due {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
-        let (took, latencies) = (since.elapsed(), work.latencies_ms());
+        let (elapsed, latencies) = (since.elapsed(), work.latencies_ms());
         let part = Part {
             files: made,
-            rate: rate(made - before, took),
+            rate: rate(made - before, elapsed),
             p50_ms: quantile(&latencies, 0.5).unwrap_or_default(),
             p99_ms: quantile(&latencies, 0.99).unwrap_or_default(),
             longest_ms: quantile(&latencies, 1.0).unwrap_or_default(),
@@ -258,36 +258,36 @@ fn rate(count: u64, time: Duration) -> f64 {
 }
 
 /// The names of one follower and of the leader.
-async fn follower(session: &Session, cluster: &Temporary) -> Result<(String, String)> {
+async fn follower(session: &Session, cluster: &TempCluster) -> Result<(String, String)> {
     let status = session.status().await?;
-    let named = |leads: bool| {
+    let name_of = |leads: bool| {
         let mut members = status.members.iter().filter(|member| member.leader == leads);
         let id = members.next().map(|member| member.id.clone());
-        let process = cluster.founded.processes.iter().find(|it| Some(&it.id) == id.as_ref());
+        let process = cluster.spec.processes.iter().find(|it| Some(&it.id) == id.as_ref());
         process.map(|process| process.name.clone()).context("the cluster has no leader")
     };
-    Ok((named(false)?, named(true)?))
+    Ok((name_of(false)?, name_of(true)?))
 }
 
 async fn restart(
     member: &str,
     signal: Signal,
     name: &'static str,
-    cluster: &mut Temporary,
+    cluster: &mut TempCluster,
 ) -> Result<Restart> {
-    let health = cluster.founded.processes.iter().find(|process| process.name == member);
+    let health = cluster.spec.processes.iter().find(|process| process.name == member);
     let health =
         health.and_then(|process| process.health).context("the server has no health address")?;
-    let began = Instant::now();
+    let started = Instant::now();
     cluster.end(member, signal).await?;
-    let ended_after = began.elapsed();
-    let began = Instant::now();
-    cluster.start_again(member)?;
-    timeout(SERVES_WITHIN, until_ready(health))
+    let exited_after = started.elapsed();
+    let started = Instant::now();
+    cluster.restart_server(member)?;
+    timeout(READY_TIMEOUT, until_ready(health))
         .await
         .context("the server did not become ready in time")??;
-    let served_after = began.elapsed();
-    Ok(Restart { member: member.to_owned(), signal: name, ended_after, served_after })
+    let ready_after = started.elapsed();
+    Ok(Restart { member: member.to_owned(), signal: name, exited_after, ready_after })
 }
 
 /// Wipes a member's volume and lets the replacement policy readmit it, while writers keep running.
@@ -295,7 +295,7 @@ async fn install(
     args: ManyArgs,
     folder: &Path,
     session: &Session,
-    cluster: &mut Temporary,
+    cluster: &mut TempCluster,
 ) -> Result<Install> {
     set_policy(folder, cluster).await?;
     let args = ManyArgs { per_directory: u64::MAX, ..args };
@@ -306,20 +306,20 @@ async fn install(
     cluster.end(&member, Signal::KILL).await?;
     std::fs::remove_dir_all(cluster.dir().join(&member).join("data"))?;
     // The policy's delay runs from the lost member's last heartbeat.
-    cluster.start_again(&member)?;
-    forget_peak(sender_pid)?;
-    let mut makers = JoinSet::new();
-    for _ in 0..MAKING_MEANWHILE {
-        makers.spawn(Arc::clone(&work).make(u64::MAX));
+    cluster.restart_server(&member)?;
+    reset_peak(sender_pid)?;
+    let mut writers = JoinSet::new();
+    for _ in 0..BACKGROUND_WRITERS {
+        writers.spawn(Arc::clone(&work).make(u64::MAX));
     }
-    let (began, mut joined) = (Instant::now(), None);
-    let process = cluster.founded.processes.iter().find(|process| process.name == member);
+    let (started, mut joined) = (Instant::now(), None);
+    let process = cluster.spec.processes.iter().find(|process| process.name == member);
     let id = process
         .map(|process| process.id.clone())
         .context("the member is not in the cluster directory")?;
     let installed_after = loop {
-        sleep(LOOK_EVERY).await;
-        ensure!(began.elapsed() < INSTALLED_WITHIN, "{member} did not rejoin in time");
+        sleep(POLL_INTERVAL).await;
+        ensure!(started.elapsed() < INSTALL_TIMEOUT, "{member} did not rejoin in time");
         let Ok(status) = session.status().await else { continue };
         let Some(found) = status.members.iter().find(|found| found.id == id) else { continue };
         let since = *joined.get_or_insert_with(Instant::now);
@@ -328,12 +328,12 @@ async fn install(
         }
     };
     work.stop.store(true, Ordering::Relaxed);
-    while let Some(ended) = makers.join_next().await {
-        ended.context("a writer task failed")??;
+    while let Some(result) = writers.join_next().await {
+        result.context("a writer task failed")??;
     }
     let latencies = work.latencies_ms();
     Ok(Install {
-        joined_after: joined.map_or(Duration::ZERO, |joined| joined - began),
+        joined_after: joined.map_or(Duration::ZERO, |joined| joined - started),
         installed_after,
         disk_bytes: disk_bytes(&cluster.dir().join(&member).join("data")),
         receiver_peak: resident(pid(cluster, &member)?)?.peak,
@@ -346,13 +346,13 @@ async fn install(
     })
 }
 
-fn pid(cluster: &Temporary, name: &str) -> Result<u32> {
+fn pid(cluster: &TempCluster, name: &str) -> Result<u32> {
     let found = cluster.processes().into_iter().find(|(found, _)| found == name);
     Ok(found.with_context(|| format!("{name} is not running"))?.1)
 }
 
 /// Enables automatic replacement of lost servers.
-pub(super) async fn set_policy(folder: &Path, cluster: &Temporary) -> Result<()> {
+pub(super) async fn set_policy(folder: &Path, cluster: &TempCluster) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     command
         .args(["cluster", "auto-replace", "--after", "5s", "--dir"])
@@ -408,7 +408,7 @@ impl Part {
 
 impl Measured {
     /// The ratio of the last part's rate to the first's.
-    fn steadiness(&self) -> Option<f64> {
+    fn final_rate_ratio(&self) -> Option<f64> {
         Some(self.parts.last()?.rate / self.parts.first()?.rate)
     }
 
@@ -434,7 +434,7 @@ impl Measured {
             "in_flight": self.args.in_flight,
             "empty": json_of(&self.empty),
             "parts": self.parts.iter().map(Part::json).collect::<Vec<_>>(),
-            "last_rate_by_first": self.steadiness(),
+            "last_rate_by_first": self.final_rate_ratio(),
             "metadata_disk_bytes_per_file": self.disk_bytes_per_file(Role::Metadata),
             "storage_disk_bytes_per_file": self.disk_bytes_per_file(Role::Storage),
             "audited_calls": self.audited.calls,
@@ -451,7 +451,7 @@ impl Measured {
             "final rate: {:.0}% of the initial rate\n\
              disk use per file: {:.0} bytes per member, {:.0} per storage node\n\
              {}",
-            self.steadiness().unwrap_or_default() * 100.0,
+            self.final_rate_ratio().unwrap_or_default() * 100.0,
             each(Role::Metadata),
             each(Role::Storage),
             self.audited.text()
@@ -477,7 +477,7 @@ impl Restart {
     fn json(&self) -> Value {
         json!({
             "member": self.member, "signal": self.signal,
-            "ended_after_s": seconds(self.ended_after), "served_after_s": seconds(self.served_after),
+            "ended_after_s": seconds(self.exited_after), "served_after_s": seconds(self.ready_after),
         })
     }
 
@@ -486,8 +486,8 @@ impl Restart {
             "\n{} to {}: exited after {:.2} s, ready {:.2} s after restart",
             self.signal,
             self.member,
-            seconds(self.ended_after),
-            seconds(self.served_after)
+            seconds(self.exited_after),
+            seconds(self.ready_after)
         )
     }
 }

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_mebibytes_of_the_noise_are_alike() {
+    fn every_mebibyte_is_unique() {
         let pattern: Arc<[u8]> = vec![7; PATTERN_BYTES].into();
         let length = PATTERN_BYTES * 2 + 5;
         let mut bytes = Vec::new();

@@ -14,9 +14,9 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
 /// Readiness poll interval.
-const ASK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for one readiness check.
-const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Resident bytes of a process.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) fn resident(pid: u32) -> Result<Resident> {
 }
 
 /// Resets the peak resident size (`clear_refs` in proc(5)).
-pub(super) fn forget_peak(pid: u32) -> Result<()> {
+pub(super) fn reset_peak(pid: u32) -> Result<()> {
     Ok(std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?)
 }
 
@@ -56,20 +56,20 @@ pub(super) fn disk_bytes(dir: &Path) -> u64 {
 
 /// Call counts from a cluster's audit logs.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Audited {
+pub(super) struct AuditTotals {
     pub(super) calls: u64,
     pub(super) denied: u64,
 }
 
-impl Audited {
+impl AuditTotals {
     pub(super) fn text(self) -> String {
         format!("audit logs: {} calls, {} of them denied", self.calls, self.denied)
     }
 }
 
 /// Reads the audit log of every process directory in `dir`.
-pub(super) fn audited(dir: &Path) -> Result<Audited> {
-    let mut audited = Audited::default();
+pub(super) fn audited(dir: &Path) -> Result<AuditTotals> {
+    let mut audited = AuditTotals::default();
     for process in std::fs::read_dir(dir)? {
         let Ok(log) = File::open(process?.path().join("audit.jsonl")) else { continue };
         for line in BufReader::new(log).lines() {
@@ -83,8 +83,8 @@ pub(super) fn audited(dir: &Path) -> Result<Audited> {
 /// Waits until the health endpoint reports ready.
 pub(super) async fn until_ready(health: SocketAddr) -> Result<()> {
     let channel: Channel = Endpoint::from_shared(format!("http://{health}"))?.connect_lazy().into();
-    while !matches!(timeout(ASK_TIMEOUT, is_ready(channel.clone())).await, Ok(Ok(true))) {
-        sleep(ASK_EVERY).await;
+    while !matches!(timeout(PROBE_TIMEOUT, is_ready(channel.clone())).await, Ok(Ok(true))) {
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use super::many::set_policy;
 use super::noise::{self, Noise};
 use super::table::quantile;
 use super::{MIB, SMALL_BYTES, User, path};
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::{output, sizes};
 
 /// The node whose volume is wiped.
@@ -27,12 +27,12 @@ const LOST: &str = "storage-3";
 /// Size of each file to repair.
 const FILE_MIB: u32 = 64;
 /// Duration of the baseline measurement.
-const QUIET: Duration = Duration::from_secs(10);
+const BASELINE: Duration = Duration::from_secs(10);
 /// Interval between a client's scheduled operations, regardless of how long they take.
-const WORK_EVERY: Duration = Duration::from_millis(50);
+const OPERATION_INTERVAL: Duration = Duration::from_millis(50);
 /// Repair progress poll interval.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-const DONE_WITHIN: Duration = Duration::from_secs(3600);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// `coffer bench repair`
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -51,7 +51,7 @@ pub(super) struct Measured {
     /// Time from the first fetched byte to the last.
     took: Duration,
     /// Time from the loss until full redundancy, including the replacement policy's delay.
-    until_green: Duration,
+    until_healthy: Duration,
     ceiling: Option<(f64, String)>,
     before: Vec<f64>,
     during: Vec<f64>,
@@ -73,11 +73,11 @@ impl Foreground {
     async fn work(&self, session: &Session, client: u32) -> Result<()> {
         let content = vec![7; SMALL_BYTES];
         let mut number = 0u64;
-        let mut turn = interval(WORK_EVERY);
+        let mut ticker = interval(OPERATION_INTERVAL);
         while !self.stop.load(Ordering::Relaxed) {
             let file = path(&format!("/bench/small/{client}-{}", number / 2))?;
             // Measure from the scheduled time, to avoid coordinated omission.
-            let began = turn.tick().await;
+            let started = ticker.tick().await;
             let done = if number.is_multiple_of(2) {
                 session.put_bytes(&content, &file, &PutOptions::standard()).await.map(drop)
             } else {
@@ -86,7 +86,7 @@ impl Foreground {
             if done.is_err() {
                 self.failed.fetch_add(1, Ordering::Relaxed);
             }
-            let took = began.elapsed().as_secs_f64() * 1000.0;
+            let took = started.elapsed().as_secs_f64() * 1000.0;
             self.latencies.lock().push(took);
             number += 1;
         }
@@ -97,7 +97,7 @@ impl Foreground {
 pub(super) async fn measure(
     args: RepairArgs,
     folder: &Path,
-    cluster: &mut Temporary,
+    cluster: &mut TempCluster,
 ) -> Result<Measured> {
     let mut ceilings = Ceilings::default();
     ceilings.add(ceilings::measure(folder).await?);
@@ -114,13 +114,13 @@ pub(super) async fn measure(
         let foreground = Arc::clone(&foreground);
         clients.push(tokio::spawn(async move { foreground.work(&session, client).await }));
     }
-    sleep(QUIET).await;
+    sleep(BASELINE).await;
     let before = foreground.take();
 
     output::remark(&format!("deleting the volume of {LOST}"));
     let lost = Instant::now();
     let (bytes, took) = replace(cluster, &session).await?;
-    let until_green = lost.elapsed();
+    let until_healthy = lost.elapsed();
     let during = foreground.take();
     foreground.stop.store(true, Ordering::Relaxed);
     for client in clients {
@@ -128,7 +128,7 @@ pub(super) async fn measure(
     }
     let failed = foreground.failed.load(Ordering::Relaxed);
     ensure!(failed == 0, "{failed} client operations failed");
-    Ok(Measured { bytes, took, until_green, ceiling: ceilings.of("repair"), before, during })
+    Ok(Measured { bytes, took, until_healthy, ceiling: ceilings.of("repair"), before, during })
 }
 
 async fn fill(session: &Session, mib: u32) -> Result<()> {
@@ -145,20 +145,20 @@ async fn fill(session: &Session, mib: u32) -> Result<()> {
 
 /// Wipes a node's volume and waits until its replacement is fully repaired. Returns the bytes fetched and the time
 /// taken.
-async fn replace(cluster: &mut Temporary, session: &Session) -> Result<(u64, Duration)> {
-    let id_of = |cluster: &Temporary| {
-        let found = cluster.founded.processes.iter().find(|process| process.name == LOST);
+async fn replace(cluster: &mut TempCluster, session: &Session) -> Result<(u64, Duration)> {
+    let id_of = |cluster: &TempCluster| {
+        let found = cluster.spec.processes.iter().find(|process| process.name == LOST);
         found.map(|process| process.id.clone()).context("the cluster has no third storage node")
     };
     let full = node(session, &id_of(cluster)?).await?.map_or(0, |node| node.used_bytes);
     cluster.end(LOST, Signal::KILL).await?;
     std::fs::remove_dir_all(crate::provision::bootstrap::data_dir(cluster.dir(), LOST))?;
-    cluster.start_again(LOST)?;
+    cluster.restart_server(LOST)?;
     let new = id_of(cluster)?;
-    let began = Instant::now();
-    let (mut first, mut told) = (None, 0);
+    let started = Instant::now();
+    let (mut first, mut reported) = (None, 0);
     loop {
-        ensure!(began.elapsed() < DONE_WITHIN, "repair did not finish within an hour");
+        ensure!(started.elapsed() < REPAIR_TIMEOUT, "repair did not finish within an hour");
         if let Some(node) = node(session, &new).await? {
             if node.used_bytes > 0 && first.is_none() {
                 first = Some((Instant::now(), node.used_bytes));
@@ -170,8 +170,8 @@ async fn replace(cluster: &mut Temporary, session: &Session) -> Result<(u64, Dur
                 return Ok((node.used_bytes - at, since.elapsed()));
             }
             let quarter = node.used_bytes * 4 / full.max(1);
-            if quarter > told {
-                told = quarter;
+            if quarter > reported {
+                reported = quarter;
                 output::remark(&format!(
                     "{} of {} MiB repaired",
                     node.used_bytes >> 20,
@@ -179,7 +179,7 @@ async fn replace(cluster: &mut Temporary, session: &Session) -> Result<(u64, Dur
                 ));
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -200,7 +200,7 @@ impl Measured {
             "bytes": self.bytes,
             "rate": self.rate(),
             "rate_unit": "MiB/s",
-            "until_green_s": self.until_green.as_secs_f64(),
+            "until_green_s": self.until_healthy.as_secs_f64(),
             "ceiling": self.ceiling.as_ref().map(|(rate, _)| rate),
             "ceiling_of": self.ceiling.as_ref().map(|(_, what)| what),
             "before_p50_ms": quantile(&self.before, 0.5),
@@ -220,7 +220,7 @@ impl Measured {
              client latency: {:.1} ms (p50), {:.1} ms (p99) before; {:.1} ms, {:.1} ms during repair",
             self.bytes >> 20,
             self.rate(),
-            self.until_green.as_secs_f64(),
+            self.until_healthy.as_secs_f64(),
             of(&self.before, 0.5),
             of(&self.before, 0.99),
             of(&self.during, 0.5),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::bench::history::fill;
 use crate::bench::{User, path};
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::output;
 
 /// `coffer bench sharing`
@@ -31,7 +31,7 @@ pub(super) struct Measured {
     /// Time to grant access to all users, sequentially.
     shared: Duration,
     /// Time to revoke one user.
-    taken_back: Duration,
+    revoked: Duration,
     /// Time of the first write after the revocation, which rotates keys.
     next_write: Duration,
 }
@@ -39,7 +39,7 @@ pub(super) struct Measured {
 pub(super) async fn measure(
     args: SharingArgs,
     folder: &Path,
-    cluster: &Temporary,
+    cluster: &TempCluster,
 ) -> Result<Measured> {
     let user = User::register(folder, cluster).await?;
     let session = user.log_in("owner").await?;
@@ -56,23 +56,23 @@ pub(super) async fn measure(
     fill(&session, args.files, |number| format!("/bench/team/{number}")).await?;
 
     output::remark(&format!("sharing them with {} users", args.people));
-    let began = Instant::now();
+    let started = Instant::now();
     for user in &people {
         let (user, role, until) = (user.clone(), Role::Writer, None);
         session.change_access(&directory, &AccessChange::Give { user, role, until }).await?;
     }
-    let shared = began.elapsed();
-    let leaves = people[0].clone();
-    let one = engine.session(engine.login(&leaves, &user.password).await?)?;
+    let shared = started.elapsed();
+    let target = people[0].clone();
+    let target_session = engine.session(engine.login(&target, &user.password).await?)?;
     let file = path("/bench/team/1")?;
-    one.put_bytes(b"by somebody else", &file, &PutOptions::standard()).await?;
-    let began = Instant::now();
-    session.change_access(&directory, &AccessChange::Take { user: leaves }).await?;
-    let taken_back = began.elapsed();
-    ensure!(one.stat(&file).await.is_err(), "the revoked user still has access");
-    let began = Instant::now();
+    target_session.put_bytes(b"by somebody else", &file, &PutOptions::standard()).await?;
+    let started = Instant::now();
+    session.change_access(&directory, &AccessChange::Take { user: target }).await?;
+    let revoked = started.elapsed();
+    ensure!(target_session.stat(&file).await.is_err(), "the revoked user still has access");
+    let started = Instant::now();
     session.put_bytes(b"afterwards", &file, &PutOptions::standard()).await?;
-    Ok(Measured { args, shared, taken_back, next_write: began.elapsed() })
+    Ok(Measured { args, shared, revoked, next_write: started.elapsed() })
 }
 
 impl Measured {
@@ -81,7 +81,7 @@ impl Measured {
             "files": self.args.files,
             "people": self.args.people,
             "share_s": self.shared.as_secs_f64(),
-            "unshare_s": self.taken_back.as_secs_f64(),
+            "unshare_s": self.revoked.as_secs_f64(),
             "next_write_s": self.next_write.as_secs_f64(),
         })
     }
@@ -94,7 +94,7 @@ impl Measured {
             self.args.files,
             self.args.people,
             self.shared.as_secs_f64(),
-            self.taken_back.as_secs_f64(),
+            self.revoked.as_secs_f64(),
             self.next_write.as_secs_f64() * 1000.0
         )
     }

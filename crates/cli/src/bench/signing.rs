@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use super::cpu::Processes;
 use super::noise::{self, Noise};
 use super::table::quantile;
-use super::works::{each, read_whole};
+use super::workloads::{each, read_to_end};
 use super::{MIB, SMALL_BYTES, User, path};
-use crate::server::dev::Temporary;
+use crate::server::dev::TempCluster;
 use crate::ui::{output, sizes};
 
 /// `coffer bench signing`
@@ -35,17 +35,17 @@ pub(crate) struct SigningArgs {
 
 #[derive(Clone, Copy)]
 enum Work {
-    Create { at_once: u32 },
-    Read { at_once: u32 },
+    Create { concurrency: u32 },
+    Read { concurrency: u32 },
     Put,
     Get,
 }
 
 const WORKS: [(&str, Work); 6] = [
-    ("create_4k", Work::Create { at_once: 64 }),
-    ("read_4k", Work::Read { at_once: 64 }),
-    ("create_4k_1", Work::Create { at_once: 1 }),
-    ("read_4k_1", Work::Read { at_once: 1 }),
+    ("create_4k", Work::Create { concurrency: 64 }),
+    ("read_4k", Work::Read { concurrency: 64 }),
+    ("create_4k_1", Work::Create { concurrency: 1 }),
+    ("read_4k_1", Work::Read { concurrency: 1 }),
     ("put_large", Work::Put),
     ("get_large", Work::Get),
 ];
@@ -76,7 +76,7 @@ struct Side {
 pub(super) async fn measure(
     args: SigningArgs,
     folder: &Path,
-    cluster: &Temporary,
+    cluster: &TempCluster,
 ) -> Result<Measured> {
     let user = User::register(folder, cluster).await?;
     let name: UserName = "plain".parse()?;
@@ -128,12 +128,12 @@ impl Side {
             (path(&format!("{directory}/large"))?, usize::try_from(args.large_mib)? * MIB);
         let gib = f64::from(args.large_mib) / 1024.0;
         match work {
-            Work::Create { at_once } | Work::Read { at_once } => {
-                let files = if at_once == 1 { args.operations / 20 } else { args.operations };
+            Work::Create { concurrency } | Work::Read { concurrency } => {
+                let files = if concurrency == 1 { args.operations / 20 } else { args.operations };
                 let is_read = matches!(work, Work::Read { .. });
                 let count = if is_read { files * READ_PASSES } else { files };
                 let operation = move |number| {
-                    let file = path(&format!("{directory}/{at_once}-{}", number % files));
+                    let file = path(&format!("{directory}/{concurrency}-{}", number % files));
                     let session = session.clone();
                     async move {
                         if is_read {
@@ -145,7 +145,7 @@ impl Side {
                         Ok(())
                     }
                 };
-                each(count, at_once, operation).await?;
+                each(count, concurrency, operation).await?;
                 Ok(f64::from(count) / 1000.0)
             }
             Work::Put => {
@@ -156,7 +156,7 @@ impl Side {
             }
             Work::Get => {
                 for _ in 0..READ_PASSES {
-                    read_whole(&session, &large, bytes).await?;
+                    read_to_end(&session, &large, bytes).await?;
                 }
                 Ok(gib * f64::from(READ_PASSES))
             }

@@ -52,7 +52,7 @@ pub(super) fn median(values: &[f64]) -> Option<f64> {
 
 /// The serialised summary of a `Row`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Written {
+pub(super) struct Summary {
     pub(super) work: String,
     pub(super) rate: f64,
     pub(super) rate_unit: String,
@@ -79,7 +79,7 @@ pub(super) struct Written {
     ceiling_of: Option<String>,
 }
 
-impl Written {
+impl Summary {
     fn cpu(&self) -> Option<(f64, CpuUnit)> {
         let per_gib = self.cpu_s_per_gib.map(|cpu| (cpu, CpuUnit::SecondsPerGib));
         per_gib.or(self.cpu_ms_per_op.map(|cpu| (cpu, CpuUnit::MillisecondsPerOperation)))
@@ -87,7 +87,7 @@ impl Written {
 }
 
 impl Row {
-    fn written(&self) -> Option<Written> {
+    fn written(&self) -> Option<Summary> {
         let totals: Vec<f64> = self.cpu.iter().map(|roles| roles.values().sum()).collect();
         let cpu = |unit| median(&totals).filter(|_| self.cpu_unit == unit);
         let roles = self.cpu.iter().flat_map(BTreeMap::keys);
@@ -98,7 +98,7 @@ impl Row {
                 ((*role).to_owned(), median(&of_role).unwrap_or_default())
             })
             .collect();
-        Some(Written {
+        Some(Summary {
             work: self.work.to_owned(),
             rate: median(&self.rates)?,
             rate_unit: self.unit.to_owned(),
@@ -157,7 +157,7 @@ impl Table {
         }
     }
 
-    pub(super) fn written(&self) -> Vec<Written> {
+    pub(super) fn written(&self) -> Vec<Summary> {
         self.0.iter().filter_map(Row::written).collect()
     }
 }
@@ -172,7 +172,7 @@ fn number(value: Option<f64>) -> String {
 }
 
 /// Formats the results as a table.
-pub(super) fn text(rows: &[Written]) -> String {
+pub(super) fn text(rows: &[Summary]) -> String {
     let mut text = format!(
         "{:<18} {:>9} {:>9} {:>9} {:<9} {:>8} {:>8} {:>8} {:>8}  {:>13}  ceiling of this run",
         "work",
@@ -211,7 +211,7 @@ pub(super) fn text(rows: &[Written]) -> String {
 }
 
 /// Formats each workload's CPU time by role.
-pub(super) fn text_of_roles(rows: &[Written]) -> String {
+pub(super) fn text_of_roles(rows: &[Summary]) -> String {
     let mut text = String::from("CPU by role:");
     for row in rows.iter().filter(|row| !row.cpu_by_role.is_empty()) {
         let unit = row.cpu().map_or("", |(_, unit)| unit.text());
@@ -223,17 +223,17 @@ pub(super) fn text_of_roles(rows: &[Written]) -> String {
 }
 
 /// Parses a result file written by `--out`.
-pub(super) fn read(text: &str) -> Result<Vec<Written>> {
+pub(super) fn read(text: &str) -> Result<Vec<Summary>> {
     #[derive(Deserialize)]
     struct File {
-        results: Vec<Written>,
+        results: Vec<Summary>,
     }
     let file: File = serde_json::from_str(text).context("not a `coffer bench` result file")?;
     Ok(file.results)
 }
 
 /// Formats the differences between two sets of results.
-pub(super) fn compare(before: &[Written], after: &[Written]) -> String {
+pub(super) fn compare(before: &[Summary], after: &[Summary]) -> String {
     let change = |before: Option<f64>, after: Option<f64>| match (before, after) {
         (Some(before), Some(after)) if before > 0.0 => {
             format!("{:+.0} %", (after / before - 1.0) * 100.0)
@@ -249,7 +249,7 @@ pub(super) fn compare(before: &[Written], after: &[Written]) -> String {
             text += &format!("\n{:<18} is only in the first file", old.work);
             continue;
         };
-        let cpu = |row: &Written| row.cpu().map(|(cpu, _)| cpu);
+        let cpu = |row: &Summary| row.cpu().map(|(cpu, _)| cpu);
         text += &format!(
             "\n{:<18} {:>9} {:>9} {:>7}  {:>9} {:>9} {:>7}  {:>9} {:>9} {:>7}",
             old.work,
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_values_that_were_measured() {
+    fn quantiles_do_not_interpolate() {
         assert_eq!(quantile(&[], 0.5), None);
         assert_eq!(quantile(&[3.0, 1.0, 2.0], 0.5), Some(2.0));
         let values: Vec<f64> = (1..=100).map(f64::from).collect();
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(quantile(&values, 1.0), Some(100.0));
     }
 
-    fn table(rate: f64, cpu: f64) -> Vec<Written> {
+    fn table(rate: f64, cpu: f64) -> Vec<Summary> {
         let mut table = Table::default();
         let row = table.row("put_large", "MiB/s", CpuUnit::SecondsPerGib);
         for run in [rate - 1.0, rate, rate + 2.0] {
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn results_are_medians_and_can_be_read_again() {
+    fn results_use_medians_and_round_trip() {
         let rows = table(100.0, 4.0);
         assert_eq!(rows[0].rate, 100.0);
         assert_eq!((rows[0].rate_lowest, rows[0].rate_highest, rows[0].runs), (99.0, 102.0, 3));

@@ -14,7 +14,7 @@ mod orders;
 pub(crate) mod secrets;
 pub(crate) mod smoke_test;
 pub(crate) mod users;
-mod words;
+mod review;
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -37,12 +37,12 @@ use coffer_proto::v1::RegisteredUser;
 use coffer_service::tls::identity::{ProcessIdentity, ProcessKey};
 use serde_json::json;
 
-use crate::provision::bootstrap::{self, Founded, Role};
+use crate::provision::bootstrap::{self, ClusterSpec, Role};
 use crate::provision::endpoint::endpoint;
 use crate::provision::machines::certificates;
 use crate::provision::machines::record::{Added, Record};
 use crate::ui::args::Global;
-use crate::ui::exit::Waits;
+use crate::ui::exit::ProposalPending;
 use crate::ui::output;
 
 pub(crate) use administrators::{AdminCommand, CaCommand, admin};
@@ -186,7 +186,7 @@ impl<'a> Operator<'a> {
         self.cluster.users(after, &self.key).await
     }
 
-    fn founded(&self) -> Result<Option<(PathBuf, Founded)>> {
+    fn spec(&self) -> Result<Option<(PathBuf, ClusterSpec)>> {
         let Some(dir) = &self.dir else { return Ok(None) };
         Ok(Some((dir.clone(), bootstrap::load(dir)?)))
     }
@@ -198,11 +198,11 @@ impl<'a> Operator<'a> {
         role: Role,
         ids: impl Iterator<Item = String> + 'i,
     ) -> Result<String> {
-        let process = self.founded()?.and_then(|(_, founded)| {
+        let process = self.spec()?.and_then(|(_, founded)| {
             founded.processes.into_iter().find(|process| process.name == text)
         });
         let on_machine =
-            self.machines.as_ref().and_then(|dir| certificates::calling_process(dir, text, role));
+            self.machines.as_ref().and_then(|dir| certificates::process_id_of(dir, text, role));
         let wanted = match (process, on_machine) {
             (Some(process), _) => process.id,
             (None, Some(peer)) if role == Role::Metadata => {
@@ -231,28 +231,28 @@ impl<'a> Operator<'a> {
         Ok(self.resolve(text, Role::Metadata, members)?.parse()?)
     }
 
-    /// Applies `change` to the current descriptor, then signs and submits the result. Returns [`Waits`] if more
+    /// Applies `change` to the current descriptor, then signs and submits the result. Returns [`ProposalPending`] if more
     /// signatures are needed.
     pub(crate) async fn change(&mut self, change: impl FnOnce(&mut Descriptor)) -> Result<()> {
-        self.carry(self.cluster.propose_descriptor(change)).await
+        self.sign_and_submit(self.cluster.propose_descriptor(change)).await
     }
 
     /// Like [`Self::change`], for an order. `user` owns the home that the order applies to.
     async fn order(&mut self, what: Decision, user: Option<&UserName>) -> Result<()> {
         let proposal = self.cluster.propose_order(what, user).await?;
-        self.carry(proposal).await
+        self.sign_and_submit(proposal).await
     }
 
-    async fn carry(&mut self, mut proposal: Proposal) -> Result<()> {
+    async fn sign_and_submit(&mut self, mut proposal: Proposal) -> Result<()> {
         let review = self.cluster.sign(&mut proposal, &self.key).await?;
         if review.lacking() == 0 && self.sign_to.is_none() {
             report_affected(&self.cluster.submit(&proposal).await?);
-            return settle(self.dir.as_deref(), &self.cluster);
+            return sync_dev_cluster(self.dir.as_deref(), &self.cluster);
         }
-        let file = self.sign_to.clone().unwrap_or_else(|| file_of(&review));
+        let file = self.sign_to.clone().unwrap_or_else(|| default_proposal_file(&review));
         write_new(&file, &proposal.to_bytes())?;
         if self.global.json {
-            output::json(&words::signatures_json(&review, &file));
+            output::json(&review::signatures_json(&review, &file));
         } else {
             output::remark(&format!("signed proposal written to {}", file.display()));
         }
@@ -260,14 +260,14 @@ impl<'a> Operator<'a> {
     }
 
     /// Creates a new server in the cluster directory. `coffer dev` starts it once the descriptor lists it.
-    fn make(&self, role: Role) -> Result<bootstrap::Made> {
+    fn create_server(&self, role: Role) -> Result<bootstrap::NewServer> {
         let Some(dir) = &self.dir else {
             bail!(
                 "no server specified; pass a machine from `coffer cluster add-machine` with --dir, or the --id \
                  and --public-key printed by `coffer volume`"
             );
         };
-        bootstrap::make(dir, role)
+        bootstrap::create_server(dir, role)
     }
 
     /// The servers that `coffer cluster add-machine` created for `machine`.
@@ -280,7 +280,7 @@ impl<'a> Operator<'a> {
         Ok(Record::load(dir)?.added(machine)?.clone())
     }
 
-    pub(crate) fn told(&self, text: &str) {
+    pub(crate) fn report_status(&self, text: &str) {
         if !self.global.json {
             output::remark(text);
         }
@@ -305,17 +305,17 @@ pub(crate) fn report_affected(Affected { shared_by, groups_without_admin }: &Aff
 }
 
 /// Updates a `coffer dev` cluster directory to match the descriptor.
-fn settle(dir: Option<&Path>, cluster: &Administration) -> Result<()> {
+fn sync_dev_cluster(dir: Option<&Path>, cluster: &Administration) -> Result<()> {
     match dir {
         Some(dir) if !Record::is_in(dir) => {
-            bootstrap::settle(dir, cluster.descriptor(), cluster.successors())
+            bootstrap::sync_dev_cluster(dir, cluster.descriptor(), cluster.successors())
         }
         _ => Ok(()),
     }
 }
 
 /// The default file name for a proposal.
-fn file_of(review: &Review) -> PathBuf {
+fn default_proposal_file(review: &Review) -> PathBuf {
     match &review.proposed {
         Proposed::Descriptor(next) => format!("descriptor-{}.proposal", next.number),
         Proposed::Order { order, .. } => format!("order-{}.proposal", order.number),
@@ -323,8 +323,8 @@ fn file_of(review: &Review) -> PathBuf {
     .into()
 }
 
-fn waits(review: &Review, file: PathBuf) -> Waits {
-    Waits { signed: review.signed_by.len(), quorum: review.quorum, file }
+fn waits(review: &Review, file: PathBuf) -> ProposalPending {
+    ProposalPending { signed: review.signed_by.len(), quorum: review.quorum, file }
 }
 
 /// Writes a proposal without overwriting an existing file.
@@ -346,8 +346,8 @@ fn read_proposal(path: &Path) -> Result<Proposal> {
     let file = File::open(path).with_context(unreadable)?;
     let mut bytes = Vec::new();
     // Read one byte past the limit, to detect an oversized file.
-    let most = u64::try_from(PROPOSAL_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
-    file.take(most).read_to_end(&mut bytes).with_context(unreadable)?;
+    let limit = u64::try_from(PROPOSAL_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
+    file.take(limit).read_to_end(&mut bytes).with_context(unreadable)?;
     Ok(Proposal::from_bytes(&bytes).map_err(ClientError::from)?)
 }
 

@@ -127,10 +127,10 @@ impl BackupArgs {
                 let filter =
                     if self.follow || logging.log != "info" { &logging.log } else { "warn" };
                 let telemetry = telemetry::init(self.output.format(), filter, otlp.as_ref())?;
-                let ended =
+                let result =
                     if self.follow { self.follow().await } else { self.once(console).await };
                 telemetry.stop().await;
-                ended
+                result
             }
         }
     }

@@ -189,7 +189,7 @@ mod tests {
 
     /// Of a pipeline, only the last command is parsed.
     #[test]
-    fn examples_are_commands() {
+    fn all_examples_parse() {
         for (path, lines) in EXAMPLES {
             for line in *lines {
                 let typed = line.rsplit(" | ").next().unwrap_or(line);

@@ -30,7 +30,7 @@ impl StayLoggedIn {
     pub(crate) async fn check(&self, console: &Console, session: &Session) -> Result<()> {
         let Some(args) = self.password() else { return Ok(()) };
         let engine = engine(console, session)?;
-        let password = password::read_of(&args, &engine, session.name()).await?;
+        let password = password::read_existing(&args, &engine, session.name()).await?;
         if engine.is_password(session.name(), &password).await? {
             Ok(())
         } else {
@@ -111,7 +111,7 @@ async fn renew(console: &Console, session: &Session, args: &PasswordArgs) -> Res
         session.check_login().await?;
     }
     let engine = engine(console, session)?;
-    let password = password::read_of(args, &engine, session.name()).await?;
+    let password = password::read_existing(args, &engine, session.name()).await?;
     // The next poll adopts the saved session, as do the user's other commands.
     Ok(console.file()?.save(&engine.login(session.name(), &password).await?)?)
 }

@@ -83,54 +83,54 @@ pub(crate) struct Process {
 
 /// The contents of `cluster.json`: the cluster ID and its servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Founded {
+pub(crate) struct ClusterSpec {
     pub(crate) version: u32,
     pub(crate) cluster: String,
     pub(crate) processes: Vec<Process>,
 }
 
-impl Founded {
+impl ClusterSpec {
     pub(crate) fn gateway(&self) -> Option<SocketAddr> {
         self.processes.iter().find(|it| it.role == Role::Gateway).map(|it| it.address)
     }
 }
 
 /// Reads `cluster.json` from `dir`.
-pub(crate) fn load(dir: &Path) -> Result<Founded> {
+pub(crate) fn load(dir: &Path) -> Result<ClusterSpec> {
     let path = dir.join(CLUSTER_FILE);
     let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let founded: Founded =
+    let spec: ClusterSpec =
         serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))?;
-    if founded.version != VERSION {
+    if spec.version != VERSION {
         bail!(
             "{} has format version {}, but this release supports version {VERSION}",
             path.display(),
-            founded.version
+            spec.version
         );
     }
-    Ok(founded)
+    Ok(spec)
 }
 
-pub(crate) fn save(dir: &Path, founded: &Founded) -> Result<()> {
-    let text = serde_json::to_vec_pretty(founded)?;
+pub(crate) fn save(dir: &Path, spec: &ClusterSpec) -> Result<()> {
+    let text = serde_json::to_vec_pretty(spec)?;
     Ok(write_atomically(&dir.join(CLUSTER_FILE), &text, PRIVATE_FILE)?)
 }
 
-/// A server whose files exist, but which [`settle`] has not yet listed.
-pub(crate) struct Made {
+/// A server whose files exist, but which [`sync_dev_cluster`] has not yet listed.
+pub(crate) struct NewServer {
     pub(crate) process: Process,
     pub(crate) key: PublicKey,
 }
 
 /// Creates the volume, certificate and configuration of an additional server. It starts once the descriptor lists it.
-pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
-    let founded = load(dir)?;
+pub(crate) fn create_server(dir: &Path, role: Role) -> Result<NewServer> {
+    let spec = load(dir)?;
     let stem = role.name();
     // Never reuse a name: a removed server's directory may still exist.
     let name = (1u32..)
         .map(|number| format!("{stem}-{number}"))
         .find(|name| {
-            founded.processes.iter().all(|it| it.name != *name) && !dir.join(name).exists()
+            spec.processes.iter().all(|it| it.name != *name) && !dir.join(name).exists()
         })
         .context("too many servers")?;
     let (id, key) = match role {
@@ -144,20 +144,20 @@ pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
         }
         Role::Gateway => bail!("gateways are not listed in the descriptor"),
     };
-    let inside = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-    let (first, second, third) = (reserve(inside)?, reserve(inside)?, reserve(inside)?);
+    let loopback = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    let (first, second, third) = (reserve(loopback)?, reserve(loopback)?, reserve(loopback)?);
     let (address, health) = (first.local_addr()?, Some(second.local_addr()?));
     let clients = (role == Role::Storage).then(|| third.local_addr()).transpose()?;
     let process = Process { name, role, address, id, health, clients };
     let authority = OneBoxCa::load_or_create(&dir.join("secret"))?;
-    let peer = calling_process(dir, &process.name, role)?;
+    let peer = process_id_of(dir, &process.name, role)?;
     let tls_dir = dir.join(&process.name).join("tls");
     let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
     let config = config_text(dir, &process, &tls, false, true);
     write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
     let text = serde_json::to_vec_pretty(&process)?;
     write_atomically(&dir.join(&process.name).join(PROCESS_FILE), &text, PRIVATE_FILE)?;
-    Ok(Made { process, key })
+    Ok(NewServer { process, key })
 }
 
 /// The path of a `coffer dev` cluster's join token, which exists only with a replacement policy.
@@ -167,39 +167,39 @@ pub(crate) fn token_file(dir: &Path) -> PathBuf {
 
 /// Updates the server list to match `descriptor`, so that `coffer dev` starts the added servers and stops the removed
 /// ones.
-pub(crate) fn settle(dir: &Path, descriptor: &Descriptor, successors: &[Vec<u8>]) -> Result<()> {
+pub(crate) fn sync_dev_cluster(dir: &Path, descriptor: &Descriptor, successors: &[Vec<u8>]) -> Result<()> {
     // New servers need the whole descriptor chain.
     write_atomically(&successors_file(dir), &encode(&successors.to_vec()), PRIVATE_FILE)?;
-    let named = |process: &Process| match process.role {
+    let is_listed = |process: &Process| match process.role {
         Role::Metadata => descriptor.members.iter().any(|it| it.id.to_string() == process.id),
         Role::Storage => descriptor.nodes.iter().any(|it| it.id.to_string() == process.id),
         Role::Gateway => true,
     };
-    let mut founded = load(dir)?;
-    let mut made = made_in(dir)?;
-    made.retain(|process| {
-        named(process) && founded.processes.iter().all(|listed| listed.id != process.id)
+    let mut spec = load(dir)?;
+    let mut added = added_servers(dir)?;
+    added.retain(|process| {
+        is_listed(process) && spec.processes.iter().all(|listed| listed.id != process.id)
     });
-    for process in &made {
+    for process in &added {
         if process.role == Role::Storage {
             install_descriptors(&data_dir(dir, &process.name), successors)?;
         }
     }
-    founded.processes.retain(named);
-    founded.processes.extend(made);
-    save(dir, &founded)
+    spec.processes.retain(is_listed);
+    spec.processes.extend(added);
+    save(dir, &spec)
 }
 
 /// The servers created after bootstrap, sorted by name.
-fn made_in(dir: &Path) -> Result<Vec<Process>> {
-    let mut made = Vec::new();
+fn added_servers(dir: &Path) -> Result<Vec<Process>> {
+    let mut added = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path().join(PROCESS_FILE);
         match std::fs::read(&path) {
             Ok(text) => {
                 let process: Process = serde_json::from_slice(&text)
                     .with_context(|| format!("{} is corrupt", path.display()))?;
-                made.push(process);
+                added.push(process);
             }
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
@@ -208,8 +208,8 @@ fn made_in(dir: &Path) -> Result<Vec<Process>> {
             }
         }
     }
-    made.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(made)
+    added.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(added)
 }
 
 /// The path of the descriptors that follow the first.
@@ -235,14 +235,14 @@ pub(crate) fn new_gateway() -> Result<ProcessId> {
 }
 
 /// The secrets needed for bootstrap, stored in `<dir>/secret`: the administrator key, the CA and the OPAQUE setup.
-pub(crate) struct Founder {
+pub(crate) struct Bootstrapper {
     dir: PathBuf,
     administrator: ProcessIdentity,
     pub(crate) authority: OneBoxCa,
     pub(crate) opaque_setup: Zeroizing<Vec<u8>>,
 }
 
-impl Founder {
+impl Bootstrapper {
     /// Creates the secrets and the public `ca.pem`.
     pub(crate) fn new(dir: &Path) -> Result<Self> {
         create_private_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -274,7 +274,7 @@ impl Founder {
 }
 
 /// The process ID on a server's volume, which its certificate must contain.
-pub(crate) fn calling_process(dir: &Path, name: &str, role: Role) -> Result<ProcessId> {
+pub(crate) fn process_id_of(dir: &Path, name: &str, role: Role) -> Result<ProcessId> {
     let identity = ProcessIdentity::load_or_create(&data_dir(dir, name), role.name(), None)?;
     Ok(identity.process_id().clone())
 }

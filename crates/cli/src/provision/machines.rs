@@ -28,10 +28,10 @@ use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use serde_json::json;
 
 use crate::provision::bootstrap::{
-    CLUSTER_FILE, Founder, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,
+    CLUSTER_FILE, Bootstrapper, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,
     descriptor_file,
 };
-use crate::provision::machines::folder::{Site, port_of, volume};
+use crate::provision::machines::folder::{MachineSetup, port_of, volume};
 use crate::provision::machines::record::{PORT, Record};
 use crate::ui::args::Global;
 use crate::ui::output;
@@ -112,7 +112,7 @@ pub(crate) struct AddMachineArgs {
     restored_member: Option<String>,
 }
 
-/// `coffer found`, the previous spelling of the three commands above.
+/// `coffer init_cluster`, the previous spelling of the three commands above.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct FoundArgs {
     /// The cluster directory
@@ -184,17 +184,17 @@ struct Machine {
 
 fn parse_machine(text: &str) -> Result<Machine, String> {
     let (name, host) = text.split_once('=').ok_or("expected NAME=HOST, such as one=10.0.0.1")?;
-    let fits = |text: &str| {
+    let is_valid = |text: &str| {
         !text.is_empty()
             && !text.starts_with(['-', '.'])
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
     };
-    if !fits(name) || RESERVED.contains(&name) || name.len() > 63 {
+    if !is_valid(name) || RESERVED.contains(&name) || name.len() > 63 {
         return Err(format!(
             "invalid or reserved machine name {name:?}; use up to 63 letters, digits, - and _"
         ));
     }
-    if !fits(host) && host.parse::<Ipv6Addr>().is_err() {
+    if !is_valid(host) && host.parse::<Ipv6Addr>().is_err() {
         return Err(format!("{host:?} is not a valid host name or IP address"));
     }
     Ok(Machine { name: name.to_owned(), host: host.to_owned() })
@@ -202,7 +202,7 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
 
 impl Machine {
     /// The advertised `host:port`.
-    fn at(&self, port: u16) -> String {
+    fn host_port(&self, port: u16) -> String {
         match self.host.parse::<IpAddr>() {
             Ok(address) => SocketAddr::new(address, port).to_string(),
             Err(_) => format!("{}:{port}", self.host),
@@ -226,28 +226,28 @@ pub(crate) async fn run(global: &Global, args: &FoundArgs) -> Result<()> {
     match &args.add {
         Some(machine) => newcomer::add(global, args, machine).await,
         None if args.renew => certificates::renew(global, args),
-        None => found(global, args),
+        None => init_cluster(global, args),
     }
 }
 
 /// `coffer cluster init`
-fn found(global: &Global, args: &FoundArgs) -> Result<()> {
+fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
     check(args)?;
     let (dir, port) = (&args.dir, args.port.unwrap_or(PORT));
-    let founder = Founder::new(dir)?;
+    let bootstrapper = Bootstrapper::new(dir)?;
     let members = if args.machines.len() < MEMBERS { 1 } else { MEMBERS };
-    let (mut seats, mut nodes) = (Vec::new(), Vec::new());
+    let (mut initial_members, mut nodes) = (Vec::new(), Vec::new());
     for (number, machine) in args.machines.iter().enumerate() {
         let home = dir.join(&machine.name);
         create_private_dir(&home)?;
         if number < members {
             let (id, key) = init_member(&volume(&home, Role::Metadata))?;
-            seats.push(Member { id, key, address: machine.at(port_of(Role::Metadata, port)) });
+            initial_members.push(Member { id, key, address: machine.host_port(port_of(Role::Metadata, port)) });
         }
         let (id, key) = init_node(&volume(&home, Role::Storage))?;
         nodes.push(StorageNode { id, key, zone: machine.name.clone(), weight: 1 });
     }
-    let cluster = founder.sign(seats, nodes, !args.by_invite)?;
+    let cluster = bootstrapper.sign(initial_members, nodes, !args.by_invite)?;
     for (number, machine) in args.machines.iter().enumerate() {
         let home = dir.join(&machine.name);
         for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
@@ -258,12 +258,12 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
         if number < members {
             roles.push(Role::Metadata);
             let setup = home.join("metadata").join(OPAQUE_FILE);
-            write_atomically(&setup, &founder.opaque_setup, PRIVATE_FILE)?;
+            write_atomically(&setup, &bootstrapper.opaque_setup, PRIVATE_FILE)?;
         }
-        let site = Site {
+        let site = MachineSetup {
             machine,
             home,
-            authority: &founder.authority,
+            authority: &bootstrapper.authority,
             port,
             also: &args.also,
             is_later: false,
@@ -272,9 +272,9 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
         for role in roles {
             site.install(role, number == 0)?;
         }
-        certificates::keep_all(dir, &machine.name, &site.home, &founder.authority)?;
+        certificates::save_all(dir, &machine.name, &site.home, &bootstrapper.authority)?;
     }
-    let gateway = |machine: &Machine| machine.at(port_of(Role::Gateway, port));
+    let gateway = |machine: &Machine| machine.host_port(port_of(Role::Gateway, port));
     let record = Record {
         cluster: cluster.to_string(),
         machines: args.machines.len(),
@@ -321,7 +321,7 @@ fn check(args: &FoundArgs) -> Result<()> {
 
 fn next_steps(args: &FoundArgs, record: &Record) -> String {
     let (dir, cluster) = (args.dir.display(), &record.cluster);
-    let with: Vec<_> = args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
+    let member_machines: Vec<_> = args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
     let mut text = format!(
         "cluster {cluster}\n\n\
          Copy {dir}/<machine> to each machine, then delete the local copy: copying it again would overwrite the \
@@ -334,7 +334,7 @@ fn next_steps(args: &FoundArgs, record: &Record) -> String {
          export COFFER_SERVER={} COFFER_CA={dir}/ca.pem\n  \
          coffer status\n\n\
          Back up {dir}/secret and keep it private: it contains the administrator and CA keys. No server needs it.",
-        with.join(", "),
+        member_machines.join(", "),
         record.gateways.join(","),
     );
     if args.machines.len() < MEMBERS {

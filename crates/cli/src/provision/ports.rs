@@ -26,7 +26,7 @@ mod tests {
     /// Clusters created concurrently must not share a port. After a reservation is released, many ephemeral binds never
     /// get its port, and an explicit bind still does.
     #[test]
-    fn a_reserved_port_is_given_to_nobody_else() {
+    fn reserved_port_is_not_reassigned() {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let reserved = reserve(any).unwrap().local_addr().unwrap();
         for _ in 0..40 {

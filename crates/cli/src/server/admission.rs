@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 /// Initial and maximum delay of the exponential backoff.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The IDs of the nodes that are being added, one per line, until a layout includes them.
 const REBALANCE_FILE: &str = "rebalance";
@@ -39,22 +39,22 @@ struct Admission<'a> {
 
 impl Admission<'_> {
     async fn run(self) {
-        let (mut pause, mut said) = (PAUSE.0, String::new());
+        let (mut delay, mut last_logged) = (BACKOFF.0, String::new());
         loop {
-            sleep(pause).await;
-            pause = PAUSE.1.min(pause * 2);
+            sleep(delay).await;
+            delay = BACKOFF.1.min(delay * 2);
             let attempt = timeout(ATTEMPT_TIMEOUT, self.attempt()).await;
             let why = match attempt.context("the cluster did not answer").flatten() {
                 Ok(true) => return,
                 Ok(false) => {
-                    pause = PAUSE.0;
+                    delay = BACKOFF.0;
                     continue;
                 }
                 Err(error) => format!("{error:#}"),
             };
-            if why != said {
+            if why != last_logged {
                 tracing::info!(why, "cannot add the configured storage nodes yet");
-                said = why;
+                last_logged = why;
             }
         }
     }
@@ -62,12 +62,12 @@ impl Admission<'_> {
     /// Returns whether nothing is left to do.
     async fn attempt(&self) -> Result<bool> {
         let inquiry = Inquiry::begin(self.config).await?;
-        let lacking = self.config.nodes.len().saturating_sub(inquiry.descriptor.nodes.len());
+        let missing = self.config.nodes.len().saturating_sub(inquiry.descriptor.nodes.len());
         let added = match std::fs::read_to_string(self.rebalance_file()) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             read => read.context("cannot read which nodes were added")?,
         };
-        if lacking == 0 && added.is_empty() {
+        if missing == 0 && added.is_empty() {
             tracing::info!("the cluster has as many storage nodes as are configured");
             return Ok(true);
         }
@@ -82,9 +82,9 @@ impl Admission<'_> {
             "the gateway shows a different descriptor than the members"
         );
         let rebalanced = self.rebalance(&cluster, &added).await;
-        if lacking > 0 {
+        if missing > 0 {
             // A rebalance that fails on one unreachable node must not block adding the others.
-            let grown = self.add(&inquiry, &mut cluster, lacking, added).await;
+            let grown = self.add(&inquiry, &mut cluster, missing, added).await;
             return rebalanced.and(grown).map(|()| false);
         }
         rebalanced?;
@@ -97,16 +97,16 @@ impl Admission<'_> {
         &self,
         inquiry: &Inquiry,
         cluster: &mut Administration,
-        lacking: usize,
+        missing: usize,
         mut added: String,
     ) -> Result<()> {
         // Skip addresses that an existing node has reported: a new volume there is a replacement, not an addition.
         let reported = cluster.status().await?.nodes;
         let is_free = |address: &&String| reported.iter().all(|node| node.address != **address);
         let free: Vec<&String> = self.config.nodes.iter().filter(is_free).collect();
-        let asked = free.iter().map(|address| inquiry.describe(address, self.admit.weight));
+        let queries = free.iter().map(|address| inquiry.describe(address, self.admit.weight));
         let (mut nodes, mut absent) = (Vec::new(), Vec::new());
-        for (address, answer) in free.iter().zip(join_all(asked).await) {
+        for (address, answer) in free.iter().zip(join_all(queries).await) {
             match answer {
                 Ok(node) => nodes.push(node),
                 Err(error) => absent.push(format!("{address}: {error}")),
@@ -114,7 +114,7 @@ impl Admission<'_> {
         }
         ensure!(!nodes.is_empty(), "no node is waiting. {}", absent.join("; "));
         ensure!(
-            nodes.len() <= lacking,
+            nodes.len() <= missing,
             "more nodes are waiting than the cluster lacks; remove lost ones, or run `coffer node add`"
         );
         let key = self.key(cluster)?;

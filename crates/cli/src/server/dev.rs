@@ -28,19 +28,19 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 
 use crate::context::web::WebConsole;
-use crate::provision::bootstrap::{Founded, Process, Role, authority_file, load};
-use crate::server::dev::folder::{Size, load_or_found};
+use crate::provision::bootstrap::{ClusterSpec, Process, Role, authority_file, load};
+use crate::server::dev::folder::{Size, load_or_bootstrap};
 use crate::server::supervisor::{Kind, Running, Starter, log_of, stop_all};
 use crate::ui::logging::LogArgs;
 use crate::ui::output::print;
 use crate::ui::sizes;
 
 /// Timeout for the cluster to become ready.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Poll interval for changes to the server list.
-const LIST_EVERY: Duration = Duration::from_secs(1);
+const LIST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a signalled server to exit.
-const END_WITHIN: Duration = Duration::from_secs(60);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `coffer dev`
 #[derive(Debug, clap::Args)]
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     let dir = args.dir.canonicalize()?;
     let _lock = lock(&dir)?;
     let size = Size { members: 3, nodes: 3, gateway: args.listen };
-    let founded = load_or_found(&dir, size)?;
+    let spec = load_or_bootstrap(&dir, size)?;
     let kind = if args.processes { Kind::processes()? } else { Kind::Threads };
     let starter = Starter { kind, dir: dir.clone(), logging: args.logging };
     if !args.processes {
@@ -82,23 +82,23 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     }
 
     let renew_at = certificates::renew_due(&dir, SystemTime::now())?;
-    print(format!("cluster {}", founded.cluster));
-    let mut running = start_all(&starter, &founded).await?;
+    print(format!("cluster {}", spec.cluster));
+    let mut running = start_all(&starter, &spec).await?;
     let served = tokio::select! {
         () = shutdown.cancelled() => None,
-        ready = wait_until_ready(&dir, &founded, &mut running) => Some(ready),
+        ready = wait_until_ready(&dir, &spec, &mut running) => Some(ready),
     };
     let mut web = None;
     match served {
-        Some(Ok(took)) => {
-            let started = start_console(&dir, &founded, session, &shutdown).await;
+        Some(Ok(elapsed)) => {
+            let started = start_console(&dir, &spec, session, &shutdown).await;
             web = started
                 .inspect_err(|error| tracing::warn!(%error, "cannot start the web console"))
                 .ok();
             let link = web.as_ref().and_then(|web| web.link().ok());
-            let commands = args.monitor.then(|| monitor::write(&dir, &founded)).transpose();
+            let commands = args.monitor.then(|| monitor::write(&dir, &spec)).transpose();
             match commands {
-                Ok(commands) => announce(&dir, &founded, took, link, commands),
+                Ok(commands) => announce(&dir, &spec, elapsed, link, commands),
                 Err(error) => {
                     stop_all(running).await;
                     return Err(error);
@@ -111,7 +111,7 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
         }
         None => {}
     }
-    let _announcing = announced(&founded);
+    let _announcing = start_mdns(&spec);
     let links = async {
         // Do not consume a script's standard input.
         match web.as_ref().filter(|_| std::io::stdin().is_terminal()) {
@@ -134,11 +134,11 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
 /// The web console shares the command line's session. What it remembers about the cluster stays in the cluster's directory.
 async fn start_console(
     dir: &Path,
-    founded: &Founded,
+    spec: &ClusterSpec,
     session: &str,
     shutdown: &Shutdown,
 ) -> Result<WebConsole> {
-    let server = founded.gateway().context("the cluster has no gateway")?.to_string();
+    let server = spec.gateway().context("the cluster has no gateway")?.to_string();
     let endpoint =
         Endpoint { server, server_name: None, authority: Authority::PemFile(authority_file(dir)) };
     let engine = Engine::connect(&endpoint, StateDir::at(dir.join("console"))).await?;
@@ -164,37 +164,37 @@ fn lock(dir: &Path) -> Result<File> {
 }
 
 /// Announces the cluster over mDNS so that `coffer login` finds it. Failure is not fatal.
-fn announced(founded: &Founded) -> Option<Announcing> {
-    let gateway = founded.gateway().filter(|gateway| gateway.ip().is_loopback())?;
-    let cluster = founded.cluster.to_string().parse().ok()?;
+fn start_mdns(spec: &ClusterSpec) -> Option<Announcing> {
+    let gateway = spec.gateway().filter(|gateway| gateway.ip().is_loopback())?;
+    let cluster = spec.cluster.to_string().parse().ok()?;
     let what = Announcement { cluster, at: gateway.to_string(), server_name: None };
     let announcing = announce_cluster(&what, &Reach::Everywhere);
     announcing.inspect_err(|error| tracing::debug!(%error, "the cluster is not announced")).ok()
 }
 
 /// A multi-process cluster that lasts for one command, without automatic restarts.
-pub(crate) struct Temporary {
-    pub(crate) founded: Founded,
+pub(crate) struct TempCluster {
+    pub(crate) spec: ClusterSpec,
     starter: Starter,
     running: Vec<Running>,
 }
 
-impl Temporary {
+impl TempCluster {
     /// Bootstraps and starts a cluster in `dir`, and waits until it is ready.
     pub(crate) async fn start(dir: &Path) -> Result<Self> {
         let gateway = SocketAddr::from(([127, 0, 0, 1], 0));
-        let founded = load_or_found(dir, Size { members: 3, nodes: 3, gateway })?;
+        let spec = load_or_bootstrap(dir, Size { members: 3, nodes: 3, gateway })?;
         let starter = Starter {
             kind: Kind::processes()?,
             dir: dir.to_owned(),
-            logging: LogArgs::of_environment(),
+            logging: LogArgs::from_env(),
         };
-        let mut running = start_all(&starter, &founded).await?;
-        if let Err(error) = wait_until_ready(dir, &founded, &mut running).await {
+        let mut running = start_all(&starter, &spec).await?;
+        if let Err(error) = wait_until_ready(dir, &spec, &mut running).await {
             stop_all(running).await;
             return Err(error);
         }
-        Ok(Self { founded, starter, running })
+        Ok(Self { spec, starter, running })
     }
 
     /// Sends `signal` to a server and waits for it to exit.
@@ -203,17 +203,17 @@ impl Temporary {
         let mut ending =
             self.running.swap_remove(at.with_context(|| format!("{name} is not running"))?);
         ending.signal(signal);
-        let ended = tokio::time::timeout(END_WITHIN, ending.ended()).await;
+        let ended = tokio::time::timeout(EXIT_TIMEOUT, ending.ended()).await;
         ended.map(drop).with_context(|| format!("{name} did not exit"))
     }
 
     /// Restarts a server. On an empty volume, it rejoins under the replacement policy.
-    pub(crate) fn start_again(&mut self, name: &str) -> Result<()> {
+    pub(crate) fn restart_server(&mut self, name: &str) -> Result<()> {
         let listed = load(&self.starter.dir)?.processes;
         let process = listed.iter().find(|process| process.name == name);
         let process = process.with_context(|| format!("unknown server {name}"))?;
         self.running.push(self.starter.start(process)?);
-        self.founded = load(&self.starter.dir)?;
+        self.spec = load(&self.starter.dir)?;
         Ok(())
     }
 
@@ -239,11 +239,11 @@ impl Temporary {
 }
 
 /// Starts all servers; on failure, stops those already started.
-async fn start_all(starter: &Starter, founded: &Founded) -> Result<Vec<Running>> {
-    let mut running = Vec::with_capacity(founded.processes.len());
-    for process in &founded.processes {
+async fn start_all(starter: &Starter, spec: &ClusterSpec) -> Result<Vec<Running>> {
+    let mut running = Vec::with_capacity(spec.processes.len());
+    for process in &spec.processes {
         match starter.start(process) {
-            Ok(part) => running.push(part),
+            Ok(server) => running.push(server),
             Err(error) => {
                 stop_all(running).await;
                 return Err(error);
@@ -267,11 +267,11 @@ fn log_to(dir: &Path, filter: &str) -> Result<()> {
 /// Waits until a leader serves and every storage node has reported.
 async fn wait_until_ready(
     dir: &Path,
-    founded: &Founded,
+    spec: &ClusterSpec,
     running: &mut [Running],
 ) -> Result<Duration> {
-    let began = Instant::now();
-    let gateway = founded.gateway().context("the cluster has no gateway")?;
+    let started = Instant::now();
+    let gateway = spec.gateway().context("the cluster has no gateway")?;
     let authority = read_certificates(&authority_file(dir))?;
     let tls = std::sync::Arc::new(client_config_without_certificate(&authority)?);
     let options = ChannelOptions {
@@ -279,36 +279,36 @@ async fn wait_until_ready(
         ..ChannelOptions::standard()
     };
     let channel = connect_lazy(&gateway.to_string(), &gateway.ip().to_string(), tls, &options)?;
-    let wanted = founded.processes.iter().filter(|it| it.role == Role::Storage).count();
+    let wanted = spec.processes.iter().filter(|it| it.role == Role::Storage).count();
     loop {
         for running in running.iter_mut() {
-            let Ok(how) = tokio::time::timeout(Duration::ZERO, running.ended()).await else {
+            let Ok(exit_status) = tokio::time::timeout(Duration::ZERO, running.ended()).await else {
                 continue;
             };
             let name = &running.process.name;
             let log = log_of(dir, name);
             let tail = std::fs::read_to_string(&log).unwrap_or_default();
             let last = tail.lines().last().unwrap_or("its log is empty").to_owned();
-            bail!("{name} did not start ({how}): {last}\nsee {}", log.display());
+            bail!("{name} did not start ({exit_status}): {last}\nsee {}", log.display());
         }
         let answer =
             ClusterServiceClient::new(channel.clone()).get_status(GetStatusRequest {}).await;
-        let told = match answer {
+        let state = match answer {
             Ok(answer) => {
                 let status = answer.into_inner();
-                let here = status.nodes.iter().filter(|node| node.reachable).count();
-                let led = status.members.iter().any(|member| member.leader);
-                if led && here == wanted && is_ready(channel.clone()).await.unwrap_or(false) {
-                    return Ok(began.elapsed());
+                let reachable = status.nodes.iter().filter(|node| node.reachable).count();
+                let has_leader = status.members.iter().any(|member| member.leader);
+                if has_leader && reachable == wanted && is_ready(channel.clone()).await.unwrap_or(false) {
+                    return Ok(started.elapsed());
                 }
-                format!("{here} of {wanted} storage nodes have reported")
+                format!("{reachable} of {wanted} storage nodes have reported")
             }
             Err(status) => status.message().to_owned(),
         };
-        if began.elapsed() > READY_WITHIN {
+        if started.elapsed() > READY_TIMEOUT {
             bail!(
-                "the cluster is not ready after {} s: {told}; see the logs in {}",
-                READY_WITHIN.as_secs(),
+                "the cluster is not ready after {} s: {state}; see the logs in {}",
+                READY_TIMEOUT.as_secs(),
                 dir.display()
             );
         }
@@ -318,14 +318,14 @@ async fn wait_until_ready(
 
 fn announce(
     dir: &Path,
-    founded: &Founded,
-    took: Duration,
+    spec: &ClusterSpec,
+    elapsed: Duration,
     console: Option<String>,
     monitoring: Option<[String; 2]>,
 ) {
-    let Some(gateway) = founded.gateway() else { return };
+    let Some(gateway) = spec.gateway() else { return };
     let authority = authority_file(dir);
-    print(format!("ready after {:.1} s", took.as_secs_f64()));
+    print(format!("ready after {:.1} s", elapsed.as_secs_f64()));
     print(format!("  address      {gateway}"));
     print(format!("  certificate  {}", authority.display()));
     print(format!("  logs         {}/<server>/log", dir.display()));
@@ -360,16 +360,16 @@ async fn watch(
     shutdown: &Shutdown,
 ) -> Result<Vec<Running>> {
     // One task per server waits for its exit and reports it here.
-    let (gone, mut news) = mpsc::channel::<(Process, String)>(16);
+    let (exited, mut exits) = mpsc::channel::<(Process, String)>(16);
     let mut alive: Vec<Watched> =
-        running.into_iter().map(|running| Watched::new(running, gone.clone())).collect();
+        running.into_iter().map(|running| Watched::new(running, exited.clone())).collect();
     let mut known: BTreeSet<String> = alive.iter().map(|it| it.process.name.clone()).collect();
-    let mut look = tokio::time::interval(LIST_EVERY);
+    let mut poll = tokio::time::interval(LIST_POLL_INTERVAL);
     loop {
-        let (process, how) = tokio::select! {
+        let (process, exit_status) = tokio::select! {
             () = shutdown.cancelled() => break,
-            Some(news) = news.recv() => news,
-            _ = look.tick() => {
+            Some(exits) = exits.recv() => exits,
+            _ = poll.tick() => {
                 let now = SystemTime::now();
                 if renew_at <= now {
                     renew_at = certificates::renew_due(&starter.dir, now)?;
@@ -378,7 +378,7 @@ async fn watch(
                 let listed = load(&starter.dir)?.processes;
                 for process in listed.iter().filter(|process| !known.contains(&process.name)) {
                     print(format!("{} added", process.name));
-                    alive.push(Watched::new(starter.start(process)?, gone.clone()));
+                    alive.push(Watched::new(starter.start(process)?, exited.clone()));
                 }
                 known.extend(listed.iter().map(|process| process.name.clone()));
                 let is_listed = |watched: &Watched| {
@@ -395,7 +395,7 @@ async fn watch(
                 continue;
             }
         };
-        print(format!("{} exited: {how}", process.name));
+        print(format!("{} exited: {exit_status}", process.name));
         alive.retain(|watched| watched.process.name != process.name);
         if restart_after > 0 {
             tokio::select! {
@@ -405,7 +405,7 @@ async fn watch(
             let listed = load(&starter.dir)?.processes;
             if listed.iter().any(|listed| listed.name == process.name) {
                 print(format!("restarting {}", process.name));
-                alive.push(Watched::new(starter.start(&process)?, gone.clone()));
+                alive.push(Watched::new(starter.start(&process)?, exited.clone()));
             }
         }
     }
@@ -424,16 +424,16 @@ struct Watched {
 }
 
 impl Watched {
-    fn new(mut running: Running, gone: mpsc::Sender<(Process, String)>) -> Self {
+    fn new(mut running: Running, exited: mpsc::Sender<(Process, String)>) -> Self {
         let (release, released) = tokio::sync::oneshot::channel();
         let process = running.process.clone();
         let waiting = tokio::spawn(async move {
-            let how = tokio::select! {
+            let exit_status = tokio::select! {
                 _ = released => return Some(running),
-                how = running.ended() => how,
+                exit_status = running.ended() => exit_status,
             };
             // The receiver is dropped only at shutdown, when the exit is irrelevant.
-            let _ = gone.send((running.process, how)).await;
+            let _ = exited.send((running.process, exit_status)).await;
             None
         });
         Self { process, release, waiting }

@@ -1,7 +1,7 @@
 //! Host checks and process settings for the server roles.
 
 /// The store is compiled for SSE 4.2 and PCLMULQDQ. Fail at startup on an older CPU, rather than crash later.
-pub(crate) fn processor_is_good_enough() -> anyhow::Result<()> {
+pub(crate) fn check_cpu_features() -> anyhow::Result<()> {
     #[cfg(target_arch = "x86_64")]
     anyhow::ensure!(
         is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq"),
@@ -12,7 +12,7 @@ pub(crate) fn processor_is_good_enough() -> anyhow::Result<()> {
 
 /// Disables transparent huge pages. Each of a metadata member's many threads has its own allocator arenas; with huge
 /// pages, two thirds of resident memory would be untouched.
-pub(crate) fn without_huge_pages() {
+pub(crate) fn disable_huge_pages() {
     // An error means that the kernel does not support them.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
@@ -20,7 +20,7 @@ pub(crate) fn without_huge_pages() {
 /// Call this before any thread starts.
 pub(crate) fn prepare(is_metadata_member: bool) -> anyhow::Result<()> {
     if is_metadata_member {
-        without_huge_pages();
+        disable_huge_pages();
     }
-    processor_is_good_enough()
+    check_cpu_features()
 }

@@ -88,7 +88,7 @@ impl Server {
     }
 
     /// The server's enrolment role, identity directory and health address.
-    fn applies_as(&self, enrol: &EnrolConfig) -> (Applicant, PathBuf, Option<SocketAddr>) {
+    fn enrolment_params(&self, enrol: &EnrolConfig) -> (Applicant, PathBuf, Option<SocketAddr>) {
         match self {
             Self::Metadata(config) => {
                 (Applicant::Member, config.data_dir.clone(), config.health_listen)
@@ -116,7 +116,7 @@ impl Server {
 
 /// Runs one server as this process, until SIGTERM or SIGINT.
 pub(crate) async fn run(role: Role, args: RoleArgs) -> Result<()> {
-    end_with_parent()?;
+    exit_with_parent()?;
     let shutdown = Shutdown::new();
     shutdown.listen_for_signals().context("cannot listen for signals")?;
     shutdown.outlive_hangups().context("cannot listen for signals")?;
@@ -125,18 +125,18 @@ pub(crate) async fn run(role: Role, args: RoleArgs) -> Result<()> {
     let logging = &args.output.logging;
     let telemetry =
         telemetry::init(args.output.format(), &logging.log, server.otlp(logging).as_ref())?;
-    logging.warn_of_left_out();
-    let ended = match enrol {
+    logging.warn_of_ignored_collector();
+    let result = match enrol {
         Some(enrol) => run_enrolled(server, &enrol, shutdown).await,
         None => server.run(shutdown).await,
     };
     telemetry.stop().await;
-    ended
+    result
 }
 
 /// Runs a server that gets its certificates and its cluster's records from the authority.
 async fn run_enrolled(mut server: Server, enrol: &EnrolConfig, shutdown: Shutdown) -> Result<()> {
-    let (applicant, volume, health) = server.applies_as(enrol);
+    let (applicant, volume, health) = server.enrolment_params(enrol);
     let enrolled = coffer_authority::enrol(enrol, applicant, &volume, health, &shutdown).await;
     let is_founder = match enrolled {
         Ok(enrolled) => enrolled.is_founder,
@@ -151,7 +151,7 @@ async fn run_enrolled(mut server: Server, enrol: &EnrolConfig, shutdown: Shutdow
 
 /// Runs the authority as this process, until SIGTERM or SIGINT.
 pub(crate) async fn authority(args: AuthorityArgs) -> Result<()> {
-    end_with_parent()?;
+    exit_with_parent()?;
     let shutdown = Shutdown::new();
     shutdown.listen_for_signals().context("cannot listen for signals")?;
     shutdown.outlive_hangups().context("cannot listen for signals")?;
@@ -163,16 +163,16 @@ pub(crate) async fn authority(args: AuthorityArgs) -> Result<()> {
         instance: ProcessIdentity::recorded(&config.data_dir),
     });
     let telemetry = telemetry::init(args.output.format(), &logging.log, otlp.as_ref())?;
-    logging.warn_of_left_out();
-    let ended = tokio::select! {
-        ended = coffer_authority::run(config.clone(), shutdown) => ended,
+    logging.warn_of_ignored_collector();
+    let result = tokio::select! {
+        result = coffer_authority::run(config.clone(), shutdown) => result,
         never = admission::admit_nodes(&config) => match never {},
     };
     telemetry.stop().await;
-    Ok(ended?)
+    Ok(result?)
 }
 
-fn end_with_parent() -> Result<()> {
+fn exit_with_parent() -> Result<()> {
     let Ok(parent) = std::env::var(DIE_WITH_PARENT) else { return Ok(()) };
     set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot set the parent death signal")?;

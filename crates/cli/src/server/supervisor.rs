@@ -17,17 +17,17 @@ use tokio::sync::oneshot;
 
 use crate::context::BLOCKING_THREADS_MAX;
 use crate::provision::bootstrap::{Process, Role, config_file};
-use crate::server::dev::folder::renew_if_lost;
+use crate::server::dev::folder::recreate_if_lost;
 use crate::server::roles::{DIE_WITH_PARENT, Server};
 use crate::ui::logging::LogArgs;
 use crate::ui::output;
 
 /// Grace period before a server is killed.
-const STOP_WITHIN: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Shutdown timeout for a server's runtime after the server has returned.
-const THREADS_END_WITHIN: Duration = Duration::from_secs(5);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Worker threads per in-process server.
-const THREADS: usize = 2;
+const WORKER_THREADS: usize = 2;
 
 /// How the servers run.
 #[derive(Clone, Debug)]
@@ -57,10 +57,10 @@ pub(crate) struct Starter {
 /// A handle to a started server.
 pub(crate) struct Running {
     pub(crate) process: Process,
-    body: Body,
+    handle: Handle,
 }
 
-enum Body {
+enum Handle {
     Process(Child),
     Threads { shutdown: Shutdown, ended: oneshot::Receiver<Result<()>>, how: Option<String> },
 }
@@ -68,7 +68,7 @@ enum Body {
 impl Starter {
     /// Starts one server. A later startup failure is reported by [`Running::ended`].
     pub(crate) fn start(&self, process: &Process) -> Result<Running> {
-        let process = &renew_if_lost(&self.dir, process)?;
+        let process = &recreate_if_lost(&self.dir, process)?;
         let folder = self.dir.join(&process.name);
         let log = log_of(&self.dir, &process.name);
         let log = File::options()
@@ -77,21 +77,21 @@ impl Starter {
             .open(&log)
             .with_context(|| format!("cannot write {}", log.display()))?;
         let pid = folder.join("pid");
-        let body = match &self.kind {
+        let handle = match &self.kind {
             Kind::Processes(binary) => {
                 let child = self.spawn(binary, process, log)?;
                 if let Some(id) = child.id() {
                     std::fs::write(pid, id.to_string())?;
                 }
-                Body::Process(child)
+                Handle::Process(child)
             }
             Kind::Threads => {
                 // Remove a stale PID file: an in-process server cannot be signalled.
                 let _ = std::fs::remove_file(pid);
-                self.run_here(process, log)?
+                self.run_in_process(process, log)?
             }
         };
-        Ok(Running { process: process.clone(), body })
+        Ok(Running { process: process.clone(), handle })
     }
 
     fn spawn(&self, binary: &Path, process: &Process, log: File) -> Result<Child> {
@@ -112,7 +112,7 @@ impl Starter {
             .with_context(|| format!("cannot start {}", process.name))
     }
 
-    fn run_here(&self, process: &Process, log: File) -> Result<Body> {
+    fn run_in_process(&self, process: &Process, log: File) -> Result<Handle> {
         let name = &process.name;
         let server = Server::read(process.role, Some(&config_file(&self.dir, name)))?;
         let otlp = server.otlp(&self.logging);
@@ -120,7 +120,7 @@ impl Starter {
             Part::start(LogFormat::Text, &self.logging.log, log, otlp.as_ref())?;
         let entering = part.clone();
         let runtime = Builder::new_multi_thread()
-            .worker_threads(THREADS)
+            .worker_threads(WORKER_THREADS)
             .max_blocking_threads(BLOCKING_THREADS_MAX)
             .thread_name(name)
             .on_thread_start(move || entering.enter())
@@ -141,47 +141,47 @@ impl Starter {
                 tracing::error!("{}", output::chain(error));
             }
             // Shut the runtime down before reporting, so that a restart finds the files released.
-            runtime.shutdown_timeout(THREADS_END_WITHIN);
+            runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
             let _ = ending.send(outcome);
         })?;
-        Ok(Body::Threads { shutdown, ended, how: None })
+        Ok(Handle::Threads { shutdown, ended, how: None })
     }
 }
 
 impl Running {
     /// The PID, if the server is a child process.
     pub(crate) fn pid(&self) -> Option<u32> {
-        match &self.body {
-            Body::Process(child) => child.id(),
-            Body::Threads { .. } => None,
+        match &self.handle {
+            Handle::Process(child) => child.id(),
+            Handle::Threads { .. } => None,
         }
     }
 
     /// Waits for the server to exit and describes how. May be called repeatedly.
     pub(crate) async fn ended(&mut self) -> String {
-        match &mut self.body {
-            Body::Process(child) => match child.wait().await {
+        match &mut self.handle {
+            Handle::Process(child) => match child.wait().await {
                 Ok(status) => status.to_string(),
                 Err(error) => error.to_string(),
             },
-            Body::Threads { ended, how, .. } => match how {
+            Handle::Threads { ended, how, .. } => match how {
                 Some(how) => how.clone(),
                 None => {
-                    let told = match ended.await {
+                    let description = match ended.await {
                         Ok(Ok(())) => "stopped".to_owned(),
                         Ok(Err(error)) => output::chain(&error),
                         Err(_) => "panicked".to_owned(),
                     };
-                    how.insert(told).clone()
+                    how.insert(description).clone()
                 }
             },
         }
     }
 
-    fn ask_to_stop(&self) {
-        match &self.body {
-            Body::Process(_) => self.signal(Signal::TERM),
-            Body::Threads { shutdown, .. } => shutdown.request("the cluster is stopping"),
+    fn request_stop(&self) {
+        match &self.handle {
+            Handle::Process(_) => self.signal(Signal::TERM),
+            Handle::Threads { shutdown, .. } => shutdown.request("the cluster is stopping"),
         }
     }
 
@@ -195,19 +195,19 @@ impl Running {
     }
 
     async fn stop(mut self) {
-        let waited = tokio::time::timeout(STOP_WITHIN, self.ended()).await;
+        let waited = tokio::time::timeout(STOP_TIMEOUT, self.ended()).await;
         if waited.is_ok() {
             return;
         }
         let name = self.process.name.clone();
-        match self.body {
-            Body::Process(_) => {
+        match self.handle {
+            Handle::Process(_) => {
                 tracing::warn!(name, "did not stop in time; killed");
                 self.signal(Signal::KILL);
                 self.ended().await;
             }
             // Threads cannot be killed; they end with this process.
-            Body::Threads { .. } => tracing::warn!(name, "did not stop in time"),
+            Handle::Threads { .. } => tracing::warn!(name, "did not stop in time"),
         }
     }
 }
@@ -227,7 +227,7 @@ pub(crate) async fn stop_all(running: Vec<Running>) {
         groups[at].push(running);
     }
     for group in groups {
-        group.iter().for_each(Running::ask_to_stop);
+        group.iter().for_each(Running::request_stop);
         for running in group {
             running.stop().await;
         }

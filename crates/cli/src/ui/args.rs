@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bandwidth_needs_its_unit() {
+    fn bandwidth_requires_unit() {
         for (typed, expected) in [("2M", 2 << 20), (" 500 KiB/s ", 500 << 10), ("0", 0), ("", 0)] {
             assert_eq!(bandwidth(typed), Ok(expected), "{typed}");
         }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_taken_as_people_type_them() {
+    fn addresses_are_normalised() {
         for (typed, expected) in [
             ("box:7420", "box:7420"),
             (" https://box:443/ ", "box:443"),

@@ -59,10 +59,10 @@ pub(crate) fn reported(number: u8) {
 /// Prints the error that ends the command, and returns the exit code.
 pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
     output::report(error);
-    if number_of(error) != UNVERIFIED && REPORTED_UNVERIFIED.load(Ordering::Relaxed) {
+    if code_of(error) != UNVERIFIED && REPORTED_UNVERIFIED.load(Ordering::Relaxed) {
         return fail(&Unverified.into());
     }
-    ExitCode::from(number_of(error))
+    ExitCode::from(code_of(error))
 }
 
 /// Formats an error as JSON: its kind, exit code and message.
@@ -72,8 +72,8 @@ pub(crate) fn json(number: u8, message: &str) -> Value {
 }
 
 /// Maps an error to its exit code; 1 if it is unclassified.
-pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
-    if error.is::<Unverified>() || error.is::<Violated>() {
+pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
+    if error.is::<Unverified>() || error.is::<IntegrityViolation>() {
         return UNVERIFIED;
     }
     if error.is::<Incomplete>() {
@@ -82,17 +82,17 @@ pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
     if let Some(Partial) = error.downcast_ref() {
         return 14;
     }
-    if let Some(Unwell) = error.downcast_ref() {
+    if let Some(ChecksFailed) = error.downcast_ref() {
         return 15;
     }
-    if let Some(Waits { .. }) = error.downcast_ref() {
+    if let Some(ProposalPending { .. }) = error.downcast_ref() {
         return 16;
     }
     if error.chain().any(|cause| cause.is::<ConfigError>() || cause.is::<TlsError>()) {
         return CONFIGURATION;
     }
     #[cfg(feature = "server")]
-    if let Some(number) = server::number_of(error) {
+    if let Some(number) = server::code_of(error) {
         return number;
     }
     if error.chain().any(|cause| cause.is::<IdentityError>()) {
@@ -121,7 +121,7 @@ struct Unverified;
     "servers have removed, rolled back or altered the entries marked above; contact your administrator. To accept the \
      current state, run `coffer proof dismiss`"
 )]
-pub(crate) struct Violated;
+pub(crate) struct IntegrityViolation;
 
 /// `verify` found nothing wrong, but could not confirm everything.
 #[derive(Debug, thiserror::Error)]
@@ -131,20 +131,20 @@ pub(crate) struct Incomplete(pub(crate) String);
 /// `doctor` found a problem, or a warning with `--quiet`.
 #[derive(Debug, thiserror::Error)]
 #[error("diagnostics found issues; they are listed above")]
-pub(crate) struct Unwell;
+pub(crate) struct ChecksFailed;
 
 /// A proposal was signed but not applied: it needs more signatures, or `--proposal` was given.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "signed by {signed} of {quorum} administrators; nothing has changed yet. Next: `{}`", self.next()
 )]
-pub(crate) struct Waits {
+pub(crate) struct ProposalPending {
     pub(crate) signed: usize,
     pub(crate) quorum: u8,
     pub(crate) file: PathBuf,
 }
 
-impl Waits {
+impl ProposalPending {
     fn next(&self) -> String {
         let file = self.file.display();
         if self.signed < usize::from(self.quorum) {

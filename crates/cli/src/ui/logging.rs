@@ -19,7 +19,7 @@ pub(crate) struct LogArgs {
 #[cfg(feature = "server")]
 impl LogArgs {
     /// Options for child servers, which inherit the collector from this process's environment.
-    pub(crate) fn of_environment() -> Self {
+    pub(crate) fn from_env() -> Self {
         let log = std::env::var("COFFER_LOG").unwrap_or_else(|_| "info".to_owned());
         Self { log, otlp: None }
     }
@@ -27,21 +27,21 @@ impl LogArgs {
     /// The collector, if there is one.
     pub(crate) fn collector(&self) -> Option<&str> {
         // The OpenTelemetry specification treats an empty variable as unset.
-        let named = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty());
-        named.filter(|_| self.left_out().is_none())
+        let configured = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty());
+        configured.filter(|_| self.ignored_collector().is_none())
     }
 
     /// A collector from the environment that is unusable and therefore ignored. One given with `--otlp` is never
     /// ignored.
-    fn left_out(&self) -> Option<&str> {
-        let named = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty())?;
-        let is_of_environment = std::env::var(ENDPOINT).is_ok_and(|variable| variable == named);
-        (is_of_environment && !telemetry::is_collector(named)).then_some(named)
+    fn ignored_collector(&self) -> Option<&str> {
+        let configured = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty())?;
+        let is_from_env = std::env::var(ENDPOINT).is_ok_and(|variable| variable == configured);
+        (is_from_env && !telemetry::is_collector(configured)).then_some(configured)
     }
 
     /// Warns of an ignored collector. Call this after logging is initialised.
-    pub(crate) fn warn_of_left_out(&self) {
-        if let Some(endpoint) = self.left_out() {
+    pub(crate) fn warn_of_ignored_collector(&self) {
+        if let Some(endpoint) = self.ignored_collector() {
             tracing::warn!(endpoint, "ignoring {ENDPOINT}: expected http://host:port");
         }
     }

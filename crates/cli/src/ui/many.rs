@@ -15,7 +15,7 @@ pub(crate) async fn each<T>(
     let mut is_partial = false;
     for item in items {
         match work(item).await {
-            Err(error) if items.len() > 1 && !ends_all(&error) => {
+            Err(error) if items.len() > 1 && !aborts_batch(&error) => {
                 is_partial = true;
                 // A `Partial` error has already reported its items.
                 if !error.is::<Partial>() {
@@ -29,6 +29,6 @@ pub(crate) async fn each<T>(
 }
 
 /// Whether every remaining item would fail in the same way.
-fn ends_all(error: &anyhow::Error) -> bool {
+fn aborts_batch(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(ClientError::is_hopeless)
 }

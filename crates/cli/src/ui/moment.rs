@@ -36,22 +36,22 @@ impl At {
 /// Parses a past time or a revision. A time without a zone is local.
 pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
     let typed = text.trim();
-    let unreadable = || ClientError::Invalid {
+    let invalid = || ClientError::Invalid {
         what: format!(
             "invalid time '{typed}': use `yesterday`, `3h`, `2 days ago`, `14:00`, `2026-12-01 14:00` or a \
              revision such as `@12345`"
         ),
     };
     if let Some(revision) = typed.strip_prefix('@') {
-        return revision.parse().map(Moment::Revision).map_err(|_| unreadable());
+        return revision.parse().map(Moment::Revision).map_err(|_| invalid());
     }
-    let time = timestamp(&typed.to_lowercase(), now).ok_or_else(unreadable)?;
+    let time = timestamp(&typed.to_lowercase(), now).ok_or_else(invalid)?;
     if time > now.timestamp() {
         return Err(ClientError::Invalid {
             what: format!("'{typed}' is in the future; use a past time"),
         });
     }
-    let ms = u64::try_from(time.as_millisecond()).map_err(|_| unreadable())?;
+    let ms = u64::try_from(time.as_millisecond()).map_err(|_| invalid())?;
     // Times are typed and printed to the second, so include that whole second.
     let ms = if ms % 1000 == 0 { ms + 999 } else { ms };
     Ok(Moment::Time(LogTime::from_unix_ms(ms)))
@@ -71,7 +71,7 @@ pub(crate) fn since(text: &str, now: &Zoned) -> Result<u64, ClientError> {
 /// Parses a future time. A date means the end of that day, and a duration counts from now.
 pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
     let typed = text.trim().to_lowercase();
-    let unreadable = || ClientError::Invalid {
+    let invalid = || ClientError::Invalid {
         what: format!(
             "invalid time '{typed}': use `2026-12-31`, `2026-12-31 18:00`, `18:00`, `14 days` or `3h`"
         ),
@@ -86,17 +86,17 @@ pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
         (None, Some(span)) => now.checked_add(span.abs()).ok().map(|end| end.timestamp()),
         (None, None) => timestamp(&typed, now).and_then(|time| {
             // A time of day that has passed means tomorrow.
-            let is_over = typed.parse::<Time>().is_ok() && time <= now.timestamp();
-            if is_over { time.checked_add(24.hours()).ok() } else { Some(time) }
+            let has_passed = typed.parse::<Time>().is_ok() && time <= now.timestamp();
+            if has_passed { time.checked_add(24.hours()).ok() } else { Some(time) }
         }),
     };
-    let time = time.ok_or_else(unreadable)?;
+    let time = time.ok_or_else(invalid)?;
     if time <= now.timestamp() {
         return Err(ClientError::Invalid {
             what: format!("'{typed}' is in the past; use a future time"),
         });
     }
-    u64::try_from(time.as_millisecond()).map(LogTime::from_unix_ms).map_err(|_| unreadable())
+    u64::try_from(time.as_millisecond()).map(LogTime::from_unix_ms).map_err(|_| invalid())
 }
 
 /// Calendar spans come first, so that `1d` follows daylight saving time and `2 months` has a length.
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_to_come_are_read_as_people_type_them() {
+    fn parses_future_times() {
         let now: Zoned = "2026-12-23T15:30:00+01:00[Europe/Berlin]".parse().unwrap();
         for (typed, utc) in [
             ("2026-12-31", "2026-12-31T23:00:00Z"),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_read_as_people_type_them() {
+    fn parses_past_times_and_revisions() {
         let now: Zoned = "2026-12-23T15:30:00+01:00[Europe/Berlin]".parse().unwrap();
         let at = |utc: &str| utc.parse::<Timestamp>().unwrap().as_millisecond();
         for (typed, utc) in [

@@ -27,7 +27,7 @@ const ANSWER_BYTES_MAX: u64 = 64;
 
 /// Prints a notice about a file that is not an error.
 pub(crate) fn note_file(path: &str, note: Note) {
-    if !is_for_programs() {
+    if !is_json() {
         print_error(format!("{}: {note}", text::one_line(path)));
         return;
     }
@@ -48,16 +48,16 @@ pub(crate) fn chain(error: &anyhow::Error) -> String {
 }
 
 /// Whether `--json` was given.
-static FOR_PROGRAMS: AtomicBool = AtomicBool::new(false);
+static JSON_MODE: AtomicBool = AtomicBool::new(false);
 
 /// Switches errors and notices to JSON.
-pub(crate) fn for_programs() {
-    FOR_PROGRAMS.store(true, Ordering::Relaxed);
+pub(crate) fn enable_json() {
+    JSON_MODE.store(true, Ordering::Relaxed);
 }
 
 /// Whether errors and notices are printed as JSON.
-pub(crate) fn is_for_programs() -> bool {
-    FOR_PROGRAMS.load(Ordering::Relaxed)
+pub(crate) fn is_json() -> bool {
+    JSON_MODE.load(Ordering::Relaxed)
 }
 
 /// Verification failures that were shown to the user but not yet reported to the cluster.
@@ -74,7 +74,7 @@ pub(crate) fn take_suspicions() -> BTreeSet<Suspicion> {
 /// Prints a warning about verification.
 pub(crate) fn warn(warning: &coffer_client::Warning) {
     let message = format!("warning: {}", text::one_line(&warning.to_string()));
-    if is_for_programs() {
+    if is_json() {
         json_remark(&json!({ "note": warning.name(), "message": message }));
     } else {
         remark(&message);
@@ -91,7 +91,7 @@ pub(crate) fn warn_of_ransomware(warning: &RansomwareWarning) {
         "warning: {files} readable files were replaced with data that looks encrypted. This machine may have \
          ransomware. The previous versions are kept; to undo the changes, run this on a clean machine:"
     );
-    if is_for_programs() {
+    if is_json() {
         json_remark(
             &json!({ "note": "ransomware", "message": message, "files": files, "revision": revision, "undo": undo }),
         );
@@ -119,13 +119,13 @@ pub(crate) fn report(error: &anyhow::Error) {
     let text = chain(error);
     // File names in a client error may contain line breaks.
     let text = if error.is::<ClientError>() { text::one_line(&text) } else { text.into() };
-    report_as(exit::number_of(error), &text);
+    report_as(exit::code_of(error), &text);
 }
 
 /// Prints an error message with an explicit exit code.
 pub(crate) fn report_as(number: u8, message: &str) {
     exit::reported(number);
-    if is_for_programs() {
+    if is_json() {
         json_remark(&exit::json(number, message));
     } else {
         print_error(format!("coffer: {}", text::lines(message)));
@@ -136,7 +136,7 @@ pub(crate) fn report_as(number: u8, message: &str) {
 pub(crate) fn report_file(path: &str, error: &ClientError) {
     note_suspicion(error);
     exit::reported(exit::number(error));
-    if !is_for_programs() {
+    if !is_json() {
         print_error(format!(
             "coffer: {}: {}",
             text::one_line(path),
@@ -158,7 +158,7 @@ pub(crate) fn line(text: &str) {
 
 /// Prints a notice to standard error.
 pub(crate) fn remark(text: &str) {
-    if is_for_programs() {
+    if is_json() {
         json_remark(&json!({ "remark": text }));
     } else {
         print_error(text::lines(text));
@@ -171,7 +171,7 @@ pub(crate) fn json_remark(value: &Value) {
 }
 
 /// Asks a yes/no question on the terminal. Any reply other than `y` or `yes` means no.
-pub(crate) fn asked(question: &str) -> io::Result<bool> {
+pub(crate) fn confirm_prompt(question: &str) -> io::Result<bool> {
     write!(io::stderr(), "{} (yes/no) ", text::lines(question))?;
     io::stderr().flush()?;
     let mut answer = String::new();
@@ -233,7 +233,7 @@ pub(crate) fn print(text: impl Display) {
             // Lost output must not look like success.
             let failed = anyhow::Error::from(error).context("cannot write the output");
             report(&failed);
-            std::process::exit(i32::from(exit::number_of(&failed)));
+            std::process::exit(i32::from(exit::code_of(&failed)));
         }
         _ => {}
     }
@@ -412,29 +412,29 @@ pub(crate) fn log_time_text(unix_ms: u64) -> String {
 }
 
 /// Formats the traffic on each route as JSON.
-pub(crate) fn ways_json(ways: &Ways) -> Value {
+pub(crate) fn routes_json(routes: &Ways) -> Value {
     let traffic = |it: &Traffic| json!({ "calls": it.calls, "bytes": it.bytes });
     json!({
-        "direct": traffic(&ways.direct),
-        "gateway": traffic(&ways.gateway),
-        "fallen_back": ways.fallen_back,
-        "peers": traffic(&ways.peers),
+        "direct": traffic(&routes.direct),
+        "gateway": traffic(&routes.gateway),
+        "fallen_back": routes.fallen_back,
+        "peers": traffic(&routes.peers),
     })
 }
 
 /// Formats the traffic on each route as text.
-pub(crate) fn ways_text(ways: &Ways) -> String {
+pub(crate) fn routes_text(routes: &Ways) -> String {
     let traffic = |it: &Traffic| format!("{} in {} requests", size_text(it.bytes), it.calls);
     let mut text = format!(
         "chunks: {} direct to storage nodes, {} through the gateway",
-        traffic(&ways.direct),
-        traffic(&ways.gateway)
+        traffic(&routes.direct),
+        traffic(&routes.gateway)
     );
-    if ways.peers.calls > 0 {
-        text += &format!(", {} from peers", traffic(&ways.peers));
+    if routes.peers.calls > 0 {
+        text += &format!(", {} from peers", traffic(&routes.peers));
     }
-    if ways.fallen_back > 0 {
-        text += &format!("; {} of these fell back from the direct route", ways.fallen_back);
+    if routes.fallen_back > 0 {
+        text += &format!("; {} of these fell back from the direct route", routes.fallen_back);
     }
     text
 }
@@ -444,7 +444,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_read_as_people_expect() {
+    fn formats_mode_bits() {
         assert_eq!(mode_letters(0o754), "rwxr-xr--");
     }
 }

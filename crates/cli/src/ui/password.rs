@@ -17,7 +17,7 @@ const VARIABLE: &str = "COFFER_PASSWORD";
 /// The conventional exit code after SIGINT.
 const INTERRUPTED: i32 = 130;
 /// Shorter passwords get a warning.
-const SHORT: usize = 8;
+const RECOMMENDED_LENGTH_MIN: usize = 8;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Some Windows editors prepend this to a file; it is not part of the password.
 const BYTE_ORDER_MARK: char = '\u{feff}';
@@ -31,10 +31,10 @@ pub(crate) fn read_new(file: Option<&Path>) -> Result<Zeroizing<String>> {
 }
 
 /// Warns that a new password is short enough to guess.
-pub(crate) fn remark_if_short(password: &str) {
-    if password.chars().count() < SHORT {
+pub(crate) fn warn_if_short(password: &str) {
+    if password.chars().count() < RECOMMENDED_LENGTH_MIN {
         output::remark(&format!(
-            "warning: this password has fewer than {SHORT} characters and is easy to guess; change it with \
+            "warning: this password has fewer than {RECOMMENDED_LENGTH_MIN} characters and is easy to guess; change it with \
              `coffer passwd`"
         ));
     }
@@ -61,23 +61,23 @@ pub(crate) fn read(args: &PasswordArgs, twice: bool) -> Result<Zeroizing<String>
 
 /// Reads the password of an existing account. Older releases kept a file's byte order mark as part of the password, so
 /// that form is the fallback.
-pub(crate) async fn read_of(
+pub(crate) async fn read_existing(
     args: &PasswordArgs,
     engine: &Engine,
     name: &UserName,
 ) -> Result<Zeroizing<String>> {
     let Some(path) = &args.password_file else { return read(args, false) };
     let line = first_line(path)?;
-    let password = without_mark(path, &line);
-    let has_mark = line.starts_with(BYTE_ORDER_MARK);
-    Ok(if has_mark && !engine.is_password(name, &password).await? { line } else { password })
+    let password = strip_bom(path, &line);
+    let has_bom = line.starts_with(BYTE_ORDER_MARK);
+    Ok(if has_bom && !engine.is_password(name, &password).await? { line } else { password })
 }
 
 fn from_file(path: &Path) -> Result<Zeroizing<String>> {
-    Ok(without_mark(path, &first_line(path)?))
+    Ok(strip_bom(path, &first_line(path)?))
 }
 
-fn without_mark(path: &Path, line: &str) -> Zeroizing<String> {
+fn strip_bom(path: &Path, line: &str) -> Zeroizing<String> {
     let password = line.trim_start_matches(BYTE_ORDER_MARK);
     if password.trim() != password {
         let file = path.display();
@@ -98,7 +98,7 @@ fn first_line(path: &Path) -> Result<Zeroizing<String>> {
 }
 
 /// Restores terminal echo if Ctrl-C interrupts a password prompt.
-fn echo_again_after_interrupt() {
+fn restore_echo_on_interrupt() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
         let Ok(before) = tcgetattr(std::io::stdin()) else { return };
@@ -114,14 +114,14 @@ fn echo_again_after_interrupt() {
 
 fn prompt(text: &str, twice: bool) -> Result<Zeroizing<String>> {
     if !std::io::stdin().is_terminal() {
-        let asked = text.trim_end_matches([':', ' ']).to_lowercase();
+        let label = text.trim_end_matches([':', ' ']).to_lowercase();
         let what = format!(
-            "cannot prompt for the {asked} without a terminal; pass it in a file (see --help), or set ${VARIABLE} \
+            "cannot prompt for the {label} without a terminal; pass it in a file (see --help), or set ${VARIABLE} \
              for a password"
         );
         return Err(ClientError::Invalid { what }.into());
     }
-    echo_again_after_interrupt();
+    restore_echo_on_interrupt();
     let password = Zeroizing::new(rpassword::prompt_password(text)?);
     if twice {
         let again = Zeroizing::new(rpassword::prompt_password("Repeat the password: ")?);

@@ -18,7 +18,7 @@ pub(crate) fn path(text: &str) -> Result<RemotePath, ClientError> {
 }
 
 /// Adds a hint to use `-r` if the error is that the path is a directory.
-pub(crate) fn wants_recursive(error: ClientError) -> anyhow::Error {
+pub(crate) fn with_recursive_hint(error: ClientError) -> anyhow::Error {
     match error {
         ClientError::IsADirectory { .. } => {
             anyhow::Error::from(error).context("use `-r` for directories")
@@ -39,7 +39,7 @@ pub(crate) fn into_directory(target: &str, sources: usize) -> String {
 }
 
 /// Resolves the destination of `from`: inside `target` if that is a directory, otherwise `target` itself.
-pub(crate) async fn beside_or_into(
+pub(crate) async fn resolve_destination(
     session: &Session,
     from: &RemotePath,
     target: &str,
@@ -56,11 +56,11 @@ pub(crate) async fn beside_or_into(
             Err(ClientError::NotFound { .. }) => false,
             stat => stat?.kind == Kind::Directory,
         };
-    if is_directory { below(&remote, name.clone()) } else { Ok(remote) }
+    if is_directory { join_name(&remote, name.clone()) } else { Ok(remote) }
 }
 
 /// Joins a name to a remote directory.
-pub(crate) fn below(directory: &RemotePath, name: FileName) -> Result<RemotePath, ClientError> {
+pub(crate) fn join_name(directory: &RemotePath, name: FileName) -> Result<RemotePath, ClientError> {
     let path = directory.join(name);
     path.map_err(|why| ClientError::InvalidName { name: directory.to_string(), why })
 }

@@ -17,11 +17,11 @@ const MIB: f64 = 1024.0 * 1024.0;
 /// Counts and displays the progress of a transfer.
 pub(crate) struct Progress {
     verb: &'static str,
-    began: Instant,
+    started: Instant,
     files_done: AtomicU64,
     bytes_done: AtomicU64,
-    files_all: AtomicU64,
-    bytes_all: AtomicU64,
+    files_total: AtomicU64,
+    bytes_total: AtomicU64,
     view: View,
     /// If set, the bytes from peers and from servers are shown separately.
     session: Option<Session>,
@@ -47,11 +47,11 @@ impl Listener for Progress {
     }
 
     fn noted(&self, path: &str, note: Note) {
-        self.aside(|| output::note_file(path, note));
+        self.suspend(|| output::note_file(path, note));
     }
 
     fn failed(&self, path: &str, error: &ClientError) {
-        self.aside(|| output::report_file(path, error));
+        self.suspend(|| output::report_file(path, error));
     }
 }
 
@@ -73,11 +73,11 @@ impl Progress {
         };
         Self {
             verb,
-            began: Instant::now(),
+            started: Instant::now(),
             files_done: AtomicU64::new(0),
             bytes_done: AtomicU64::new(0),
-            files_all: AtomicU64::new(0),
-            bytes_all: AtomicU64::new(0),
+            files_total: AtomicU64::new(0),
+            bytes_total: AtomicU64::new(0),
             view,
             session: None,
         }
@@ -89,17 +89,17 @@ impl Progress {
     }
 
     fn sources(&self) -> String {
-        let ways = self.session.as_ref().map(Session::ways).filter(|ways| ways.peers.bytes > 0);
-        let Some(ways) = ways else { return String::new() };
+        let routes = self.session.as_ref().map(Session::ways).filter(|routes| routes.peers.bytes > 0);
+        let Some(routes) = routes else { return String::new() };
         let [peers, servers] =
-            [ways.peers.bytes, ways.direct.bytes + ways.gateway.bytes].map(output::size_text);
+            [routes.peers.bytes, routes.direct.bytes + routes.gateway.bytes].map(output::size_text);
         format!(" ({peers} from peers, {servers} from servers)")
     }
 
     /// Increases the totals as more work is discovered.
     pub(crate) fn add_total(&self, files: u64, bytes: u64) {
-        self.files_all.fetch_add(files, Ordering::Relaxed);
-        let all = self.bytes_all.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.files_total.fetch_add(files, Ordering::Relaxed);
+        let all = self.bytes_total.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if let View::Bar(bar) = &self.view {
             bar.set_length(all);
         }
@@ -112,7 +112,7 @@ impl Progress {
         match &self.view {
             View::Bar(bar) => {
                 bar.set_position(bytes_done);
-                let all = self.files_all.load(Ordering::Relaxed);
+                let all = self.files_total.load(Ordering::Relaxed);
                 bar.set_message(format!(
                     "{} {files_done}/{all} files{}",
                     self.verb,
@@ -131,9 +131,9 @@ impl Progress {
     }
 
     fn line(&self, files: u64, bytes: u64) {
-        let seconds = self.began.elapsed().as_secs_f64().max(0.001);
-        let all_files = self.files_all.load(Ordering::Relaxed);
-        let all_bytes = self.bytes_all.load(Ordering::Relaxed);
+        let seconds = self.started.elapsed().as_secs_f64().max(0.001);
+        let all_files = self.files_total.load(Ordering::Relaxed);
+        let all_bytes = self.bytes_total.load(Ordering::Relaxed);
         let rate = as_f64(bytes) / seconds;
         if all_bytes < bytes {
             // The total size of standard input is unknown.
@@ -155,7 +155,7 @@ impl Progress {
     }
 
     /// Hides the bar while `print` runs.
-    pub(crate) fn aside(&self, print: impl FnOnce()) {
+    pub(crate) fn suspend(&self, print: impl FnOnce()) {
         match &self.view {
             View::Bar(bar) => bar.suspend(print),
             View::Lines(_) | View::Nothing => print(),

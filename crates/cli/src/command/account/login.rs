@@ -32,19 +32,19 @@ impl Login {
         if self.require_signed {
             engine.require_signed_answers();
         }
-        let password = password::read_of(&self.password, &engine, &name).await?;
+        let password = password::read_existing(&self.password, &engine, &name).await?;
         let state = engine.login(&name, &password).await?;
         console.file()?.save(&state)?;
         let until = output::log_time_text(state.expires().unix_ms());
-        console.told(
+        console.report_status(
             &json!({ "user": name.as_str(), "expires_ms": state.expires().unix_ms() }),
             &format!("logged in as {name} until {until}"),
         );
         if let Ok(session) = console.session() {
             tokio::join!(
-                alerts::mention(&session),
-                purge::mention(&session),
-                lost::mention(&session, state.expires().unix_ms())
+                alerts::notify_at_login(&session),
+                purge::notify_at_login(&session),
+                lost::notify_at_login(&session, state.expires().unix_ms())
             );
         }
         Ok(())

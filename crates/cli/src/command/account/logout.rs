@@ -14,6 +14,6 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
     file.wipe()?;
     closed
         .context("local keys were removed, but the session could not be revoked on the cluster")?;
-    console.told(&json!({ "logged_out": true }), "logged out");
+    console.report_status(&json!({ "logged_out": true }), "logged out");
     Ok(())
 }

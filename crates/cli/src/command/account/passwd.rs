@@ -47,7 +47,7 @@ impl Passwd {
             let engine = Engine::of_session(&state, StateDir::standard()?)?;
             (state.name().clone(), engine, Some(state))
         };
-        let old = password::read_of(&self.password, &engine, &name).await?;
+        let old = password::read_existing(&self.password, &engine, &name).await?;
         if self.new_code {
             let changed = engine.change_recovery_code(&name, &old).await?;
             show_code(
@@ -68,7 +68,7 @@ impl Passwd {
         } else {
             engine.change_password(&name, &old, &new, open_sessions(self.keep_sessions)).await?;
             let done = format!("password changed for {name}");
-            console.told(&json!({ "user": name.as_str() }), &done);
+            console.report_status(&json!({ "user": name.as_str() }), &done);
         }
         // If this user is logged in on this machine, keep them logged in.
         let is_own = session.is_some_and(|state| {

@@ -12,7 +12,7 @@ use crate::ui::output::{bytes_text, until_purged_text};
 use crate::ui::path::user;
 
 /// Time limit for measuring the size of history. `du --versions` has none.
-const MEASURE_FOR: Duration = Duration::from_secs(2);
+const MEASURE_TIME_LIMIT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
     let group = group.map(user).transpose()?;
@@ -22,7 +22,7 @@ pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
             let usage = session.usage_of(name).await?;
             let retention_ms = session.status().await?.retention_ms;
             let history =
-                match session.history_size(&RemotePath::of_home(name.clone()), MEASURE_FOR).await {
+                match session.history_size(&RemotePath::of_home(name.clone()), MEASURE_TIME_LIMIT).await {
                     // Only admins see it for a group, and only on a cluster that supports it.
                     Err(ClientError::Denied { .. } | ClientError::OtherRelease) => None,
                     history => Some(history?),

@@ -31,7 +31,7 @@ impl Register {
         let engine = self.cluster.engine(console, &name).await?;
         let password = password::read(&self.password, true)?;
         let registered = engine.register(&name, &password, &options).await?;
-        password::remark_if_short(&password);
+        password::warn_if_short(&password);
         show_code(console, &name, "created", &registered);
         let state = engine.login(&name, &password).await?;
         console.file()?.save(&state)?;

@@ -9,7 +9,7 @@ use crate::context::Console;
 use crate::ui::output;
 
 /// Digits of a session ID that are displayed.
-const SHOWN: usize = 8;
+const ID_DIGITS: usize = 8;
 
 /// `coffer session`
 #[derive(Debug, Subcommand)]
@@ -40,17 +40,17 @@ impl SessionCommand {
             Self::List if console.global.json => output::json(&open.iter().map(value).collect()),
             Self::List => open.iter().for_each(|one| output::line(&line(one))),
             Self::End { ids, others } => {
-                let ended = match others {
+                let revoked = match others {
                     true => open.iter().filter(|one| !one.is_this).collect(),
                     false => {
-                        ids.iter().map(|id| named(&open, id)).collect::<Result<Vec<_>, _>>()?
+                        ids.iter().map(|id| find_by_prefix(&open, id)).collect::<Result<Vec<_>, _>>()?
                     }
                 };
-                for one in &ended {
+                for one in &revoked {
                     session.end_session(one).await?;
                 }
-                let ids: Vec<String> = ended.iter().map(|one| id_of(one)).collect();
-                console.told(&json!({ "ended": ids }), &format!("sessions revoked: {}", ids.len()));
+                let ids: Vec<String> = revoked.iter().map(|one| id_of(one)).collect();
+                console.report_status(&json!({ "ended": ids }), &format!("sessions revoked: {}", ids.len()));
             }
         }
         Ok(())
@@ -58,7 +58,7 @@ impl SessionCommand {
 }
 
 /// Finds the session whose ID starts with `id`.
-fn named<'a>(open: &'a [SessionInfo], id: &str) -> Result<&'a SessionInfo, ClientError> {
+fn find_by_prefix<'a>(open: &'a [SessionInfo], id: &str) -> Result<&'a SessionInfo, ClientError> {
     let mut found = open.iter().filter(|one| !id.is_empty() && id_of(one).starts_with(id));
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one),
@@ -90,7 +90,7 @@ fn line(session: &SessionInfo) -> String {
     let (began, until) = (session.began_ms, session.expires_ms);
     let mut text = format!(
         "{}  since {}, until {}",
-        &id[..SHOWN.min(id.len())],
+        &id[..ID_DIGITS.min(id.len())],
         output::log_time_text(began),
         output::log_time_text(until)
     );

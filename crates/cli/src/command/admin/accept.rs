@@ -65,13 +65,13 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
         "the restored layout was signed by an administrator who has since been removed. Add that key with `coffer admin add`, \
          accept, run `coffer layout apply --re-sign --wait`, and remove the key again"
     );
-    operator.told(&format!(
+    operator.report_status(&format!(
         "all earlier histories agree with the restored state up to revision {} of {}",
         recovery.common,
         log_time_text(recovery.time_ms())
     ));
     if restored.latest_revision_seen > recovery.common {
-        operator.told(&format!(
+        operator.report_status(&format!(
             "storage nodes have seen revision {}; the changes in between are lost",
             restored.latest_revision_seen
         ));
@@ -83,9 +83,9 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
             std::io::stdin().is_terminal(),
             "nothing was signed; compare the nodes above with your own, and pass --yes"
         );
-        ensure!(output::asked("Change the storage nodes as listed?")?, "nothing was signed");
+        ensure!(output::confirm_prompt("Change the storage nodes as listed?")?, "nothing was signed");
     }
-    operator.told(&format!(
+    operator.report_status(&format!(
         "purging will be suspended; the retention period is {} now",
         time_text(status.retention_ms)
     ));
@@ -119,14 +119,14 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
             &json!({ "timeline": timeline, "revision": recovery.common, "time_ms": recovery.time_ms(), "retention_ms": status.retention_ms }),
         );
     }
-    operator.told("the recovery is accepted, and users must log in again. Next:");
+    operator.report_status("the recovery is accepted, and users must log in again. Next:");
     if args.replace_nodes {
         operator
-            .told("  coffer backup restore-chunks    copies the chunks to the new storage nodes");
+            .report_status("  coffer backup restore-chunks    copies the chunks to the new storage nodes");
     }
-    operator.told("  coffer member add               twice, for a group of three");
-    operator.told("  coffer cluster set retention    resumes purging, once no data is missed");
-    operator.told("each with the administrator key, as here");
+    operator.report_status("  coffer member add               twice, for a group of three");
+    operator.report_status("  coffer cluster set retention    resumes purging, once no data is missed");
+    operator.report_status("each with the administrator key, as here");
     Ok(())
 }
 
@@ -136,12 +136,12 @@ impl Operator<'_> {
         &self,
         is_done: impl Fn(&GetStatusResponse) -> bool,
     ) -> Result<GetStatusResponse> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             match self.cluster.status().await {
                 Ok(status) if is_done(&status) => return Ok(status),
                 Err(error) if !error.is_temporary() => return Err(error.into()),
-                last if began.elapsed() > WAIT_MAX => return Ok(last?),
+                last if started.elapsed() > WAIT_MAX => return Ok(last?),
                 _ => tokio::time::sleep(POLL_EVERY).await,
             }
         }
@@ -159,12 +159,12 @@ impl Operator<'_> {
             );
         }
         self.cluster.exchange_descriptors(first.descriptor_number).await?;
-        self.told("waiting for the storage nodes to report");
+        self.report_status("waiting for the storage nodes to report");
         let is_ready = |status: &GetStatusResponse| {
-            let lacking =
+            let unreachable_count =
                 status.nodes.iter().filter(|node| with_new_nodes && !node.reachable).count();
             status.restored_member.as_ref().is_none_or(|it| it.is_ready)
-                && status.waiting_nodes.len() >= lacking
+                && status.waiting_nodes.len() >= unreachable_count
         };
         let mut status = self.wait_until(is_ready).await?;
         self.cluster.exchange_descriptors(status.descriptor_number).await?;
@@ -189,7 +189,7 @@ impl Operator<'_> {
             });
             // With a cluster directory, accept only the nodes that it lists.
             if record.is_some() && machine.is_none() {
-                self.told(&format!(
+                self.report_status(&format!(
                     "ignoring {}, which is not from `coffer cluster add-machine`",
                     waiting.address
                 ));
@@ -202,7 +202,7 @@ impl Operator<'_> {
                 zone,
                 weight: 1,
             };
-            self.told(&format!(
+            self.report_status(&format!(
                 "adding storage node {} at {} with the public key {}",
                 node.id, waiting.address, node.key
             ));
@@ -213,7 +213,7 @@ impl Operator<'_> {
             "fewer than {REPLICAS_DURABLE} storage nodes are running; see `coffer node list`"
         );
         lost.iter().for_each(|node| {
-            self.told(&format!("removing storage node {}, which has not reported", node.id))
+            self.report_status(&format!("removing storage node {}, which has not reported", node.id))
         });
         Ok(nodes)
     }

@@ -17,16 +17,16 @@ use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::read_certificates;
 use serde_json::json;
 
-use crate::command::admin::words::{self, InForce};
+use crate::command::admin::review::{self, CurrentSettings};
 use crate::command::admin::{
     AdminArgs, DirArgs, KeyArgs, Operator, canonical, connect, public_key_of, read_proposal,
-    report_affected, settle, show, waits, write_new,
+    report_affected, sync_dev_cluster, show, waits, write_new,
 };
 use crate::ui::args::Global;
 use crate::ui::output;
 
 /// File mode of a proposal, which contains no secrets.
-const PROPOSAL_FILE: u32 = 0o644;
+const PROPOSAL_MODE: u32 = 0o644;
 
 /// `coffer admin`
 #[derive(Debug, Subcommand)]
@@ -159,7 +159,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
                     next.quorum = quorum.unwrap_or(next.quorum);
                 })
                 .await?;
-            operator.told(&administrators_text(operator.cluster.descriptor()));
+            operator.report_status(&administrators_text(operator.cluster.descriptor()));
             Ok(())
         }
         AdminCommand::Remove { key, quorum, admin } => {
@@ -179,7 +179,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
                     next.quorum = quorum.unwrap_or(next.quorum);
                 })
                 .await?;
-            operator.told(&administrators_text(operator.cluster.descriptor()));
+            operator.report_status(&administrators_text(operator.cluster.descriptor()));
             Ok(())
         }
         AdminCommand::Quorum { number, admin } => {
@@ -187,7 +187,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             if operator.cluster.descriptor().quorum != number {
                 operator.change(|next| next.quorum = number).await?;
             }
-            operator.told(&administrators_text(operator.cluster.descriptor()));
+            operator.report_status(&administrators_text(operator.cluster.descriptor()));
             Ok(())
         }
         AdminCommand::Ca(CaCommand::Create(CreateCaArgs { folder }))
@@ -211,15 +211,15 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             if operator.cluster.descriptor().authority != authority {
                 operator.change(|next| next.authority = authority).await?;
             }
-            operator.told("clients will also trust this CA after their next connection");
+            operator.report_status("clients will also trust this CA after their next connection");
             Ok(())
         }
         AdminCommand::Show { file, dir } => {
             let proposal = read_proposal(&file)?;
             let cluster = connect(&global, canonical(dir.dir)?.as_deref()).await?;
             let review = cluster.review(&proposal).await?;
-            let in_force = InForce::ask(&cluster).await?;
-            say(&global, &in_force, &review, &file);
+            let in_force = CurrentSettings::ask(&cluster).await?;
+            print_review(&global, &in_force, &review, &file);
             Ok(())
         }
         AdminCommand::Sign { file, yes, key, sign_to } => {
@@ -230,28 +230,28 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
                 let key = operator.key.public_key();
                 return Err(ClientError::from(ProposalError::SignedAlready { key }).into());
             }
-            let in_force = InForce::ask(&operator.cluster).await?;
+            let in_force = CurrentSettings::ask(&operator.cluster).await?;
             if !yes {
-                say(&global, &in_force, &review, &file);
+                print_review(&global, &in_force, &review, &file);
                 if !std::io::stdin().is_terminal() {
                     bail!("proposal not signed; pass --yes, or run the command in a terminal");
                 }
-                if !output::asked("Sign this proposal?")? {
+                if !output::confirm_prompt("Sign this proposal?")? {
                     bail!("proposal not signed");
                 }
             }
             let review = operator.cluster.sign(&mut proposal, &operator.key).await?;
             if yes {
-                say(&global, &in_force, &review, &file);
+                print_review(&global, &in_force, &review, &file);
             }
             write_signed(&proposal, &file, sign_to.as_deref())?;
             let file = sign_to.unwrap_or(file);
             let Some(lacking) = std::num::NonZero::new(review.lacking()) else {
                 operator
-                    .told(&format!("quorum reached; run `coffer admin submit {}`", file.display()));
+                    .report_status(&format!("quorum reached; run `coffer admin submit {}`", file.display()));
                 return Ok(());
             };
-            operator.told(&format!("signatures still needed: {lacking}"));
+            operator.report_status(&format!("signatures still needed: {lacking}"));
             Err(waits(&review, file).into())
         }
         AdminCommand::Submit { file, dir } => submit(&global, &file, dir).await,
@@ -297,14 +297,14 @@ fn find(descriptor: &Descriptor, text: &str) -> Result<PublicKey> {
     }
 }
 
-fn say(global: &Global, in_force: &InForce, review: &Review, file: &Path) {
+fn print_review(global: &Global, in_force: &CurrentSettings, review: &Review, file: &Path) {
     let changes = in_force.changes(review);
     if global.json {
-        let mut value = words::signatures_json(review, file);
+        let mut value = review::signatures_json(review, file);
         value["changes"] = changes.into();
         output::json(&value);
     } else {
-        output::line(&words::proposal_text(review, &changes));
+        output::line(&review::proposal_text(review, &changes));
     }
 }
 
@@ -312,7 +312,7 @@ fn say(global: &Global, in_force: &InForce, review: &Review, file: &Path) {
 fn write_signed(proposal: &Proposal, file: &Path, sign_to: Option<&Path>) -> Result<()> {
     match sign_to {
         Some(other) => write_new(other, &proposal.to_bytes()),
-        None => Ok(write_atomically(file, &proposal.to_bytes(), PROPOSAL_FILE)?),
+        None => Ok(write_atomically(file, &proposal.to_bytes(), PROPOSAL_MODE)?),
     }
 }
 
@@ -321,17 +321,17 @@ async fn submit(global: &Global, file: &Path, dir: DirArgs) -> Result<()> {
     let dir = canonical(dir.dir)?;
     let mut cluster = connect(global, dir.as_deref()).await?;
     let review = cluster.review(&proposal).await?;
-    let moves = match &review.proposed {
+    let changes_nodes = match &review.proposed {
         Proposed::Descriptor(next) => next.nodes != cluster.descriptor().nodes,
         Proposed::Order { .. } => false,
     };
     report_affected(&cluster.submit(&proposal).await?);
-    settle(dir.as_deref(), &cluster)?;
+    sync_dev_cluster(dir.as_deref(), &cluster)?;
     if global.json {
-        output::json(&words::signatures_json(&review, file));
+        output::json(&review::signatures_json(&review, file));
     } else {
         output::remark("proposal applied");
-        if moves {
+        if changes_nodes {
             output::remark("run `coffer layout apply` to rebalance the data");
         }
     }

@@ -14,11 +14,11 @@ use crate::command::admin::{AdminArgs, Operator, milliseconds, show};
 use crate::provision::bootstrap;
 use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
-use crate::ui::exit::Waits;
+use crate::ui::exit::ProposalPending;
 
 /// Servers are probed every few seconds, so a shorter delay would be meaningless.
-const SILENT_MS_MIN: u64 = 5_000;
-const SILENT_MS_MAX: u64 = 30 * 86_400_000;
+const REPLACE_AFTER_MS_MIN: u64 = 5_000;
+const REPLACE_AFTER_MS_MAX: u64 = 30 * 86_400_000;
 
 /// `coffer join`
 #[derive(Debug, Subcommand)]
@@ -55,14 +55,14 @@ pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
             if let Some(dir) = &operator.dir {
                 remove(&bootstrap::token_file(dir))?;
             }
-            operator.told("automatic replacement is disabled");
+            operator.report_status("automatic replacement is disabled");
             Ok(())
         }
         None => {
             let endpoint = endpoint(&global, admin.key.dir.as_deref())?;
             let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
             let policy = cluster.descriptor().replacement.as_ref();
-            let text = policy.map_or("automatic replacement is disabled".to_owned(), told);
+            let text = policy.map_or("automatic replacement is disabled".to_owned(), report_status);
             let value = policy.map(|policy| {
                 json!({
                     "silent_ms": policy.silent_ms_min,
@@ -82,32 +82,32 @@ async fn set(
     token_out: Option<PathBuf>,
 ) -> Result<()> {
     let silent_ms_min = milliseconds(silent)?;
-    if !(SILENT_MS_MIN..=SILENT_MS_MAX).contains(&silent_ms_min) {
+    if !(REPLACE_AFTER_MS_MIN..=REPLACE_AFTER_MS_MAX).contains(&silent_ms_min) {
         bail!("--after must be between 5s and 30d");
     }
     let mut operator = Operator::new(global, admin).await?;
     let former = operator.cluster.descriptor().replacement.clone();
     // The servers of a `coffer dev` cluster read the token from this file.
-    let of_dev = operator.dir.as_deref().map(bootstrap::token_file);
-    let file = token_out.or_else(|| of_dev.filter(|_| former.is_none()));
-    let (join_token, made) = match (file, former) {
+    let dev_token_file = operator.dir.as_deref().map(bootstrap::token_file);
+    let file = token_out.or_else(|| dev_token_file.filter(|_| former.is_none()));
+    let (join_token, created) = match (file, former) {
         (Some(file), _) => (write_token(&file)?, Some(file)),
         (None, Some(former)) => (former.join_token, None),
         (None, None) => bail!("no join token exists yet; create one with --token-out FILE"),
     };
     let policy = ReplacementPolicy { silent_ms_min, join_token };
-    let text = told(&policy);
+    let text = report_status(&policy);
     let changed = operator.change(|next| next.replacement = Some(policy)).await;
-    if let (Err(error), Some(made)) = (&changed, &made)
-        && !error.is::<Waits>()
+    if let (Err(error), Some(created)) = (&changed, &created)
+        && !error.is::<ProposalPending>()
     {
         // Remove the token, since neither a policy nor a proposal refers to it.
-        remove(made)?;
+        remove(created)?;
     }
     changed?;
-    operator.told(&text);
-    if let Some(made) = made {
-        operator.told(&format!("join token written to {}; keep it secret", made.display()));
+    operator.report_status(&text);
+    if let Some(created) = created {
+        operator.report_status(&format!("join token written to {}; keep it secret", created.display()));
     }
     Ok(())
 }
@@ -133,7 +133,7 @@ fn remove(file: &Path) -> Result<()> {
     }
 }
 
-fn told(policy: &ReplacementPolicy) -> String {
+fn report_status(policy: &ReplacementPolicy) -> String {
     format!(
         "a server that is unreachable for {} s is replaced by one with an empty volume and the join token (hash {})",
         policy.silent_ms_min / 1000,

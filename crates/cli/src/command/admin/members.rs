@@ -108,7 +108,7 @@ async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -
         "the member addresses of a `coffer dev` cluster cannot be changed"
     );
     let id = operator.member(member)?;
-    let told = format!("member {id} now has address {address}");
+    let message = format!("member {id} now has address {address}");
     operator
         .change(|next| {
             if let Some(member) = next.members.iter_mut().find(|member| member.id == id) {
@@ -116,7 +116,7 @@ async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -
             }
         })
         .await?;
-    operator.told(&told);
+    operator.report_status(&message);
     Ok(())
 }
 
@@ -135,7 +135,7 @@ fn trust_state(console: &Console, dir: std::path::PathBuf) -> Result<()> {
     } else {
         "the member was not unchecked"
     };
-    console.told(&serde_json::json!({ "was_unchecked": was_unchecked }), text);
+    console.report_status(&serde_json::json!({ "was_unchecked": was_unchecked }), text);
     Ok(())
 }
 
@@ -163,7 +163,7 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
             let waiting =
                 find_waiting(operator.cluster.status().await?.waiting_members, &name, "member")?;
             let key = public_key_of(&waiting.public_key)?;
-            operator.told(&format!("adding {} with the public key {key}", waiting.address));
+            operator.report_status(&format!("adding {} with the public key {key}", waiting.address));
             Some(Member { id: waiting.id.parse()?, key, address: waiting.address })
         }
         Some(NewMember { machine: Some(machine), .. }) => {
@@ -177,7 +177,7 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
             Some(Member { id, key: public_key_of(&key)?, address })
         }
         Some(_) => {
-            let made = operator.make(Role::Metadata)?;
+            let made = operator.create_server(Role::Metadata)?;
             let address = made.process.address.to_string();
             Some(Member { id: made.process.id.parse()?, key: made.key, address })
         }
@@ -200,10 +200,10 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         })
         .await?;
     if let Some(lost) = lost {
-        operator.told(&format!("member {lost} removed"));
+        operator.report_status(&format!("member {lost} removed"));
     }
     if let Some(id) = id {
-        operator.told(&format!(
+        operator.report_status(&format!(
             "member {id} added; it votes once it has caught up (see `coffer status`)"
         ));
     }

@@ -19,10 +19,10 @@ use crate::provision::bootstrap::Role;
 use crate::ui::args::Global;
 
 /// Timeout for a new node's first heartbeat.
-const REPORT_WITHIN: Duration = Duration::from_secs(60);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Waiting for a rebalance fails after this long without progress.
 const STUCK_AFTER: Duration = Duration::from_secs(600);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a command stays.
 #[derive(Debug, Args)]
@@ -149,12 +149,12 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                         "node",
                     )?;
                     let (id, key) = (node.id.parse()?, public_key_of(&node.public_key)?);
-                    operator.told(&format!("adding {} with the public key {key}", node.address));
+                    operator.report_status(&format!("adding {} with the public key {key}", node.address));
                     (id, key, node.zone)
                 }
                 (None, Some(id), Some(key)) => (id, public_key_of(&key)?, String::new()),
                 _ => {
-                    let made = operator.make(Role::Storage)?;
+                    let made = operator.create_server(Role::Storage)?;
                     (made.process.id.parse()?, made.key, String::new())
                 }
             };
@@ -178,7 +178,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                 };
                 operator.change(put).await?;
             }
-            operator.told(&format!("storage node {id} added"));
+            operator.report_status(&format!("storage node {id} added"));
             if no_layout {
                 return Ok(());
             }
@@ -196,7 +196,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                     }
                 })
                 .await?;
-            operator.told("storage node updated; run `coffer layout apply` to rebalance the data");
+            operator.report_status("storage node updated; run `coffer layout apply` to rebalance the data");
             Ok(())
         }
         NodeCommand::Drain { node, admin, wait } => {
@@ -231,7 +231,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                 );
             }
             operator.change(|next| next.nodes.retain(|node| node.id != id)).await?;
-            operator.told(&format!("storage node {id} removed"));
+            operator.report_status(&format!("storage node {id} removed"));
             Ok(())
         }
     }
@@ -313,15 +313,15 @@ pub(crate) async fn layout(global: Global, command: LayoutCommand) -> Result<()>
 }
 
 impl Operator<'_> {
-    pub(super) async fn apply_layout(&self, wait: &WaitArgs, anew: bool) -> Result<()> {
+    pub(super) async fn apply_layout(&self, wait: &WaitArgs, re_sign: bool) -> Result<()> {
         let layouts = self.cluster.layouts().await?;
         let next = layout::next(&layouts.current, &self.cluster.descriptor().nodes)?;
         let movement = layout::movement(&layouts.current, &next);
-        if same_places(&layouts.current, &next) && !anew {
-            self.told("the layout is up to date");
+        if same_assignment(&layouts.current, &next) && !re_sign {
+            self.report_status("the layout is up to date");
         } else {
             self.cluster.change_layout(&self.key, &next).await?;
-            self.told(&format!(
+            self.report_status(&format!(
                 "layout {} applied: {} of {} partitions get a new replica",
                 next.version(),
                 movement.partitions,
@@ -333,7 +333,7 @@ impl Operator<'_> {
 
     /// Waits until every node has verified its data, at which point no previous layout remains.
     async fn wait_for_copies(&self) -> Result<()> {
-        let (mut said, mut moved) = (String::new(), Instant::now());
+        let (mut last_message, mut last_progress) = (String::new(), Instant::now());
         loop {
             let status = self.cluster.status().await?;
             let in_layout = || status.nodes.iter().filter(|node| node.in_layout);
@@ -344,44 +344,44 @@ impl Operator<'_> {
             // Do not wait for zero missing chunks: a node verifies up to a feed position, and concurrent writes are
             // always in flight to some node.
             if status.former_layouts == 0 {
-                self.told("rebalancing complete");
+                self.report_status("rebalancing complete");
                 return Ok(());
             }
-            if now != said {
-                self.told(&now);
-                (said, moved) = (now, Instant::now());
+            if now != last_message {
+                self.report_status(&now);
+                (last_message, last_progress) = (now, Instant::now());
             }
-            if moved.elapsed() > STUCK_AFTER {
+            if last_progress.elapsed() > STUCK_AFTER {
                 bail!(
-                    "no progress for {} minutes: {said}; run `coffer doctor` to find the cause",
+                    "no progress for {} minutes: {last_message}; run `coffer doctor` to find the cause",
                     STUCK_AFTER.as_secs() / 60
                 );
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     pub(super) async fn wait_for_report(&self, node: NodeId) -> Result<()> {
-        let (id, began) = (node.to_string(), Instant::now());
+        let (id, started) = (node.to_string(), Instant::now());
         loop {
             let status = self.cluster.status().await?;
             if status.nodes.iter().any(|node| node.id == id && node.reachable) {
                 return Ok(());
             }
-            if began.elapsed() > REPORT_WITHIN {
+            if started.elapsed() > REPORT_TIMEOUT {
                 bail!(
                     "storage node {id} was added but has not reported for {} s; start it, then run `coffer layout \
                      apply`",
-                    REPORT_WITHIN.as_secs()
+                    REPORT_TIMEOUT.as_secs()
                 );
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Whether two layouts assign each partition to the same nodes, in any order.
-fn same_places(left: &Layout, right: &Layout) -> bool {
+fn same_assignment(left: &Layout, right: &Layout) -> bool {
     left.partitions().all(|partition| {
         let holders = |layout: &Layout| {
             let mut holders: Vec<NodeId> = layout.holders(partition).collect();

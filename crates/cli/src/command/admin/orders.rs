@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::command::admin::{AdminArgs, Operator, show};
 use crate::ui::args::Global;
-use crate::ui::exit::Waits;
+use crate::ui::exit::ProposalPending;
 use crate::ui::sizes;
 
 /// `coffer order`, the previous spelling of `cluster set`, `quota set` and `user`.
@@ -116,14 +116,14 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             let ms = milliseconds(&time)?;
             let mut operator = Operator::new(&global, admin).await?;
             operator.order(Decision::Retention { ms }, None).await?;
-            operator.told(&format!("retention set: deleted files are purged after {time}, as are versions that a rule does not keep"));
+            operator.report_status(&format!("retention set: deleted files are purged after {time}, as are versions that a rule does not keep"));
             Ok(())
         }
         OrderCommand::PurgeHold(HoldArgs { time, admin }) => {
             let ms = milliseconds(&time)?;
             let mut operator = Operator::new(&global, admin).await?;
             operator.order(Decision::PurgeHold { ms }, None).await?;
-            operator.told(&format!(
+            operator.report_status(&format!(
                 "purge hold set: purges and changed retention rules take effect after {time}"
             ));
             Ok(())
@@ -132,7 +132,7 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             let text = rule.as_ref().map_or_else(|| "not set".to_owned(), ToString::to_string);
             let mut operator = Operator::new(&global, admin).await?;
             operator.order(Decision::DefaultRule { rule }, None).await?;
-            operator.told(&format!("default retention rule: {text}"));
+            operator.report_status(&format!("default retention rule: {text}"));
             Ok(())
         }
         OrderCommand::Quota { user, bytes, admin } => {
@@ -144,8 +144,8 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
                 None => None,
             };
             operator.order(Decision::Quota { home, bytes: limit }, name.as_ref()).await?;
-            let whose = user.as_deref().unwrap_or("users without an individual quota");
-            operator.told(&format!("quota for {whose}: {bytes}"));
+            let subject = user.as_deref().unwrap_or("users without an individual quota");
+            operator.report_status(&format!("quota for {subject}: {bytes}"));
             Ok(())
         }
         OrderCommand::Registration(RegistrationArgs { who, admin }) => {
@@ -155,7 +155,7 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
                 operator.change(|next| next.open_registration = open).await?;
             }
             let text = if open { "anyone can register" } else { "registration requires an invite" };
-            operator.told(text);
+            operator.report_status(text);
             Ok(())
         }
         OrderCommand::Suspend(UserArgs { user, admin }) => {
@@ -167,16 +167,16 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
         OrderCommand::Invite(InviteArgs { expires, admin }) => {
             let ms = milliseconds(&expires)?;
             let mut operator = Operator::new(&global, admin).await?;
-            let (secret, carried) = invite(&mut operator, ms).await?;
+            let (secret, submitted) = invite(&mut operator, ms).await?;
             // Print the invite even if more signatures are needed: only this machine knows it.
-            let is_made = match &carried {
+            let is_created = match &submitted {
                 Ok(()) => true,
-                Err(error) => error.downcast_ref::<Waits>().is_some(),
+                Err(error) => error.downcast_ref::<ProposalPending>().is_some(),
             };
-            if is_made {
+            if is_created {
                 show(&global, &json!({ "invite": secret }), &secret);
             }
-            carried
+            submitted
         }
     }
 }
@@ -186,7 +186,7 @@ async fn suspend(global: &Global, user: &str, suspended: bool, admin: AdminArgs)
     let mut operator = Operator::new(global, admin).await?;
     let principal = operator.cluster.principal_of(&name).await?;
     operator.order(Decision::Suspend { principal, suspended }, Some(&name)).await?;
-    operator.told(&if suspended {
+    operator.report_status(&if suspended {
         format!("{name} is suspended: all sessions are revoked and logins are blocked")
     } else {
         format!("{name} can log in again")
@@ -200,8 +200,8 @@ pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(Stri
     getrandom::fill(&mut secret).context("cannot get random bytes from the operating system")?;
     let invite: Hash = payload_hash(&secret);
     let now = LogTime::from_unix_ms(operator.cluster.status().await?.log_time_ms);
-    let ordered = operator.order(Decision::Invite { invite, expires: now.plus_ms(ms) }, None).await;
-    Ok((hex::encode(secret), ordered))
+    let submitted = operator.order(Decision::Invite { invite, expires: now.plus_ms(ms) }, None).await;
+    Ok((hex::encode(secret), submitted))
 }
 
 pub(crate) fn milliseconds(text: &str) -> Result<u64> {
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_sizes_are_read_or_refused() {
+    fn parses_durations_and_quotas() {
         assert_eq!(milliseconds("30d").ok(), Some(30 * 86_400_000));
         assert_eq!(milliseconds("2w").ok(), Some(14 * 86_400_000));
         assert_eq!(milliseconds("0s").ok(), Some(0));

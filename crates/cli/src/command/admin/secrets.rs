@@ -58,7 +58,7 @@ fn release_of(text: &str) -> Result<Release, serde_json::Error> {
 /// Generates a new cluster's secrets, unless they already exist.
 pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -> Result<()> {
     if let (Some(from), Some(to)) = (&args.copy_of, &args.dir) {
-        return copy_some(from, to, &args.only);
+        return copy_selected(from, to, &args.only);
     }
     let mut contents = BTreeMap::new();
     let mut add = |key: &str, bytes: Zeroizing<Vec<u8>>| contents.insert(key.to_owned(), bytes);
@@ -75,24 +75,24 @@ pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -
     if !args.administrator_elsewhere {
         add("administrator", ProcessIdentity::new_file(ADMINISTRATOR)?);
     }
-    let (place, ensured) = match (args.secret, args.dir) {
+    let (destination, ensured) = match (args.secret, args.dir) {
         (Some(name), _) => {
-            let waits = |why: &_| {
+            let on_wait = |why: &_| {
                 output::remark(&format!("waiting, because the release would currently be {why}"))
             };
             let registration = registration(global).await;
             let ensured =
-                prepare(&name, contents, args.release.as_ref(), registration, waits).await?;
+                prepare(&name, contents, args.release.as_ref(), registration, on_wait).await?;
             (format!("the secret {name}"), ensured)
         }
         (None, Some(dir)) => (dir.display().to_string(), ensure_folder(&dir, &contents)?),
         (None, None) => bail!("no destination specified; pass --secret or --dir"),
     };
-    let told = match ensured {
+    let message = match ensured {
         Ensured::Made => "was created; back it up in a safe place",
         Ensured::Kept => "already exists and was not changed",
     };
-    output::line(&format!("{place} {told}"));
+    output::line(&format!("{destination} {message}"));
     Ok(())
 }
 
@@ -123,7 +123,7 @@ async fn registration(global: &Global) -> Registration {
 fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) -> Result<Ensured> {
     if dir.exists() {
         for key in contents.keys() {
-            let path = dir.join(file_of(key));
+            let path = dir.join(secret_path(key));
             ensure!(
                 path.exists(),
                 "{} exists but {} is missing; restore it from a backup",
@@ -136,7 +136,7 @@ fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) ->
     let unfinished = dir.with_extension("unfinished");
     create_private_dir(&unfinished.join(ADMINISTRATOR))?;
     for (key, bytes) in contents {
-        write_atomically(&unfinished.join(file_of(key)), bytes, PRIVATE_FILE)?;
+        write_atomically(&unfinished.join(secret_path(key)), bytes, PRIVATE_FILE)?;
     }
     std::fs::rename(&unfinished, dir)
         .with_context(|| format!("cannot create {}", dir.display()))?;
@@ -145,23 +145,23 @@ fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) ->
 
 /// Copies the selected secrets. Existing copies are replaced, because the CA may have changed. The OPAQUE setup is
 /// never replaced, because that would invalidate every password.
-fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
+fn copy_selected(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
     for file in files {
-        let stays = file.components().all(|part| matches!(part, Component::Normal(_)));
+        let is_contained = file.components().all(|part| matches!(part, Component::Normal(_)));
         ensure!(
-            stays,
+            is_contained,
             "{} is not a relative path inside the source directory; check --only",
             file.display()
         );
         let (path, copy) = (from.join(file), to.join(file));
         let bytes = std::fs::read(&path).map(Zeroizing::new);
         let bytes = bytes.with_context(|| format!("cannot read {}", path.display()))?;
-        let had = std::fs::read(&copy).map(Zeroizing::new).ok();
-        if had.as_ref() == Some(&bytes) {
+        let existing = std::fs::read(&copy).map(Zeroizing::new).ok();
+        if existing.as_ref() == Some(&bytes) {
             continue;
         }
         ensure!(
-            had.is_none() || file != Path::new(LOGIN_SECRETS),
+            existing.is_none() || file != Path::new(LOGIN_SECRETS),
             "{} was regenerated, which would invalidate every password; replace it with {}",
             path.display(),
             copy.display()
@@ -174,7 +174,7 @@ fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
 }
 
 /// The relative path of a secret. The administrator key has its own directory.
-fn file_of(key: &str) -> PathBuf {
+fn secret_path(key: &str) -> PathBuf {
     if key == ADMINISTRATOR { Path::new(key).join("identity") } else { PathBuf::from(key) }
 }
 

@@ -20,7 +20,7 @@ use crate::ui::output;
 const TEST_BYTES: usize = (5 << 20) + 321;
 
 /// How long to retry, since a new cluster may still be starting.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 const INVITE_MS: u64 = 600_000;
 
@@ -43,7 +43,7 @@ pub(crate) struct TryArgs {
 }
 
 /// Uploads a file, downloads and compares it, then removes it.
-pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
+pub(crate) async fn run_smoke_test(global: Global, args: TryArgs) -> Result<()> {
     let text = Zeroizing::new(
         std::fs::read(&args.account)
             .with_context(|| format!("cannot read {}", args.account.display()))?,
@@ -54,11 +54,11 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
             args.account.display()
         )
     })?;
-    let began = Instant::now();
+    let started = Instant::now();
     let session = loop {
         match open(&global, &account, args.admin.as_deref()).await {
             Ok(session) => break session,
-            Err(error) if is_not_yet(&error) && began.elapsed() < PATIENCE => {
+            Err(error) if is_not_ready(&error) && started.elapsed() < READY_TIMEOUT => {
                 output::remark(&format!("cluster not ready, retrying: {error:#}"));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -72,9 +72,9 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
     session.put_bytes(&content, &name, &PutOptions::standard()).await?;
     let put = put.elapsed();
     let get = Instant::now();
-    let back = session.read_range(&name, None, 0, content.len() as u64 + 1).await?;
+    let downloaded = session.read_range(&name, None, 0, content.len() as u64 + 1).await?;
     let get = get.elapsed();
-    ensure!(back == content, "the downloaded file differs from the uploaded file");
+    ensure!(downloaded == content, "the downloaded file differs from the uploaded file");
     session.remove(&name, false).await?;
     match session.read_range(&name, None, 0, 1).await {
         Err(ClientError::NotFound { .. }) => {}
@@ -82,13 +82,13 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
         Err(error) => return Err(error.into()),
     }
     session.close().await?;
-    let told = json!({
+    let result = json!({
         "bytes": content.len(),
         "put_ms": put.as_millis(),
         "get_ms": get.as_millis(),
     });
     if global.json {
-        output::json(&told);
+        output::json(&result);
     } else {
         output::line(&format!(
             "smoke test passed: {} bytes uploaded in {put:.1?}, downloaded in {get:.1?}, verified and deleted",
@@ -99,7 +99,7 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
 }
 
 /// Whether the error may mean that the cluster is still starting.
-fn is_not_yet(error: &anyhow::Error) -> bool {
+fn is_not_ready(error: &anyhow::Error) -> bool {
     matches!(
         error.downcast_ref::<ClientError>(),
         Some(ClientError::Unavailable { .. } | ClientError::Connect { .. })
@@ -122,8 +122,8 @@ async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Resul
                 Some(admin) => {
                     let mut operator =
                         Operator::with_admin(global, admin.to_owned(), StateDir::nowhere()).await?;
-                    let (invite, ordered) = invite(&mut operator, INVITE_MS).await?;
-                    ordered?;
+                    let (invite, submitted) = invite(&mut operator, INVITE_MS).await?;
+                    submitted?;
                     Some(hex::decode(invite)?)
                 }
                 None => None,

@@ -75,9 +75,9 @@ fn value(user: &RegisteredUser) -> Value {
 fn line(user: &RegisteredUser) -> String {
     let quota = user.quota_bytes.map_or_else(|| "no limit".to_owned(), size_text);
     let mut text = format!("{:<32} {:>10} of {quota:<10}", user.name, size_text(user.used_bytes));
-    for (is_so, word) in [(user.is_group, "group"), (user.is_suspended, "suspended")] {
-        if is_so {
-            text.push_str(&format!("  {word}"));
+    for (applies, label) in [(user.is_group, "group"), (user.is_suspended, "suspended")] {
+        if applies {
+            text.push_str(&format!("  {label}"));
         }
     }
     text

@@ -88,7 +88,7 @@ mod tests {
 
     /// One node's volume is smaller than its configured capacity, and another node does not report its volume.
     #[test]
-    fn space_is_that_of_the_volumes() {
+    fn space_reflects_volume_size() {
         let mut status = well();
         let node = &mut status.nodes[0];
         (node.capacity_bytes, node.used_bytes) = (1 << 40, 100 << 20);
@@ -101,9 +101,9 @@ mod tests {
         assert_eq!(row(1), ["1", "400", "100", "300", "25%"], "{page}");
         assert_eq!(row(2), ["2", "-", "7", "-", "-"], "{page}");
         assert_eq!(row(7), ["3", "100", "75", "25", "75%"], "{page}");
-        let told = value(&status);
-        assert_eq!(told["nodes"][0]["free_bytes"], 300 << 20);
-        assert_eq!(told["nodes"][0]["capacity_bytes"], 1u64 << 40, "the configured capacity is still reported");
-        assert_eq!(told["members"][2]["volume_free_bytes"], 25 << 20);
+        let json = value(&status);
+        assert_eq!(json["nodes"][0]["free_bytes"], 300 << 20);
+        assert_eq!(json["nodes"][0]["capacity_bytes"], 1u64 << 40, "the configured capacity is still reported");
+        assert_eq!(json["members"][2]["volume_free_bytes"], 25 << 20);
     }
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::status::findings_json;
 use crate::context::Console;
-use crate::ui::exit::Unwell;
+use crate::ui::exit::ChecksFailed;
 use crate::ui::output;
 use coffer_health::{self as health, CLOCKS_DIFFER_MS, Finding, Layout, Level, Process, Role};
 
@@ -28,7 +28,7 @@ struct Facts {
     now_ms: u64,
     session: Login,
     /// Whether the cluster accepts the session; `None` if not tested.
-    taken: Option<Result<(), String>>,
+    session_accepted: Option<Result<(), String>>,
     /// This machine's verification state, if logged in.
     verified: Option<VerificationStatus>,
     /// The session file's path, and whether it is on a memory file system.
@@ -48,7 +48,7 @@ struct Server {
     resolved: Option<Result<(), String>>,
     connected: Option<Result<(), String>>,
     /// The validity period of its certificate, or why it is not trusted.
-    shown: Option<Result<Validity, ShownError>>,
+    certificate: Option<Result<Validity, ShownError>>,
     /// The gateway's version, if it belongs to the expected cluster.
     answered: Option<Result<String, String>>,
     /// The gateway's own process status.
@@ -57,9 +57,9 @@ struct Server {
 
 /// The state of the session file.
 enum Login {
-    No,
+    LoggedOut,
     /// The session's user and expiry time in Unix milliseconds.
-    Until(String, u64),
+    LoggedIn(String, u64),
     /// The session file is unusable.
     Refused(String),
 }
@@ -71,19 +71,19 @@ struct Check {
 }
 
 enum Outcome {
-    Well(String),
+    Passed(String),
     Found(Vec<Finding>),
     /// Not run, because an earlier check failed.
     Skipped,
 }
 
-fn wrong(what: impl Into<String>, fix: impl Into<String>) -> Outcome {
+fn problem_outcome(what: impl Into<String>, fix: impl Into<String>) -> Outcome {
     Outcome::Found(vec![Finding::problem(what, fix)])
 }
 
 /// The findings, or success with the given detail if there are none.
-fn unless(found: Vec<Finding>, well: impl Into<String>) -> Outcome {
-    if found.is_empty() { Outcome::Well(well.into()) } else { Outcome::Found(found) }
+fn findings_or(found: Vec<Finding>, passed: impl Into<String>) -> Outcome {
+    if found.is_empty() { Outcome::Passed(passed.into()) } else { Outcome::Found(found) }
 }
 
 /// Evaluates all checks, in troubleshooting order.
@@ -104,43 +104,43 @@ fn checks(facts: &Facts) -> Vec<Check> {
         }
         Some(Err(why)) => {
             let fix = "start a majority of the metadata members and check their logs";
-            check("cluster status", wrong(why, fix));
+            check("cluster status", problem_outcome(why, fix));
             None
         }
         Some(Ok(status)) => {
-            check("cluster status", Outcome::Well("the leader is responding".to_owned()));
+            check("cluster status", Outcome::Passed("the leader is responding".to_owned()));
             Some(status)
         }
     };
-    type Look = fn(&Facts, &GetStatusResponse) -> Outcome;
-    let looks: [(&str, Look); 9] = [
+    type StatusCheck = fn(&Facts, &GetStatusResponse) -> Outcome;
+    let status_checks: [(&str, StatusCheck); 9] = [
         ("clock", clock),
         ("server clocks", |facts, status| {
             let found = health::clocks(&processes(facts, status));
-            unless(found, "no clock skew above one minute detected")
+            findings_or(found, "no clock skew above one minute detected")
         }),
         ("certificates", certificates),
         ("metadata members", |_, status| {
-            unless(health::members(status), format!("{} reachable", status.members.len()))
+            findings_or(health::members(status), format!("{} reachable", status.members.len()))
         }),
-        ("replication", |_, status| unless(health::lag(status), "all members are up to date")),
+        ("replication", |_, status| findings_or(health::lag(status), "all members are up to date")),
         ("storage nodes", |_, status| {
-            let (all, unheard) = (status.nodes.len(), health::unheard(status).len());
-            let well = match unheard {
+            let (all, unreported) = (status.nodes.len(), health::unheard(status).len());
+            let passed = match unreported {
                 0 => format!("all {all} reachable"),
-                _ => format!("{} of {all} have reported to the new leader so far", all - unheard),
+                _ => format!("{} of {all} have reported to the new leader so far", all - unreported),
             };
-            unless(health::nodes(status), well)
+            findings_or(health::nodes(status), passed)
         }),
         ("free room", |facts, status| {
             let volumes = health::volumes(&processes(facts, status), status.retention_ms);
             let found = [volumes, health::capacities(status)].concat();
-            unless(found, "no nearly full volume detected")
+            findings_or(found, "no nearly full volume detected")
         }),
-        ("copies", |_, status| unless(health::copies(status), "no missing or corrupt replicas")),
+        ("copies", |_, status| findings_or(health::copies(status), "no missing or corrupt replicas")),
         ("layout", |_, status| layout(status)),
     ];
-    for (name, look) in looks {
+    for (name, evaluate) in status_checks {
         check(name, status.map_or(Outcome::Skipped, |status| look(facts, status)));
     }
     if let Some(verified) = &facts.verified {
@@ -150,26 +150,26 @@ fn checks(facts: &Facts) -> Vec<Check> {
 }
 
 /// Runs a check on every gateway and merges the outcomes. Any finding overrides the successes.
-fn each(servers: &[Server], look: impl Fn(&Server) -> Outcome) -> Outcome {
-    let (mut found, mut well) = (Vec::new(), Vec::new());
+fn each(servers: &[Server], evaluate: impl Fn(&Server) -> Outcome) -> Outcome {
+    let (mut found, mut passed) = (Vec::new(), Vec::new());
     for server in servers {
-        match look(server) {
+        match evaluate(server) {
             Outcome::Found(findings) => found.extend(findings),
-            Outcome::Well(how) if !well.contains(&how) => well.push(how),
-            Outcome::Well(_) | Outcome::Skipped => {}
+            Outcome::Passed(detail) if !passed.contains(&detail) => passed.push(detail),
+            Outcome::Passed(_) | Outcome::Skipped => {}
         }
     }
-    match (found.len(), well.len()) {
+    match (found.len(), passed.len()) {
         (0, 0) => Outcome::Skipped,
-        _ => unless(found, well.join(", ")),
+        _ => findings_or(found, passed.join(", ")),
     }
 }
 
 fn memory(facts: &Facts) -> Outcome {
     let (place, in_memory) = &facts.memory;
     match in_memory {
-        true => Outcome::Well(place.clone()),
-        false => wrong(
+        true => Outcome::Passed(place.clone()),
+        false => problem_outcome(
             format!("{place} is not a memory file system, so sessions cannot be stored"),
             "export XDG_RUNTIME_DIR=/run/user/$(id -u), or mount a tmpfs there",
         ),
@@ -179,20 +179,20 @@ fn memory(facts: &Facts) -> Outcome {
 fn session(facts: &Facts) -> Outcome {
     let now = facts.now_ms;
     match &facts.session {
-        Login::No => Outcome::Well("not logged in; run `coffer login NAME`".to_owned()),
-        Login::Until(user, until) if *until > now => {
-            if let Some(Err(why)) = &facts.taken {
+        Login::LoggedOut => Outcome::Passed("not logged in; run `coffer login NAME`".to_owned()),
+        Login::LoggedIn(user, until) if *until > now => {
+            if let Some(Err(why)) = &facts.session_accepted {
                 let fix = format!(
                     "coffer login {user}; add --session NAME to keep sessions on several clusters"
                 );
-                return wrong(format!("the cluster rejected the session of {user}: {why}"), fix);
+                return problem_outcome(format!("the cluster rejected the session of {user}: {why}"), fix);
             }
-            Outcome::Well(format!("{user}, until {}", output::log_time_text(*until)))
+            Outcome::Passed(format!("{user}, until {}", output::log_time_text(*until)))
         }
-        Login::Until(user, _) => {
-            wrong(format!("the session of {user} has expired"), format!("coffer login {user}"))
+        Login::LoggedIn(user, _) => {
+            problem_outcome(format!("the session of {user} has expired"), format!("coffer login {user}"))
         }
-        Login::Refused(why) => wrong(why, "coffer logout, then coffer login NAME"),
+        Login::Refused(why) => problem_outcome(why, "coffer logout, then coffer login NAME"),
     }
 }
 
@@ -241,7 +241,7 @@ fn verification(verified: &VerificationStatus) -> Outcome {
             "examine it with `coffer proof show`, give it to your administrator, and move it away",
         ));
     }
-    unless(
+    findings_or(
         found,
         format!("the log is confirmed up to revision {}", confirmed_revision.unwrap_or(0)),
     )
@@ -250,28 +250,28 @@ fn verification(verified: &VerificationStatus) -> Outcome {
 fn local_state(facts: &Facts) -> Outcome {
     if let Some(path) = &facts.unreadable {
         let fix = "it was probably created by another user; run sudo chown -R \"$USER\" on it";
-        return wrong(format!("{path} cannot be read"), fix);
+        return problem_outcome(format!("{path} cannot be read"), fix);
     }
     match &facts.state {
-        (path, None) => Outcome::Well(format!("{path} does not exist yet")),
-        (path, Some(mode)) if mode & 0o022 == 0 => Outcome::Well(path.clone()),
+        (path, None) => Outcome::Passed(format!("{path} does not exist yet")),
+        (path, Some(mode)) if mode & 0o022 == 0 => Outcome::Passed(path.clone()),
         (path, Some(_)) => {
-            wrong(format!("{path} is writable by other users"), format!("chmod 0700 {path}"))
+            problem_outcome(format!("{path} is writable by other users"), format!("chmod 0700 {path}"))
         }
     }
 }
 
 fn address(facts: &Facts) -> Outcome {
     if facts.servers.is_empty() {
-        return wrong(
+        return problem_outcome(
             "no server specified",
             "export COFFER_SERVER=host:port COFFER_CA=ca.pem, or log in",
         );
     }
     each(&facts.servers, |Server { address, resolved, .. }| match resolved {
         None => Outcome::Skipped,
-        Some(Ok(())) => Outcome::Well(address.clone()),
-        Some(Err(why)) => wrong(
+        Some(Ok(())) => Outcome::Passed(address.clone()),
+        Some(Err(why)) => problem_outcome(
             format!("cannot resolve {address}: {why}"),
             "correct --server or $COFFER_SERVER, or check this machine's DNS settings",
         ),
@@ -281,22 +281,22 @@ fn address(facts: &Facts) -> Outcome {
 fn connection(Server { address, connected, .. }: &Server) -> Outcome {
     match connected {
         None => Outcome::Skipped,
-        Some(Ok(())) => Outcome::Well("established".to_owned()),
-        Some(Err(why)) => wrong(
+        Some(Ok(())) => Outcome::Passed("established".to_owned()),
+        Some(Err(why)) => problem_outcome(
             format!("cannot connect to {address}: {why}"),
             "start the gateway (`coffer gateway`), or check firewalls and proxies",
         ),
     }
 }
 
-fn answer(Server { address, shown, answered, .. }: &Server) -> Outcome {
-    if let Some(Err(error)) = shown {
-        return wrong(format!("{address} is not trusted: {error}"), way_out(error));
+fn answer(Server { address, certificate, answered, .. }: &Server) -> Outcome {
+    if let Some(Err(error)) = certificate {
+        return problem_outcome(format!("{address} is not trusted: {error}"), way_out(error));
     }
     match answered {
         None => Outcome::Skipped,
-        Some(Ok(_)) => Outcome::Well("cluster identity verified".to_owned()),
-        Some(Err(why)) => wrong(
+        Some(Ok(_)) => Outcome::Passed("cluster identity verified".to_owned()),
+        Some(Err(why)) => problem_outcome(
             format!("unexpected response from {address}: {why}"),
             "check the gateway's log; to use a different cluster, pass --ca and --session NAME",
         ),
@@ -305,9 +305,9 @@ fn answer(Server { address, shown, answered, .. }: &Server) -> Outcome {
 
 fn version(ours: &str, server: &Server) -> Outcome {
     match &server.answered {
-        Some(Ok(theirs)) if theirs == ours => Outcome::Well(format!("both {ours}")),
+        Some(Ok(theirs)) if theirs == ours => Outcome::Passed(format!("both {ours}")),
         // Formats are versioned separately, so a version mismatch is not itself a problem.
-        Some(Ok(theirs)) => Outcome::Well(format!("client {ours}, cluster {theirs}")),
+        Some(Ok(theirs)) => Outcome::Passed(format!("client {ours}, cluster {theirs}")),
         _ => Outcome::Skipped,
     }
 }
@@ -318,10 +318,10 @@ fn clock(facts: &Facts, status: &GetStatusResponse) -> Outcome {
     let theirs = health::clock(status);
     let ahead_ms = i64::try_from(i128::from(facts.now_ms) - i128::from(theirs)).unwrap_or(i64::MAX);
     if ahead_ms.unsigned_abs() <= CLOCKS_DIFFER_MS {
-        return Outcome::Well("in sync with the cluster".to_owned());
+        return Outcome::Passed("in sync with the cluster".to_owned());
     }
     if ahead_ms > 0 && status.clock_ms == 0 {
-        return Outcome::Well(format!(
+        return Outcome::Passed(format!(
             "not behind the cluster's log time, which is {} old",
             health::span_text(ahead_ms.unsigned_abs())
         ));
@@ -341,26 +341,26 @@ fn processes(facts: &Facts, status: &GetStatusResponse) -> Vec<Process> {
 /// Checks the servers' certificates, and those of any TLS-terminating proxy in front of a gateway.
 fn certificates(facts: &Facts, status: &GetStatusResponse) -> Outcome {
     let mut all = processes(facts, status);
-    for Server { address, shown, process, .. } in &facts.servers {
-        let Some(Ok(Validity { start_ms, end_ms })) = shown else { continue };
+    for Server { address, certificate, process, .. } in &facts.servers {
+        let Some(Ok(Validity { start_ms, end_ms })) = certificate else { continue };
         if process.is_some_and(|own| own.certificate_expiry_ms == *end_ms) {
             continue;
         }
-        let shown = ProcessStatus {
+        let certificate = ProcessStatus {
             certificate_start_ms: *start_ms,
             certificate_expiry_ms: *end_ms,
             ..ProcessStatus::default()
         };
-        let process = Process::new(Role::Gateway, address, "", shown);
+        let process = Process::new(Role::Gateway, address, "", certificate);
         all.push(Process { name: format!("the server at {address}"), ..process });
     }
     let found = health::certificates(&all, health::clock(status));
-    unless(found, "no expiring certificate detected")
+    findings_or(found, "no expiring certificate detected")
 }
 
 fn layout(status: &GetStatusResponse) -> Outcome {
     let version = status.layout_version;
-    Outcome::Well(match health::layout(status) {
+    Outcome::Passed(match health::layout(status) {
         Layout::Unknown => format!("version {version}"),
         Layout::Proven { nodes } => format!("version {version}, verified by all {nodes} nodes"),
         Layout::Moving { proven, nodes } => {
@@ -373,7 +373,7 @@ fn layout(status: &GetStatusResponse) -> Outcome {
 fn count(checks: &[Check], level: Level) -> usize {
     let found = checks.iter().map(|check| match &check.outcome {
         Outcome::Found(found) => health::count(found, level),
-        Outcome::Well(_) | Outcome::Skipped => 0,
+        Outcome::Passed(_) | Outcome::Skipped => 0,
     });
     found.sum()
 }
@@ -399,7 +399,7 @@ fn text(checks: &[Check], quiet: bool) -> String {
                 }
             }
             _ if quiet => {}
-            Outcome::Well(how) => lines.push(format!("ok       {name}: {how}")),
+            Outcome::Passed(detail) => lines.push(format!("ok       {name}: {detail}")),
             Outcome::Skipped => lines.push(format!("skipped  {name}")),
         }
     }
@@ -415,13 +415,13 @@ fn text(checks: &[Check], quiet: bool) -> String {
 
 fn json(checks: &[Check]) -> Value {
     let one = |Check { name, outcome }: &Check| match outcome {
-        Outcome::Well(how) => json!({ "check": name, "state": "ok", "detail": how }),
+        Outcome::Passed(detail) => json!({ "check": name, "state": "ok", "detail": detail }),
         Outcome::Skipped => json!({ "check": name, "state": "skipped" }),
         Outcome::Found(found) => {
-            let is_wrong = health::count(found, Level::Problem) > 0;
+            let has_problem = health::count(found, Level::Problem) > 0;
             json!({
                 "check": name,
-                "state": if is_wrong { "problem" } else { "warning" },
+                "state": if has_problem { "problem" } else { "warning" },
                 "problems": findings_json(found, Level::Problem),
                 "warnings": findings_json(found, Level::Warning),
             })
@@ -439,12 +439,12 @@ impl Console {
     /// neither.
     pub(crate) async fn doctor(&self, quiet: bool) -> Result<()> {
         let checks = checks(&self.gather().await?);
-        let is_warned = count(&checks, Level::Warning) > 0;
-        let is_wrong = count(&checks, Level::Problem) > 0;
-        if !quiet || is_wrong || is_warned {
+        let has_warning = count(&checks, Level::Warning) > 0;
+        let has_problem = count(&checks, Level::Problem) > 0;
+        if !quiet || has_problem || has_warning {
             self.show(&json(&checks), &text(&checks, quiet));
         }
-        if is_wrong || (quiet && is_warned) { Err(Unwell.into()) } else { Ok(()) }
+        if has_problem || (quiet && has_warning) { Err(ChecksFailed.into()) } else { Ok(()) }
     }
 }
 

@@ -15,12 +15,12 @@ use crate::ui::output::{self, size_text};
 use coffer_health::{self as health, Finding, Layout, Level, Pace, Progress, Space, span_text};
 
 /// Interval between the samples that measure repair speed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Width of the usage bar in characters.
 const BAR_WIDTH: u64 = 30;
 
 /// The latest cluster status, with each node's repair rate.
-struct Seen {
+struct StatusReport {
     status: GetStatusResponse,
     paces: Vec<Option<Pace>>,
     /// The configured route and the reachability of the nodes; `None` if not probed.
@@ -29,30 +29,30 @@ struct Seen {
 
 impl Console {
     /// Fetches the status. If a repair is in progress, keeps sampling until its rate is known.
-    async fn look(&self) -> Result<Seen> {
-        let (mut status, began) = (self.cluster_status().await?, Instant::now());
-        let elapsed_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    async fn sample_status(&self) -> Result<StatusReport> {
+        let (mut status, started) = (self.cluster_status().await?, Instant::now());
+        let elapsed_ms = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut progress = Progress::new(&status);
         while progress.is_worth_a_look(&status, elapsed_ms()) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
             status = self.cluster_status().await?;
             progress.see(&status, elapsed_ms());
         }
         let paces = status.nodes.iter().map(|node| progress.pace(node)).collect();
-        Ok(Seen { status, paces, path: None })
+        Ok(StatusReport { status, paces, path: None })
     }
 
     pub(crate) async fn status(&self) -> Result<()> {
-        let mut seen = self.look().await?;
-        seen.path = Some((self.global.path, self.reach().await));
-        self.show(&seen.json(), &seen.text());
+        let mut report = self.sample_status().await?;
+        report.path = Some((self.global.path, self.reach().await));
+        self.show(&report.json(), &report.text());
         Ok(())
     }
 
     /// `coffer repair status`: missing replicas and the repair rate.
     pub(crate) async fn repair_status(&self) -> Result<()> {
-        let seen = self.look().await?;
-        let nodes = seen.status.nodes.iter().zip(&seen.paces);
+        let report = self.sample_status().await?;
+        let nodes = report.status.nodes.iter().zip(&report.paces);
         let value: Vec<Value> = nodes
             .map(|(node, pace)| {
                 json!({
@@ -66,12 +66,12 @@ impl Console {
                 })
             })
             .collect();
-        let missing: u64 = seen.status.nodes.iter().map(|node| node.missing_chunks).sum();
+        let missing: u64 = report.status.nodes.iter().map(|node| node.missing_chunks).sum();
         let first = match missing {
             0 => "nothing to repair: no replicas are missing".to_owned(),
             _ => format!("{missing} replicas are missing"),
         };
-        self.show(&json!({ "nodes": value }), &[first, seen.progress()].concat());
+        self.show(&json!({ "nodes": value }), &[first, report.progress()].concat());
         Ok(())
     }
 
@@ -150,7 +150,7 @@ impl Console {
     }
 }
 
-impl Seen {
+impl StatusReport {
     fn json(&self) -> Value {
         let status = &self.status;
         let findings = health::findings(status);
@@ -183,7 +183,7 @@ impl Seen {
             })),
             "awaits_acceptance": status.restored_member.is_some(),
             "path": self.path.map(|(path, reach)| json!({
-                "taken": path_taken(path, reach),
+                "taken": effective_route(path, reach),
                 "open_nodes": reach.map(|it| it.open),
                 "reached_nodes": reach.map(|it| it.reached),
             })),
@@ -297,7 +297,7 @@ impl Seen {
 }
 
 /// The effective route for file data: direct if every node with a client port is reachable.
-fn path_taken(path: PathArg, reach: Option<Reach>) -> &'static str {
+fn effective_route(path: PathArg, reach: Option<Reach>) -> &'static str {
     match (path, reach) {
         (PathArg::Direct, _) => "direct",
         (PathArg::Auto, Some(reach)) if reach.open > 0 && reach.reached == reach.open => "direct",
@@ -310,7 +310,7 @@ fn path_text(path: PathArg, reach: Option<Reach>) -> String {
     let of = reach.map_or(String::new(), |reach| {
         format!("; {} of {} nodes with a client port are reachable", reach.reached, reach.open)
     });
-    let text = match path_taken(path, reach) {
+    let text = match effective_route(path, reach) {
         "direct" => "direct to the storage nodes",
         "both" => "direct to reachable storage nodes, otherwise through the gateway",
         _ => "through the gateway",
@@ -415,11 +415,11 @@ fn member_json(member: &MemberStatus) -> Value {
 
 /// A process's status as JSON. Unreported (zero) values become null.
 fn process_json(process: &ProcessStatus) -> Value {
-    let told = |value: u64| (value != 0).then_some(value);
-    let volume = told(process.volume_size_bytes);
+    let nonzero = |value: u64| (value != 0).then_some(value);
+    let volume = nonzero(process.volume_size_bytes);
     json!({
-        "certificate_start_ms": told(process.certificate_start_ms),
-        "certificate_expiry_ms": told(process.certificate_expiry_ms),
+        "certificate_start_ms": nonzero(process.certificate_start_ms),
+        "certificate_expiry_ms": nonzero(process.certificate_expiry_ms),
         "volume_size_bytes": volume,
         "volume_free_bytes": volume.map(|_| process.volume_free_bytes),
         "clock_offset_ms": process.clock_offset_ms,
@@ -485,27 +485,27 @@ mod tests {
     use coffer_health::samples::well;
 
     #[test]
-    fn the_page_says_first_what_is_wrong() {
+    fn problems_are_printed_first() {
         let mut status = well();
         let page = |status: &GetStatusResponse, pace| {
             let paces = vec![pace; status.nodes.len()];
-            Seen { status: status.clone(), paces, path: None }.text()
+            StatusReport { status: status.clone(), paces, path: None }.text()
         };
-        let told = page(&status, None);
-        assert!(told.starts_with("healthy"), "{told}");
-        assert!(told.contains("[###---------------------------] 10%"), "{told}");
+        let text = page(&status, None);
+        assert!(text.starts_with("healthy"), "{text}");
+        assert!(text.contains("[###---------------------------] 10%"), "{text}");
         status.nodes[1].missing_chunks = 500;
         let pace = Some(Pace { chunks_per_second: 4, seconds_left: 125 });
-        let told = page(&status, pace);
-        assert!(told.starts_with("1 problem\n! storage node 2 is missing 500 chunks\n"), "{told}");
-        assert!(told.contains("> storage node 2: 500 to fetch, 4 per second, about 2 min left"));
+        let text = page(&status, pace);
+        assert!(text.starts_with("1 problem\n! storage node 2 is missing 500 chunks\n"), "{text}");
+        assert!(text.contains("> storage node 2: 500 to fetch, 4 per second, about 2 min left"));
         assert!(page(&status, None).contains("no progress"));
         // An empty status must not cause a division by zero.
         assert!(page(&GetStatusResponse::default(), None).contains("space     unknown"));
     }
 
     #[test]
-    fn sizes_and_durations_read_well() {
+    fn formats_sizes_and_durations() {
         assert_eq!(size_text(1), "1 KiB");
         assert_eq!(size_text(5 << 20), "5 MiB");
         assert_eq!(size_text((5 << 30) + (512 << 20)), "5.5 GiB");

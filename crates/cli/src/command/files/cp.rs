@@ -8,7 +8,7 @@ use serde_json::json;
 use super::effects::{announce, report, report_dry_run, with_effects};
 use crate::context::Console;
 use crate::ui::many::each;
-use crate::ui::path::{beside_or_into, into_directory, path, wants_recursive};
+use crate::ui::path::{resolve_destination, into_directory, path, with_recursive_hint};
 use crate::ui::progress::Progress;
 
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,7 @@ impl Cp {
                 let mut pinned: Option<Session> = None;
                 let one = async |source: &String| {
                     let from = path(source)?;
-                    let to = beside_or_into(session, &from, &target).await?;
+                    let to = resolve_destination(session, &from, &target).await?;
                     let inside = pinned.as_ref().unwrap_or(session).pin(&to).await?;
                     self.copy(console, pinned.insert(inside), &from, &to).await
                 };
@@ -55,7 +55,7 @@ impl Cp {
         let mut options =
             CopyOptions { recursive: self.recursive, guards: Guards::none(), dry_run: true };
         let planned =
-            session.copy_with(from, to, &options, &Silent).await.map_err(wants_recursive)?;
+            session.copy_with(from, to, &options, &Silent).await.map_err(with_recursive_hint)?;
         if self.dry_run {
             report_dry_run(console, &planned, result);
             return Ok(planned.require_complete()?);
@@ -67,7 +67,7 @@ impl Cp {
         progress.finish();
         report(&done, &planned.access);
         done.require_complete()?;
-        console.noted(&with_effects(result, &done));
+        console.show_if_json(&with_effects(result, &done));
         Ok(())
     }
 }

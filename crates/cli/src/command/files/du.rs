@@ -64,16 +64,16 @@ impl Du {
             let visit = walk.next().await?;
             let depth = visit.as_ref().map_or(0, |visit| visit.depth);
             while open.len() > depth {
-                let Some((bytes, mut past, done)) = open.pop() else { break };
-                if let Some((above, past_above, _)) = open.last_mut() {
-                    *above += bytes;
-                    *past_above += past;
+                let Some((bytes, mut history_bytes, done)) = open.pop() else { break };
+                if let Some((parent_bytes, parent_history, _)) = open.last_mut() {
+                    *parent_bytes += bytes;
+                    *parent_history += history_bytes;
                 } else if let Some(history) = &history {
                     // The total includes earlier items at the root path itself.
-                    past = history.total;
+                    history_bytes = history.total;
                 }
                 if open.is_empty() || (done.stat.kind == Kind::Directory && !self.summarize) {
-                    self.show(console, &done.path, bytes, past);
+                    self.show(console, &done.path, bytes, history_bytes);
                 }
             }
             let Some(visit) = visit else { return Ok(()) };

@@ -10,16 +10,16 @@ use crate::ui::output;
 /// Prints who is about to gain access.
 pub(crate) fn announce(planned: &[AccessEffect]) {
     for effect in planned {
-        say(&effect.path, &effect.gained, "will gain access");
+        print_access_change(&effect.path, &effect.gained, "will gain access");
     }
 }
 
 /// Prints a command's effects, except the gains that were already `announced`.
 pub(crate) fn report(done: &Effects, announced: &[AccessEffect]) {
     for effect in &done.access {
-        say(&effect.path, &effect.lost, "lost access");
+        print_access_change(&effect.path, &effect.lost, "lost access");
         if !announced.contains(effect) {
-            say(&effect.path, &effect.gained, "gained access");
+            print_access_change(&effect.path, &effect.gained, "gained access");
         }
     }
     for path in &done.restricted {
@@ -33,8 +33,8 @@ pub(crate) fn report(done: &Effects, announced: &[AccessEffect]) {
 /// Prints who would lose or gain access.
 pub(crate) fn report_planned(planned: &[AccessEffect]) {
     for effect in planned {
-        say(&effect.path, &effect.lost, "would lose access");
-        say(&effect.path, &effect.gained, "would gain access");
+        print_access_change(&effect.path, &effect.lost, "would lose access");
+        print_access_change(&effect.path, &effect.gained, "would gain access");
     }
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn report_dry_run(console: &Console, planned: &Effects, mut result: V
     }
     report_skipped(planned);
     result["applied"] = false.into();
-    console.told(&with_effects(result, planned), "dry run: nothing was changed");
+    console.report_status(&with_effects(result, planned), "dry run: nothing was changed");
 }
 
 /// Adds the effects to a command's JSON result.
@@ -76,7 +76,7 @@ fn report_skipped(effects: &Effects) {
     }
 }
 
-fn say(path: &RemotePath, users: &[UserName], change: &str) {
+fn print_access_change(path: &RemotePath, users: &[UserName], change: &str) {
     if !users.is_empty() {
         output::remark(&format!("{path}: {} {change}", names(users).join(", ")));
     }

@@ -74,13 +74,13 @@ impl Find {
         let case = MatchOptions { case_sensitive: !self.ignore_case, ..MatchOptions::new() };
         Ok(move |visit: &Visit| {
             let stat = &visit.stat;
-            let named = pattern.as_ref().is_none_or(|pattern| {
+            let name_matches = pattern.as_ref().is_none_or(|pattern| {
                 visit
                     .path
                     .split()
                     .is_some_and(|(_, name)| pattern.matches_with(name.as_str(), case))
             });
-            let of_kind = self.kind.is_none_or(|wanted| {
+            let kind_matches = self.kind.is_none_or(|wanted| {
                 matches!(
                     (wanted, stat.kind),
                     (FindKind::F, Kind::File)
@@ -88,10 +88,10 @@ impl Find {
                         | (FindKind::L, Kind::Symlink)
                 )
             });
-            let sized = self.min_size.is_some() || self.max_size.is_some();
-            let fits = self.min_size.is_none_or(|least| stat.length >= least)
-                && self.max_size.is_none_or(|most| stat.length <= most);
-            named && of_kind && (!sized || (stat.kind == Kind::File && fits))
+            let has_size_filter = self.min_size.is_some() || self.max_size.is_some();
+            let size_matches = self.min_size.is_none_or(|min| stat.length >= min)
+                && self.max_size.is_none_or(|max| stat.length <= max);
+            name_matches && kind_matches && (!has_size_filter || (stat.kind == Kind::File && size_matches))
         })
     }
 }

@@ -9,12 +9,12 @@ use coffer_model::name::{RemotePath, UserName};
 use serde_json::json;
 use tokio::io::{AsyncWriteExt, stdout};
 
-use crate::command::files::put::told_tree;
+use crate::command::files::put::print_tree_report;
 use crate::context::Console;
 use crate::context::login::StayLoggedIn;
 use crate::ui::many::each;
 use crate::ui::moment::At;
-use crate::ui::path::{path, wants_recursive};
+use crate::ui::path::{path, with_recursive_hint};
 use crate::ui::progress::Progress;
 
 #[derive(Debug, clap::Args)]
@@ -94,7 +94,7 @@ impl Get {
         };
         let local = match target {
             None => PathBuf::from(&name),
-            Some(target) if target.takes_names || !self.recursive && target.path.is_dir() => {
+            Some(target) if target.is_container || !self.recursive && target.path.is_dir() => {
                 target.path.join(&name)
             }
             Some(target) => target.path.clone(),
@@ -104,17 +104,17 @@ impl Get {
         if self.recursive {
             let report = session.get_tree(&remote, &local, &options, progress.clone()).await?;
             progress.finish();
-            return told_tree(console, "downloaded", &report);
+            return print_tree_report(console, "downloaded", &report);
         }
         let bytes = match session.get_file(&remote, &local, &options, &*progress).await {
             Err(ClientError::Exists { what }) => {
                 let error = anyhow::Error::from(ClientError::Exists { what });
                 return Err(error.context("cannot overwrite without `--force`"));
             }
-            bytes => bytes.map_err(wants_recursive)?,
+            bytes => bytes.map_err(with_recursive_hint)?,
         };
         progress.finish();
-        console.told(
+        console.report_status(
             &json!({ "path": local.display().to_string(), "bytes": bytes }),
             &format!("{}: {bytes} bytes", local.display()),
         );
@@ -126,7 +126,7 @@ impl Get {
 struct Target {
     path: PathBuf,
     /// Whether each source always goes inside `path`, under its own name.
-    takes_names: bool,
+    is_container: bool,
 }
 
 impl Target {
@@ -138,16 +138,16 @@ impl Target {
             );
             return Err(ClientError::Invalid { what }.into());
         }
-        let above = path.parent().filter(|above| !above.as_os_str().is_empty());
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         let looks_remote = text.starts_with(&format!("/{user}/"));
-        if looks_remote && above.is_some_and(|above| !above.exists()) {
+        if looks_remote && parent.is_some_and(|parent| !parent.exists()) {
             let what = format!(
                 "the local parent directory of {text} does not exist; the last argument is the local destination"
             );
             return Err(ClientError::Invalid { what }.into());
         }
-        let takes_names = sources > 1 || text.ends_with('/') || path.file_name().is_none();
-        Ok(Self { path, takes_names })
+        let is_container = sources > 1 || text.ends_with('/') || path.file_name().is_none();
+        Ok(Self { path, is_container })
     }
 }
 

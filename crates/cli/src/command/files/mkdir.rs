@@ -24,7 +24,7 @@ impl Mkdir {
                 let one = async |text: &String| {
                     let path = path(text)?;
                     session.mkdir(&path, self.parents).await?;
-                    console.noted(&json!({ "path": path.exact() }));
+                    console.show_if_json(&json!({ "path": path.exact() }));
                     Ok(())
                 };
                 each(&self.paths, one).await

@@ -76,12 +76,12 @@ impl MountArgs {
             };
             // A listing must fail rather than omit what it cannot verify.
             let view = self.at.session(session).await?.strict();
-            let mount = Mount::start(view, &self.dir, options).await.map_err(typed)?;
+            let mount = Mount::start(view, &self.dir, options).await.map_err(classify_error)?;
             let free_space = mount.free_space();
             update_free_space(session, &free_space).await;
-            console.told(&value, &text);
+            console.report_status(&value, &text);
             tokio::select! {
-                served = mount.serve(shutdown.cancelled()) => served.map_err(typed),
+                served = mount.serve(shutdown.cancelled()) => served.map_err(classify_error),
                 () = watch(session, &free_space) => Ok(()),
             }
         };
@@ -106,7 +106,7 @@ fn stop_on_hangup(shutdown: &Shutdown) -> std::io::Result<()> {
 }
 
 /// Converts the error to the type that determines the exit code.
-fn typed(error: MountError) -> anyhow::Error {
+fn classify_error(error: MountError) -> anyhow::Error {
     match error {
         MountError::Client(error) => error.into(),
         MountError::MountPoint { dir, why } => ClientError::Local {

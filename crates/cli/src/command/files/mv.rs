@@ -7,7 +7,7 @@ use serde_json::json;
 use super::effects::{announce, report, report_dry_run, with_effects};
 use crate::context::Console;
 use crate::ui::many::each;
-use crate::ui::path::{beside_or_into, into_directory, path};
+use crate::ui::path::{resolve_destination, into_directory, path};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Mv {
@@ -28,7 +28,7 @@ impl Mv {
                 let target = into_directory(&self.target, self.sources.len());
                 let one = async |source: &String| {
                     let from = path(source)?;
-                    let to = beside_or_into(session, &from, &target).await?;
+                    let to = resolve_destination(session, &from, &target).await?;
                     let result = json!({ "from": from.exact(), "path": to.exact() });
                     let planned = session.preview_rename(&from, &to, &Guards::none()).await?;
                     if self.dry_run {
@@ -39,7 +39,7 @@ impl Mv {
                     let access = session.rename(&from, &to).await?;
                     let done = Effects { access, ..planned.clone() };
                     report(&done, &planned.access);
-                    console.noted(&with_effects(result, &done));
+                    console.show_if_json(&with_effects(result, &done));
                     Ok(())
                 };
                 each(&self.sources, one).await

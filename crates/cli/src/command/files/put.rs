@@ -17,7 +17,7 @@ use crate::context::login::StayLoggedIn;
 use crate::ui::exit::Partial;
 use crate::ui::many::each;
 use crate::ui::output;
-use crate::ui::path::{below, into_directory, path};
+use crate::ui::path::{join_name, into_directory, path};
 use crate::ui::progress::Progress;
 use crate::ui::selected::Selected;
 
@@ -74,13 +74,13 @@ impl Put {
             }
             let session = pinned.as_ref().unwrap_or(session);
             let one = async |source: &PathBuf| {
-                let way = Way { source, target: &target };
-                if self.recursive && !way.is_single() {
-                    self.put_tree(console, session, way).await
+                let upload = Upload { source, target: &target };
+                if self.recursive && !upload.is_single() {
+                    self.put_tree(console, session, upload).await
                 } else if self.offset.is_some() || self.append {
-                    self.write_part(console, session, way).await
+                    self.write_part(console, session, upload).await
                 } else {
-                    self.put_file(console, session, way).await
+                    self.put_file(console, session, upload).await
                 }
             };
             each(&self.sources, one).await
@@ -92,50 +92,50 @@ impl Put {
         self.small_slots.then_some(ChunkClass::Small)
     }
 
-    async fn put_tree(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+    async fn put_tree(&self, console: &Console, session: &Session, upload: Upload<'_>) -> Result<()> {
         let progress = Arc::new(Progress::new("put", console.global.json));
-        let mut remote = path(way.target)?;
+        let mut remote = path(upload.target)?;
         // `.` has no name, so its contents go directly into the target.
-        let is_home = remote.split().is_none() && way.source.file_name().is_some();
-        if way.target.ends_with('/') || is_home {
-            remote = below(&remote, local_name(way.source)?)?;
+        let is_home = remote.split().is_none() && upload.source.file_name().is_some();
+        if upload.target.ends_with('/') || is_home {
+            remote = join_name(&remote, local_name(upload.source)?)?;
         }
         let (class, selection) = (self.class(), self.selected.selection()?);
         let options = PutTreeOptions { class, selection, ..PutTreeOptions::standard() };
-        let report = session.put_tree(way.source, &remote, &options, progress.clone()).await?;
+        let report = session.put_tree(upload.source, &remote, &options, progress.clone()).await?;
         progress.finish();
-        told_tree(console, "uploaded", &report)
+        print_tree_report(console, "uploaded", &report)
     }
 
     /// Overwrites part of an existing file, or appends to it.
-    async fn write_part(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
-        let remote = path(way.target)?;
+    async fn write_part(&self, console: &Console, session: &Session, upload: Upload<'_>) -> Result<()> {
+        let remote = path(upload.target)?;
         let options = WriteOptions { if_version: self.if_version, ..WriteOptions::standard() };
-        let (source, offset) = (way.source, self.offset);
-        let report = if way.is_from_stdin() {
+        let (source, offset) = (upload.source, self.offset);
+        let report = if upload.is_from_stdin() {
             let reader = Box::new(std::io::stdin());
             session.write_from(reader, source, &remote, offset, &options).await?
         } else {
             session.write_from_file(source, &remote, offset, &options).await?
         };
-        told_report(console, &remote, report.version, report.length, &report.transfer);
+        print_upload_result(console, &remote, report.version, report.length, &report.transfer);
         Ok(())
     }
 
-    async fn put_file(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+    async fn put_file(&self, console: &Console, session: &Session, upload: Upload<'_>) -> Result<()> {
         let progress = Progress::new("put", console.global.json);
         let options = PutOptions {
             class: self.class(),
             if_version: self.if_version,
             ..PutOptions::standard()
         };
-        let (remote, report) = if way.is_from_stdin() {
-            let remote = path(way.target)?;
+        let (remote, report) = if upload.is_from_stdin() {
+            let remote = path(upload.target)?;
             let reader = Box::new(std::io::stdin());
-            let report = session.put(reader, way.source, &remote, &options, &progress).await?;
+            let report = session.put(reader, upload.source, &remote, &options, &progress).await?;
             (remote, report)
         } else {
-            let source = way.source;
+            let source = upload.source;
             let metadata = std::fs::metadata(source).map_err(|error| ClientError::Local {
                 doing: "read",
                 path: source.into(),
@@ -145,13 +145,13 @@ impl Put {
                 let what = format!("{} is a directory; use -r", source.display());
                 return Err(ClientError::Invalid { what }.into());
             }
-            let mut remote = path(way.target)?;
-            if way.target.ends_with('/') {
-                remote = below(&remote, local_name(source)?)?;
+            let mut remote = path(upload.target)?;
+            if upload.target.ends_with('/') {
+                remote = join_name(&remote, local_name(source)?)?;
             }
             let put = match session.put_file(source, &remote, &options, &progress).await {
-                Err(ClientError::IsADirectory { .. }) if !way.target.ends_with('/') => {
-                    remote = below(&remote, local_name(source)?)?;
+                Err(ClientError::IsADirectory { .. }) if !upload.target.ends_with('/') => {
+                    remote = join_name(&remote, local_name(source)?)?;
                     session.put_file(source, &remote, &options, &progress).await
                 }
                 put => put,
@@ -159,19 +159,19 @@ impl Put {
             (remote, put?)
         };
         progress.finish();
-        told_report(console, &remote, report.version, report.length, &report.transfer);
+        print_upload_result(console, &remote, report.version, report.length, &report.transfer);
         Ok(())
     }
 }
 
 /// One local source and its remote target.
 #[derive(Clone, Copy)]
-struct Way<'a> {
+struct Upload<'a> {
     source: &'a Path,
     target: &'a str,
 }
 
-impl Way<'_> {
+impl Upload<'_> {
     fn is_from_stdin(&self) -> bool {
         self.source == Path::new("-")
     }
@@ -193,7 +193,7 @@ fn local_name(path: &Path) -> Result<FileName, ClientError> {
     })
 }
 
-fn told_report(
+fn print_upload_result(
     console: &Console,
     remote: &RemotePath,
     version: u64,
@@ -216,7 +216,7 @@ fn told_report(
             transfer.chunks_skipped
         );
     }
-    console.told(&value, &text);
+    console.report_status(&value, &text);
 }
 
 pub(crate) fn transfer_json(transfer: &Transfer) -> Value {
@@ -230,7 +230,7 @@ pub(crate) fn transfer_json(transfer: &Transfer) -> Value {
 }
 
 /// Prints the summary of a tree transfer. Returns `Partial` if any file failed.
-pub(super) fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
+pub(super) fn print_tree_report(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
     let mut value = transfer_json(&report.transfer);
     if let Value::Object(fields) = &mut value {
         for (key, number) in [
@@ -251,6 +251,6 @@ pub(super) fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> R
         report.symlinks,
         output::size_text(report.bytes)
     );
-    console.told(&value, &text);
+    console.report_status(&value, &text);
     if report.failed > 0 { Err(Partial.into()) } else { Ok(()) }
 }

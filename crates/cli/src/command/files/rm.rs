@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::context::Console;
 use crate::ui::many::each;
-use crate::ui::path::{path, wants_recursive};
+use crate::ui::path::{path, with_recursive_hint};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Rm {
@@ -29,9 +29,9 @@ impl Rm {
                     let path = path(text)?;
                     match session.remove(&path, self.recursive).await {
                         Err(ClientError::NotFound { .. }) if self.force => return Ok(()),
-                        removed => removed.map_err(wants_recursive)?,
+                        removed => removed.map_err(with_recursive_hint)?,
                     }
-                    console.noted(&json!({ "path": path.exact() }));
+                    console.show_if_json(&json!({ "path": path.exact() }));
                     Ok(())
                 };
                 each(&self.paths, one).await

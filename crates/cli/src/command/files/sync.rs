@@ -74,12 +74,12 @@ fn direction(homes: &[String], source: &str, target: &str) -> Result<Direction, 
 }
 
 /// Prints differences above the progress bar as they are found.
-pub(crate) struct Shown {
+pub(crate) struct DiffPrinter {
     pub(crate) progress: Progress,
     pub(crate) json: bool,
 }
 
-impl Listener for Shown {
+impl Listener for DiffPrinter {
     fn found(&self, files: u64, bytes: u64) {
         self.progress.found(files, bytes);
     }
@@ -93,7 +93,7 @@ impl Listener for Shown {
     }
 
     fn differs(&self, difference: &Difference) {
-        self.progress.aside(|| {
+        self.progress.suspend(|| {
             if self.json {
                 output::json(&difference_json(difference));
             } else {
@@ -140,7 +140,7 @@ fn difference_json(difference: &Difference) -> Value {
     })
 }
 
-fn sum_text(report: &SyncReport, applied: bool) -> String {
+fn summary_text(report: &SyncReport, applied: bool) -> String {
     let SyncReport { added, changed, deleted, unchanged, .. } = report;
     let moved = output::size_text(report.bytes);
     if added + changed + deleted + report.failed == 0 {
@@ -207,7 +207,7 @@ impl Sync {
         };
         let progress =
             Progress::new("sync", console.global.json || !self.yes).with_sources(session);
-        let shown = Arc::new(Shown { progress, json: console.global.json });
+        let printer = Arc::new(DiffPrinter { progress, json: console.global.json });
         let homes = session.list(&path("/")?, false).await?;
         let homes: Vec<String> = homes.into_iter().map(|home| home.name.to_string()).collect();
         let direction = direction(&homes, source, target)?;
@@ -220,14 +220,14 @@ impl Sync {
         let report = match direction {
             Direction::ToRemote => {
                 let (local, remote) = (Path::new(source), path(target)?);
-                session.sync_to_remote(local, &remote, &options, shown.clone()).await?
+                session.sync_to_remote(local, &remote, &options, printer.clone()).await?
             }
             Direction::ToLocal => {
                 let (remote, local) = (path(source)?, Path::new(target));
-                session.sync_to_local(&remote, local, &options, shown.clone()).await?
+                session.sync_to_local(&remote, local, &options, printer.clone()).await?
             }
         };
-        shown.progress.finish();
+        printer.progress.finish();
         let emptied: Vec<Value> = report.emptied.iter().map(emptied_json).collect();
         let value = json!({
             "applied": self.yes,
@@ -250,7 +250,7 @@ impl Sync {
                 output::remark(&format!("to undo: coffer restore --yes --at @{before} {target}"));
             }
         }
-        console.told(&value, &sum_text(&report, self.yes));
+        console.report_status(&value, &summary_text(&report, self.yes));
         if report.failed > 0 { Err(Partial.into()) } else { Ok(()) }
     }
 }
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_side_is_remote_shows_in_the_paths() {
+    fn direction_is_inferred_from_paths() {
         let homes = ["alice".to_owned(), "srv".to_owned()];
         let rows = [
             ("docs", "/alice/docs", Some(Direction::ToRemote)),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_and_sums_read_well() {
+    fn formats_differences_and_summary() {
         let difference = |step, kind| Difference {
             step,
             path: "a/b".to_owned(),
@@ -294,9 +294,9 @@ mod tests {
         assert_eq!(line(Step::Change("time"), Kind::File), "~ a/b (time)");
         assert_eq!(line(Step::Delete, Kind::Symlink), "- a/b@");
         let report = SyncReport { unchanged: 5, ..SyncReport::default() };
-        assert_eq!(sum_text(&report, false), "nothing to do: 5 entries are up to date");
+        assert_eq!(summary_text(&report, false), "nothing to do: 5 entries are up to date");
         let report = SyncReport { deleted: 1, ..report };
-        assert!(sum_text(&report, false).contains("1 to delete"));
-        assert!(sum_text(&report, true).contains("1 deleted"));
+        assert!(summary_text(&report, false).contains("1 to delete"));
+        assert!(summary_text(&report, true).contains("1 deleted"));
     }
 }

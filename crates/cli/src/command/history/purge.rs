@@ -17,7 +17,7 @@ use crate::ui::output::{self, bytes_text, log_time_text, shell_word, time_text};
 use crate::ui::path::path;
 
 /// Timeout of the check for pending purges at login.
-const MENTION_WITHIN: Duration = Duration::from_secs(2);
+const LOGIN_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Purge {
@@ -91,7 +91,7 @@ impl Purge {
             output::remark(&summary);
         }
         let is_confirmed =
-            self.yes || io::stdin().is_terminal() && output::asked("Schedule this purge?")?;
+            self.yes || io::stdin().is_terminal() && output::confirm_prompt("Schedule this purge?")?;
         if !is_confirmed {
             let what = "nothing was scheduled; confirm with --yes".to_owned();
             return Err(ClientError::Invalid { what }.into());
@@ -100,7 +100,7 @@ impl Purge {
         let effective = session.request_purge(&key, path, parts).await?.unix_ms();
         value["effective_ms"] = effective.into();
         let cancel = format!("coffer purge --cancel {}", shell_word(&path.exact()));
-        console.told(
+        console.report_status(
             &value,
             &format!(
                 "the purge starts at {}; to cancel it, run `{cancel}`",
@@ -123,7 +123,7 @@ async fn pending(session: &Session, path: &RemotePath) -> Result<Vec<PendingPurg
 
 /// Warns at login of pending purges and retention rules, so that one requested with a stolen password is noticed in
 /// time.
-pub(crate) async fn mention(session: &Session) {
+pub(crate) async fn notify_at_login(session: &Session) {
     let check = async {
         let began_ms = session.expires().unix_ms().saturating_sub(SESSION_MS_MAX);
         for home in homes(session, &path("/")?).await? {
@@ -143,7 +143,7 @@ pub(crate) async fn mention(session: &Session) {
         Ok::<_, ClientError>(())
     };
     // Ignore errors: the login has already succeeded.
-    tokio::time::timeout(MENTION_WITHIN, check).await.ok();
+    tokio::time::timeout(LOGIN_NOTICE_TIMEOUT, check).await.ok();
 }
 
 async fn show(

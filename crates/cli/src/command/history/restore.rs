@@ -13,12 +13,12 @@ use serde_json::json;
 use crate::command::files::effects::{
     access_json, announce, paths_json, report, report_dry_run, report_planned, with_effects,
 };
-use crate::command::files::sync::Shown;
+use crate::command::files::sync::DiffPrinter;
 use crate::context::Console;
 use crate::ui::exit::Partial;
 use crate::ui::moment::At;
 use crate::ui::output;
-use crate::ui::path::{beside_or_into, path};
+use crate::ui::path::{resolve_destination, path};
 use crate::ui::progress::Progress;
 
 #[derive(Debug, clap::Args)]
@@ -77,10 +77,10 @@ impl Restore {
                     "--at restores in place and cannot be used with --version or --to".to_owned();
                 return Err(ClientError::Invalid { what }.into());
             }
-            return self.set_back(console, session, &remote, moment).await;
+            return self.roll_back(console, session, &remote, moment).await;
         }
         let to = match &self.to {
-            Some(to) => Some(beside_or_into(session, &remote, to).await?),
+            Some(to) => Some(resolve_destination(session, &remote, to).await?),
             None => None,
         };
         let target = to.as_ref().unwrap_or(&remote);
@@ -113,7 +113,7 @@ impl Restore {
             let done = Effects { access: session.undelete(&remote).await?, ..planned.clone() };
             report(&done, &planned.access);
             console
-                .told(&with_effects(json!({ "restored": of }), &done), &format!("restored {of}"));
+                .report_status(&with_effects(json!({ "restored": of }), &done), &format!("restored {of}"));
             return Ok(());
         }
         let Restored { stat, access, restricted, removed } =
@@ -131,7 +131,7 @@ impl Restore {
             Which::Last => (json!({ "restored": to.to_string() }), format!("restored {to}")),
             Which::Revision(_) => (json!({ "version": now }), format!("restored {to}{as_version}")),
         };
-        console.told(&with_effects(restored, &done), &text);
+        console.report_status(&with_effects(restored, &done), &text);
         if !done.removed.is_empty() {
             output::remark(&format!(
                 "the replaced item is in the trash; see `coffer versions {to}`"
@@ -141,7 +141,7 @@ impl Restore {
     }
 
     /// Rolls back a directory: previews the changes, asks for confirmation and applies them.
-    async fn set_back(
+    async fn roll_back(
         &self,
         console: &Console,
         session: &Session,
@@ -149,11 +149,11 @@ impl Restore {
         moment: Moment,
     ) -> Result<()> {
         let json = console.global.json;
-        let shown = |quiet| Arc::new(Shown { progress: Progress::new("restore", quiet), json });
+        let printer = |quiet| Arc::new(DiffPrinter { progress: Progress::new("restore", quiet), json });
         let preview = self.keep_after.map_or(SetBackMode::Preview, SetBackMode::PreviewUntil);
         let plan = match self.yes && !self.dry_run {
             true => session.restore_tree(remote, moment, preview, Arc::new(Silent)).await?,
-            false => session.restore_tree(remote, moment, preview, shown(true)).await?,
+            false => session.restore_tree(remote, moment, preview, printer(true)).await?,
         };
         let total = plan.added + plan.changed + plan.deleted;
         let ask = !self.yes && total > 0 && stdin().is_terminal() && !json;
@@ -163,13 +163,13 @@ impl Restore {
             return Ok(());
         }
         announce(&plan.access);
-        if ask && !output::asked(&format!("{}; continue?", sum(&plan)))? {
+        if ask && !output::confirm_prompt(&format!("{}; continue?", summary(&plan)))? {
             not_applied(console, &plan, false);
             return Ok(());
         }
         // Apply only the previewed changes.
         let mode = SetBackMode::ApplyPreviewed(self.keep_after.unwrap_or(plan.revision));
-        let progress = shown(json);
+        let progress = printer(json);
         // Print the revision first, so that an interrupted restore can be undone.
         output::remark(&format!("revision before the restore: @{}", plan.revision));
         let done = session.restore_tree(remote, moment, mode, progress.clone()).await?;
@@ -181,7 +181,7 @@ impl Restore {
             output::shell_word(&self.path)
         );
         report(&Effects { access: done.access.clone(), ..Effects::default() }, &plan.access);
-        console.told(&told(&done, true), &format!("{}\nto undo: {undo}", sum(&done)));
+        console.report_status(&report_status(&done, true), &format!("{}\nto undo: {undo}", summary(&done)));
         if done.failed > 0 { Err(Partial.into()) } else { Ok(()) }
     }
 }
@@ -192,10 +192,10 @@ fn not_applied(console: &Console, plan: &SetBack, is_dry_run: bool) {
         _ if is_dry_run => "\ndry run: nothing was changed",
         _ => "\nnothing was changed; pass --yes to apply",
     };
-    console.told(&told(plan, false), &format!("{}{hint}", sum(plan)));
+    console.report_status(&report_status(plan, false), &format!("{}{hint}", summary(plan)));
 }
 
-fn sum(report: &SetBack) -> String {
+fn summary(report: &SetBack) -> String {
     let SetBack { added, changed, deleted, .. } = report;
     if added + changed + deleted + report.failed == 0 {
         return "no changes since that time".to_owned();
@@ -203,7 +203,7 @@ fn sum(report: &SetBack) -> String {
     format!("{added} restored, {changed} reverted, {deleted} moved to the trash")
 }
 
-fn told(report: &SetBack, applied: bool) -> serde_json::Value {
+fn report_status(report: &SetBack, applied: bool) -> serde_json::Value {
     json!({
         "applied": applied,
         "added": report.added,

@@ -69,7 +69,7 @@ pub(super) async fn unlock(
     args: &PasswordArgs,
 ) -> Result<Unlocked> {
     let engine = Engine::of_session(&console.session_state()?, StateDir::standard()?)?;
-    let password = password::read_of(args, &engine, session.name()).await?;
+    let password = password::read_existing(args, &engine, session.name()).await?;
     Ok(engine.unlock(session.name(), &password).await?)
 }
 
@@ -98,7 +98,7 @@ async fn set(
     let what = text
         .as_ref()
         .map_or_else(|| "has no rule of its own".to_owned(), |rule| format!("has the rule {rule}"));
-    console.told(
+    console.report_status(
         &json!({ "path": path.exact(), "rule": text, "effective_ms": effective }),
         &format!("{path} {what} from {}", log_time_text(effective)),
     );

@@ -24,10 +24,10 @@ use crate::ui::output;
 /// How long to listen for mDNS announcements.
 const LISTEN_FOR: Duration = Duration::from_millis(1500);
 /// Timeout for one address, after which others are tried.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Addresses tried concurrently, and the timeout for all of them.
-const AT_ONCE: usize = 8;
-const REACH_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_CONCURRENCY: usize = 8;
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(console: &Console) -> Result<()> {
     let known = known_clusters(&StateDir::standard()?);
@@ -87,45 +87,45 @@ impl ClusterArgs {
             .into_iter()
             .filter(|it| self.cluster.is_none_or(|wanted| wanted == it.cluster))
             .collect();
-        let is_theirs = |it: &&Pinned| is_user_of(&state_dir, &it.cluster, name);
-        for pinned in known.iter().filter(is_theirs) {
+        let has_account = |it: &&Pinned| is_user_of(&state_dir, &it.cluster, name);
+        for pinned in known.iter().filter(has_account) {
             let server_name = Some(pinned.server_name.clone()).filter(|name| !name.is_empty());
             let server = pinned.server.clone();
             let endpoint = Endpoint { server, server_name, authority: Authority::Pinned };
-            if let Some(engine) = reach(console, &endpoint, &state_dir).await {
+            if let Some(engine) = try_connect(console, &endpoint, &state_dir).await {
                 return Ok(engine);
             }
         }
         let mut found =
             by_cluster(browse(LISTEN_FOR, |id| known.iter().any(|it| it.cluster == *id)).await?);
         found.retain(|id, _| self.cluster.is_none_or(|wanted| wanted == *id));
-        let met: Vec<&Pinned> = known.iter().filter(|it| found.contains_key(&it.cluster)).collect();
-        let id = match (self.cluster, &met[..]) {
+        let candidates: Vec<&Pinned> = known.iter().filter(|it| found.contains_key(&it.cluster)).collect();
+        let id = match (self.cluster, &candidates[..]) {
             (Some(id), _) if found.contains_key(&id) => id,
             // Prefer the most recently used known cluster, if the user has an account there.
-            (None, [first, ..]) if is_theirs(first) || same(&met) => first.cluster,
+            (None, [first, ..]) if has_account(first) || all_same_cluster(&candidates) => first.cluster,
             _ => choose(&found)?,
         };
         // Announcements are unauthenticated, so verify the cluster at each address.
         let pinned = known.iter().find(|it| it.cluster == id);
-        let tried = found.remove(&id).unwrap_or_default().into_iter().map(|announced| {
+        let attempts = found.remove(&id).unwrap_or_default().into_iter().map(|announced| {
             let state_dir = &state_dir;
             async move {
                 let authorities = match pinned {
                     Some(pinned) => pinned.authorities.clone(),
                     None => {
-                        let authority = timeout(ANSWER_WITHIN, authority_of(&id, &announced.at));
+                        let authority = timeout(RESPONSE_TIMEOUT, authority_of(&id, &announced.at));
                         vec![authority.await.ok()?.ok()?]
                     }
                 };
                 let authority = Authority::Cluster { id, authorities };
                 let (server, server_name) = (announced.at.clone(), announced.server_name);
                 let endpoint = Endpoint { server, server_name, authority };
-                Some((announced.at, reach(console, &endpoint, state_dir).await?))
+                Some((announced.at, try_connect(console, &endpoint, state_dir).await?))
             }
         });
-        let mut reached = pin!(stream::iter(tried).buffer_unordered(AT_ONCE).filter_map(ready));
-        if let Ok(Some((at, engine))) = timeout(REACH_WITHIN, reached.next()).await {
+        let mut reached = pin!(stream::iter(attempts).buffer_unordered(CONNECT_CONCURRENCY).filter_map(ready));
+        if let Ok(Some((at, engine))) = timeout(DISCOVERY_TIMEOUT, reached.next()).await {
             output::remark(&format!("cluster {id} at {at}"));
             return Ok(engine);
         }
@@ -135,14 +135,14 @@ impl ClusterArgs {
     }
 }
 
-fn same(met: &[&Pinned]) -> bool {
-    met.windows(2).all(|pair| pair[0].cluster == pair[1].cluster)
+fn all_same_cluster(candidates: &[&Pinned]) -> bool {
+    candidates.windows(2).all(|pair| pair[0].cluster == pair[1].cluster)
 }
 
-async fn reach(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> Option<Engine> {
+async fn try_connect(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> Option<Engine> {
     let route = console.global.path.into();
     let connecting = Engine::connect_by(endpoint, state_dir.clone(), route);
-    match timeout(ANSWER_WITHIN, connecting).await {
+    match timeout(RESPONSE_TIMEOUT, connecting).await {
         Ok(Ok(engine)) => Some(engine),
         Ok(Err(error)) => {
             tracing::debug!(%error, server = endpoint.server, "the cluster does not respond at this address");
@@ -154,9 +154,9 @@ async fn reach(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> 
 
 /// Asks the user to confirm an unknown cluster's ID, since anyone can create and announce a cluster.
 fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
-    let nothing = "no server specified and no cluster found on the local network; pass --server HOST:PORT or set COFFER_SERVER";
+    let not_found = "no server specified and no cluster found on the local network; pass --server HOST:PORT or set COFFER_SERVER";
     let Some((first, at)) = found.first_key_value() else {
-        return Err(ClientError::Invalid { what: nothing.to_owned() }.into());
+        return Err(ClientError::Invalid { what: not_found.to_owned() }.into());
     };
     let lines: Vec<String> = found.iter().map(|(id, at)| line(id, at, false)).collect();
     output::remark(&format!("clusters on the local network:\n  {}", lines.join("\n  ")));
@@ -170,7 +170,7 @@ fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
         "Does {first} match the ID given to you by the administrator of the cluster at {}?",
         at[0].at
     );
-    if output::asked(&question)? {
+    if output::confirm_prompt(&question)? {
         return Ok(*first);
     }
     Err(ClientError::Invalid { what: "cluster not confirmed; nothing was sent to it".to_owned() }

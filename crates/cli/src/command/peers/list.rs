@@ -15,7 +15,7 @@ use crate::context::Console;
 use crate::ui::output::{self, log_time_text, size_text};
 
 /// Delay before reopening a stream that has ended.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Peers {
@@ -49,12 +49,12 @@ impl Peers {
 }
 
 async fn follow(console: &Console, session: &Session) -> Result<()> {
-    let tell = |what: &str, peer: &pb::Peer| {
+    let print_event = |what: &str, peer: &pb::Peer| {
         let mut value = peer_json(peer);
         value["event"] = what.into();
         console.show(&value, &format!("{what:<8} {}", peer_line(peer)));
     };
-    let mut events = Watching::of(session, false);
+    let mut events = PeerWatch::of(session, false);
     // After a reconnect, the previous stream's peers are kept until the new stream has sent its initial list.
     let (mut known, mut former) = (BTreeMap::new(), BTreeMap::new());
     loop {
@@ -66,18 +66,18 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
             (Event::Joined | Event::Changed, Some(peer)) => {
                 let before = former.remove(&peer.id).or_else(|| known.remove(&peer.id));
                 match &before {
-                    None => tell("online", &peer),
-                    Some(before) if *before != peer => tell("changed", &peer),
+                    None => print_event("online", &peer),
+                    Some(before) if *before != peer => print_event("changed", &peer),
                     Some(_) => {}
                 }
                 known.insert(peer.id.clone(), peer);
             }
             (Event::Left, Some(peer)) => {
                 known.remove(&peer.id);
-                tell("offline", &peer);
+                print_event("offline", &peer);
             }
             (Event::Unspecified, None) => {
-                std::mem::take(&mut former).values().for_each(|peer| tell("offline", peer));
+                std::mem::take(&mut former).values().for_each(|peer| print_event("offline", peer));
             }
             _ => {}
         }
@@ -85,22 +85,22 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
 }
 
 /// A stream of peer events that reconnects when the gateway or the leader fails.
-pub(crate) struct Watching<'a> {
+pub(crate) struct PeerWatch<'a> {
     session: &'a Session,
     messages_only: bool,
     events: Option<PeerEvents>,
-    began: bool,
+    has_connected: bool,
 }
 
-impl<'a> Watching<'a> {
+impl<'a> PeerWatch<'a> {
     pub(crate) fn of(session: &'a Session, messages_only: bool) -> Self {
-        Self { session, messages_only, events: None, began: false }
+        Self { session, messages_only, events: None, has_connected: false }
     }
 
     /// Returns the next event. `None` means that the stream has started or restarted, so events may have been missed.
     pub(crate) async fn next(&mut self) -> Result<Option<pb::WatchPeersResponse>, ClientError> {
         loop {
-            let ended = match &mut self.events {
+            let failure = match &mut self.events {
                 Some(events) => match events.next().await {
                     Some(Ok(event)) => return Ok(Some(event)),
                     Some(Err(status)) => Some(ClientError::of_status(&status)),
@@ -108,18 +108,18 @@ impl<'a> Watching<'a> {
                 },
                 None => match self.session.watch_peers(self.messages_only).await {
                     Ok(events) => {
-                        (self.events, self.began) = (Some(events), true);
+                        (self.events, self.has_connected) = (Some(events), true);
                         return Ok(None);
                     }
-                    Err(error) if !self.began => return Err(error),
+                    Err(error) if !self.has_connected => return Err(error),
                     Err(error) => Some(error),
                 },
             };
-            if let Some(error) = ended.filter(|error| !error.is_temporary()) {
+            if let Some(error) = failure.filter(|error| !error.is_temporary()) {
                 return Err(error);
             }
             self.events = None;
-            sleep(AGAIN_AFTER).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 }

@@ -12,7 +12,7 @@ use coffer_proto::v1::watch_peers_response::Event;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::command::peers::list::Watching;
+use crate::command::peers::list::PeerWatch;
 use crate::context::{Console, SkipReport};
 use crate::ui::many::each;
 use crate::ui::output::{self, entry_mark, kind_name, size_text};
@@ -20,7 +20,7 @@ use crate::ui::path::user;
 use crate::ui::progress::Progress;
 
 /// With `--follow`, the inbox is polled at least this often.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Send {
@@ -45,7 +45,7 @@ impl Send {
                 let number =
                     session.send(&to, Outgoing::Text(&self.what.join(" ")), &Silent).await?;
                 let value = json!({ "to": to.as_str(), "kind": "text", "number": number });
-                console.told(&value, &format!("message sent to {to}"));
+                console.report_status(&value, &format!("message sent to {to}"));
                 return Ok(());
             }
             let one = async |file: &PathBuf| {
@@ -59,7 +59,7 @@ impl Send {
                 let path = file.display().to_string();
                 let value =
                     json!({ "to": to.as_str(), "kind": kind, "number": number, "path": path });
-                console.told(&value, &format!("{path}: sent to {to} as a {kind}"));
+                console.report_status(&value, &format!("{path}: sent to {to} as a {kind}"));
                 Ok(())
             };
             if files.len() > 1 {
@@ -132,11 +132,11 @@ impl InboxArgs {
                 return show_all(console, session, &wanted, console.global.json).await;
             }
             let mut skipped = SkipReport::default();
-            let mut events = Watching::of(session, true);
+            let mut events = PeerWatch::of(session, true);
             loop {
                 // Subscribe before reading the inbox, so that no message is missed in between. Also poll, because a
                 // burst of messages may not raise an event for each.
-                let event = match timeout(LOOK_EVERY, events.next()).await {
+                let event = match timeout(POLL_INTERVAL, events.next()).await {
                     Ok(event) => event?,
                     Err(_) => None,
                 };
@@ -155,11 +155,11 @@ async fn show_all(
     console: &Console,
     session: &Session,
     wanted: &Wanted,
-    in_one: bool,
+    single_document: bool,
 ) -> Result<()> {
     loop {
         let inbox = session.inbox(wanted).await?;
-        if in_one {
+        if single_document {
             let messages: Vec<Value> = inbox.messages.iter().map(message_json).collect();
             let (unknown, more) = (unknown(&inbox), inbox.has_more);
             output::json(&json!({ "messages": messages, "unknown": unknown, "more": more }));
@@ -255,9 +255,9 @@ impl Receive {
                     // One failure must not block the other files.
                     Err(error) => {
                         output::report_file(&format!("{name} from {from}"), &error);
-                        let is_hopeless = error.is_hopeless();
+                        let is_fatal = error.is_hopeless();
                         failed.get_or_insert(error);
-                        if is_hopeless {
+                        if is_fatal {
                             break;
                         }
                         continue;

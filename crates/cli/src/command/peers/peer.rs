@@ -11,7 +11,7 @@ use coffer_service::observe::telemetry::{self, LogFormat};
 use coffer_service::process::shutdown::Shutdown;
 use rustix::system::uname;
 
-use crate::command::peers::list::Watching;
+use crate::command::peers::list::PeerWatch;
 use crate::context::Console;
 use crate::context::login::StayLoggedIn;
 use crate::ui::logging::LogArgs;
@@ -19,9 +19,9 @@ use crate::ui::path::path;
 use crate::ui::{output, sizes};
 
 /// Poll interval while waiting for a login.
-const LOGIN_EVERY: Duration = Duration::from_secs(2);
+const LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Retry delay after a temporary error.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Default cache size, capped at a tenth of the free space.
 const CACHE_BYTES: u64 = 10 << 30;
 
@@ -87,19 +87,19 @@ impl Peer {
                         output::remark("waiting for you to log in with `coffer login`");
                         is_waiting = true;
                     }
-                    wait(&shutdown, LOGIN_EVERY).await;
+                    wait(&shutdown, LOGIN_POLL_INTERVAL).await;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
             is_waiting = false;
             let options = self.options(&session)?;
-            let part = shutdown.child();
+            let session_scope = shutdown.child();
             if !self.no_announce {
-                part.spawn("announcement", announce_gateway(session.clone(), part.clone()));
+                session_scope.spawn("announcement", announce_gateway(session.clone(), session_scope.clone()));
             }
-            part.spawn("messages", tell_of_messages(session.clone(), part.clone()));
-            part.spawn("login", restart_on_new_login(session.clone(), part.clone()));
+            session_scope.spawn("messages", notify_of_messages(session.clone(), session_scope.clone()));
+            session_scope.spawn("login", restart_on_new_login(session.clone(), session_scope.clone()));
             let expires = session.expires();
             let user = session.name().clone();
             let ready = |Ready { address }: Ready| {
@@ -108,10 +108,10 @@ impl Peer {
                     address.port()
                 ));
             };
-            let serve = coffer_peer::run(session.clone(), options, part.clone(), ready);
-            let ended = self.login.during(console, &session, serve).await;
-            part.cancel();
-            match ended {
+            let serve = coffer_peer::run(session.clone(), options, session_scope.clone(), ready);
+            let result = self.login.during(console, &session, serve).await;
+            session_scope.cancel();
+            match result {
                 Ok(()) => {}
                 Err(PeerError::Client(ClientError::SessionExpired | ClientError::NotLoggedIn)) => {
                     output::remark("session expired or revoked; waiting for you to log in again");
@@ -121,14 +121,14 @@ impl Peer {
                         while !shutdown.is_cancelled()
                             && console.session().is_ok_and(|it| it.expires() == expires)
                         {
-                            wait(&shutdown, LOGIN_EVERY).await;
+                            wait(&shutdown, LOGIN_POLL_INTERVAL).await;
                         }
                     };
                     self.login.during(console, &session, new_login).await;
                 }
                 Err(PeerError::Client(error)) if error.is_temporary() => {
                     tracing::warn!(%error, "temporarily offline; retrying");
-                    wait(&shutdown, AGAIN_AFTER).await;
+                    wait(&shutdown, RETRY_DELAY).await;
                 }
                 Err(PeerError::Client(error)) => return Err(error.into()),
                 Err(error) => return Err(error.into()),
@@ -165,17 +165,17 @@ async fn wait(shutdown: &Shutdown, time: Duration) {
 }
 
 /// A peer's TLS certificate names its session, so it restarts when that is replaced.
-async fn restart_on_new_login(session: Session, part: Shutdown) {
+async fn restart_on_new_login(session: Session, session_scope: Shutdown) {
     let certificate = session.certificate();
-    while !part.is_cancelled() && session.certificate() == certificate {
-        wait(&part, LOGIN_EVERY).await;
+    while !session_scope.is_cancelled() && session.certificate() == certificate {
+        wait(&session_scope, LOGIN_POLL_INTERVAL).await;
     }
-    part.cancel();
+    session_scope.cancel();
 }
 
 /// Prints a notice for each incoming message.
-async fn tell_of_messages(session: Session, shutdown: Shutdown) {
-    let mut events = Watching::of(&session, true);
+async fn notify_of_messages(session: Session, shutdown: Shutdown) {
+    let mut events = PeerWatch::of(&session, true);
     loop {
         let event = tokio::select! {
             () = shutdown.cancelled() => return,
@@ -188,7 +188,7 @@ async fn tell_of_messages(session: Session, shutdown: Shutdown) {
                 output::line(&format!("new message from {}: run `coffer inbox`", event.from));
             }
             Ok(_) => {}
-            Err(_) => wait(&shutdown, AGAIN_AFTER).await,
+            Err(_) => wait(&shutdown, RETRY_DELAY).await,
         }
     }
 }

@@ -74,7 +74,7 @@ impl Publish {
             let published = session.publish(&from, &options, &*progress).await?;
             progress.finish();
             let value = json!({ "path": published.exact(), "names": visible, "added": added, "restricted": restricted, "removed": removed });
-            console.told(&value, &format!("published as {published}"));
+            console.report_status(&value, &format!("published as {published}"));
             Ok(())
         };
         console.in_session(publish).await
@@ -92,8 +92,8 @@ fn list(heading: &str, names: &BTreeSet<String>) {
 }
 
 fn confirm() -> Result<()> {
-    let is_agreed = std::io::stdin().is_terminal() && output::asked("Publish?")?;
-    if is_agreed {
+    let is_confirmed = std::io::stdin().is_terminal() && output::confirm_prompt("Publish?")?;
+    if is_confirmed {
         return Ok(());
     }
     let what = "nothing was published; pass --yes to publish without confirmation".to_owned();
@@ -109,10 +109,10 @@ pub(crate) struct Unpublish {
 impl Unpublish {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let unpublish = async |session: &Session| {
-            let gone = session.unpublish(&self.path).await?;
+            let removed = session.unpublish(&self.path).await?;
             let text =
-                format!("unpublished {gone}; copies that were already downloaded are not affected");
-            console.told(&json!({ "path": gone.exact() }), &text);
+                format!("unpublished {removed}; copies that were already downloaded are not affected");
+            console.report_status(&json!({ "path": removed.exact() }), &text);
             Ok(())
         };
         console.in_session(unpublish).await

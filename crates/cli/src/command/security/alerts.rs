@@ -24,7 +24,7 @@ use crate::ui::output::{self, log_time_text};
 /// Page limit; more than the cluster's stored findings can fill.
 const PAGES_MAX: usize = 100;
 /// Timeout of the check for findings at login.
-const MENTION_TIMEOUT: Duration = Duration::from_secs(2);
+const LOGIN_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -138,10 +138,10 @@ impl Alerts {
 }
 
 /// After a login, prints the number of findings in the last week. Errors are ignored.
-pub(crate) async fn mention(session: &Session) {
+pub(crate) async fn notify_at_login(session: &Session) {
     let Ok(since_ms) = since("7d", &Zoned::now()) else { return };
-    let asked = session.findings(pb::ListFindingsRequest { since_ms, ..Default::default() });
-    let Ok(Ok(page)) = tokio::time::timeout(MENTION_TIMEOUT, asked).await else { return };
+    let request = session.findings(pb::ListFindingsRequest { since_ms, ..Default::default() });
+    let Ok(Ok(page)) = tokio::time::timeout(LOGIN_NOTICE_TIMEOUT, request).await else { return };
     let count = page.findings.iter().filter(|finding| !finding.expected).count();
     if count > 0 {
         output::remark(&format!(

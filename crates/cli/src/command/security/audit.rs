@@ -26,7 +26,7 @@ use crate::ui::output::{self, how_name};
 use crate::ui::path::{path, user};
 
 /// Routine lookups and intermediate steps of other operations. Hidden unless requested.
-const STEPS: [&str; 13] = [
+const ROUTINE_ACTIONS: [&str; 13] = [
     "finish_login",
     "get_keyring",
     "issue_write_ticket",
@@ -42,11 +42,11 @@ const STEPS: [&str; 13] = [
     "start_registration",
 ];
 /// Maximum time between an audit event and the signed change that it describes.
-const SAME_ACT_MS: u64 = 10_000;
+const MATCH_WINDOW_MS: u64 = 10_000;
 /// Events per batch of path lookups.
-const AT_ONCE: usize = 1000;
+const BATCH_SIZE: usize = 1000;
 /// Valid actions that are neither op verbs nor RPC method names.
-const OTHERS: [&str; 11] = [
+const OTHER_ACTIONS: [&str; 11] = [
     "read",
     "list",
     "login_unfinished",
@@ -63,9 +63,9 @@ const OTHERS: [&str; 11] = [
 const TRACE_DIGITS: usize = 32;
 
 /// Members stop logging reads when less than 1/N of their disk is free.
-const READS_FREE_PART: u64 = 10;
+const READS_FREE_DIVISOR: u64 = 10;
 
-const NOTHING: &str = "no matching audit events";
+const NO_EVENTS: &str = "no matching audit events";
 
 /// `coffer audit`
 #[derive(Debug, Subcommand)]
@@ -203,7 +203,7 @@ impl Log {
         }
         // Clients retry after a conflict.
         let is_step = is_failed && event.text("reason") == Some("VERSION_CONFLICT")
-            || decision == Some("allowed") && STEPS.contains(&action);
+            || decision == Some("allowed") && ROUTINE_ACTIONS.contains(&action);
         self.all
             || !self.action.is_empty()
             || !is_step
@@ -220,35 +220,35 @@ impl Log {
     ) -> Result<()> {
         let (mut all, mut is_empty) = (Vec::new(), true);
         loop {
-            let mut some = Vec::new();
-            while some.len() < AT_ONCE
+            let mut batch = Vec::new();
+            while batch.len() < BATCH_SIZE
                 && let Some(event) = events.next().await?
             {
                 if self.is_shown(&event) {
-                    some.push(event);
+                    batch.push(event);
                 }
             }
-            if some.is_empty() {
+            if batch.is_empty() {
                 break;
             }
             is_empty = false;
-            some.sort_by_key(AuditEvent::time_ms);
+            batch.sort_by_key(AuditEvent::time_ms);
             let names = match session {
-                Some(session) => self.paths(console, session, &some).await?,
+                Some(session) => self.paths(console, session, &batch).await?,
                 None => BTreeMap::new(),
             };
-            let rows = some.into_iter().map(|event| Row::of(event, &names));
+            let rows = batch.into_iter().map(|event| Row::of(event, &names));
             if console.global.json {
                 all.extend(rows.map(|row| row.json()));
             } else {
                 rows.for_each(|row| output::line(&row.line()));
             }
         }
-        tell_silent(&events);
+        warn_of_missing_members(&events);
         if console.global.json {
             output::json(&all.into());
         } else if is_empty {
-            output::remark(NOTHING);
+            output::remark(NO_EVENTS);
         }
         Ok(())
     }
@@ -279,7 +279,7 @@ impl Log {
         };
         let mut logged = Vec::new();
         while let Some(event) = events.next().await? {
-            let same = rows.iter_mut().filter(|row| is_same_act(row, &event));
+            let same = rows.iter_mut().filter(|row| is_same_change(row, &event));
             match same.min_by_key(|row| row.fields.is_some()) {
                 // The change already has an event from another trace, such as a retried removal.
                 Some(row)
@@ -311,17 +311,17 @@ impl Log {
         names.extend(inodes.iter().map(|inode| (*inode, of.clone())));
         rows.extend(logged.into_iter().map(|event| Row::of(event, &names)));
         rows.sort_by_key(|row| row.time_ms);
-        tell_silent(&events);
+        warn_of_missing_members(&events);
         if console.global.json {
             output::json(&rows.iter().map(Row::json).collect());
             return Ok(());
         }
         rows.iter().for_each(|row| output::line(&row.line()));
         if rows.is_empty() {
-            output::remark(NOTHING);
+            output::remark(NO_EVENTS);
         }
         // If the status is unavailable, only this warning is skipped.
-        if session.status().await.is_ok_and(|status| leaves_out_reads(&status)) {
+        if session.status().await.is_ok_and(|status| omits_reads(&status)) {
             output::remark(
                 "warning: reads are not being logged because a metadata member's disk is nearly full",
             );
@@ -347,7 +347,7 @@ impl Log {
         let people: BTreeSet<PrincipalId> = changes.iter().map(|(_, by, _)| *by).collect();
         let names = session.names_of(&people).await?;
         let query = self.query()?;
-        let is_of_time = |time_ms: u64| {
+        let is_in_range = |time_ms: u64| {
             time_ms >= query.since_ms && (query.until_ms == 0 || time_ms < query.until_ms)
         };
         let row = |(time_ms, by, action): (u64, PrincipalId, &str)| Row {
@@ -359,31 +359,31 @@ impl Log {
             count: 1,
             ..Row::default()
         };
-        let is_asked_for = |row: &Row| {
+        let matches_filter = |row: &Row| {
             let by_name = query.user.is_empty() || row.who.as_deref() == Some(&query.user);
-            by_name && is_of_time(row.time_ms) && self.action.is_empty()
+            by_name && is_in_range(row.time_ms) && self.action.is_empty()
         };
-        Ok(changes.into_iter().map(row).filter(is_asked_for).collect())
+        Ok(changes.into_iter().map(row).filter(matches_filter).collect())
     }
 }
 
 /// Whether an event describes the signed change in `row`: same user, close in time and a compatible action.
-fn is_same_act(row: &Row, event: &AuditEvent) -> bool {
+fn is_same_change(row: &Row, event: &AuditEvent) -> bool {
     let actions: &[&str] = match row.action.as_str() {
         "written" | "restored" => &["create", "commit", "undelete", "rename", "move"],
         _ => &["remove", "rename", "move", "create"],
     };
     event.text("decision") == Some("allowed")
         && event.user() == row.who
-        && event.time_ms().abs_diff(row.time_ms) <= SAME_ACT_MS
+        && event.time_ms().abs_diff(row.time_ms) <= MATCH_WINDOW_MS
         && event.text("action").is_some_and(|action| actions.contains(&action))
 }
 
 /// Parses a trace ID as printed by `--verbose`.
 fn trace(text: &str) -> Result<String, ClientError> {
-    let typed = text.trim().to_ascii_lowercase();
-    if typed.len() == TRACE_DIGITS && typed.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Ok(typed);
+    let normalised = text.trim().to_ascii_lowercase();
+    if normalised.len() == TRACE_DIGITS && normalised.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Ok(normalised);
     }
     let what = format!(
         "invalid trace ID `{text}`: expected the {TRACE_DIGITS} digits printed by `coffer --verbose`"
@@ -393,14 +393,14 @@ fn trace(text: &str) -> Result<String, ClientError> {
 
 /// Normalises and validates an action name.
 fn action(text: &str) -> Result<String, ClientError> {
-    let typed = text.trim().to_ascii_lowercase().replace('-', "_");
+    let normalised = text.trim().to_ascii_lowercase().replace('-', "_");
     let methods = coffer_proto::methods();
     let mut methods =
         methods.iter().map(|(path, _)| snake_case(path.rsplit('/').next().unwrap_or(path)));
-    if Op::VERBS.into_iter().chain(OTHERS).any(|known| known == typed)
-        || methods.any(|known| known == typed)
+    if Op::VERBS.into_iter().chain(OTHER_ACTIONS).any(|known| known == normalised)
+        || methods.any(|known| known == normalised)
     {
-        return Ok(typed);
+        return Ok(normalised);
     }
     let what = format!(
         "unknown audit action `{text}`; common actions are {}, {} and `share` (see docs/formats/audit.md)",
@@ -410,15 +410,15 @@ fn action(text: &str) -> Result<String, ClientError> {
 }
 
 /// Whether any member is too low on disk space to log the `reads` series (docs/formats/audit.md).
-fn leaves_out_reads(status: &GetStatusResponse) -> bool {
+fn omits_reads(status: &GetStatusResponse) -> bool {
     let members = status.members.iter().filter_map(|member| member.process);
     members.into_iter().any(|process| {
         process.volume_size_bytes > 0
-            && process.volume_free_bytes < process.volume_size_bytes / READS_FREE_PART
+            && process.volume_free_bytes < process.volume_size_bytes / READS_FREE_DIVISOR
     })
 }
 
-pub(super) fn tell_silent(events: &AuditEvents<'_>) {
+pub(super) fn warn_of_missing_members(events: &AuditEvents<'_>) {
     for (member, why) in events.silent() {
         output::remark(&format!("events from metadata member {member} are missing: {why}"));
     }

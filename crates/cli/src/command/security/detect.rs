@@ -215,7 +215,7 @@ impl Log {
         self.damaged += 1;
         let message = format!("{}:{}: skipped: {why}", self.name, self.number);
         match self.damaged <= REPORTED_MAX {
-            true if output::is_for_programs() => {
+            true if output::is_json() => {
                 output::json_remark(
                     &json!({ "remark": message, "file": self.name, "line": self.number }),
                 );

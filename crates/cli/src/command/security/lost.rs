@@ -63,7 +63,7 @@ fn line(LostChange { action, inode, path, directory, name }: &LostChange) -> Str
 }
 
 /// At login, warns of lost changes for 30 days after a recovery.
-pub(crate) async fn mention(session: &Session, now_ms: u64) {
+pub(crate) async fn notify_at_login(session: &Session, now_ms: u64) {
     const RECENT_MS: u64 = 30 * 86_400_000;
     if session.recovery().is_some_and(|(_, it)| now_ms < it.time_ms().saturating_add(RECENT_MS))
         && let Ok(Some(losses)) = session.losses().await

@@ -66,7 +66,7 @@ impl ProofCommand {
                     "this machine now accepts the cluster's current state for {}",
                     state.name()
                 );
-                console.told(&json!({ "user": state.name().as_str() }), &text);
+                console.report_status(&json!({ "user": state.name().as_str() }), &text);
                 Ok(())
             }
         }

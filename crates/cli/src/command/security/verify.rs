@@ -10,7 +10,7 @@ use coffer_model::text::one_line;
 use serde_json::{Value, json};
 
 use crate::context::Console;
-use crate::ui::exit::{Incomplete, Violated};
+use crate::ui::exit::{Incomplete, IntegrityViolation};
 use crate::ui::output::{how_name, log_time_text};
 use crate::ui::path::path;
 
@@ -30,17 +30,17 @@ impl Verify {
     async fn verify(&self, console: &Console, session: &Session) -> Result<()> {
         let report = session.verify(&path(&self.path)?).await?;
         let VerifyReport { entries, new, ref changes, members, is_confirmed_by_all } = report;
-        let people =
-            changes.iter().flat_map(|(_, fate)| [gone(fate).map(|it| it.by), purger(fate)]);
-        let names = session.names_of(&people.flatten().collect()).await?;
-        let count = |is: fn(&Fate) -> bool| changes.iter().filter(|(_, fate)| is(fate)).count();
+        let principals =
+            changes.iter().flat_map(|(_, status)| [removal(status).map(|it| it.by), purger(status)]);
+        let names = session.names_of(&principals.flatten().collect()).await?;
+        let count = |is: fn(&Fate) -> bool| changes.iter().filter(|(_, status)| is(status)).count();
         let (violations, unconfirmed) = (count(Fate::is_violation), count(Fate::is_unconfirmed));
         let value = json!({
             "entries": entries, "new": new, "members": members, "confirmed_by_all": is_confirmed_by_all,
             "violations": violations, "unconfirmed": unconfirmed,
-            "changes": changes.iter().map(|(path, fate)| change_json(path, fate, &names)).collect::<Vec<_>>(),
+            "changes": changes.iter().map(|(path, status)| change_json(path, status, &names)).collect::<Vec<_>>(),
         });
-        let with = match (members, is_confirmed_by_all) {
+        let agreement = match (members, is_confirmed_by_all) {
             (0, _) => "the cluster does not sign its answers".to_owned(),
             (1, _) => "signed by the only member".to_owned(),
             (_, true) => format!("all {members} members agree"),
@@ -48,25 +48,25 @@ impl Verify {
         };
         let lines = changes
             .iter()
-            .map(|(path, fate)| format!("{}: {}\n", one_line(path), text(fate, &names)));
+            .map(|(path, status)| format!("{}: {}\n", one_line(path), text(status, &names)));
         let summary =
-            format!("{entries} entries compared, {new} of them for the first time; {with}");
+            format!("{entries} entries compared, {new} of them for the first time; {agreement}");
         console.show(&value, &(lines.collect::<String>() + &summary));
         if violations > 0 {
             session.report(Suspicion::RolledBack).await;
-            return Err(Violated.into());
+            return Err(IntegrityViolation.into());
         }
         let detail = match (is_confirmed_by_all, unconfirmed) {
             (true, 0) => return Ok(()),
-            (false, _) => with,
+            (false, _) => agreement,
             (true, _) => format!("{unconfirmed} of the changes above are unconfirmed"),
         };
         Err(Incomplete(detail).into())
     }
 }
 
-const fn gone(fate: &Fate) -> Option<&Gone> {
-    match fate {
+const fn removal(status: &Fate) -> Option<&Gone> {
+    match status {
         Fate::Ended(gone)
         | Fate::Purged(gone, _)
         | Fate::Expired(gone)
@@ -75,19 +75,19 @@ const fn gone(fate: &Fate) -> Option<&Gone> {
     }
 }
 
-const fn purger(fate: &Fate) -> Option<PrincipalId> {
-    if let Fate::Purged(_, by) = fate { Some(*by) } else { None }
+const fn purger(status: &Fate) -> Option<PrincipalId> {
+    if let Fate::Purged(_, by) = status { Some(*by) } else { None }
 }
 
 fn name_of(who: PrincipalId, names: &Names) -> String {
     names.get(&who).map_or_else(|| who.to_string(), ToString::to_string)
 }
 
-fn text(fate: &Fate, names: &Names) -> String {
-    let ended = gone(fate).map_or(String::new(), |Gone { how, at, by }| {
+fn text(status: &Fate, names: &Names) -> String {
+    let ended = removal(status).map_or(String::new(), |Gone { how, at, by }| {
         format!("{} by {} at {}", how_name(*how), name_of(*by, names), log_time_text(at.unix_ms()))
     });
-    match fate {
+    match status {
         Fate::Ended(_) => ended,
         Fate::Purged(_, by) => {
             format!("{ended}, and purged at the request of {}", name_of(*by, names))
@@ -108,8 +108,8 @@ fn text(fate: &Fate, names: &Names) -> String {
     }
 }
 
-fn change_json(path: &str, fate: &Fate, names: &Names) -> Value {
-    let change = match fate {
+fn change_json(path: &str, status: &Fate, names: &Names) -> Value {
+    let change = match status {
         Fate::Ended(Gone { how: How::Moved, .. }) => "moved",
         Fate::Ended(Gone { how: How::Replaced, .. }) => "replaced",
         Fate::Ended(_) => "deleted",
@@ -124,8 +124,8 @@ fn change_json(path: &str, fate: &Fate, names: &Names) -> Value {
     json!({
         "path": path,
         "change": change,
-        "by": gone(fate).map(|gone| name_of(gone.by, names)),
-        "time_ms": gone(fate).map(|gone| gone.at.unix_ms()),
-        "message": text(fate, names),
+        "by": removal(status).map(|gone| name_of(gone.by, names)),
+        "time_ms": removal(status).map(|gone| gone.at.unix_ms()),
+        "message": text(status, names),
     })
 }

@@ -71,7 +71,7 @@ impl GroupCommand {
                 let name = user(name)?;
                 let invite = invite.as_deref().map(invite_of).transpose()?;
                 session.create_group(&name, invite).await?;
-                console.told(
+                console.report_status(
                     &json!({ "group": name.as_str(), "home": format!("/{name}") }),
                     &format!("group {name} created with home /{name}"),
                 );
@@ -143,7 +143,7 @@ async fn change(
     let members = session.group_members(&group).await?;
     let list: Vec<Value> = members.iter().map(member_json).collect();
     let names: Vec<&str> = members.iter().map(|member| member.user.as_str()).collect();
-    console.told(
+    console.report_status(
         &json!({ "group": group.as_str(), "members": list, "remaining_access": remaining }),
         &format!("{group}: {}", names.join(", ")),
     );

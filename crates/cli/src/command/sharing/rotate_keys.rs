@@ -31,7 +31,7 @@ impl RotateKeys {
             }
             let exact =
                 |paths: &[RemotePath]| paths.iter().map(RemotePath::exact).collect::<Vec<_>>();
-            console.told(
+            console.report_status(
                 &json!({ "path": path.exact(), "rotated": exact(&rotated), "skipped": exact(&skipped) }),
                 "later writes there use new keys; existing content is not re-encrypted",
             );

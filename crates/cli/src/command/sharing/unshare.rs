@@ -35,7 +35,7 @@ impl Unshare {
                 Err(ClientError::Denied { .. }) => Vec::new(),
                 list => list?,
             };
-            let mut still = list.iter().find(|grant| grant.user == user).cloned();
+            let mut remaining = list.iter().find(|grant| grant.user == user).cloned();
             for group in list.iter().filter(|grant| grant.is_group) {
                 let members = session.group_members(&group.user).await?;
                 if members.iter().any(|member| member.user == user) {
@@ -43,22 +43,22 @@ impl Unshare {
                         "{user} still has access through the group {}",
                         group.user
                     ));
-                    still.get_or_insert_with(|| group.clone());
+                    remaining.get_or_insert_with(|| group.clone());
                 }
             }
-            let is_still_in = still.is_some();
+            let still_has_access = remaining.is_some();
             let below = session.shared_with(&user).await?;
             let below = below.iter().filter(|item| path.contains(&item.path) && item.path != path);
             for item in below {
                 output::remark(&format!("{user} still has direct access to {}", item.path));
             }
-            let through = still.and_then(|grant| grant.through).map(|path| path.to_string());
+            let through = remaining.and_then(|grant| grant.through).map(|path| path.to_string());
             let value =
                 json!({ "path": path.exact(), "user": user.as_str(), "still_through": through });
-            console.told(&value, &format!("{path}: removed {user} from the access list"));
+            console.report_status(&value, &format!("{path}: removed {user} from the access list"));
             if let Some(through) = through {
                 output::remark(&format!("{user} still has access inherited from {through}"));
-            } else if !is_still_in {
+            } else if !still_has_access {
                 output::remark(REVOCATION_LIMIT);
             }
             Ok(())

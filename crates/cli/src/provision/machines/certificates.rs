@@ -39,18 +39,18 @@ fn folder_of(dir: &Path, machine: &str, role: Role) -> PathBuf {
 }
 
 /// Saves a copy of the certificates in the machine directory `home`.
-pub(super) fn keep_all(dir: &Path, machine: &str, home: &Path, authority: &OneBoxCa) -> Result<()> {
+pub(super) fn save_all(dir: &Path, machine: &str, home: &Path, authority: &OneBoxCa) -> Result<()> {
     for role in Role::ALL {
         let path = home.join(role.name()).join("tls").join(CERTIFICATE_FILE);
         if path.exists() {
-            keep(dir, machine, role, authority, &fs::read_to_string(path)?)?;
+            save_certificate(dir, machine, role, authority, &fs::read_to_string(path)?)?;
         }
     }
     Ok(())
 }
 
 /// Saves a copy of one server's certificate and the CA certificate.
-fn keep(
+fn save_certificate(
     dir: &Path,
     machine: &str,
     role: Role,
@@ -69,8 +69,8 @@ fn keep(
 }
 
 /// A server's process ID, read from its locally stored certificate.
-pub(crate) fn calling_process(dir: &Path, machine: &str, role: Role) -> Option<ProcessId> {
-    let mut known = Known::default();
+pub(crate) fn process_id_of(dir: &Path, machine: &str, role: Role) -> Option<ProcessId> {
+    let mut known = CertificateSet::default();
     known.read(&dir.join(FOLDER).join(machine), machine);
     known.read(&dir.join(machine), machine);
     known.certificates.remove(&(machine.to_owned(), role.name())).map(|it| it.peer().clone())
@@ -78,13 +78,13 @@ pub(crate) fn calling_process(dir: &Path, machine: &str, role: Role) -> Option<P
 
 /// The latest certificate of each server.
 #[derive(Default)]
-struct Known {
+struct CertificateSet {
     certificates: BTreeMap<(String, &'static str), Present>,
     /// Errors for the certificates that could not be used.
     faults: Vec<String>,
 }
 
-impl Known {
+impl CertificateSet {
     /// Loads all certificates in the cluster directory. Machine directories are searched too, since they hold the only
     /// copies if an older release created the cluster.
     fn find(dir: &Path) -> Result<Self> {
@@ -112,11 +112,11 @@ impl Known {
             if !path.exists() {
                 continue;
             }
-            let present = match Present::read(&path) {
-                Ok(present) if present.peer().role() == role.name() => present,
-                Ok(present) => {
-                    let whose = present.peer().role();
-                    self.faults.push(format!("{} belongs to a {whose} server", path.display()));
+            let certificate = match Present::read(&path) {
+                Ok(certificate) if certificate.peer().role() == role.name() => certificate,
+                Ok(certificate) => {
+                    let actual_role = certificate.peer().role();
+                    self.faults.push(format!("{} belongs to a {actual_role} server", path.display()));
                     continue;
                 }
                 Err(error) => {
@@ -126,9 +126,9 @@ impl Known {
                 }
             };
             let latest = self.certificates.entry((machine.to_owned(), role.name()));
-            let latest = latest.or_insert_with(|| present.clone());
-            if latest.validity().start_ms < present.validity().start_ms {
-                *latest = present;
+            let latest = latest.or_insert_with(|| certificate.clone());
+            if latest.validity().start_ms < certificate.validity().start_ms {
+                *latest = certificate;
             }
         }
     }
@@ -141,10 +141,10 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     let secret = dir.join("secret");
     let authority =
         OneBoxCa::load(&secret).context("cannot load the CA key that signs certificates")?;
-    let Known { mut certificates, mut faults } = Known::find(dir)?;
-    for ((_, role), present) in &mut certificates {
+    let CertificateSet { mut certificates, mut faults } = CertificateSet::find(dir)?;
+    for ((_, role), certificate) in &mut certificates {
         if *role == Role::Gateway.name() {
-            also.iter().for_each(|host| present.add_host(host));
+            also.iter().for_each(|host| certificate.add_host(host));
         }
     }
     record.also.extend(
@@ -153,12 +153,12 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     for machine in moved {
         let of_machine = certificates.iter_mut().filter(|((name, _), _)| *name == machine.name);
         let mut is_known = false;
-        for ((_, role), present) in of_machine {
+        for ((_, role), certificate) in of_machine {
             is_known = true;
             if *role == Role::Gateway.name() {
-                record.move_gateway(|host| present.is_for(host), machine);
+                record.move_gateway(|host| certificate.is_for(host), machine);
             }
-            present.add_host(&machine.host);
+            certificate.add_host(&machine.host);
         }
         ensure!(
             is_known,
@@ -169,26 +169,26 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     }
     let mut until = None;
     let mut renewed = BTreeMap::<&str, Vec<&str>>::new();
-    for ((machine, name), present) in &certificates {
+    for ((machine, name), certificate) in &certificates {
         let role = Role::ALL.into_iter().find(|role| role.name() == *name);
         let role = role.context("unknown server role")?;
-        match authority.renew(present, LEAF_LIFE) {
-            Ok(pem) => keep(dir, machine, role, &authority, &pem)?,
+        match authority.renew(certificate, LEAF_LIFE) {
+            Ok(pem) => save_certificate(dir, machine, role, &authority, &pem)?,
             Err(error) => {
                 let error = output::chain(&error.into());
                 faults.push(format!("{machine}, {name}: {error}"));
                 continue;
             }
         }
-        let kept = Present::read(&folder_of(dir, machine, role).join(CERTIFICATE_FILE))?;
-        until = until.max(Some(kept.validity().end_ms));
+        let saved = Present::read(&folder_of(dir, machine, role).join(CERTIFICATE_FILE))?;
+        until = until.max(Some(saved.validity().end_ms));
         renewed.entry(machine).or_default().push(name);
     }
     if !moved.is_empty() || !also.is_empty() {
         record.save(dir)?;
     }
     let known: BTreeSet<&str> = certificates.keys().map(|(machine, _)| machine.as_str()).collect();
-    let mut missing = founded_with(dir)?;
+    let mut missing = initial_machines(dir)?;
     missing.retain(|name| !known.contains(name.as_str()));
     for fault in &faults {
         output::remark(&format!("not renewed: {fault}"));
@@ -224,7 +224,7 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
 }
 
 /// The names of the initial machines, which are the zones in the first descriptor.
-fn founded_with(dir: &Path) -> Result<Vec<String>> {
+fn initial_machines(dir: &Path) -> Result<Vec<String>> {
     let path = descriptor_file(dir);
     let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let signed: SignedDescriptor = decode("cluster descriptor", &bytes)?;

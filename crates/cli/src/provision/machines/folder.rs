@@ -15,7 +15,7 @@ use crate::provision::machines::{Machine, PORTS};
 pub(super) const SUCCESSORS_FILE: &str = "successors";
 
 /// The settings for generating one machine's directory.
-pub(super) struct Site<'a> {
+pub(super) struct MachineSetup<'a> {
     pub(super) machine: &'a Machine,
     /// The machine's directory.
     pub(super) home: PathBuf,
@@ -44,7 +44,7 @@ pub(super) const fn port_of(role: Role, first: u16) -> u16 {
     }
 }
 
-impl Site<'_> {
+impl MachineSetup<'_> {
     /// Writes one server's certificate and configuration; its volume must already exist. `bootstrap` is set for exactly
     /// one member of a new cluster.
     pub(super) fn install(&self, role: Role, bootstrap: bool) -> Result<()> {
@@ -84,7 +84,7 @@ impl Site<'_> {
             }
             Role::Storage => {
                 config +=
-                    &format!("data_dir = \"data\"\nadvertise = \"{}\"\n", self.machine.at(port));
+                    &format!("data_dir = \"data\"\nadvertise = \"{}\"\n", self.machine.host_port(port));
             }
         }
         if self.is_later {

@@ -17,8 +17,8 @@ use crate::provision::bootstrap::{
     LAYOUT_FILE, OPAQUE_FILE, Role, authority_file, descriptor_file,
 };
 use crate::provision::endpoint::endpoint;
-use crate::provision::machines::folder::{SUCCESSORS_FILE, Site, port_of, volume};
-use crate::provision::machines::record::{Added, Record, Seat};
+use crate::provision::machines::folder::{SUCCESSORS_FILE, MachineSetup, port_of, volume};
+use crate::provision::machines::record::{Added, Record, ServerEntry};
 use crate::provision::machines::{FoundArgs, Machine, certificates};
 use crate::ui::args::Global;
 use crate::ui::output;
@@ -48,7 +48,7 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     let port = args.port.unwrap_or(record.port);
     let mut also = record.also.clone();
     also.extend(args.also.iter().cloned());
-    let site = Site {
+    let setup = MachineSetup {
         machine,
         home: staged.path().to_owned(),
         authority: &authority,
@@ -57,36 +57,36 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
         is_later: true,
         restored_member: args.restored_member.as_deref(),
     };
-    let seat = |id: String, key: PublicKey, role| Seat {
+    let entry = |id: String, key: PublicKey, role| ServerEntry {
         id,
         public_key: hex::encode(key.as_bytes()),
-        address: machine.at(port_of(role, port)),
+        address: machine.host_port(port_of(role, port)),
     };
     for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
-        copy_into(&site.home, &file)?;
+        copy_into(&setup.home, &file)?;
     }
     let encoded = encode(&successors);
-    write_atomically(&site.home.join(SUCCESSORS_FILE), &encoded, PRIVATE_FILE)?;
-    let data = volume(&site.home, Role::Storage);
+    write_atomically(&setup.home.join(SUCCESSORS_FILE), &encoded, PRIVATE_FILE)?;
+    let data = volume(&setup.home, Role::Storage);
     let (id, key) = init_node(&data)?;
     install_descriptors(&data, &successors)?;
-    let node = seat(id.to_string(), key, Role::Storage);
+    let node = entry(id.to_string(), key, Role::Storage);
     let mut roles = vec![Role::Storage, Role::Gateway];
     let mut member = None;
     if args.member {
-        let (id, key) = init_member(&volume(&site.home, Role::Metadata))?;
-        member = Some(seat(id.to_string(), key, Role::Metadata));
-        copy_into(&site.home.join(Role::Metadata.name()), &secret.join(OPAQUE_FILE))?;
+        let (id, key) = init_member(&volume(&setup.home, Role::Metadata))?;
+        member = Some(entry(id.to_string(), key, Role::Metadata));
+        copy_into(&setup.home.join(Role::Metadata.name()), &secret.join(OPAQUE_FILE))?;
         roles.push(Role::Metadata);
     }
     for role in roles {
-        site.install(role, false)?;
+        setup.install(role, false)?;
     }
     // The rename commits the directory.
     std::fs::rename(staged.keep(), &home)
         .with_context(|| format!("cannot create {}", home.display()))?;
-    certificates::keep_all(dir, name, &home, &authority)?;
-    let gateway = machine.at(port_of(Role::Gateway, port));
+    certificates::save_all(dir, name, &home, &authority)?;
+    let gateway = machine.host_port(port_of(Role::Gateway, port));
     if !record.gateways.is_empty() && !record.gateways.contains(&gateway) {
         record.gateways.push(gateway);
     }

@@ -43,13 +43,13 @@ const fn standard_port() -> u16 {
 /// The servers of an added machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Added {
-    pub(crate) node: Seat,
-    pub(crate) member: Option<Seat>,
+    pub(crate) node: ServerEntry,
+    pub(crate) member: Option<ServerEntry>,
 }
 
 /// The identity and address that a server needs in the descriptor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Seat {
+pub(crate) struct ServerEntry {
     pub(crate) id: String,
     pub(crate) public_key: String,
     /// Advertised `host:port`.
@@ -88,11 +88,11 @@ impl Record {
     }
 
     /// Changes the host of every gateway that matches the predicate to the machine's new host.
-    pub(super) fn move_gateway(&mut self, is_its: impl Fn(&str) -> bool, machine: &Machine) {
+    pub(super) fn move_gateway(&mut self, is_old_host: impl Fn(&str) -> bool, machine: &Machine) {
         for gateway in &mut self.gateways {
             let port = gateway.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            if let Some(port) = port.filter(|_| is_its(host_of(gateway))) {
-                *gateway = machine.at(port);
+            if let Some(port) = port.filter(|_| is_old_host(host_of(gateway))) {
+                *gateway = machine.host_port(port);
             }
         }
     }

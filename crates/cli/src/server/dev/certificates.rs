@@ -12,12 +12,12 @@ use crate::provision::bootstrap::load;
 use crate::ui::output;
 
 /// Maximum interval between checks, in case the clock has been corrected.
-const LOOK_WITHIN: Duration = Duration::from_secs(3600);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// Renews every certificate that is past half its lifetime, and returns the time of the next check. A failure is only
 /// reported, since the certificate may still be valid.
 pub(super) fn renew_due(dir: &Path, now: SystemTime) -> Result<SystemTime> {
-    let mut next = now + LOOK_WITHIN;
+    let mut next = now + CHECK_INTERVAL_MAX;
     for process in load(dir)?.processes {
         let path = dir.join(&process.name).join("tls").join(CERTIFICATE_FILE);
         // If the server's directory is lost, there is nothing to renew.
@@ -39,17 +39,17 @@ pub(super) fn renew_due(dir: &Path, now: SystemTime) -> Result<SystemTime> {
 
 /// Renews one certificate if due, and returns the midpoint of the current certificate's lifetime.
 fn renew(dir: &Path, path: &Path, now: SystemTime) -> Result<SystemTime> {
-    let present = Present::read(path)?;
-    if present.half() > now {
-        return Ok(present.half());
+    let certificate = Present::read(path)?;
+    if certificate.half() > now {
+        return Ok(certificate.half());
     }
     let authority = OneBoxCa::load(&dir.join("secret"))?;
-    let end = UNIX_EPOCH + Duration::from_millis(present.validity().end_ms);
+    let end = UNIX_EPOCH + Duration::from_millis(certificate.validity().end_ms);
     if end > now && authority.end() == Some(end) {
         // Renewal would not help: the CA's expiry caps the certificate's.
-        return Ok(present.half());
+        return Ok(certificate.half());
     }
-    let pem = authority.renew(&present, LEAF_LIFE)?;
+    let pem = authority.renew(&certificate, LEAF_LIFE)?;
     write_atomically(path, pem.as_bytes(), PRIVATE_FILE)
         .with_context(|| format!("cannot write {}", path.display()))?;
     Ok(Present::read(path)?.half())

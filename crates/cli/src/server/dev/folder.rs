@@ -10,7 +10,7 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::tls::ca::OneBoxCa;
 
 use crate::provision::bootstrap::{
-    CLUSTER_FILE, Founded, Founder, MACHINES_FILE, Process, Role, VERSION, calling_process,
+    CLUSTER_FILE, ClusterSpec, Bootstrapper, MACHINES_FILE, Process, Role, VERSION, process_id_of,
     config_file, config_text, data_dir, load, new_gateway, quoted, save, successors_file,
     token_file,
 };
@@ -26,11 +26,11 @@ pub(crate) struct Size {
 }
 
 /// Loads the cluster in `dir`, or bootstraps one there.
-pub(crate) fn load_or_found(dir: &Path, size: Size) -> Result<Founded> {
+pub(crate) fn load_or_bootstrap(dir: &Path, size: Size) -> Result<ClusterSpec> {
     if dir.join(CLUSTER_FILE).exists() {
-        let founded = load(dir)?;
-        follow_move(dir, &founded)?;
-        return Ok(founded);
+        let spec = load(dir)?;
+        follow_move(dir, &spec)?;
+        return Ok(spec);
     }
     if dir.join(MACHINES_FILE).exists() {
         bail!(
@@ -38,12 +38,12 @@ pub(crate) fn load_or_found(dir: &Path, size: Size) -> Result<Founded> {
             dir.display()
         );
     }
-    found(dir, size)
+    bootstrap_cluster(dir, size)
 }
 
 /// If a server has lost its volume and the cluster has a replacement policy, creates a new volume that will replace the
 /// lost one. Returns the server's updated entry.
-pub(crate) fn renew_if_lost(dir: &Path, process: &Process) -> Result<Process> {
+pub(crate) fn recreate_if_lost(dir: &Path, process: &Process) -> Result<Process> {
     let is_lost = match process.role {
         Role::Gateway => false,
         Role::Metadata | Role::Storage => !data_dir(dir, &process.name).join("identity").exists(),
@@ -57,23 +57,23 @@ pub(crate) fn renew_if_lost(dir: &Path, process: &Process) -> Result<Process> {
         _ => init_node(&data)?.0.to_string(),
     };
     let process = Process { id, ..process.clone() };
-    let peer = calling_process(dir, &process.name, process.role)?;
+    let peer = process_id_of(dir, &process.name, process.role)?;
     let authority = OneBoxCa::load_or_create(&dir.join("secret"))?;
     let tls_dir = dir.join(&process.name).join("tls");
     let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
     let is_later = successors_file(dir).exists();
-    let config = joining(dir, &process) + &config_text(dir, &process, &tls, false, is_later);
+    let config = replacement_config(dir, &process) + &config_text(dir, &process, &tls, false, is_later);
     write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
-    let mut founded = load(dir)?;
-    for listed in founded.processes.iter_mut().filter(|listed| listed.name == process.name) {
+    let mut spec = load(dir)?;
+    for listed in spec.processes.iter_mut().filter(|listed| listed.name == process.name) {
         *listed = process.clone();
     }
-    save(dir, &founded)?;
+    save(dir, &spec)?;
     Ok(process)
 }
 
 /// The configuration lines that make a server replace the lost one at its address.
-fn joining(dir: &Path, process: &Process) -> String {
+fn replacement_config(dir: &Path, process: &Process) -> String {
     let token = quoted(dir, &token_file(dir));
     match process.role {
         Role::Metadata => {
@@ -84,8 +84,8 @@ fn joining(dir: &Path, process: &Process) -> String {
     }
 }
 
-fn found(dir: &Path, size: Size) -> Result<Founded> {
-    let founder = Founder::new(dir)?;
+fn bootstrap_cluster(dir: &Path, size: Size) -> Result<ClusterSpec> {
+    let bootstrapper = Bootstrapper::new(dir)?;
 
     // All listeners are held until every port is chosen, so that none is chosen twice.
     let mut held = Vec::new();
@@ -95,17 +95,17 @@ fn found(dir: &Path, size: Size) -> Result<Founded> {
         held.push(listener);
         Ok(address)
     };
-    let inside = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    let loopback = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let gateway_address = free_address(size.gateway)?;
-    let gateway_health = free_address(inside)?;
+    let gateway_health = free_address(loopback)?;
 
     let (mut processes, mut members, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
     for number in 1..=size.members {
         let name = format!("metadata-{number}");
         let (id, key) = init_member(&data_dir(dir, &name))?;
-        let address = free_address(inside)?;
+        let address = free_address(loopback)?;
         members.push(Member { id, key, address: address.to_string() });
-        let health = Some(free_address(inside)?);
+        let health = Some(free_address(loopback)?);
         let id = id.to_string();
         let role = Role::Metadata;
         processes.push(Process { name, role, address, id, health, clients: None });
@@ -113,15 +113,15 @@ fn found(dir: &Path, size: Size) -> Result<Founded> {
     for number in 1..=size.nodes {
         let name = format!("storage-{number}");
         let (id, key) = init_node(&data_dir(dir, &name))?;
-        let address = free_address(inside)?;
+        let address = free_address(loopback)?;
         nodes.push(StorageNode { id, key, zone: String::new(), weight: 1 });
         let id = id.to_string();
-        let health = Some(free_address(inside)?);
-        let (role, clients) = (Role::Storage, Some(free_address(inside)?));
+        let health = Some(free_address(loopback)?);
+        let (role, clients) = (Role::Storage, Some(free_address(loopback)?));
         processes.push(Process { name, role, address, id, health, clients });
     }
 
-    let cluster = founder.sign(members, nodes, true)?;
+    let cluster = bootstrapper.sign(members, nodes, true)?;
 
     let gateway = new_gateway()?;
     processes.push(Process {
@@ -136,9 +136,9 @@ fn found(dir: &Path, size: Size) -> Result<Founded> {
     for (number, process) in processes.iter().enumerate() {
         let peer = match process.role {
             Role::Gateway => gateway.clone(),
-            role => calling_process(dir, &process.name, role)?,
+            role => process_id_of(dir, &process.name, role)?,
         };
-        let tls = founder.authority.issue_into(
+        let tls = bootstrapper.authority.issue_into(
             &dir.join(&process.name).join("tls"),
             &[&process.name, &gateway_host],
             &peer,
@@ -146,21 +146,21 @@ fn found(dir: &Path, size: Size) -> Result<Founded> {
         let config = config_text(dir, process, &tls, number == 0, false);
         write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
     }
-    let founded = Founded { version: VERSION, cluster: cluster.to_string(), processes };
+    let spec = ClusterSpec { version: VERSION, cluster: cluster.to_string(), processes };
     // Writing `cluster.json` commits the bootstrap.
-    save(dir, &founded)?;
-    Ok(founded)
+    save(dir, &spec)?;
+    Ok(spec)
 }
 
 /// Makes absolute paths in the configurations relative, after the cluster directory has moved.
-fn follow_move(dir: &Path, founded: &Founded) -> Result<()> {
-    for process in &founded.processes {
+fn follow_move(dir: &Path, spec: &ClusterSpec) -> Result<()> {
+    for process in &spec.processes {
         let path = config_file(dir, &process.name);
         let text = std::fs::read_to_string(&path)
             .with_context(|| format!("cannot read {}", path.display()))?;
-        let named = text.parse::<toml::Table>().ok();
-        let named = named.as_ref().and_then(|table| table.get("descriptor")?.as_str());
-        let Some(former) = named.map(Path::new).filter(|it| it.is_absolute()) else { continue };
+        let configured = text.parse::<toml::Table>().ok();
+        let configured = configured.as_ref().and_then(|table| table.get("descriptor")?.as_str());
+        let Some(former) = configured.map(Path::new).filter(|it| it.is_absolute()) else { continue };
         let Some(former) = former.parent().filter(|former| *former != dir) else { continue };
         let text = text.replace(&format!("\"{}/", former.display()), "\"../");
         write_atomically(&path, text.as_bytes(), PRIVATE_FILE)?;

@@ -6,14 +6,14 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use coffer_service::files::write_atomically;
 
-use crate::provision::bootstrap::Founded;
+use crate::provision::bootstrap::ClusterSpec;
 use crate::ui::output::shell_word;
 
 const FOLDER: &str = "monitoring";
 /// World-readable.
 const MODE: u32 = 0o644;
 const RULES: &str = include_str!("../../../../../deploy/helm/coffer/monitoring/rules.yaml");
-const BOARDS: [(&str, &str); 4] = [
+const DASHBOARDS: [(&str, &str); 4] = [
     ("overview", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/overview.json")),
     ("raft", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/raft.json")),
     ("security", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/security.json")),
@@ -21,10 +21,10 @@ const BOARDS: [(&str, &str); 4] = [
 ];
 
 /// Writes the configuration and returns the commands that start Prometheus and Grafana.
-pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
+pub(super) fn write(dir: &Path, spec: &ClusterSpec) -> Result<[String; 2]> {
     let folder = dir.join(FOLDER);
-    let boards = folder.join("boards");
-    let targets = founded.processes.iter().filter_map(|process| process.health);
+    let dashboards = folder.join("boards");
+    let targets = spec.processes.iter().filter_map(|process| process.health);
     let targets: Vec<String> = targets.map(|address| format!("\"{address}\"")).collect();
     let prometheus = format!(
         "global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: [rules.yaml]\nscrape_configs:\n  - \
@@ -34,7 +34,7 @@ pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
     let source = "apiVersion: 1\ndatasources:\n  - {name: Prometheus, type: prometheus, access: proxy, url: \
                   \"http://127.0.0.1:9090\", isDefault: true}\n";
     // A JSON string is also a valid YAML string.
-    let path = serde_json::to_string(&boards.display().to_string())?;
+    let path = serde_json::to_string(&dashboards.display().to_string())?;
     let provider = format!(
         "apiVersion: 1\nproviders:\n  - {{name: Coffer, folder: Coffer, options: {{path: {path}}}}}\n"
     );
@@ -44,7 +44,7 @@ pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
         ("grafana/datasources/coffer.yaml".to_owned(), source),
         ("grafana/dashboards/coffer.yaml".to_owned(), &provider),
     ];
-    files.extend(BOARDS.map(|(name, board)| (format!("boards/{name}.json"), board)));
+    files.extend(DASHBOARDS.map(|(name, dashboard)| (format!("boards/{name}.json"), dashboard)));
     for (name, text) in files {
         let path = folder.join(name);
         let parent = path.parent().unwrap_or(&folder);

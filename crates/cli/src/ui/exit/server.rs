@@ -7,9 +7,9 @@ use coffer_login::SetupError;
 use coffer_metadata_raft::{GroupError, RestoreError};
 use tonic::Code;
 
-pub(super) fn number_of(error: &anyhow::Error) -> Option<u8> {
+pub(super) fn code_of(error: &anyhow::Error) -> Option<u8> {
     if let Some(error) = error.downcast_ref() {
-        return Some(of_backup(error));
+        return Some(backup_exit_code(error));
     }
     match error.downcast_ref() {
         Some(RestoreError::Foreign { .. } | RestoreError::Invalid(_)) => {
@@ -22,13 +22,13 @@ pub(super) fn number_of(error: &anyhow::Error) -> Option<u8> {
         }
         None => {}
     }
-    if error.chain().any(is_of_the_configuration) {
+    if error.chain().any(is_configuration_error) {
         return Some(super::CONFIGURATION);
     }
-    error.chain().any(is_of_the_volume).then_some(super::VOLUME)
+    error.chain().any(is_volume_error).then_some(super::VOLUME)
 }
 
-fn of_backup(error: &BackupError) -> u8 {
+fn backup_exit_code(error: &BackupError) -> u8 {
     match error {
         BackupError::NotFound(_) => 3,
         BackupError::Cluster(status) if status.code() == Code::PermissionDenied => 6,
@@ -43,9 +43,9 @@ fn of_backup(error: &BackupError) -> u8 {
 }
 
 /// Whether the error comes from the volume, so that a restart on it would fail again.
-fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
+fn is_volume_error(cause: &(dyn std::error::Error + 'static)) -> bool {
     use coffer_metadata_raft::{MemberError, StoreError};
-    let is_of_store = |error: &StoreError| {
+    let is_store_error = |error: &StoreError| {
         matches!(
             error,
             StoreError::Open { .. }
@@ -56,8 +56,8 @@ fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
         )
     };
     // Transparent wrappers hide the inner error from the source chain, so match on the wrapper.
-    let is_of_member = |error: &MemberError| match error {
-        MemberError::Store(error) => is_of_store(error),
+    let is_member_error = |error: &MemberError| match error {
+        MemberError::Store(error) => is_store_error(error),
         MemberError::Identity(_)
         | MemberError::Restore(_)
         | MemberError::StoreLost { .. }
@@ -66,15 +66,15 @@ fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
     };
     matches!(cause.downcast_ref(), Some(EnrolError::Refused { .. }))
         || matches!(cause.downcast_ref(), Some(coffer_storage_node::Error::Damaged(_)))
-        || cause.downcast_ref().is_some_and(is_of_member)
+        || cause.downcast_ref().is_some_and(is_member_error)
 }
 
 /// Whether the configuration, or a file that it refers to, is unusable.
-fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
+fn is_configuration_error(cause: &(dyn std::error::Error + 'static)) -> bool {
     use coffer_gateway::Error as Gateway;
     use coffer_metadata_raft::MemberError;
     use coffer_storage_node::Error as Storage;
-    let is_records = |error: &GroupError| {
+    let is_records_error = |error: &GroupError| {
         matches!(
             error,
             GroupError::Read { .. }
@@ -83,13 +83,13 @@ fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
                 | GroupError::Layout { .. }
         )
     };
-    let is_of_member = |error: &MemberError| match error {
-        MemberError::Group(error) => is_records(error),
+    let is_member_error = |error: &MemberError| match error {
+        MemberError::Group(error) => is_records_error(error),
         MemberError::Tls(_) | MemberError::Setup(_) | MemberError::Certificate { .. } => true,
         _ => false,
     };
     matches!(cause.downcast_ref(), Some(PrepareError::Refused(_)))
-        || cause.downcast_ref().is_some_and(is_of_member)
+        || cause.downcast_ref().is_some_and(is_member_error)
         || matches!(
             cause.downcast_ref(),
             Some(Storage::ReadDescriptor { .. } | Storage::Malformed(_) | Storage::Descriptor(_))

@@ -24,14 +24,14 @@ use crate::context::Console;
 use coffer_health as health;
 
 /// Timeout for each of name resolution, the TCP connection and the TLS handshake.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a new leader to receive a heartbeat from every running storage node.
-const HEARD_WITHIN: Duration = Duration::from_secs(16);
+const HEARTBEAT_WAIT: Duration = Duration::from_secs(16);
 /// Status poll interval while waiting for heartbeats.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum entries per directory that are tested for readability.
-const FILES_LOOKED_AT: usize = 1000;
+const ENTRIES_CHECKED_MAX: usize = 1000;
 
 /// Trust anchors for gateway certificates.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ struct Trust {
 }
 
 /// The cluster status and the local time at which it was received.
-type Told = (GetStatusResponse, u64);
+type TimedStatus = (GetStatusResponse, u64);
 
 impl Console {
     pub(super) async fn gather(&self) -> Result<Facts> {
@@ -51,40 +51,40 @@ impl Console {
         let state_dir = StateDir::standard()?;
         let (session, known) = match file.load() {
             Ok(state) => {
-                let login = Login::Until(state.name().to_string(), state.expires().unix_ms());
+                let login = Login::LoggedIn(state.name().to_string(), state.expires().unix_ms());
                 (login, Some(state))
             }
-            Err(ClientError::NotLoggedIn) => (Login::No, None),
+            Err(ClientError::NotLoggedIn) => (Login::LoggedOut, None),
             Err(error) => (Login::Refused(error.to_string()), None),
         };
         let state_path = state_dir.path().unwrap_or(Path::new(""));
         let mode = std::fs::metadata(state_path).ok().map(|it| it.permissions().mode());
-        let of_session = known.as_ref().map(|state| state.server().to_owned());
-        let named = self.global.server.clone().or(of_session);
+        let from_session = known.as_ref().map(|state| state.server().to_owned());
+        let named = self.global.server.clone().or(from_session);
         let addresses = named.iter().flat_map(|servers| servers.split(','));
         let mut servers: Vec<Server> = addresses
             .map(|address| Server { address: address.to_owned(), ..Server::default() })
             .collect();
-        let status = self.visit(&mut servers, known).await;
+        let status = self.probe_gateways(&mut servers, known).await;
         let now_ms = match &status {
             Some(Ok((_, at_ms))) => *at_ms,
             _ => now_ms(),
         };
-        let taken = match (&session, &status) {
-            (Login::Until(..), Some(Ok(_))) => Some(self.try_session().await),
+        let session_accepted = match (&session, &status) {
+            (Login::LoggedIn(..), Some(Ok(_))) => Some(self.try_session().await),
             _ => None,
         };
-        let verified = match (&taken, self.session()) {
+        let verified = match (&session_accepted, self.session()) {
             (Some(Ok(())), Ok(session)) => session.verification().await.ok(),
             _ => None,
         };
         Ok(Facts {
             verified,
-            taken,
+            session_accepted,
             unreadable: unreadable(state_path),
             version: env!("CARGO_PKG_VERSION"),
             servers,
-            status: status.map(|told| told.map(|(status, _)| status)),
+            status: status.map(|result| result.map(|(status, _)| status)),
             now_ms,
             session,
             memory: (file.path().display().to_string(), file.is_in_memory()),
@@ -94,35 +94,35 @@ impl Console {
 
     /// Tests whether the cluster accepts the session.
     async fn try_session(&self) -> Result<(), String> {
-        let tried = match self.session() {
+        let result = match self.session() {
             Ok(session) => session.usage().await.map(drop),
             Err(error) => Err(error),
         };
-        tried.map_err(|error| error.to_string())
+        result.map_err(|error| error.to_string())
     }
 
     /// Probes every gateway until a step fails, and fetches the cluster status.
-    async fn visit(
+    async fn probe_gateways(
         &self,
         servers: &mut Vec<Server>,
         known: Option<SessionState>,
-    ) -> Option<Result<Told, String>> {
-        *servers = all_at_once(std::mem::take(servers), reach).await;
-        if !servers.iter().any(Server::is_open) {
+    ) -> Option<Result<TimedStatus, String>> {
+        *servers = for_each_concurrently(std::mem::take(servers), reach).await;
+        if !servers.iter().any(Server::is_usable) {
             return None;
         }
         // Skip gateways with an untrusted certificate: requests to them would only be retried.
-        let trust = self.trust_before(known.as_ref());
+        let trust = self.known_trust(known.as_ref());
         if let Some(trust) = &trust {
-            look_at_certificates(servers, trust).await;
-            if !servers.iter().any(Server::is_open) {
+            check_certificates(servers, trust).await;
+            if !servers.iter().any(Server::is_usable) {
                 return None;
             }
         }
         let pinned = match self.pinned(known).await {
             Ok(pinned) => pinned,
             Err(error) => {
-                for server in servers.iter_mut().filter(|server| server.is_open()) {
+                for server in servers.iter_mut().filter(|server| server.is_usable()) {
                     server.answered = Some(Err(error.to_string()));
                 }
                 return None;
@@ -131,23 +131,23 @@ impl Console {
         if trust.is_none() {
             let authorities = pinned.authorities.clone();
             let trust = Trust { authorities, server_name: pinned.server_name.clone() };
-            look_at_certificates(servers, &trust).await;
+            check_certificates(servers, &trust).await;
         }
-        let asked = all_at_once(std::mem::take(servers), |server| ask(server, pinned.clone()));
-        let mut told: Option<Result<Told, String>> = None;
-        for (server, answer) in asked.await {
+        let queries = for_each_concurrently(std::mem::take(servers), |server| query_gateway(server, pinned.clone()));
+        let mut result: Option<Result<TimedStatus, String>> = None;
+        for (server, answer) in queries.await {
             servers.push(server);
-            told = match (told, answer) {
-                (Some(Ok(told)), _) => Some(Ok(told)),
+            result = match (result, answer) {
+                (Some(Ok(result)), _) => Some(Ok(result)),
                 (_, Some(answer)) => Some(answer),
-                (told, None) => told,
+                (result, None) => result,
             };
         }
-        told
+        result
     }
 
     /// The trust anchors, if they are known without contacting a server.
-    fn trust_before(&self, known: Option<&SessionState>) -> Option<Trust> {
+    fn known_trust(&self, known: Option<&SessionState>) -> Option<Trust> {
         let server_name = self.global.server_name.clone().unwrap_or_default();
         match (&self.global.server, &self.global.ca, known) {
             (None, _, Some(state)) => {
@@ -166,11 +166,11 @@ impl Console {
 
     /// The expected cluster: the one given by `--server`, otherwise the session's.
     async fn pinned(&self, known: Option<SessionState>) -> Result<Pinned> {
-        let of_session = |state: &SessionState| -> Result<Pinned> {
+        let from_session = |state: &SessionState| -> Result<Pinned> {
             Ok(Engine::of_session(state, StateDir::standard()?)?.pinned().clone())
         };
         let (server, mut state) = match (&self.global.server, known) {
-            (None, Some(state)) => return of_session(&state),
+            (None, Some(state)) => return from_session(&state),
             (Some(server), Some(state)) => (server, state),
             (_, None) => return Ok(self.engine().await?.pinned().clone()),
         };
@@ -179,7 +179,7 @@ impl Console {
             // The addresses may be new even though the cluster is known, so use the session's pin.
             Err(_) if self.global.ca.is_none() => {
                 state.reach(server, self.global.server_name.as_deref());
-                of_session(&state)
+                from_session(&state)
             }
             Err(error) => Err(error),
         }
@@ -188,13 +188,13 @@ impl Console {
 
 impl Server {
     /// Whether the connection succeeded and the certificate was not rejected.
-    fn is_open(&self) -> bool {
-        matches!(self.connected, Some(Ok(()))) && !matches!(self.shown, Some(Err(_)))
+    fn is_usable(&self) -> bool {
+        matches!(self.connected, Some(Ok(()))) && !matches!(self.certificate, Some(Err(_)))
     }
 }
 
 /// Runs `work` on all servers concurrently, so that their timeouts overlap.
-async fn all_at_once<T, F>(servers: Vec<Server>, work: impl Fn(Server) -> F) -> Vec<T>
+async fn for_each_concurrently<T, F>(servers: Vec<Server>, work: impl Fn(Server) -> F) -> Vec<T>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
@@ -208,37 +208,37 @@ where
 }
 
 async fn reach(mut server: Server) -> Server {
-    let found = within("name resolution", lookup_host(server.address.clone())).await;
+    let found = with_timeout("name resolution", lookup_host(server.address.clone())).await;
     let found = found.map(Iterator::collect::<Vec<_>>).and_then(|found| {
         if found.is_empty() { Err("no addresses found".to_owned()) } else { Ok(found) }
     });
     server.resolved = Some(found.as_ref().map(|_| ()).map_err(Clone::clone));
     if let Ok(found) = found {
-        let connected = within("connecting", TcpStream::connect(found.as_slice())).await;
+        let connected = with_timeout("connecting", TcpStream::connect(found.as_slice())).await;
         server.connected = Some(connected.map(drop));
     }
     server
 }
 
-async fn look_at_certificates(servers: &mut Vec<Server>, trust: &Trust) {
-    let look = |mut server: Server| {
+async fn check_certificates(servers: &mut Vec<Server>, trust: &Trust) {
+    let check = |mut server: Server| {
         let Trust { authorities, server_name } = trust.clone();
         async move {
-            if server.is_open() {
+            if server.is_usable() {
                 let name =
                     if server_name.is_empty() { host_of(&server.address) } else { &server_name };
-                let shown = shown_certificate(&server.address, name, &authorities, CONNECT_WITHIN);
-                server.shown = Some(shown.await);
+                let shown = shown_certificate(&server.address, name, &authorities, CONNECT_TIMEOUT);
+                server.certificate = Some(shown.await);
             }
             server
         }
     };
-    *servers = all_at_once(std::mem::take(servers), look).await;
+    *servers = for_each_concurrently(std::mem::take(servers), check).await;
 }
 
 /// Verifies a gateway's cluster identity and fetches the status through it.
-async fn ask(mut server: Server, pinned: Pinned) -> (Server, Option<Result<Told, String>>) {
-    if !server.is_open() {
+async fn query_gateway(mut server: Server, pinned: Pinned) -> (Server, Option<Result<TimedStatus, String>>) {
+    if !server.is_usable() {
         return (server, None);
     }
     let cluster = pinned.cluster;
@@ -253,7 +253,7 @@ async fn ask(mut server: Server, pinned: Pinned) -> (Server, Option<Result<Told,
     let answer = gateway.get_descriptor(None, GetDescriptorRequest { known_number }).await;
     let answered = match answer {
         Err(status) => Err(one_line(status.message()).into_owned()),
-        Ok(answer) if is_of(&answer.descriptor, cluster) => Ok(answer.version),
+        Ok(answer) if belongs_to(&answer.descriptor, cluster) => Ok(answer.version),
         Ok(_) => Err("it belongs to a different cluster".to_owned()),
     };
     let is_expected = answered.is_ok();
@@ -261,55 +261,55 @@ async fn ask(mut server: Server, pinned: Pinned) -> (Server, Option<Result<Told,
     if !is_expected {
         return (server, None);
     }
-    let told = status_of(&gateway).await;
-    server.process = told.as_ref().ok().and_then(|(status, _)| status.gateway);
-    (server, Some(told))
+    let result = status_of(&gateway).await;
+    server.process = result.as_ref().ok().and_then(|(status, _)| status.gateway);
+    (server, Some(result))
 }
 
-fn is_of(descriptor: &[u8], cluster: ClusterId) -> bool {
+fn belongs_to(descriptor: &[u8], cluster: ClusterId) -> bool {
     let signed = decode::<SignedDescriptor>("cluster descriptor", descriptor);
     signed.is_ok_and(|signed| signed.verify_first(Some(cluster)).is_ok())
 }
 
 /// Fetches the cluster status, waiting for storage nodes to report to a new leader. An earlier status could show a
 /// failed node as healthy.
-async fn status_of(gateway: &GatewayTransport) -> Result<Told, String> {
-    let began = Instant::now();
+async fn status_of(gateway: &GatewayTransport) -> Result<TimedStatus, String> {
+    let started = Instant::now();
     loop {
         let status = gateway.get_status(None, GetStatusRequest {}).await;
         let status = status.map_err(|status| one_line(status.message()).into_owned())?;
-        if health::unheard(&status).is_empty() || began.elapsed() > HEARD_WITHIN {
+        if health::unheard(&status).is_empty() || started.elapsed() > HEARTBEAT_WAIT {
             return Ok((status, now_ms()));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The first path under `folder` that cannot be read for lack of permission.
 fn unreadable(folder: &Path) -> Option<String> {
-    let is_refused = |error: &std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
+    let is_denied = |error: &std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
     let mut open = vec![folder.to_owned()];
     while let Some(path) = open.pop() {
-        let looked = match std::fs::metadata(&path) {
+        let opened = match std::fs::metadata(&path) {
             Ok(found) if found.is_dir() => std::fs::read_dir(&path).map(|names| {
-                open.extend(names.flatten().take(FILES_LOOKED_AT).map(|name| name.path()));
+                open.extend(names.flatten().take(ENTRIES_CHECKED_MAX).map(|name| name.path()));
             }),
             Ok(_) => std::fs::File::open(&path).map(drop),
             Err(error) => Err(error),
         };
-        if looked.is_err_and(|error| is_refused(&error)) {
+        if opened.is_err_and(|error| is_denied(&error)) {
             return Some(path.display().to_string());
         }
     }
     None
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     what: &str,
     work: impl Future<Output = std::io::Result<T>>,
 ) -> Result<T, String> {
-    match tokio::time::timeout(CONNECT_WITHIN, work).await {
+    match tokio::time::timeout(CONNECT_TIMEOUT, work).await {
         Ok(done) => done.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("{what} timed out after {} s", CONNECT_WITHIN.as_secs())),
+        Err(_) => Err(format!("{what} timed out after {} s", CONNECT_TIMEOUT.as_secs())),
     }
 }

@@ -9,7 +9,7 @@ fn server(address: &str) -> Server {
         address: address.to_owned(),
         resolved: Some(Ok(())),
         connected: Some(Ok(())),
-        shown: Some(Ok(Validity {
+        certificate: Some(Ok(Validity {
             start_ms: own.certificate_start_ms,
             end_ms: own.certificate_expiry_ms,
         })),
@@ -18,14 +18,14 @@ fn server(address: &str) -> Server {
     }
 }
 
-fn well() -> Facts {
+fn healthy_facts() -> Facts {
     Facts {
         version: "1.2.3",
         servers: ["one:1", "two:1", "three:1"].map(server).into(),
         status: Some(Ok(well_and_telling())),
         now_ms: NOW,
-        session: Login::Until("alice".to_owned(), NOW + DAY_MS),
-        taken: Some(Ok(())),
+        session: Login::LoggedIn("alice".to_owned(), NOW + DAY_MS),
+        session_accepted: Some(Ok(())),
         verified: None,
         memory: ("/dev/shm/x".to_owned(), true),
         state: ("/state".to_owned(), Some(0o40700)),
@@ -34,22 +34,22 @@ fn well() -> Facts {
 }
 
 /// The name and first finding of every check that did not pass.
-fn unwell(facts: &Facts) -> Vec<(&'static str, String)> {
-    let told = checks(facts).into_iter().filter_map(|check| match check.outcome {
-        Outcome::Well(_) => None,
+fn failed_checks(facts: &Facts) -> Vec<(&'static str, String)> {
+    let results = checks(facts).into_iter().filter_map(|check| match check.outcome {
+        Outcome::Passed(_) => None,
         Outcome::Skipped => Some((check.name, "skipped".to_owned())),
         Outcome::Found(found) => Some((check.name, found[0].what.clone())),
     });
-    told.collect()
+    results.collect()
 }
 
 #[test]
-fn each_fault_is_found_where_it_is() {
-    type Harm = fn(&mut Facts);
-    let rows: &[(Harm, &[(&str, &str)])] = &[
+fn each_fault_fails_its_own_check() {
+    type Fault = fn(&mut Facts);
+    let rows: &[(Fault, &[(&str, &str)])] = &[
         (|_| {}, &[]),
-        (|it| it.session = Login::No, &[]),
-        (|it| it.session = Login::Until("alice".into(), NOW), &[("session", "has expired")]),
+        (|it| it.session = Login::LoggedOut, &[]),
+        (|it| it.session = Login::LoggedIn("alice".into(), NOW), &[("session", "has expired")]),
         (|it| it.session = Login::Refused("others may read it".into()), &[("session", "others")]),
         (|it| it.memory.1 = false, &[("memory file system", "not a memory file system")]),
         (|it| it.state.1 = Some(0o40777), &[("local state", "writable by other users")]),
@@ -59,17 +59,17 @@ fn each_fault_is_found_where_it_is() {
         (|it| it.now_ms = NOW + 1_000_000, &[("clock", "clock is 17 min ahead of the cluster's")]),
         (|it| it.now_ms = NOW - 50_000, &[]),
     ];
-    for (harm, expected) in rows {
-        let mut facts = well();
+    for (inject, expected) in rows {
+        let mut facts = healthy_facts();
         harm(&mut facts);
-        let found = unwell(&facts);
+        let found = failed_checks(&facts);
         assert_eq!(found.len(), expected.len(), "{found:?}");
         for ((name, found), (check, what)) in found.iter().zip(*expected) {
             assert!(name == check && found.contains(what), "{name}: {found}");
         }
     }
     type Damage = fn(&mut GetStatusResponse);
-    let harmed: &[(Damage, &str)] = &[
+    let status_faults: &[(Damage, &str)] = &[
         (|it| it.members[2].reachable = false, "metadata members"),
         (|it| it.members[2].behind = 1_000_000, "replication"),
         (|it| it.nodes[2].reachable = false, "storage nodes"),
@@ -79,21 +79,21 @@ fn each_fault_is_found_where_it_is() {
         (|it| it.nodes[2].process.as_mut().unwrap().clock_offset_ms = 90_000, "server clocks"),
         (|it| it.nodes[2].process.as_mut().unwrap().certificate_expiry_ms = NOW, "certificates"),
     ];
-    for (harm, expected) in harmed {
-        let mut facts = well();
+    for (inject, expected) in status_faults {
+        let mut facts = healthy_facts();
         if let Some(Ok(status)) = &mut facts.status {
             harm(status);
         }
-        let found = unwell(&facts);
+        let found = failed_checks(&facts);
         assert_eq!(found.iter().map(|(name, _)| *name).collect::<Vec<_>>(), [*expected]);
     }
 }
 
 /// The fault is injected into the second of three gateways; the others are still checked.
 #[test]
-fn the_wrong_one_of_several_gateways_is_named() {
-    type Harm = fn(&mut Server);
-    let rows: &[(Harm, &str, &str)] = &[
+fn faulty_gateway_is_identified() {
+    type Fault = fn(&mut Server);
+    let rows: &[(Fault, &str, &str)] = &[
         (
             |it| it.resolved = Some(Err("no such name".into())),
             "server address",
@@ -101,12 +101,12 @@ fn the_wrong_one_of_several_gateways_is_named() {
         ),
         (|it| it.connected = Some(Err("refused".into())), "connection", "two:1: refused"),
         (
-            |it| it.shown = Some(Err(ShownError::Ended)),
+            |it| it.certificate = Some(Err(ShownError::Ended)),
             "TLS and cluster",
             "two:1 is not trusted: its certificate has expired",
         ),
         (
-            |it| it.shown = Some(Err(ShownError::OtherName)),
+            |it| it.certificate = Some(Err(ShownError::OtherName)),
             "TLS and cluster",
             "two:1 is not trusted: its certificate is not valid for this name",
         ),
@@ -128,33 +128,33 @@ fn the_wrong_one_of_several_gateways_is_named() {
         (
             // A TLS proxy in front of the gateway.
             |it| {
-                it.shown =
+                it.certificate =
                     Some(Ok(Validity { start_ms: NOW - 87 * DAY_MS, end_ms: NOW + 3 * DAY_MS }))
             },
             "certificates",
             "the server at two:1 expires in 3 days",
         ),
     ];
-    for (harm, check, what) in rows {
-        let mut facts = well();
+    for (inject, check, what) in rows {
+        let mut facts = healthy_facts();
         harm(&mut facts.servers[1]);
-        let found = unwell(&facts);
+        let found = failed_checks(&facts);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].0 == *check && found[0].1.contains(what), "{found:?}");
     }
 }
 
 #[test]
-fn what_cannot_be_looked_at_is_skipped_and_the_first_cause_named() {
-    let mut facts = well();
+fn dependent_checks_are_skipped_after_failure() {
+    let mut facts = healthy_facts();
     facts.status = None;
     let connected = Some(Err("refused".to_owned()));
     let resolved = Some(Ok(()));
     let address = "one:1".to_owned();
     facts.servers = vec![Server { address, resolved, connected, ..Server::default() }];
-    let told = unwell(&facts);
-    assert_eq!(told[0].0, "connection");
-    assert!(told.len() > 8 && told[1..].iter().all(|(_, what)| what == "skipped"), "{told:?}");
+    let results = failed_checks(&facts);
+    assert_eq!(results[0].0, "connection");
+    assert!(results.len() > 8 && results[1..].iter().all(|(_, what)| what == "skipped"), "{results:?}");
     let page = text(&checks(&facts), false);
     assert!(
         page.contains("problem  connection: cannot connect to one:1: refused\n         fix: start")
@@ -165,8 +165,8 @@ fn what_cannot_be_looked_at_is_skipped_and_the_first_cause_named() {
 
 /// Quiet output, for cron jobs, is empty for a healthy cluster and otherwise has only the findings.
 #[test]
-fn a_quiet_page_has_only_what_is_to_be_done() {
-    let mut facts = well();
+fn quiet_output_has_only_findings() {
+    let mut facts = healthy_facts();
     assert_eq!(text(&checks(&facts), true), "");
     assert!(text(&checks(&facts), false).ends_with("\nno problems found"));
     if let Some(Ok(status)) = &mut facts.status {
@@ -177,8 +177,8 @@ fn a_quiet_page_has_only_what_is_to_be_done() {
     assert!(page.starts_with("warning  free space: the volume of storage node n1:1"), "{page}");
     assert_eq!(page.lines().count(), 2, "{page}");
     assert!(text(&checks, false).ends_with("\nno problems found; 1 warning"));
-    let told = json(&checks);
-    assert_eq!((&told["well"], &told["warnings"]), (&true.into(), &1.into()), "{told}");
+    let results = json(&checks);
+    assert_eq!((&results["well"], &results["warnings"]), (&true.into(), &1.into()), "{results}");
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn blocked_checks_and_evidence_are_reported() {
             evidence: Vec::new(),
         };
         change(&mut verified);
-        let found = unwell(&Facts { verified: Some(verified), ..well() });
+        let found = failed_checks(&Facts { verified: Some(verified), ..healthy_facts() });
         found.into_iter().map(|(_, what)| what).collect::<String>()
     };
     assert_eq!(found(|_| {}), "");

@@ -16,12 +16,12 @@ use coffer_service::files::PRIVATE_FILE;
 
 use super::{Reader, counted, finding_json, state};
 use crate::command::security::audit::row::Row;
-use crate::command::security::audit::tell_silent;
+use crate::command::security::audit::warn_of_missing_members;
 use crate::context::Console;
 use crate::ui::output::{self, log_time_text};
 
 /// This many events are shown from the start of a finding, and as many from its end.
-const SHOWN: usize = 10;
+const EVENTS_SHOWN: usize = 10;
 /// Events are selected by their writers' clocks, which may differ slightly from the leader's.
 const MARGIN_MS: u64 = 2000;
 
@@ -49,7 +49,7 @@ pub(super) async fn show(
     output::line(&description(&finding));
     output::line(&format!("\naudit events: {total}"));
     for (at, row) in rows.iter().enumerate() {
-        if at == SHOWN && total > rows.len() {
+        if at == EVENTS_SHOWN && total > rows.len() {
             output::line("…");
         }
         output::line(&row.line());
@@ -80,15 +80,15 @@ async fn collect(
             writeln!(file, "{}", event.line).context("cannot save the events")?;
         }
         total += 1;
-        if first.len() < SHOWN {
+        if first.len() < EVENTS_SHOWN {
             first.push(event);
         } else {
             last.push_front(event);
-            last.truncate(SHOWN);
+            last.truncate(EVENTS_SHOWN);
         }
     }
     file.map_or(Ok(()), |mut file| file.flush()).context("cannot save the events")?;
-    tell_silent(&log);
+    warn_of_missing_members(&log);
     first.extend(last.into_iter().rev());
     Ok((first, total))
 }
@@ -124,7 +124,7 @@ fn description(finding: &pb::Finding) -> String {
         true => finding.inodes.iter().map(hex::encode).collect(),
         false => finding.paths.clone(),
     };
-    fields.extend(files.iter().take(SHOWN / 2).map(|file| ("file", one_line(file).into_owned())));
+    fields.extend(files.iter().take(EVENTS_SHOWN / 2).map(|file| ("file", one_line(file).into_owned())));
     let before = match Rule::named(&finding.rule) {
         Some(Rule::Encrypted) if finding.revision > 0 => Some(format!("@{}", finding.revision)),
         // A printed time covers its whole second, so go back one second.

@@ -72,13 +72,13 @@ impl SettingsCommand {
                 operator.cluster.expect_finding(operator.key(), &id, until_ms, any_network).await?;
                 let text =
                     format!("findings like {id} are expected until {}", log_time_text(until_ms));
-                console.told(&json!({ "id": id, "expected_until_ms": until_ms }), &text);
+                console.report_status(&json!({ "id": id, "expected_until_ms": until_ms }), &text);
             }
             Self::Unexpect { id, key } => {
                 let operator = operator(key).await?;
                 operator.cluster.expect_finding(operator.key(), &id, 0, false).await?;
                 let text = format!("findings like {id} raise alerts again");
-                console.told(&json!({ "id": id, "expected_until_ms": null }), &text);
+                console.report_status(&json!({ "id": id, "expected_until_ms": null }), &text);
             }
             Self::Watch { path } => {
                 console.in_session(async |session| watch(console, session, &path).await).await?
@@ -87,7 +87,7 @@ impl SettingsCommand {
             Self::Unwatch { id, key } => {
                 let operator = operator(key).await?;
                 operator.cluster.unwatch_file(operator.key(), id).await?;
-                console.told(
+                console.report_status(
                     &json!({ "id": id.to_string() }),
                     &format!("{id} is an ordinary file again"),
                 );
@@ -108,7 +108,7 @@ async fn watch(console: &Console, session: &Session, typed: &str) -> Result<()> 
         );
     }
     let value = json!({ "path": file.exact(), "id": id.to_string() });
-    console.told(&value, &format!("{file} is a decoy, with the ID {id}"));
+    console.report_status(&value, &format!("{file} is a decoy, with the ID {id}"));
     Ok(())
 }
 

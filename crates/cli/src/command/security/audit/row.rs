@@ -58,7 +58,7 @@ impl Row {
         let reason = || event.text("reason").or(event.text("code")).unwrap_or(unknown).to_owned();
         Self {
             time_ms: event.time_ms(),
-            who: event.user().or_else(|| event.text("principal").map(unnamed)),
+            who: event.user().or_else(|| event.text("principal").map(principal_label)),
             action: text("action").unwrap_or_default(),
             operation: text("operation")
                 .or_else(|| is_unexpect.then(|| "unexpect_finding".to_owned())),
@@ -107,9 +107,9 @@ impl Row {
         }
         match self.about.as_slice() {
             [] => {}
-            [one] => text.push_str(&format!(" {}", one_word(one))),
+            [one] => text.push_str(&format!(" {}", path_column(one))),
             [first, rest @ ..] => {
-                text.push_str(&format!(" {} and {} more", one_word(first), rest.len()))
+                text.push_str(&format!(" {} and {} more", path_column(first), rest.len()))
             }
         }
         for AuditGrant { name, role, until_ms } in &self.granted {
@@ -143,12 +143,12 @@ pub(super) const fn is_administrator(principal: &str) -> bool {
     principal.len() == 64
 }
 
-fn unnamed(principal: &str) -> String {
+fn principal_label(principal: &str) -> String {
     let start = &principal[..principal.floor_char_boundary(8)];
     if is_administrator(principal) { format!("admin {start}") } else { principal.to_owned() }
 }
 
 /// Quotes a path that could be mistaken for several columns.
-fn one_word(path: &str) -> Cow<'_, str> {
+fn path_column(path: &str) -> Cow<'_, str> {
     if path.contains("  ") { format!("{path:?}").into() } else { one_line(path) }
 }

@@ -39,7 +39,7 @@ fn descriptor() -> Descriptor {
 
 /// Changes each descriptor field in isolation and checks its line. An unchanged descriptor gets one line that says so.
 #[test]
-fn every_change_of_a_descriptor_has_its_line() {
+fn every_descriptor_change_is_described() {
     let now = descriptor();
     let check = |change: &dyn Fn(&mut Descriptor), wanted: &[&str]| {
         let mut next = now.clone();
@@ -92,24 +92,24 @@ fn every_change_of_a_descriptor_has_its_line() {
 }
 
 #[test]
-fn an_order_is_told_beside_what_stands() {
+fn order_description_includes_current_value() {
     let home = InodeId::from_bytes([4; 16]);
-    let in_force = InForce {
+    let in_force = CurrentSettings {
         cluster: ClusterId::from_bytes([1; 32]),
         descriptor: descriptor(),
         retention_ms: 30 * 86_400_000,
         quota_bytes: Some(1 << 30),
     };
-    let told = |what: Decision, user: Option<&str>| {
+    let describe = |what: Decision, user: Option<&str>| {
         in_force.order_change(&Order { number: 1, what }, user)
     };
-    let text = told(Decision::Retention { ms: 5_400_000 }, None);
+    let text = describe(Decision::Retention { ms: 5_400_000 }, None);
     assert!(text.contains("for 90 m") && text.contains("(now: 30 d)"), "{text}");
-    let text = told(Decision::Quota { home: Some(home), bytes: Some(5 << 20) }, Some("alice"));
+    let text = describe(Decision::Quota { home: Some(home), bytes: Some(5 << 20) }, Some("alice"));
     assert!(text.contains("alice") && text.contains("5 MiB (5242880 bytes)"), "{text}");
-    let text = told(Decision::Quota { home: None, bytes: None }, None);
+    let text = describe(Decision::Quota { home: None, bytes: None }, None);
     assert!(text.contains("quota to unlimited (now: 1.0 GiB (1073741824 bytes))"), "{text}");
     let expires = LogTime::from_unix_ms(0);
-    let text = told(Decision::Invite { invite: Hash::from_bytes([7; 32]), expires }, None);
+    let text = describe(Decision::Invite { invite: Hash::from_bytes([7; 32]), expires }, None);
     assert!(text.contains("0707") && text.contains("1970-01-01"), "{text}");
 }

@@ -23,7 +23,7 @@ const STREAMS: [u32; 2] = [4, 16];
 /// Entries in the directory that is listed.
 const LISTED: u32 = 10_000;
 /// In the mixed workload, one operation in this many is a create; the rest are reads.
-const ONE_CREATES_OF: u32 = 4;
+const OPS_PER_CREATE: u32 = 4;
 /// Minimum and maximum file size in the tree workload.
 const TREE_BYTES: (usize, usize) = (1 << 10, 64 << 10);
 /// Minimum and maximum file size in the sync workload, which compares only metadata.
@@ -31,7 +31,7 @@ const SYNCED_BYTES: (usize, usize) = (1, 256);
 const TREE_FILES_PER_DIRECTORY: u32 = 100;
 
 /// One run of the selected workloads.
-pub(super) struct Works<'a> {
+pub(super) struct Workloads<'a> {
     pub(super) args: &'a BenchArgs,
     pub(super) folder: &'a Path,
     pub(super) user: &'a User,
@@ -44,13 +44,13 @@ pub(super) struct Works<'a> {
 }
 
 /// A workload's name and units.
-struct Counted {
+struct Metric {
     work: &'static str,
     unit: &'static str,
     cpu: CpuUnit,
 }
 
-impl Counted {
+impl Metric {
     const fn bytes(work: &'static str) -> Self {
         Self { work, unit: "MiB/s", cpu: CpuUnit::SecondsPerGib }
     }
@@ -64,7 +64,7 @@ impl Counted {
     }
 }
 
-impl Works<'_> {
+impl Workloads<'_> {
     pub(super) async fn all(mut self) -> Result<()> {
         self.session.mkdir(&path("/bench/small")?, false).await?;
         if self.wants(&["put_large", "get_large"]) {
@@ -101,21 +101,21 @@ impl Works<'_> {
     /// Times `work`, whose size is `amount` MiB or operations, and records the result.
     async fn measure(
         &mut self,
-        counted: &Counted,
+        metric: &Metric,
         amount: f64,
         work: impl Future<Output = Result<Vec<f64>>>,
     ) -> Result<()> {
-        let (before, began) = (self.processes.seconds()?, Instant::now());
+        let (before, started) = (self.processes.seconds()?, Instant::now());
         let latencies = work.await?;
-        let took = began.elapsed();
+        let elapsed = started.elapsed();
         self.session.save_marks().await?;
-        let factor = match counted.cpu {
+        let factor = match metric.cpu {
             CpuUnit::SecondsPerGib => 1024.0 / amount,
             CpuUnit::MillisecondsPerOperation => 1000.0 / amount,
         };
         let cpu = cpu::since(&before, &self.processes.seconds()?, factor);
-        let row = self.table.row(counted.work, counted.unit, counted.cpu);
-        row.add(amount / took.as_secs_f64(), cpu);
+        let row = self.table.row(metric.work, metric.unit, metric.cpu);
+        row.add(amount / elapsed.as_secs_f64(), cpu);
         row.latencies.extend(latencies);
         Ok(())
     }
@@ -156,13 +156,13 @@ impl Works<'_> {
                 Ok(())
             }
         });
-        self.measure(&Counted::bytes(put), mib, puts).await?;
+        self.measure(&Metric::bytes(put), mib, puts).await?;
         let session = by.clone();
         let gets = each(streams, streams, move |stream| {
             let session = session.clone();
-            async move { read_whole(&session, &file(stream)?, bytes).await }
+            async move { read_to_end(&session, &file(stream)?, bytes).await }
         });
-        self.measure(&Counted::bytes(get), mib, gets).await
+        self.measure(&Metric::bytes(get), mib, gets).await
     }
 
     async fn small(&mut self) -> Result<()> {
@@ -171,32 +171,32 @@ impl Works<'_> {
             (16, "create_4k_16", "read_4k_16"),
             (64, "create_4k", "read_4k"),
         ];
-        for (at_once, create, read) in names {
-            let count = self.operations(at_once);
+        for (concurrency, create, read) in names {
+            let count = self.operations(concurrency);
             let session = self.session.clone();
-            let creates = each(count, at_once, move |number| {
-                create_small(session.clone(), format!("{at_once}-{number}"))
+            let creates = each(count, concurrency, move |number| {
+                create_small(session.clone(), format!("{concurrency}-{number}"))
             });
-            self.measure(&Counted::operations(create), f64::from(count), creates).await?;
+            self.measure(&Metric::operations(create), f64::from(count), creates).await?;
             let session = self.session.clone();
-            let reads = each(count, at_once, move |number| {
-                read_small(session.clone(), format!("{at_once}-{number}"))
+            let reads = each(count, concurrency, move |number| {
+                read_small(session.clone(), format!("{concurrency}-{number}"))
             });
-            self.measure(&Counted::operations(read), f64::from(count), reads).await?;
+            self.measure(&Metric::operations(read), f64::from(count), reads).await?;
         }
         let count = self.operations(64);
         let session = self.session.clone();
         let mixed = each(count, 64, move |number| {
             let session = session.clone();
             async move {
-                if number.is_multiple_of(ONE_CREATES_OF) {
+                if number.is_multiple_of(OPS_PER_CREATE) {
                     create_small(session, format!("mixed-{number}")).await
                 } else {
                     read_small(session, format!("64-{number}")).await
                 }
             }
         });
-        self.measure(&Counted::operations("mixed_4k"), f64::from(count), mixed).await?;
+        self.measure(&Metric::operations("mixed_4k"), f64::from(count), mixed).await?;
         self.names().await
     }
 
@@ -211,7 +211,7 @@ impl Works<'_> {
                 Ok(())
             }
         });
-        self.measure(&Counted::operations("stat"), f64::from(count), stats).await?;
+        self.measure(&Metric::operations("stat"), f64::from(count), stats).await?;
         let session = self.session.clone();
         let renames = each(count, 16, move |number| {
             let session = session.clone();
@@ -221,7 +221,7 @@ impl Works<'_> {
                 Ok(())
             }
         });
-        self.measure(&Counted::operations("rename"), f64::from(count), renames).await?;
+        self.measure(&Metric::operations("rename"), f64::from(count), renames).await?;
         let session = self.session.clone();
         let deletes = each(count, 16, move |number| {
             let session = session.clone();
@@ -230,12 +230,12 @@ impl Works<'_> {
                 Ok(())
             }
         });
-        self.measure(&Counted::operations("delete"), f64::from(count), deletes).await
+        self.measure(&Metric::operations("delete"), f64::from(count), deletes).await
     }
 
     /// Operations per run: fewer at low concurrency.
-    fn operations(&self, at_once: u32) -> u32 {
-        match at_once {
+    fn operations(&self, concurrency: u32) -> u32 {
+        match concurrency {
             1 => self.args.operations.div_ceil(20),
             16 => self.args.operations.div_ceil(4),
             _ => self.args.operations,
@@ -259,16 +259,16 @@ impl Works<'_> {
         let session = self.user.log_in("lister").await?;
         for work in ["ls_10k_cold", "ls_10k_warm"] {
             let list = async {
-                let began = Instant::now();
+                let started = Instant::now();
                 let entries = session.list(&directory, false).await?;
                 ensure!(
                     entries.len() == LISTED as usize,
                     "unexpected entry count {}",
                     entries.len()
                 );
-                Ok(vec![milliseconds(began.elapsed())])
+                Ok(vec![milliseconds(started.elapsed())])
             };
-            let entries = Counted { unit: "names/s", ..Counted::operations(work) };
+            let entries = Metric { unit: "names/s", ..Metric::operations(work) };
             self.measure(&entries, f64::from(LISTED), list).await?;
         }
         session.close().await?;
@@ -276,9 +276,9 @@ impl Works<'_> {
     }
 
     async fn tree(&mut self) -> Result<()> {
-        let (local, back) = (self.folder.join("tree"), self.folder.join("back"));
+        let (local, downloaded) = (self.folder.join("tree"), self.folder.join("back"));
         let count = self.args.tree_files;
-        plant_tree(&local, count, TREE_BYTES, self.pattern)?;
+        create_tree(&local, count, TREE_BYTES, self.pattern)?;
         let remote = path("/bench/tree")?;
         let session = self.session.clone();
         let put = async {
@@ -287,21 +287,21 @@ impl Works<'_> {
             ensure!(report.failed == 0, "{} files failed", report.failed);
             Ok(Vec::new())
         };
-        self.measure(&Counted::files("tree_put"), f64::from(count), put).await?;
+        self.measure(&Metric::files("tree_put"), f64::from(count), put).await?;
         let get = async {
             let options = GetOptions::standard();
-            let report = session.get_tree(&remote, &back, &options, Arc::new(Silent)).await?;
+            let report = session.get_tree(&remote, &downloaded, &options, Arc::new(Silent)).await?;
             ensure!(report.failed == 0, "{} files failed", report.failed);
             Ok(Vec::new())
         };
-        self.measure(&Counted::files("tree_get"), f64::from(count), get).await
+        self.measure(&Metric::files("tree_get"), f64::from(count), get).await
     }
 
     /// Compares `sync` of an unchanged tree with a walk of the local tree.
     async fn sync(&mut self) -> Result<()> {
         let (local, remote) = (self.folder.join("synced"), path("/bench/synced")?);
         let count = self.args.tree_files;
-        plant_tree(&local, count, SYNCED_BYTES, self.pattern)?;
+        create_tree(&local, count, SYNCED_BYTES, self.pattern)?;
         self.session
             .put_tree(&local, &remote, &PutTreeOptions::standard(), Arc::new(Silent))
             .await?;
@@ -313,7 +313,7 @@ impl Works<'_> {
             }
             Ok(Vec::new())
         };
-        self.measure(&Counted::files("sync_local_walk"), f64::from(count), walk).await?;
+        self.measure(&Metric::files("sync_local_walk"), f64::from(count), walk).await?;
         // Like a command, it starts with nothing in memory.
         let session = self.user.log_in("sync").await?;
         let sync = async {
@@ -327,7 +327,7 @@ impl Works<'_> {
             );
             Ok(Vec::new())
         };
-        self.measure(&Counted::files("sync_unchanged"), f64::from(count), sync).await?;
+        self.measure(&Metric::files("sync_unchanged"), f64::from(count), sync).await?;
         Ok(session.close().await?)
     }
 }
@@ -338,14 +338,14 @@ fn mebibytes(bytes: usize) -> f64 {
     mib
 }
 
-fn milliseconds(took: Duration) -> f64 {
-    took.as_secs_f64() * 1000.0
+fn milliseconds(elapsed: Duration) -> f64 {
+    elapsed.as_secs_f64() * 1000.0
 }
 
 /// Runs `operation` `count` times with bounded concurrency, and returns each latency in milliseconds.
 pub(super) async fn each<F>(
     count: u32,
-    at_once: u32,
+    concurrency: u32,
     operation: impl Fn(u32) -> F + Send + Sync + 'static,
 ) -> Result<Vec<f64>>
 where
@@ -355,32 +355,32 @@ where
     let latencies = Arc::new(Mutex::new(Vec::new()));
     let operation = Arc::new(operation);
     let mut workers = JoinSet::new();
-    for _ in 0..at_once.min(count) {
+    for _ in 0..concurrency.min(count) {
         let (next, latencies) = (Arc::clone(&next), Arc::clone(&latencies));
         let operation = Arc::clone(&operation);
         workers.spawn(async move {
-            let mut of_this = Vec::new();
+            let mut samples = Vec::new();
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= count {
                     break;
                 }
-                let began = Instant::now();
+                let started = Instant::now();
                 operation(number).await?;
-                of_this.push(milliseconds(began.elapsed()));
+                samples.push(milliseconds(started.elapsed()));
             }
-            latencies.lock().extend(of_this);
+            latencies.lock().extend(samples);
             Ok::<_, anyhow::Error>(())
         });
     }
-    while let Some(ended) = workers.join_next().await {
-        ended.context("a worker task failed")??;
+    while let Some(joined) = workers.join_next().await {
+        joined.context("a worker task failed")??;
     }
     let latencies = std::mem::take(&mut *latencies.lock());
     Ok(latencies)
 }
 
-pub(super) async fn read_whole(session: &Session, file: &RemotePath, bytes: usize) -> Result<()> {
+pub(super) async fn read_to_end(session: &Session, file: &RemotePath, bytes: usize) -> Result<()> {
     let mut reader = session.open(file, None).await?;
     let mut found = 0;
     while let Some(piece) = reader.next().await? {
@@ -407,10 +407,10 @@ async fn read_small(session: Session, name: String) -> Result<()> {
 }
 
 /// Creates a local tree of files with sizes spread evenly over the given range.
-fn plant_tree(
+fn create_tree(
     root: &Path,
     files: u32,
-    (least, most): (usize, usize),
+    (min, max): (usize, usize),
     pattern: &Arc<[u8]>,
 ) -> Result<()> {
     for number in 0..files {
@@ -419,7 +419,7 @@ fn plant_tree(
             std::fs::create_dir_all(&folder)?;
         }
         // A prime multiplier visits every size before repeating one.
-        let bytes = least + (usize::try_from(number)? * 7919) % (most - least + 1);
+        let bytes = min + (usize::try_from(number)? * 7919) % (max - min + 1);
         let mut noise = Noise::new(pattern, u64::from(number), bytes);
         let mut file = std::fs::File::create(folder.join(number.to_string()))?;
         io::copy(&mut noise, &mut file)?;

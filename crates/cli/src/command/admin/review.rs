@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::ui::output::{self, bytes_text, time_text};
 
 /// The current settings with which a proposal is compared.
-pub(super) struct InForce {
+pub(super) struct CurrentSettings {
     cluster: ClusterId,
     descriptor: Descriptor,
     retention_ms: u64,
@@ -25,7 +25,7 @@ pub(super) struct InForce {
     quota_bytes: Option<u64>,
 }
 
-impl InForce {
+impl CurrentSettings {
     pub(super) async fn ask(cluster: &Administration) -> Result<Self> {
         let status = cluster.status().await?;
         Ok(Self {
@@ -65,7 +65,7 @@ impl InForce {
             ),
             Decision::DefaultRule { rule: None } => "remove the default retention rule".to_owned(),
             Decision::Quota { home: Some(home), bytes } => {
-                let whose = user.map_or_else(
+                let subject = user.map_or_else(
                     || format!("home {home}"),
                     |user| format!("the home of {user} ({home})"),
                 );
@@ -73,7 +73,7 @@ impl InForce {
                     || "no longer has an individual quota".to_owned(),
                     |bytes| format!("gets a quota of {}", bytes_text(bytes)),
                 );
-                format!("{whose} {wanted}")
+                format!("{subject} {wanted}")
             }
             Decision::Quota { home: None, bytes } => format!(
                 "set the default quota to {} (now: {})",
@@ -85,11 +85,11 @@ impl InForce {
                 output::log_time_text(expires.unix_ms())
             ),
             Decision::Suspend { principal, suspended } => {
-                let whose = user.map_or_else(|| format!("user {principal}"), str::to_owned);
+                let subject = user.map_or_else(|| format!("user {principal}"), str::to_owned);
                 if *suspended {
-                    format!("suspend {whose} and revoke all sessions of {whose}")
+                    format!("suspend {subject} and revoke all sessions of {subject}")
                 } else {
-                    format!("allow {whose} to log in again")
+                    format!("allow {subject} to log in again")
                 }
             }
         }
@@ -155,8 +155,8 @@ fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) 
         lines.push(format!("RECOVERY: continue from revision {} of {}, and lose all later changes (restore code {})", recovery.common, output::log_time_text(recovery.time_ms()), codes.join(", ")));
     }
     let (before, after) = (&now.administrators, administrators);
-    lines.extend(gone(before, after).map(|key| format!("remove administrator {key}")));
-    lines.extend(gone(after, before).map(|key| format!("add administrator {key}")));
+    lines.extend(difference(before, after).map(|key| format!("remove administrator {key}")));
+    lines.extend(difference(after, before).map(|key| format!("add administrator {key}")));
     if *quorum != now.quorum || before.len() != after.len() {
         lines.push(format!(
             "{quorum} of {} administrators must sign (now: {} of {})",
@@ -168,11 +168,11 @@ fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) 
     members_changes(&now.members, members, &mut lines);
     nodes_changes(&now.nodes, nodes, &mut lines);
     let (before, after) = (&now.cosigners, cosigners);
-    lines.extend(gone(before, after).map(|key| format!("remove cosigner {key}")));
-    lines.extend(gone(after, before).map(|key| format!("add cosigner {key}")));
+    lines.extend(difference(before, after).map(|key| format!("remove cosigner {key}")));
+    lines.extend(difference(after, before).map(|key| format!("add cosigner {key}")));
     if *replacement != now.replacement {
-        let (wanted, had) = (policy_text(replacement), policy_text(&now.replacement));
-        lines.push(format!("replace lost volumes automatically: {wanted} (now: {had})"));
+        let (wanted, old) = (policy_text(replacement), policy_text(&now.replacement));
+        lines.push(format!("replace lost volumes automatically: {wanted} (now: {old})"));
     }
     if *open_registration != now.open_registration {
         lines.push(if *open_registration {
@@ -235,18 +235,18 @@ fn nodes_changes(now: &[StorageNode], next: &[StorageNode], lines: &mut Vec<Stri
             continue;
         };
         if before.zone != *zone {
-            let (zone, had) = (zone_text(zone), zone_text(&before.zone));
-            lines.push(format!("move storage node {id} to zone {zone} (now: {had})"));
+            let (zone, old) = (zone_text(zone), zone_text(&before.zone));
+            lines.push(format!("move storage node {id} to zone {zone} (now: {old})"));
         }
         if before.weight != *weight {
-            let had = before.weight;
-            lines.push(format!("set the weight of storage node {id} to {weight} (now: {had})"));
+            let old = before.weight;
+            lines.push(format!("set the weight of storage node {id} to {weight} (now: {old})"));
         }
     }
 }
 
 /// The items of `from` that are not in `to`.
-fn gone<'a, T: PartialEq>(from: &'a [T], to: &'a [T]) -> impl Iterator<Item = &'a T> {
+fn difference<'a, T: PartialEq>(from: &'a [T], to: &'a [T]) -> impl Iterator<Item = &'a T> {
     from.iter().filter(|item| !to.contains(item))
 }
 
