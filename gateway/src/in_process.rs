@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coffer_client::transport::{Answer, Credentials, Repeats, is_single_attempt, with_proof};
+use coffer_client::transport::{Answer, Credentials, RetryPolicy, is_single_attempt, with_proof};
 use coffer_client::{Engine, PeerEvents, PeersTransport, Pinned, StateDir, Transport};
 use coffer_model::answer::Method;
 use coffer_model::descriptor::SignedDescriptor;
@@ -37,15 +37,15 @@ pub(crate) fn engine(
         descriptor,
         successors: Vec::new(),
     };
-    let transport = InProcess { members, chunks, repeats: Repeats::default() };
-    Engine::over(Arc::new(transport), pinned, StateDir::nowhere())
+    let transport = InProcess { members, chunks, repeats: RetryPolicy::default() };
+    Engine::over(Arc::new(transport), pinned, StateDir::in_memory())
 }
 
 /// A transport that calls this gateway's own handlers.
 struct InProcess {
     members: Arc<Members>,
     chunks: Arc<Chunks>,
-    repeats: Repeats,
+    repeats: RetryPolicy,
 }
 
 impl InProcess {

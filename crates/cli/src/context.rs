@@ -56,7 +56,7 @@ impl Console {
 
     pub(crate) fn session(&self) -> Result<Session, ClientError> {
         let state = self.session_state()?;
-        let session = Session::resume_by(state, &StateDir::standard()?, self.global.path.into())?;
+        let session = Session::resume_with_route(state, &StateDir::standard()?, self.global.path.into())?;
         session.limit_bandwidth(self.global.bwlimit.unwrap_or(0));
         Ok(session)
     }
@@ -77,7 +77,7 @@ impl Console {
             error => error.into(),
         })?;
         let session = session.tolerant();
-        session.can_save_marks().await.context(
+        session.check_watermarks_writable().await.context(
             "cannot save local state, so nothing was done; set XDG_STATE_HOME to a writable directory",
         )?;
         let result = with_quota_details(&session, work(&session).await).await;
@@ -93,7 +93,7 @@ impl Console {
             session.take_contradiction()
         };
         // Save the verified state even if the command failed.
-        let saved = session.save_marks().await;
+        let saved = session.save_watermarks().await;
         session.settle().await;
         self.print_route_stats(&session);
         let mut skipped = session.skipped();
@@ -142,7 +142,7 @@ impl Console {
         };
         let server_name = self.global.server_name.clone();
         let endpoint = Endpoint { server, server_name, authority };
-        Ok(Engine::connect_by(&endpoint, StateDir::standard()?, self.global.path.into()).await?)
+        Ok(Engine::connect_with_route(&endpoint, StateDir::standard()?, self.global.path.into()).await?)
     }
 
     /// Prints a command's output as JSON or text.

@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error));
     coffer_client::on_warning(output::warn);
     if !cli.global.json {
-        coffer_client::when_waiting(output::remark);
+        coffer_client::on_waiting(output::remark);
     }
     #[cfg(feature = "server")]
     if let Err(error) = server::host::prepare(name == "metadata") {

@@ -37,7 +37,7 @@ use crate::local::signing_pin::SigningPin;
 use crate::local::state_dir::StateDir;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{FIRST_KEY, HOME_MODE, Keys, seal_attributes};
-use crate::metadata::verify::{Checked, Need, Verifier, user_record};
+use crate::metadata::verify::{Checked, CheckPolicy, Verifier, user_record};
 use crate::namespace::usage::has_local_custody;
 use crate::session::Session;
 use crate::session::state::SessionState;
@@ -115,23 +115,23 @@ impl Engine {
     /// Connects to the cluster at `endpoint`. Pins its identity on first contact and checks the pin afterwards.
     #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: StateDir) -> Result<Self, ClientError> {
-        Self::connect_by(endpoint, state_dir, ChunkRoute::Auto).await
+        Self::connect_with_route(endpoint, state_dir, ChunkRoute::Auto).await
     }
 
     /// Like [`Self::connect`], but transfers chunks over `route`.
     #[boxed]
-    pub async fn connect_by(
+    pub async fn connect_with_route(
         endpoint: &Endpoint,
         state_dir: StateDir,
         route: ChunkRoute,
     ) -> Result<Self, ClientError> {
-        let pinned = Pinned::meet(endpoint, &state_dir).await?;
+        let pinned = Pinned::connect_and_pin(endpoint, &state_dir).await?;
         let transport = Arc::new(pinned.transport(route)?);
         Ok(Self::over(transport, pinned, state_dir))
     }
 
     /// Creates an engine for the cluster of a saved session.
-    pub fn of_session(state: &SessionState, state_dir: StateDir) -> Result<Self, ClientError> {
+    pub fn from_session(state: &SessionState, state_dir: StateDir) -> Result<Self, ClientError> {
         let pinned = state.pinned.clone();
         let transport = Arc::new(pinned.transport(ChunkRoute::Auto)?);
         Ok(Self::over(transport, pinned, state_dir))
@@ -165,8 +165,8 @@ impl Engine {
     #[boxed]
     pub async fn server_version(&self) -> Result<String, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.pinned.descriptor()?.number };
-        let answer = self.transport.get_descriptor(None, request).await;
-        Ok(answer.map_err(|status| ClientError::of_status(&status))?.version)
+        let response = self.transport.get_descriptor(None, request).await;
+        Ok(response.map_err(|status| ClientError::of_status(&status))?.version)
     }
 
     /// Whether the servers say that a user's keys are in local custody. False for a name that is not registered.
@@ -174,7 +174,7 @@ impl Engine {
     pub async fn has_local_custody(&self, name: &UserName) -> Result<bool, ClientError> {
         match has_local_custody(&*self.transport, name).await {
             Err(ClientError::NotFound { .. } | ClientError::UnknownUser { .. }) => Ok(false),
-            answer => answer,
+            response => response,
         }
     }
 
@@ -186,7 +186,7 @@ impl Engine {
         password: &str,
         options: &AccountOptions,
     ) -> Result<Registered, ClientError> {
-        let (registration, _) = self.make_user(name, password, options).await?;
+        let (registration, _) = self.create_user(name, password, options).await?;
         Ok(Registered { recovery_code: registration.recovery_code })
     }
 
@@ -199,32 +199,32 @@ impl Engine {
         invite: Option<Vec<u8>>,
     ) -> Result<(Registered, CustodySession), ClientError> {
         let options = AccountOptions { custody: Custody::Gateway, invite };
-        let (registration, clock) = self.make_user(name, password, &options).await?;
+        let (registration, clock) = self.create_user(name, password, &options).await?;
         let Registration { user, opened, recovery_code, .. } = registration;
-        let begun = self.begin_in_custody(name, &user, opened, &clock).await?;
-        Ok((Registered { recovery_code }, begun))
+        let session = self.begin_in_custody(name, &user, opened, &clock).await?;
+        Ok((Registered { recovery_code }, session))
     }
 
-    async fn make_user(
+    async fn create_user(
         &self,
         name: &UserName,
         password: &str,
         options: &AccountOptions,
     ) -> Result<(Registration, LogClock), ClientError> {
         let password = parse_password(password)?;
-        let (login_record, export_key, answer) = self.new_login(name, password).await?;
-        if !answer.open_registration && options.invite.is_none() {
+        let (login_record, export_key, response) = self.new_login(name, password).await?;
+        if !response.open_registration && options.invite.is_none() {
             return Err(ClientError::InviteRequired);
         }
         let clock = LogClock::default();
-        clock.note(answer.log_time_ms);
+        clock.note(response.log_time_ms);
         let cluster = self.pinned.cluster;
         let mark = self.signed_answers_mark(name).await?;
         let registration =
             Registration::new(cluster, name, (login_record, &export_key), mark, options)?;
         let signer = (name, registration.user.principal, &registration.opened.keyring.identity);
         let ops = std::slice::from_ref(&registration.op);
-        let outcome = self.submit_as(signer, &clock, ops, Some(Need::Warn)).await?;
+        let outcome = self.submit_as(signer, &clock, ops, Some(CheckPolicy::Warn)).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
         Ok((registration, clock))
     }
@@ -237,13 +237,13 @@ impl Engine {
         password: &str,
     ) -> Result<SessionState, ClientError> {
         let mut account = self.account(name, password).await?;
-        self.keep_pins(name, &mut account).await;
+        self.sync_pins(name, &mut account).await;
         self.begin_session(name, &account.user.leaf, account.opened, &account.clock).await
     }
 
     /// Checks a user's password without opening a session.
     #[boxed]
-    pub async fn is_password(&self, name: &UserName, password: &str) -> Result<bool, ClientError> {
+    pub async fn check_password(&self, name: &UserName, password: &str) -> Result<bool, ClientError> {
         match self.account(name, password).await {
             Ok(_) => Ok(true),
             Err(ClientError::WrongPassword) => Ok(false),
@@ -277,20 +277,20 @@ impl Engine {
     pub async fn take_up(&self, token: &BearerToken) -> Result<Session, ClientError> {
         let hash = token.session().as_hash().as_bytes().to_vec();
         let request = pb::GetSealedSessionRequest { certificate_hash: hash.into() };
-        let answer = match self.transport.get_sealed_session(None, request).await {
-            Ok(answer) => answer,
+        let response = match self.transport.get_sealed_session(None, request).await {
+            Ok(response) => response,
             Err(status) if status.code() == Code::NotFound => {
                 return Err(ClientError::NoSuchSession);
             }
             Err(status) => return Err(ClientError::of_status(&status)),
         };
         // Check the token first, so that only its holder learns that the session has ended.
-        let kept = token.open(&self.pinned.cluster, &answer.sealed);
-        let kept = kept.map_err(|_| ClientError::WrongToken)?;
-        if answer.ended {
+        let stored = token.open(&self.pinned.cluster, &response.sealed);
+        let stored = stored.map_err(|_| ClientError::WrongToken)?;
+        if response.ended {
             return Err(ClientError::SessionExpired);
         }
-        self.session(self.state_of_kept(kept).await?)
+        self.session(self.restore_session_state(stored).await?)
     }
 
     /// Opens a session and stores it in the cluster, encrypted under a new bearer token.
@@ -303,9 +303,9 @@ impl Engine {
     ) -> Result<CustodySession, ClientError> {
         let state = self.begin_session(name, user, opened, clock).await?;
         let token = BearerToken::generate(state.certificate.certificate.hash());
-        let kept = state.to_kept();
+        let stored = state.to_kept();
         let session = self.session(state)?;
-        session.keep(&token, &kept).await?;
+        session.keep(&token, &stored).await?;
         Ok(CustodySession { token, session })
     }
 
@@ -357,28 +357,28 @@ impl Engine {
         let code = RecoveryCode::parse(code)?;
         let cluster = self.pinned.cluster;
         let request = pb::GetKeyringRequest { name: name.to_string() };
-        let answer = self.transport.get_keyring(None, request).await;
-        let answer = answer.map_err(|status| match status.code() {
+        let response = self.transport.get_keyring(None, request).await;
+        let response = response.map_err(|status| match status.code() {
             Code::NotFound => ClientError::NotFound { what: format!("the user {name}") },
             _ => ClientError::of_status(&status),
         })?;
         // As at login, the response is untrusted. If the code unlocks the keyring, the user created it: a server cannot
         // wrap a key for a code that it does not know.
-        let proof: OpProof = decode("user record", &answer.user_proof)?;
+        let proof: OpProof = decode("user record", &response.user_proof)?;
         let user = user_record(&proof, &cluster, name)?;
         if host == Custody::Gateway && user.leaf.custody != host {
             return Err(ClientError::LocalCustody);
         }
-        let sealed = check_keyring(&user.leaf, &answer.keyring)?;
+        let sealed = check_keyring(&user.leaf, &response.keyring)?;
         let owner = KeyringOwner { cluster, principal: user.leaf.principal };
         let opened = sealed.open_with_recovery(&owner, &code).map_err(|error| match error {
             CryptoError::Tampered => ClientError::WrongRecoveryCode,
             other => other.into(),
         })?;
         opened.verify(&user.leaf.identity, &HpkePublicKey::from_bytes(user.leaf.hpke))?;
-        self.heed_mark(&sealed);
+        self.apply_signed_answers_mark(&sealed);
         let clock = LogClock::default();
-        self.seal_keyring_anew(name, &user, &opened.keyring, (new, open), &clock).await
+        self.reencrypt_keyring(name, &user, &opened.keyring, (new, open), &clock).await
     }
 
     /// Replaces the recovery code and invalidates the old one. The new code is to be shown once.
@@ -391,12 +391,12 @@ impl Engine {
         let Account { user, opened, clock, .. } = self.account(name, password).await?;
         let password = parse_password(password)?;
         let with = (password, OpenSessions::Keep);
-        self.seal_keyring_anew(name, &user, &opened.keyring, with, &clock).await
+        self.reencrypt_keyring(name, &user, &opened.keyring, with, &clock).await
     }
 
     /// Re-encrypts the keyring under a new key, wrapped for the password and a new recovery code. A leaked old key
     /// cannot decrypt later keyrings.
-    async fn seal_keyring_anew(
+    async fn reencrypt_keyring(
         &self,
         name: &UserName,
         user: &Checked<UserLeaf>,
@@ -405,8 +405,8 @@ impl Engine {
         clock: &LogClock,
     ) -> Result<Registered, ClientError> {
         let owner = KeyringOwner { cluster: self.pinned.cluster, principal: user.leaf.principal };
-        let (login_record, export_key, answer) = self.new_login(name, password).await?;
-        clock.note(answer.log_time_ms);
+        let (login_record, export_key, response) = self.new_login(name, password).await?;
+        clock.note(response.log_time_ms);
         let (key, recovery_code) = (KeyringKey::generate(), RecoveryCode::generate());
         let wraps = [
             key.wrap_for_password(&owner, &export_key),
@@ -438,7 +438,7 @@ impl Engine {
         let change = Change { key: name.clone(), expected: Some(user.hash), leaf };
         let op = PlannedOp::new(Op::UpdateUser { user: change }, vec![keyring, login_record]);
         let (signer, need) =
-            ((name, user.leaf.principal, &opened.identity), Some(Need::Confirmation));
+            ((name, user.leaf.principal, &opened.identity), Some(CheckPolicy::Confirmation));
         let mut ops = vec![op];
         if open == OpenSessions::End {
             ops.push(PlannedOp::new(Op::EndSessions, Vec::new()));
@@ -462,15 +462,15 @@ impl Engine {
         loop {
             match self.prove_password(name, password).await {
                 Ok(account) => {
-                    self.heed_mark(&account.sealed);
+                    self.apply_signed_answers_mark(&account.sealed);
                     return Ok(account);
                 }
-                Err(LoginStop::BeginAnew(status)) if attempt < LOGIN_ATTEMPTS => {
+                Err(LoginError::Restart(status)) if attempt < LOGIN_ATTEMPTS => {
                     tracing::debug!(code = ?status.code(), "restarting login");
                     attempt += 1;
                 }
-                Err(LoginStop::BeginAnew(status)) => return Err(ClientError::of_status(&status)),
-                Err(LoginStop::Failed(error)) => return Err(error),
+                Err(LoginError::Restart(status)) => return Err(ClientError::of_status(&status)),
+                Err(LoginError::Failed(error)) => return Err(error),
             }
         }
     }
@@ -516,24 +516,24 @@ impl Engine {
         let Keyring { hpke, pins, former, .. } = opened.keyring;
         let secrets = SessionSecrets { key, hpke, pins, former };
         let &UserLeaf { principal, home, identity, .. } = user;
-        self.session_state(Whose { name, principal, home, identity }, certificate, secrets).await
+        self.session_state(SessionOwner { name, principal, home, identity }, certificate, secrets).await
     }
 
-    async fn state_of_kept(&self, kept: KeptSession) -> Result<SessionState, ClientError> {
-        let KeptSession { name, home, identity, certificate, key, hpke, former } = kept;
+    async fn restore_session_state(&self, stored: KeptSession) -> Result<SessionState, ClientError> {
+        let KeptSession { name, home, identity, certificate, key, hpke, former } = stored;
         let principal = certificate.certificate.principal;
         let secrets = SessionSecrets { key, hpke, pins: Vec::new(), former };
-        self.session_state(Whose { name: &name, principal, home, identity }, certificate, secrets)
+        self.session_state(SessionOwner { name: &name, principal, home, identity }, certificate, secrets)
             .await
     }
 
     /// Runs the OPAQUE login and unlocks the keyring with its export key.
-    async fn prove_password(&self, name: &UserName, password: &str) -> Result<Account, LoginStop> {
+    async fn prove_password(&self, name: &UserName, password: &str) -> Result<Account, LoginError> {
         let password = parse_password(password)?;
         let (state, message) = login_start(&password).map_err(ClientError::from)?;
         let request = pb::StartLoginRequest { name: name.to_string(), message: message.into() };
         let started = self.transport.start_login(None, request).await;
-        let started = started.map_err(LoginStop::of_status)?;
+        let started = started.map_err(LoginError::of_status)?;
         let identity = LoginIdentity { cluster: self.pinned.cluster, name: name.clone() };
         let finished = tokio::task::spawn_blocking(move || {
             login_finish(state, &password, &started.message, &identity)
@@ -541,11 +541,11 @@ impl Engine {
         let finished = finished.await.map_err(|_| ClientError::Stopped)?;
         let (message, export_key) = finished.map_err(ClientError::from)?;
         let request = pb::FinishLoginRequest { attempt: started.attempt, message: message.into() };
-        let answer = self.transport.finish_login(None, request).await;
-        let answer = answer.map_err(LoginStop::of_status)?;
+        let response = self.transport.finish_login(None, request).await;
+        let response = response.map_err(LoginError::of_status)?;
         let clock = LogClock::default();
-        clock.note(answer.log_time_ms);
-        Ok(open_account(&self.pinned.cluster, name, &answer, &export_key, clock)?)
+        clock.note(response.log_time_ms);
+        Ok(open_account(&self.pinned.cluster, name, &response, &export_key, clock)?)
     }
 
     /// Signs a session certificate for `key` and commits it to the log.
@@ -595,23 +595,23 @@ impl Engine {
     /// Builds the session state, fetching the home's access list.
     async fn session_state(
         &self,
-        whose: Whose<'_>,
+        owner: SessionOwner<'_>,
         certificate: SignedCertificate,
         secrets: SessionSecrets,
     ) -> Result<SessionState, ClientError> {
         let former = secrets.former.iter().map(|keys| keys.identity).collect();
-        self.session_state_by(whose, certificate, secrets, former).await
+        self.session_state_with_identities(owner, certificate, secrets, former).await
     }
 
     /// Like [`Self::session_state`], given the user's previous identities.
-    async fn session_state_by(
+    async fn session_state_with_identities(
         &self,
-        whose: Whose<'_>,
+        owner: SessionOwner<'_>,
         certificate: SignedCertificate,
         secrets: SessionSecrets,
         mut identities: Vec<PublicKey>,
     ) -> Result<SessionState, ClientError> {
-        let Whose { name, principal, home, identity } = whose;
+        let SessionOwner { name, principal, home, identity } = owner;
         let SessionSecrets { key, hpke, pins, former } = secrets;
         let credentials =
             Credentials::new(self.pinned.cluster, certificate.certificate.hash(), key);
@@ -619,7 +619,7 @@ impl Engine {
         let verifier = Verifier::new(self.pinned.cluster, principal, identities);
         let members = self.members(Some(name))?;
         let vault = verifier.fetch_own_vault(&members, &credentials, home).await?;
-        members.confirm(Some(&credentials), Need::Warn).await?;
+        members.confirm(Some(&credentials), CheckPolicy::Warn).await?;
         // An engine may be older than the latest descriptor, and the session must know its timeline.
         let (_, successors) = members.descriptors.chain();
         Ok(SessionState {
@@ -646,7 +646,7 @@ impl Engine {
     }
 }
 
-struct Whose<'a> {
+struct SessionOwner<'a> {
     name: &'a UserName,
     principal: PrincipalId,
     home: InodeId,
@@ -661,17 +661,17 @@ struct Account {
     clock: LogClock,
 }
 
-enum LoginStop {
+enum LoginError {
     /// The member has lost the login state, so the login must restart.
-    BeginAnew(Status),
+    Restart(Status),
     Failed(ClientError),
 }
 
-impl LoginStop {
+impl LoginError {
     fn of_status(status: Status) -> Self {
         let unknown = known_reason(&status) == Some(Reason::LoginExpired);
         if unknown || matches!(status.code(), Code::NotFound | Code::Aborted) {
-            return Self::BeginAnew(status);
+            return Self::Restart(status);
         }
         // A wrong password and an unknown user are indistinguishable.
         if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
@@ -681,14 +681,14 @@ impl LoginStop {
     }
 }
 
-impl From<ClientError> for LoginStop {
+impl From<ClientError> for LoginError {
     fn from(error: ClientError) -> Self {
         Self::Failed(error)
     }
 }
 
-fn parse_password(typed: &str) -> Result<Password, ClientError> {
-    Password::new(typed).map_err(|error| {
+fn parse_password(input: &str) -> Result<Password, ClientError> {
+    Password::new(input).map_err(|error| {
         let why = match error {
             CryptoError::Malformed(_) => "it is empty".to_owned(),
             other => other.to_string(),
@@ -702,13 +702,13 @@ fn parse_password(typed: &str) -> Result<Password, ClientError> {
 fn open_account(
     cluster: &ClusterId,
     name: &UserName,
-    answer: &pb::FinishLoginResponse,
+    response: &pb::FinishLoginResponse,
     export_key: &ExportKey,
     clock: LogClock,
 ) -> Result<Account, ClientError> {
-    let proof: OpProof = decode("user record", &answer.user_proof)?;
+    let proof: OpProof = decode("user record", &response.user_proof)?;
     let user = user_record(&proof, cluster, name)?;
-    let sealed = check_keyring(&user.leaf, &answer.keyring)?;
+    let sealed = check_keyring(&user.leaf, &response.keyring)?;
     let owner = KeyringOwner { cluster: *cluster, principal: user.leaf.principal };
     let opened = sealed.open_with_password(&owner, export_key)?;
     opened.verify(&user.leaf.identity, &HpkePublicKey::from_bytes(user.leaf.hpke))?;

@@ -21,9 +21,9 @@ use coffer_proto::v1 as pb;
 
 use crate::local::state_dir::StateDir;
 use crate::namespace::usage;
-use crate::transport::pinning::{Endpoint, Pinned, later};
+use crate::transport::pinning::{Endpoint, Pinned, fetch_successors};
 use crate::transport::{GatewayTransport, Transport};
-use crate::types::clock::own_ms;
+use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
@@ -54,10 +54,10 @@ pub struct Affected {
 }
 
 impl Administration {
-    /// Connects to the cluster at `endpoint` and checks its pin, like [`Pinned::meet`].
+    /// Connects to the cluster at `endpoint` and checks its pin, like [`Pinned::connect_and_pin`].
     #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
-        let pinned = Pinned::meet(endpoint, state_dir).await?;
+        let pinned = Pinned::connect_and_pin(endpoint, state_dir).await?;
         Ok(Self {
             cluster: pinned.cluster,
             followed: pinned.followed()?,
@@ -97,15 +97,15 @@ impl Administration {
     #[boxed]
     pub async fn layouts(&self) -> Result<Layouts, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
-        let answer = self.transport.get_descriptor(None, request).await;
-        let answer = answer.map_err(|status| ClientError::of_status(&status))?;
+        let response = self.transport.get_descriptor(None, request).await;
+        let response = response.map_err(|status| ClientError::of_status(&status))?;
         let verify = |signed: &[u8]| {
             self.followed
                 .verify_layout(signed, &self.cluster)
                 .map_err(|error| ClientError::tampered(error.to_string()))
         };
-        let former = answer.former_layouts.iter().map(|signed| verify(signed));
-        Ok(Layouts { current: verify(&answer.layout)?, former: former.collect::<Result<_, _>>()? })
+        let former = response.former_layouts.iter().map(|signed| verify(signed));
+        Ok(Layouts { current: verify(&response.layout)?, former: former.collect::<Result<_, _>>()? })
     }
 
     /// Lists a page of users and groups after the name `after`, with their usage. An empty page is the end. The result
@@ -116,7 +116,7 @@ impl Administration {
         after: &str,
         administrator: &(dyn Signer + Sync),
     ) -> Result<Vec<pb::RegisteredUser>, ClientError> {
-        let signed_until_ms = own_ms().saturating_add(USER_QUERY_MS_MAX / 2);
+        let signed_until_ms = wall_clock_ms().saturating_add(USER_QUERY_MS_MAX / 2);
         let query = UserQuery { after: after.to_owned(), page_size: 0, signed_until_ms };
         let (key, signature) = query.sign(&self.cluster, administrator);
         let signature = pb::AdministratorSignature {
@@ -126,8 +126,8 @@ impl Administration {
         let UserQuery { after, page_size, signed_until_ms } = query;
         let signature = Some(signature);
         let request = pb::ListUsersRequest { after, page_size, signed_until_ms, signature };
-        let answer = self.transport.list_users(None, request).await;
-        Ok(answer.map_err(|status| ClientError::of_status(&status))?.users)
+        let response = self.transport.list_users(None, request).await;
+        Ok(response.map_err(|status| ClientError::of_status(&status))?.users)
     }
 
     /// Proposes the next descriptor: the current one with `change` applied.
@@ -154,7 +154,7 @@ impl Administration {
     /// order's user to a home.
     #[boxed]
     pub async fn review(&self, proposal: &Proposal) -> Result<Review, ClientError> {
-        let review = proposal.review(self.present().await?.borrowed())?;
+        let review = proposal.review(self.current_state().await?.borrowed())?;
         self.check_user(&review).await?;
         Ok(review)
     }
@@ -166,7 +166,7 @@ impl Administration {
         proposal: &mut Proposal,
         administrator: &(dyn Signer + Sync),
     ) -> Result<Review, ClientError> {
-        let review = proposal.sign(self.present().await?.borrowed(), administrator)?;
+        let review = proposal.sign(self.current_state().await?.borrowed(), administrator)?;
         self.check_user(&review).await?;
         Ok(review)
     }
@@ -174,13 +174,13 @@ impl Administration {
     /// Submits a proposal that has a quorum of signatures. If it suspends a user, returns who is affected.
     #[boxed]
     pub async fn submit(&mut self, proposal: &Proposal) -> Result<Affected, ClientError> {
-        let signed = proposal.enough(self.present().await?.borrowed())?;
-        let refused = |status| ClientError::of_status(&status);
+        let signed = proposal.enough(self.current_state().await?.borrowed())?;
+        let to_error = |status| ClientError::of_status(&status);
         match signed {
             Signed::Descriptor(descriptor) => {
                 let descriptor = encode(&descriptor).into();
                 let request = pb::ChangeDescriptorRequest { descriptor };
-                self.transport.change_descriptor(None, request).await.map_err(refused)?;
+                self.transport.change_descriptor(None, request).await.map_err(to_error)?;
                 self.follow().await?;
                 Ok(Affected::default())
             }
@@ -194,7 +194,7 @@ impl Administration {
                     .collect();
                 let request = pb::GiveOrderRequest { order: bytes.into(), signatures };
                 let pb::GiveOrderResponse { shared_by, groups_without_admin, .. } =
-                    self.transport.give_order(None, request).await.map_err(refused)?;
+                    self.transport.give_order(None, request).await.map_err(to_error)?;
                 Ok(Affected { shared_by, groups_without_admin })
             }
         }
@@ -203,7 +203,7 @@ impl Administration {
     /// Follows and pins later descriptors, so that this machine can hand them to a restored member.
     async fn follow(&mut self) -> Result<(), ClientError> {
         let known = self.descriptor().clone();
-        let (_, more) = later(&self.transport, &self.cluster, known).await?;
+        let (_, more) = fetch_successors(&self.transport, &self.cluster, known).await?;
         if more.is_empty() {
             return Ok(());
         }
@@ -212,21 +212,21 @@ impl Administration {
         self.pinned.save(&self.state_dir)
     }
 
-    async fn present(&self) -> Result<Now, ClientError> {
+    async fn current_state(&self) -> Result<ClusterState, ClientError> {
         let (descriptor, _) =
-            later(&self.transport, &self.cluster, self.descriptor().clone()).await?;
+            fetch_successors(&self.transport, &self.cluster, self.descriptor().clone()).await?;
         let order_number = self.status().await?.order_number;
-        Ok(Now { cluster: self.cluster, descriptor, order_number })
+        Ok(ClusterState { cluster: self.cluster, descriptor, order_number })
     }
 
     async fn check_user(&self, review: &Review) -> Result<(), ClientError> {
         let Proposed::Order { order, user: Some(user) } = &review.proposed else { return Ok(()) };
-        let is_meant = match order.what {
+        let matches_user = match order.what {
             Decision::Quota { home: Some(named), .. } => self.home_of(user).await? == named,
             Decision::Suspend { principal, .. } => self.principal_of(user).await? == principal,
             _ => true,
         };
-        if is_meant {
+        if matches_user {
             return Ok(());
         }
         let what =
@@ -266,22 +266,22 @@ impl Administration {
         administrators: &[PublicKey],
     ) -> Result<bool, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
-        let answer = self.transport.get_descriptor(None, request).await;
-        let answer = answer.map_err(|status| ClientError::of_status(&status))?;
-        let is_theirs = |signed: &[u8]| Layout::is_signed_by(signed, &self.cluster, administrators);
-        let mut former = answer.former_layouts.iter();
-        Ok(is_theirs(&answer.layout) && former.all(|signed| is_theirs(signed)))
+        let response = self.transport.get_descriptor(None, request).await;
+        let response = response.map_err(|status| ClientError::of_status(&status))?;
+        let is_signed = |signed: &[u8]| Layout::is_signed_by(signed, &self.cluster, administrators);
+        let mut former = response.former_layouts.iter();
+        Ok(is_signed(&response.layout) && former.all(|signed| is_signed(signed)))
     }
 }
 
 /// The cluster's current descriptor and order number.
-struct Now {
+struct ClusterState {
     cluster: ClusterId,
     descriptor: Descriptor,
     order_number: u64,
 }
 
-impl Now {
+impl ClusterState {
     fn borrowed(&self) -> Present<'_> {
         Present {
             cluster: self.cluster,

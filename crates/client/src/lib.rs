@@ -43,7 +43,7 @@ pub use file::restore::Restored;
 pub use history::past::Moment;
 pub use history::retention::{DirectoryRule, PendingPurge, Retention, Unlocked};
 pub use history::size::{HistoryBytes, HistorySize};
-pub use history::versions::Which;
+pub use history::versions::VersionSelector;
 pub use inodes::anchor::Anchor;
 pub use inodes::attributes::{AttrChange, InodeInfo, UserXattrs};
 pub use inodes::budget::MemoryBudget;
@@ -62,31 +62,31 @@ pub use namespace::find::{FindLimits, Hit};
 pub use namespace::names::Page;
 pub use namespace::usage::HomeUsage;
 pub use namespace::walk::{TreeWalk, Visit};
-pub use peer::lend::{LendOptions, Lent};
-pub use peer::messages::{Inbox, Incoming, Message, Outgoing, Wanted};
+pub use peer::lend::{LendOptions, LendReport};
+pub use peer::messages::{Inbox, Incoming, Message, Outgoing, MessageFilter};
 pub use peer::published::{PublishOptions, PublishPreview, Published};
 pub use session::Session;
 pub use session::bursts::RansomwareWarning;
-pub use session::reports::Suspicion;
+pub use session::reports::FailureKind;
 pub use session::state::{SessionFile, SessionState};
 pub use session::verification::{VerificationStatus, forget_verified_state};
 pub use transport::pinning::{
-    Authority, Endpoint, Pinned, authority_of, is_user_of, known_clusters,
+    Authority, Endpoint, Pinned, fetch_authority, is_user_of, known_clusters,
 };
 pub use transport::{
     ChunkRoute, ClusterTransport, GatewayTransport, PeerEvents, PeersTransport, Reach, Traffic,
-    Transport, Ways, way_out, when_waiting,
+    Transport, RouteStats, tls_advice, on_waiting,
 };
-pub use tree::restore::{SetBack, SetBackMode};
-pub use tree::sync::{Emptied, SyncReport};
-pub use tree::verify::{Fate, VerifyReport};
+pub use tree::restore::{RollbackReport, RollbackMode};
+pub use tree::sync::{EmptiedDirectory, SyncReport};
+pub use tree::verify::{EntryStatus, VerifyReport};
 pub use types::directory_id::DirectoryId;
 pub use types::error::ClientError;
 pub use types::filter::Selection;
 pub use types::options::{
     GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions,
 };
-pub use types::progress::{Difference, Note, Progress, Report, Silent, Step, Transfer, TreeReport};
-pub use types::stat::{EntryInfo, Gone, How, Stat, TrashItem, VersionInfo};
+pub use types::progress::{Difference, Note, Progress, Report, NoProgress, Step, Transfer, TreeReport};
+pub use types::stat::{EntryInfo, Departure, DepartureKind, Stat, TrashItem, VersionInfo};
 pub use types::warning::{Warning, on_warning};
 pub use util::rate_limit::RateLimit;

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::UserName;
 
-use self::commit::Changes;
+use self::commit::CommitQueue;
 use self::connection::Connection;
 use self::inode::Directory;
-use self::known_keys::People;
+use self::known_keys::KnownIdentities;
 use self::shares::Shares;
 use self::skipped::Skipped;
-use self::verify::Questions;
+use self::verify::QueryBatcher;
 use crate::types::error::ClientError;
 
 /// A user's view of the metadata at one revision. Clones share their queues and caches.
@@ -36,8 +36,8 @@ struct Shared {
     connection: Arc<Connection>,
     name: UserName,
     home: Arc<Directory>,
-    questions: Questions,
-    changes: Changes,
+    queries: QueryBatcher,
+    changes: CommitQueue,
     shares: Shares,
 }
 
@@ -45,8 +45,8 @@ impl Metadata {
     /// Starts the queues that batch queries and changes.
     pub(crate) fn start(connection: Arc<Connection>, name: UserName, home: Directory) -> Self {
         let shared = Shared {
-            questions: Questions::start(&connection),
-            changes: Changes::start(Arc::clone(&connection)),
+            queries: QueryBatcher::start(&connection),
+            changes: CommitQueue::start(Arc::clone(&connection)),
             shares: Shares::default(),
             home: Arc::new(home),
             connection,
@@ -74,7 +74,7 @@ impl Metadata {
     }
 
     /// The commit queue. Fails for a view of a past revision.
-    pub(crate) fn changes(&self) -> Result<&Changes, ClientError> {
+    pub(crate) fn changes(&self) -> Result<&CommitQueue, ClientError> {
         match self.at {
             None => Ok(&self.shared.changes),
             Some(_) => {
@@ -96,12 +96,12 @@ impl Metadata {
         &self.shared.home
     }
 
-    pub(crate) fn people(&self) -> &People {
+    pub(crate) fn people(&self) -> &KnownIdentities {
         &self.connection().people
     }
 
-    pub(crate) fn questions(&self) -> &Questions {
-        &self.shared.questions
+    pub(crate) fn queries(&self) -> &QueryBatcher {
+        &self.shared.queries
     }
 
     fn home(&self) -> InodeId {

@@ -22,8 +22,8 @@ use crate::local::changes::ChangeLog;
 use crate::local::state_dir::StateDir;
 use crate::metadata::Metadata;
 use crate::session::state::SessionState;
-use crate::transport::{ChunkRoute, Reach, Ways};
-use crate::types::clock::own_ms;
+use crate::transport::{ChunkRoute, Reach, RouteStats};
+use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
@@ -38,11 +38,11 @@ pub struct Session {
 impl Session {
     /// Resumes a saved session. Connects lazily. Requires a tokio runtime.
     pub fn resume(state: SessionState, state_dir: &StateDir) -> Result<Self, ClientError> {
-        Self::resume_by(state, state_dir, ChunkRoute::Auto)
+        Self::resume_with_route(state, state_dir, ChunkRoute::Auto)
     }
 
     /// Like [`Self::resume`], with an explicit route for chunk traffic.
-    pub fn resume_by(
+    pub fn resume_with_route(
         state: SessionState,
         state_dir: &StateDir,
         route: ChunkRoute,
@@ -63,7 +63,7 @@ impl Session {
 
     /// How long the login is still valid, by this machine's clock.
     pub fn time_left_ms(&self) -> u64 {
-        self.expires().unix_ms().saturating_sub(own_ms())
+        self.expires().unix_ms().saturating_sub(wall_clock_ms())
     }
 
     /// Fails if the cluster rejects the login.
@@ -92,9 +92,9 @@ impl Session {
     }
 
     /// Chunk traffic so far, by route.
-    pub fn ways(&self) -> Ways {
+    pub fn ways(&self) -> RouteStats {
         let peers = self.sources().traffic();
-        Ways { peers, ..self.connection().transport.ways() }
+        RouteStats { peers, ..self.connection().transport.ways() }
     }
 
     /// Limits the upload rate and the download rate of chunks, each separately. 0 is unlimited.
@@ -116,7 +116,7 @@ impl Session {
 
     /// Checks that the watermarks can be saved. Without them, rollback detection is unreliable.
     #[boxed]
-    pub async fn can_save_marks(&self) -> Result<(), ClientError> {
+    pub async fn check_watermarks_writable(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || connection.seen.can_save())
             .await
@@ -126,7 +126,7 @@ impl Session {
     /// Saves the watermarks and other verified state. Operations do this every few seconds; commands call it again
     /// before exiting.
     #[boxed]
-    pub async fn save_marks(&self) -> Result<(), ClientError> {
+    pub async fn save_watermarks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || {
             connection.members.changes.iter().try_for_each(ChangeLog::save)?;
@@ -139,7 +139,7 @@ impl Session {
 
     /// Loads the watermarks saved by other processes on this machine, so that this one accepts no older state.
     #[boxed]
-    pub async fn load_marks(&self) -> Result<(), ClientError> {
+    pub async fn load_watermarks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || {
             connection.members.sync_file(false).and(connection.seen.reload())

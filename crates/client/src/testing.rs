@@ -322,7 +322,7 @@ impl FakeCluster {
         by: (&UserName, PrincipalId, &IdentityKey),
         op: PlannedOp,
     ) {
-        let engine = Engine::over(self.clone(), self.pinned(), StateDir::nowhere());
+        let engine = Engine::over(self.clone(), self.pinned(), StateDir::in_memory());
         engine.submit_as(by, &LogClock::default(), &[op], None).await.unwrap().unwrap();
     }
 
@@ -370,7 +370,7 @@ impl FakeCluster {
         self.state().chunks.len()
     }
 
-    fn called(&self, name: &'static str) {
+    fn count_call(&self, name: &'static str) {
         *self.calls.lock().entry(name).or_default() += 1;
     }
 
@@ -438,7 +438,7 @@ struct Caller {
 }
 
 /// Builds a response and collects its proofs.
-struct Answers<'a> {
+struct ResponseBuilder<'a> {
     fake: &'a FakeCluster,
     tables: &'a MemoryTables,
     caller: &'a Caller,
@@ -446,7 +446,7 @@ struct Answers<'a> {
     known: BTreeMap<OpRef, u32>,
 }
 
-impl Answers<'_> {
+impl ResponseBuilder<'_> {
     fn leaf(&mut self, found: FoundLeaf) -> pb::ProvenLeaf {
         let op = match self.known.get(&found.at) {
             Some(op) => *op,
@@ -553,26 +553,26 @@ impl Answers<'_> {
                     0 => query::walk(self.tables, principal, &directory, &tags, &want),
                     at => query::walk_at(self.tables, principal, &directory, &tags, &want, at),
                 };
-                let steps = steps.map_err(refused)?;
+                let steps = steps.map_err(query_status)?;
                 let steps = steps.into_iter().map(|step| self.entry(step)).collect();
                 Answer::Walk(pb::WalkAnswer { steps, at: walk.at })
             }
-            Query::Object(asked) => {
-                let object: Object = decode("object", &asked.object).unwrap();
-                let found = query::object(self.tables, principal, &object).map_err(refused)?;
+            Query::Object(args) => {
+                let object: Object = decode("object", &args.object).unwrap();
+                let found = query::object(self.tables, principal, &object).map_err(query_status)?;
                 Answer::Object(pb::ObjectAnswer { leaf: found.map(|found| self.leaf(found)) })
             }
-            Query::Content(asked) => {
-                assert!(asked.to_slot - asked.from_slot <= coffer_proto::SLOTS_PER_QUERY);
+            Query::Content(args) => {
+                assert!(args.to_slot - args.from_slot <= coffer_proto::SLOTS_PER_QUERY);
                 let found = query::content(
                     self.tables,
                     principal,
-                    &inode(&asked.inode),
-                    asked.version,
-                    asked.from_slot,
-                    asked.to_slot,
+                    &inode(&args.inode),
+                    args.version,
+                    args.from_slot,
+                    args.to_slot,
                 )
-                .map_err(refused)?;
+                .map_err(query_status)?;
                 let Some(found) = found else {
                     return Ok(Answer::Content(pb::ContentAnswer::default()));
                 };
@@ -580,34 +580,34 @@ impl Answers<'_> {
                 let (pages, ticket) = self.pages(found.pages, found.chunks);
                 Answer::Content(pb::ContentAnswer { head, pages, ticket })
             }
-            Query::Moment(asked) => Answer::Moment(pb::MomentAnswer {
-                revision: query::revision_at(self.tables, LogTime::from_unix_ms(asked.time_ms))
+            Query::Moment(args) => Answer::Moment(pb::MomentAnswer {
+                revision: query::revision_at(self.tables, LogTime::from_unix_ms(args.time_ms))
                     .unwrap(),
                 history_since: query::history_since(self.tables).unwrap().unwrap_or_default(),
             }),
-            Query::Holdings(asked) => {
-                let tag = NameTag::try_from(&asked.tag[..]).unwrap();
-                let key = EntryKey { directory: inode(&asked.directory), tag };
-                let before = asked.before.map(|before| OpRef {
+            Query::Holdings(args) => {
+                let tag = NameTag::try_from(&args.tag[..]).unwrap();
+                let key = EntryKey { directory: inode(&args.directory), tag };
+                let before = args.before.map(|before| OpRef {
                     sequence: before.sequence,
                     index: before.index.try_into().unwrap(),
                 });
                 // Small pages, so that tests exercise pagination.
                 let (found, next) =
-                    query::holdings(self.tables, principal, &key, before, 2).map_err(refused)?;
+                    query::holdings(self.tables, principal, &key, before, 2).map_err(query_status)?;
                 let holdings = found.into_iter().map(|held| self.holding(key, held)).collect();
                 Answer::Holdings(pb::HoldingsAnswer { holdings, more: next.is_some() })
             }
-            Query::Trash(asked) => {
-                let after = asked.after.map(|after| query::TrashPlace {
+            Query::Trash(args) => {
+                let after = args.after.map(|after| query::TrashPlace {
                     since: LogTime::from_unix_ms(after.since_ms),
                     inode: inode(&after.inode),
                 });
                 let want = Want { attrs: true, head: true, ..Want::default() };
-                let (directory, replaced) = (inode(&asked.directory), asked.replaced);
+                let (directory, replaced) = (inode(&args.directory), args.replaced);
                 let (found, next) =
                     query::trash(self.tables, principal, &directory, after, 2, &want, replaced)
-                        .map_err(refused)?;
+                        .map_err(query_status)?;
                 let items = found.into_iter().map(|item| pb::Trashed {
                     steps: item.steps.into_iter().map(|step| self.entry(step)).collect(),
                     ended: Some(self.leaf(item.ended)),
@@ -622,9 +622,9 @@ impl Answers<'_> {
                 let retention_ms = query::policy(self.tables).unwrap().retention_ms;
                 Answer::Trash(pb::TrashAnswer { items, next, retention_ms })
             }
-            Query::Whereabouts(asked) => {
-                let place = query::whereabouts(self.tables, principal, &inode(&asked.inode));
-                let place = place.map_err(refused)?;
+            Query::Whereabouts(args) => {
+                let place = query::whereabouts(self.tables, principal, &inode(&args.inode));
+                let place = place.map_err(query_status)?;
                 let (key, entry) = place.name.unzip();
                 Answer::Whereabouts(pb::WhereaboutsAnswer {
                     entry: entry.map(|entry| self.leaf(entry)),
@@ -633,17 +633,17 @@ impl Answers<'_> {
                     is_live: place.is_live,
                 })
             }
-            Query::Vaults(asked) => {
-                let found = query::vaults(self.tables, principal, &inode(&asked.inode));
-                let vaults = found.map_err(refused)?.into_iter().map(|vault| self.vault(vault));
+            Query::Vaults(args) => {
+                let found = query::vaults(self.tables, principal, &inode(&args.inode));
+                let vaults = found.map_err(query_status)?.into_iter().map(|vault| self.vault(vault));
                 Answer::Vaults(pb::VaultsAnswer { vaults: vaults.collect() })
             }
-            Query::Shared(asked) => {
-                let after = (!asked.after.is_empty()).then(|| inode(&asked.after));
+            Query::Shared(args) => {
+                let after = (!args.after.is_empty()).then(|| inode(&args.after));
                 // Small pages, so that tests exercise pagination.
-                let with = PrincipalId::try_from(&asked.principal[..]).unwrap_or(principal);
+                let with = PrincipalId::try_from(&args.principal[..]).unwrap_or(principal);
                 let found = query::shared_with(self.tables, principal, &with, after.as_ref(), 2);
-                let (found, next) = found.map_err(refused)?;
+                let (found, next) = found.map_err(query_status)?;
                 let shared = found.into_iter().map(|shared| pb::SharedVault {
                     since_ms: shared.access.time.unix_ms(),
                     vault: Some(self.vault(shared.vault)),
@@ -652,15 +652,15 @@ impl Answers<'_> {
                 let next = next.map_or_else(Vec::new, |next| next.as_bytes().to_vec()).into();
                 Answer::Shared(pb::SharedAnswer { shared, next })
             }
-            Query::Record(asked) => {
-                let hash = Hash::from_bytes(asked.hash.as_ref().try_into().unwrap());
+            Query::Record(args) => {
+                let hash = Hash::from_bytes(args.hash.as_ref().try_into().unwrap());
                 let found = query::access_record(self.tables, &LeafHash::from_hash(hash)).unwrap();
                 let tables = self.tables;
                 let chain = std::iter::successors(found, |found| {
                     query::previous_record(tables, &found.record).unwrap()
                 });
                 let mut records =
-                    chain.take(asked.earlier as usize + 1).map(|found| pb::RecordAnswer {
+                    chain.take(args.earlier as usize + 1).map(|found| pb::RecordAnswer {
                         vault: found.vault.as_bytes().to_vec().into(),
                         replaced: found.replaced.map_or(0, |at| at.sequence),
                         record: Some(self.leaf(found.record)),
@@ -669,9 +669,9 @@ impl Answers<'_> {
                 let requested = records.next().unwrap_or_default();
                 Answer::Record(pb::RecordAnswer { earlier: records.collect(), ..requested })
             }
-            Query::Path(asked) => {
+            Query::Path(args) => {
                 let found =
-                    query::path(self.tables, principal, &inode(&asked.inode)).map_err(refused)?;
+                    query::path(self.tables, principal, &inode(&args.inode)).map_err(query_status)?;
                 Answer::Path(pb::PathAnswer {
                     root: found.root.as_bytes().to_vec().into(),
                     steps: found.steps.into_iter().map(|step| self.entry(step)).collect(),
@@ -679,23 +679,23 @@ impl Answers<'_> {
                     is_live: found.is_live,
                 })
             }
-            Query::VaultsBelow(asked) => {
-                let found = query::vaults_below(self.tables, principal, &inode(&asked.directory))
-                    .map_err(refused)?;
+            Query::VaultsBelow(args) => {
+                let found = query::vaults_below(self.tables, principal, &inode(&args.directory))
+                    .map_err(query_status)?;
                 let vaults = found.iter().map(|vault| vault.as_bytes().to_vec().into()).collect();
                 Answer::VaultsBelow(pb::VaultsBelowAnswer { vaults })
             }
-            Query::EarlierKeys(asked) => {
+            Query::EarlierKeys(args) => {
                 let found =
-                    query::earlier_keys(self.tables, principal, &inode(&asked.inode), asked.before);
+                    query::earlier_keys(self.tables, principal, &inode(&args.inode), args.before);
                 Answer::EarlierKeys(pb::EarlierKeysAnswer {
-                    keys: former_keys(found.map_err(refused)?),
+                    keys: former_keys(found.map_err(query_status)?),
                 })
             }
-            Query::User(asked) => {
-                let found = match PrincipalId::try_from(&asked.principal[..]) {
+            Query::User(args) => {
+                let found = match PrincipalId::try_from(&args.principal[..]) {
                     Ok(id) => query::principal(self.tables, &id),
-                    Err(_) => query::principal_named(self.tables, asked.name.as_bytes()),
+                    Err(_) => query::principal_named(self.tables, args.name.as_bytes()),
                 };
                 Answer::User(found.unwrap().map_or_else(Default::default, |found| pb::UserAnswer {
                     name: found.name,
@@ -704,37 +704,37 @@ impl Answers<'_> {
                     renewals: found.renewals.into_iter().map(|leaf| self.leaf(leaf)).collect(),
                 }))
             }
-            Query::Retention(asked) => {
-                let after = (!asked.after.is_empty()).then(|| inode(&asked.after));
+            Query::Retention(args) => {
+                let after = (!args.after.is_empty()).then(|| inode(&args.after));
                 let found = query::retention_ops(
                     self.tables,
                     principal,
-                    &inode(&asked.home),
+                    &inode(&args.home),
                     after.as_ref(),
                 );
-                let (events, next) = found.map_err(refused)?;
+                let (events, next) = found.map_err(query_status)?;
                 Answer::Retention(pb::RetentionAnswer {
                     ops: self.timed_ops(events),
                     next: next.map(id_bytes).unwrap_or_default(),
                     hold_ms: query::policy(self.tables).unwrap().hold_ms,
                 })
             }
-            Query::Endings(asked) => {
+            Query::Endings(args) => {
                 let hash =
                     |bytes: &[u8]| LeafHash::from_hash(Hash::from_bytes(bytes.try_into().unwrap()));
-                let names = asked.entries.iter().map(|it| (inode(&it.directory), hash(&it.leaf)));
-                let found = query::endings(self.tables, principal, &names.collect(), asked.from);
-                let (events, next) = found.map_err(refused)?;
+                let names = args.entries.iter().map(|it| (inode(&it.directory), hash(&it.leaf)));
+                let found = query::endings(self.tables, principal, &names.collect(), args.from);
+                let (events, next) = found.map_err(query_status)?;
                 Answer::Endings(pb::EndingsAnswer {
                     ops: self.timed_ops(events),
                     next: next.unwrap_or(0),
                 })
             }
-            Query::HistorySize(asked) => {
-                let tag = NameTag::try_from(&asked.tag[..]).ok();
-                let target = PurgeTarget { directory: inode(&asked.directory), tag };
-                let size = query::history_size(self.tables, principal, &target, &asked.after)
-                    .map_err(refused)?;
+            Query::HistorySize(args) => {
+                let tag = NameTag::try_from(&args.tag[..]).ok();
+                let target = PurgeTarget { directory: inode(&args.directory), tag };
+                let size = query::history_size(self.tables, principal, &target, &args.after)
+                    .map_err(query_status)?;
                 Answer::HistorySize(pb::HistorySizeAnswer {
                     version_bytes: size.version_bytes,
                     trash_bytes: size.trash_bytes,
@@ -747,8 +747,8 @@ impl Answers<'_> {
                     next: size.next.into(),
                 })
             }
-            Query::Request(asked) => {
-                let request = RequestId::try_from(&asked.request[..]).unwrap();
+            Query::Request(args) => {
+                let request = RequestId::try_from(&args.request[..]).unwrap();
                 let answer = query::answer_to(self.tables, principal, &request).unwrap();
                 Answer::Request(pb::RequestAnswer {
                     revision: answer.as_ref().map_or(0, |answer| answer.revision),
@@ -783,7 +783,7 @@ fn want(want: Option<pb::Want>) -> Want {
     Want { attrs, head, from_slot, to_slot }
 }
 
-fn refused(error: QueryError) -> Status {
+fn query_status(error: QueryError) -> Status {
     match error {
         QueryError::Denied => Status::permission_denied("not allowed"),
         QueryError::NotFound => Status::not_found("not found"),
@@ -803,8 +803,8 @@ fn tampered<T>(tamper: &Tamper<T>, mut answer: T) -> T {
 }
 
 impl FakeCluster {
-    fn submit_now(&self, request: &pb::SubmitRequest) -> Result<pb::SubmitResponse, Status> {
-        self.called("submit");
+    fn handle_submit(&self, request: &pb::SubmitRequest) -> Result<pb::SubmitResponse, Status> {
+        self.count_call("submit");
         self.fail_during(Outage::Unreachable)?;
         let answer = self.on_submit.lock().as_mut().and_then(|hook| hook());
         if let Some(answer) = answer {
@@ -817,23 +817,23 @@ impl FakeCluster {
                 Ok(pb::SubmitResponse { outcomes: encode(&outcomes).into(), revision, position })
             }
             Reply::Refused(rejection) => {
-                let facts = [("rejection", hex::encode(encode(&rejection)))];
+                let metadata = [("rejection", hex::encode(encode(&rejection)))];
                 let code = Code::FailedPrecondition;
-                Err(status(code, Reason::BundleRejected, &rejection.to_string(), &facts))
+                Err(status(code, Reason::BundleRejected, &rejection.to_string(), &metadata))
             }
             Reply::System => panic!("a reply to something else"),
         }
     }
 
-    fn read_now(
+    fn handle_read(
         &self,
         session: &Credentials,
         request: pb::ReadRequest,
     ) -> Result<pb::ReadResponse, Status> {
-        self.called("read");
+        self.count_call("read");
         let state = self.state();
         let caller = self.principal(&state.tables, session)?;
-        let mut answers = Answers {
+        let mut builder = ResponseBuilder {
             fake: self,
             tables: &state.tables,
             caller: &caller,
@@ -844,7 +844,7 @@ impl FakeCluster {
             .queries
             .into_iter()
             .map(|query| {
-                let answer = answers.answer(query.query.unwrap())?;
+                let answer = builder.answer(query.query.unwrap())?;
                 Ok(pb::Answer { answer: Some(answer) })
             })
             .collect::<Result<Vec<_>, Status>>()?;
@@ -853,18 +853,18 @@ impl FakeCluster {
             revision,
             position: self.position(revision),
             log_time_ms: query::log_time(&state.tables).unwrap().unix_ms(),
-            proofs: Some(answers.proofs),
+            proofs: Some(builder.proofs),
             answers: list,
         };
         Ok(answer)
     }
 
-    fn list_now(
+    fn handle_list(
         &self,
         session: &Credentials,
         request: pb::ListRequest,
     ) -> Result<pb::ListResponse, Status> {
-        self.called("list");
+        self.count_call("list");
         let mut state = self.state();
         let caller = self.principal(&state.tables, session)?;
         let (tables, after) = match request.page_token.split_once('.') {
@@ -882,17 +882,17 @@ impl FakeCluster {
         };
         let revision = query::revision(&tables).unwrap();
         let size = usize::try_from(request.page_size).unwrap().min(*self.page_max.lock());
-        let (who, directory, want) =
+        let (principal, directory, want) =
             (caller.principal, inode(&request.directory), want(request.want));
         let found = match request.at {
             0 => {
                 let deleted = request.deleted;
-                query::list(&tables, who, &directory, after.as_ref(), size, &want, deleted)
+                query::list(&tables, principal, &directory, after.as_ref(), size, &want, deleted)
             }
-            at => query::list_at(&tables, who, &directory, after.as_ref(), size, &want, at),
+            at => query::list_at(&tables, principal, &directory, after.as_ref(), size, &want, at),
         };
-        let (found, next) = found.map_err(refused)?;
-        let mut answers = Answers {
+        let (found, next) = found.map_err(query_status)?;
+        let mut builder = ResponseBuilder {
             fake: self,
             tables: &tables,
             caller: &caller,
@@ -905,7 +905,7 @@ impl FakeCluster {
             if request.digests {
                 digests.push(digest(&found));
             } else {
-                entries.push(answers.entry(found));
+                entries.push(builder.entry(found));
             }
         }
         let answer = pb::ListResponse {
@@ -913,7 +913,7 @@ impl FakeCluster {
             position: self.position(revision),
             entries,
             digests,
-            proofs: Some(answers.proofs),
+            proofs: Some(builder.proofs),
             next_page_token: next.map_or(String::new(), |tag| format!("{revision}.{tag}")),
             at: request.at,
             purged: u32::try_from(purged.len()).unwrap()
@@ -923,7 +923,7 @@ impl FakeCluster {
         Ok(answer)
     }
 
-    fn versions_now(
+    fn handle_list_versions(
         &self,
         session: &Credentials,
         request: &pb::ListVersionsRequest,
@@ -934,8 +934,8 @@ impl FakeCluster {
         let size = usize::try_from(request.page_size).unwrap().min(*self.page_max.lock());
         let (found, next) =
             query::versions(&state.tables, caller.principal, &inode(&request.inode), before, size)
-                .map_err(refused)?;
-        let mut answers = Answers {
+                .map_err(query_status)?;
+        let mut builder = ResponseBuilder {
             fake: self,
             tables: &state.tables,
             caller: &caller,
@@ -946,21 +946,21 @@ impl FakeCluster {
             .into_iter()
             .map(|leaf| {
                 let log_time_ms = leaf.time.unix_ms();
-                pb::Version { head: Some(answers.leaf(leaf)), log_time_ms }
+                pb::Version { head: Some(builder.leaf(leaf)), log_time_ms }
             })
             .collect();
         let revision = query::revision(&state.tables).unwrap();
         Ok(pb::ListVersionsResponse {
             revision,
             position: self.position(revision),
-            proofs: Some(answers.proofs),
+            proofs: Some(builder.proofs),
             versions,
             next_page_token: next.map_or(String::new(), |before| before.to_string()),
         })
     }
 
-    fn put_now(&self, request: pb::PutChunksRequest) -> pb::PutChunksResponse {
-        self.called("put_chunks");
+    fn handle_put(&self, request: pb::PutChunksRequest) -> pb::PutChunksResponse {
+        self.count_call("put_chunks");
         assert!(request.chunks.len() <= coffer_proto::CHUNKS_PER_CALL);
         let bytes: usize = request.chunks.iter().map(Bytes::len).sum();
         assert!(bytes <= coffer_proto::CHUNK_BYTES_PER_CALL);
@@ -978,8 +978,8 @@ impl FakeCluster {
         tampered(&self.on_put, pb::PutChunksResponse { stored })
     }
 
-    fn get_now(&self, request: pb::GetChunksRequest) -> Option<pb::GetChunksResponse> {
-        self.called("get_chunks");
+    fn handle_get(&self, request: pb::GetChunksRequest) -> Option<pb::GetChunksResponse> {
+        self.count_call("get_chunks");
         let (bytes, _): (Vec<u8>, coffer_model::signing::Signature) =
             decode("ticket", &request.ticket).ok()?;
         let ticket: Ticket = decode("ticket", &bytes).ok()?;
@@ -987,7 +987,7 @@ impl FakeCluster {
             .chunk_ids
             .into_iter()
             .map(|chunk_id| {
-                self.called("get_chunk");
+                self.count_call("get_chunk");
                 let id = ChunkId::try_from(&chunk_id[..]).unwrap();
                 ticket.allows_read(&id).ok()?;
                 let data = self.state().chunks.get(&id).cloned().unwrap_or_default();
@@ -997,8 +997,8 @@ impl FakeCluster {
         Some(tampered(&self.on_get, pb::GetChunksResponse { fetched }))
     }
 
-    fn renew_now(&self, request: pb::RenewReceiptsRequest) -> pb::RenewReceiptsResponse {
-        self.called("renew_receipts");
+    fn handle_renew(&self, request: pb::RenewReceiptsRequest) -> pb::RenewReceiptsResponse {
+        self.count_call("renew_receipts");
         let stored = request
             .chunk_ids
             .into_iter()
@@ -1043,7 +1043,7 @@ impl Transport for FakeCluster {
         _: Option<&'a Credentials>,
         request: pb::SubmitRequest,
     ) -> Answer<'a, pb::SubmitResponse> {
-        ready(self.submit_now(&request))
+        ready(self.handle_submit(&request))
     }
 
     fn read<'a>(
@@ -1051,7 +1051,7 @@ impl Transport for FakeCluster {
         session: Option<&'a Credentials>,
         request: pb::ReadRequest,
     ) -> Answer<'a, pb::ReadResponse> {
-        ready(self.read_now(session.unwrap(), request).map(|it| tampered(&self.on_read, it)))
+        ready(self.handle_read(session.unwrap(), request).map(|it| tampered(&self.on_read, it)))
     }
 
     fn list<'a>(
@@ -1059,7 +1059,7 @@ impl Transport for FakeCluster {
         session: Option<&'a Credentials>,
         request: pb::ListRequest,
     ) -> Answer<'a, pb::ListResponse> {
-        ready(self.list_now(session.unwrap(), request).map(|it| tampered(&self.on_list, it)))
+        ready(self.handle_list(session.unwrap(), request).map(|it| tampered(&self.on_list, it)))
     }
 
     fn list_versions<'a>(
@@ -1067,7 +1067,7 @@ impl Transport for FakeCluster {
         session: Option<&'a Credentials>,
         request: pb::ListVersionsRequest,
     ) -> Answer<'a, pb::ListVersionsResponse> {
-        ready(self.versions_now(session.unwrap(), &request))
+        ready(self.handle_list_versions(session.unwrap(), &request))
     }
 
     fn issue_write_ticket<'a>(
@@ -1079,7 +1079,7 @@ impl Transport for FakeCluster {
         let log_time_ms = query::log_time(&state.tables).unwrap().unix_ms();
         let answer = self.principal(&state.tables, session.unwrap()).and_then(|caller| {
             let home = query::write_home(&state.tables, caller.principal, &inode(&request.inode));
-            let grant = Grant::Write { home: home.map_err(refused)?, bytes_max: request.bytes };
+            let grant = Grant::Write { home: home.map_err(query_status)?, bytes_max: request.bytes };
             Ok(pb::IssueWriteTicketResponse { ticket: self.ticket(&caller, grant), log_time_ms })
         });
         ready(answer)
@@ -1163,8 +1163,8 @@ impl Transport for FakeCluster {
         _: &'a [ChunkId],
         request: pb::PutChunksRequest,
     ) -> Answer<'a, pb::PutChunksResponse> {
-        let refusal = self.before_put.lock().as_mut().and_then(|hook| hook());
-        ready(refusal.map_or_else(|| Ok(self.put_now(request)), Err))
+        let failure = self.before_put.lock().as_mut().and_then(|hook| hook());
+        ready(failure.map_or_else(|| Ok(self.handle_put(request)), Err))
     }
 
     fn get_chunks<'a>(
@@ -1172,10 +1172,10 @@ impl Transport for FakeCluster {
         _: &'a Credentials,
         request: pb::GetChunksRequest,
     ) -> Answer<'a, pb::GetChunksResponse> {
-        let refusal = self.before_get.lock().as_mut().and_then(|hook| hook());
+        let failure = self.before_get.lock().as_mut().and_then(|hook| hook());
         let get =
-            || self.get_now(request).ok_or_else(|| Status::permission_denied("invalid ticket"));
-        ready(refusal.map_or_else(get, Err))
+            || self.handle_get(request).ok_or_else(|| Status::permission_denied("invalid ticket"));
+        ready(failure.map_or_else(get, Err))
     }
 
     fn renew_receipts<'a>(
@@ -1183,7 +1183,7 @@ impl Transport for FakeCluster {
         _: &'a Credentials,
         request: pb::RenewReceiptsRequest,
     ) -> Answer<'a, pb::RenewReceiptsResponse> {
-        ready(Ok(self.renew_now(request)))
+        ready(Ok(self.handle_renew(request)))
     }
 
     fn local_ms(&self) -> u64 {
@@ -1191,7 +1191,7 @@ impl Transport for FakeCluster {
     }
 
     fn doubt(&self) {
-        self.called("doubt");
+        self.count_call("doubt");
     }
 
     fn peers(&self) -> Option<&dyn PeersTransport> {

@@ -25,7 +25,7 @@ use crate::session::Session;
 use crate::testing::{FakeCluster, KEEP_MS, START_MS, TestUser};
 use crate::types::error::ClientError;
 use crate::types::options::{GetOptions, PutOptions, WriteOptions};
-use crate::types::progress::{Report, Silent, Tally};
+use crate::types::progress::{Report, NoProgress, TransferCounters};
 
 mod appends;
 mod attacks;
@@ -77,8 +77,8 @@ impl World {
     }
 
     /// Opens another session of the same user, with the state directory `state_name`. The first session uses `"state"`.
-    async fn again(&self, apart: &str) -> Session {
-        self.cluster.login(&self.user, &StateDir::at(self.dir.path().join(apart))).await
+    async fn new_session(&self, state_name: &str) -> Session {
+        self.cluster.login(&self.user, &StateDir::at(self.dir.path().join(state_name))).await
     }
 
     async fn put(&self, to: &str, content: &[u8]) -> Report {
@@ -106,7 +106,7 @@ async fn put(
     options: &PutOptions,
 ) -> Result<Report, ClientError> {
     let reader = Box::new(std::io::Cursor::new(content.to_vec()));
-    session.put(reader, Path::new("test"), &path(to), options, &Silent).await
+    session.put(reader, Path::new("test"), &path(to), options, &NoProgress).await
 }
 
 async fn read(session: &Session, from: &str) -> Result<Vec<u8>, ClientError> {
@@ -127,7 +127,7 @@ fn noise(length: usize, seed: u8) -> Vec<u8> {
 const MIB: usize = 1 << 20;
 
 #[tokio::test]
-async fn files_of_every_length_come_back() {
+async fn files_of_all_lengths_round_trip() {
     let world = World::new().await;
     for (seed, length) in (1..).zip([0, 1, 4096, 4097, 65_536, MIB - 1, MIB, MIB + 1, 3 * MIB + 17])
     {
@@ -146,7 +146,7 @@ async fn files_of_every_length_come_back() {
 }
 
 #[tokio::test]
-async fn holes_cost_nothing_and_small_slots_work() {
+async fn holes_and_small_slots_round_trip() {
     let world = World::new().await;
     let mut content = vec![0; 5 * MIB];
     content[2 * MIB + 5] = 1;
@@ -177,7 +177,7 @@ async fn padding_hides_lengths_within_a_bucket() {
 
 /// Proves S14, S15 of docs/semantics.md.
 #[tokio::test]
-async fn names_are_made_listed_moved_removed_and_brought_back() {
+async fn mkdir_list_rename_remove_undelete() {
     let world = World::new().await;
     let session = &world.session;
     session.mkdir(&path("/ada/a/b/c"), true).await.unwrap();
@@ -220,12 +220,12 @@ async fn names_are_made_listed_moved_removed_and_brought_back() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 
-    let refused = session.remove(&path("/ada/z"), false).await;
-    assert!(matches!(refused, Err(ClientError::IsADirectory { .. })));
-    let refused = session.rmdir(&path("/ada/z")).await;
-    assert!(matches!(refused, Err(ClientError::NotEmpty { .. })));
-    let refused = session.rmdir(&path("/ada/z/two")).await;
-    assert!(matches!(refused, Err(ClientError::NotADirectory { .. })));
+    let rejected = session.remove(&path("/ada/z"), false).await;
+    assert!(matches!(rejected, Err(ClientError::IsADirectory { .. })));
+    let rejected = session.rmdir(&path("/ada/z")).await;
+    assert!(matches!(rejected, Err(ClientError::NotEmpty { .. })));
+    let rejected = session.rmdir(&path("/ada/z/two")).await;
+    assert!(matches!(rejected, Err(ClientError::NotADirectory { .. })));
     session.remove(&path("/ada/z"), true).await.unwrap();
     assert!(matches!(world.get("/ada/z/two").await, Err(ClientError::NotFound { .. })));
     let gone = session.list(&path("/ada"), true).await.unwrap();
@@ -242,7 +242,7 @@ async fn names_are_made_listed_moved_removed_and_brought_back() {
 }
 
 #[tokio::test]
-async fn a_warm_path_takes_one_question() {
+async fn cached_path_takes_one_query() {
     let world = World::new().await;
     world.session.mkdir(&path("/ada/a/b/c/d"), true).await.unwrap();
     world.put("/ada/a/b/c/d/file", b"content").await;
@@ -252,7 +252,7 @@ async fn a_warm_path_takes_one_question() {
     assert_eq!(world.cluster.calls("read") - before, 1);
 
     // Another session replaces a directory on the path, which invalidates the cached keys.
-    let other = world.again("other").await;
+    let other = world.new_session("other").await;
     other.rename(&path("/ada/a/b"), &path("/ada/a/old")).await.unwrap();
     other.mkdir(&path("/ada/a/b/c/d"), true).await.unwrap();
     put(&other, "/ada/a/b/c/d/file", b"new", &PutOptions::standard()).await.unwrap();
@@ -262,7 +262,7 @@ async fn a_warm_path_takes_one_question() {
 
 /// Proves S9 of docs/semantics.md.
 #[tokio::test]
-async fn listings_go_through_all_pages_and_begin_anew_when_their_snapshot_is_gone() {
+async fn listing_restarts_when_snapshot_expires() {
     let world = World::new().await;
     for number in 0..23 {
         world.put(&format!("/ada/{number:02}"), b"x").await;
@@ -285,36 +285,36 @@ async fn listings_go_through_all_pages_and_begin_anew_when_their_snapshot_is_gon
 
 /// Counts the full entries that the cluster returns in listings from now on.
 fn count_entries(world: &World) -> Arc<AtomicU64> {
-    let given = Arc::new(AtomicU64::new(0));
-    let counted = Arc::clone(&given);
+    let entry_count = Arc::new(AtomicU64::new(0));
+    let counted = Arc::clone(&entry_count);
     *world.cluster.on_list.lock() = Some(Box::new(move |answer| {
         counted.fetch_add(answer.entries.len() as u64, Ordering::Relaxed);
     }));
-    given
+    entry_count
 }
 
 #[tokio::test]
-async fn a_directory_that_is_known_is_listed_again_by_what_has_changed_in_it() {
+async fn cached_listing_fetches_only_changes() {
     let world = World::new().await;
     for number in 0..90 {
         world.put(&format!("/ada/{number:02}"), b"x").await;
     }
     *world.cluster.page_max.lock() = 40;
-    let (home, given) = (path("/ada"), count_entries(&world));
+    let (home, entry_count) = (path("/ada"), count_entries(&world));
     let first = world.session.list(&home, false).await.unwrap();
-    assert_eq!(given.swap(0, Ordering::Relaxed), 90);
+    assert_eq!(entry_count.swap(0, Ordering::Relaxed), 90);
     assert_eq!(world.session.list(&home, false).await.unwrap(), first);
-    assert_eq!(given.load(Ordering::Relaxed), 0, "nothing has changed");
+    assert_eq!(entry_count.load(Ordering::Relaxed), 0, "nothing has changed");
 
     // Another session makes a few changes.
-    let other = world.again("other").await;
+    let other = world.new_session("other").await;
     put(&other, "/ada/07", b"longer", &PutOptions::standard()).await.unwrap();
     put(&other, "/ada/new", b"new", &PutOptions::standard()).await.unwrap();
     other.set_mode(&path("/ada/08"), 0o600).await.unwrap();
     other.rename(&path("/ada/20"), &path("/ada/moved")).await.unwrap();
     other.remove(&path("/ada/30"), false).await.unwrap();
     let again = world.session.list(&home, false).await.unwrap();
-    assert_eq!(given.swap(0, Ordering::Relaxed), 0, "changed entries are fetched individually");
+    assert_eq!(entry_count.swap(0, Ordering::Relaxed), 0, "changed entries are fetched individually");
     assert_eq!(again, other.list(&home, false).await.unwrap());
     assert_ne!(again, first);
     // A listing with deleted entries is cached separately.
@@ -326,9 +326,9 @@ async fn a_directory_that_is_known_is_listed_again_by_what_has_changed_in_it() {
     for number in 0..90 {
         put(&other, &format!("/ada/many-{number}"), b"x", &PutOptions::standard()).await.unwrap();
     }
-    given.store(0, Ordering::Relaxed);
+    entry_count.store(0, Ordering::Relaxed);
     let again = world.session.list(&home, false).await.unwrap();
-    assert_eq!(given.load(Ordering::Relaxed), 180);
+    assert_eq!(entry_count.load(Ordering::Relaxed), 180);
     assert_eq!(again, other.list(&home, false).await.unwrap());
 }
 
@@ -361,7 +361,7 @@ async fn versions_are_kept_listed_and_restored() {
 }
 
 #[tokio::test]
-async fn parts_of_files_are_changed() {
+async fn overwrite_append_and_truncate_match_model() {
     let world = World::new().await;
     let (session, file) = (&world.session, path("/ada/file"));
     let options = PutOptions { class: Some(ChunkClass::Small), ..PutOptions::standard() };
@@ -406,8 +406,8 @@ async fn parts_of_files_are_changed() {
 
     let current = session.stat(&file).await.unwrap().version;
     let stale = WriteOptions { if_version: Some(current - 1), mtime_ns: None };
-    let refused = session.append(&file, b"x", &stale).await;
-    assert!(matches!(refused, Err(ClientError::Conflict { .. })));
+    let rejected = session.append(&file, b"x", &stale).await;
+    assert!(matches!(rejected, Err(ClientError::Conflict { .. })));
 }
 
 #[tokio::test]
@@ -426,28 +426,28 @@ async fn attributes_change_and_links_keep_their_target() {
     assert!(world.get("/ada/file").await.unwrap() == noise(MIB + 1, 1));
     let link = session.stat(&path("/ada/link")).await.unwrap();
     assert_eq!((link.kind, link.target.as_deref()), (Kind::Symlink, Some(&b"../elsewhere"[..])));
-    let refused = world.try_put("/ada/link", b"x", &PutOptions::standard()).await;
-    assert!(matches!(refused, Err(ClientError::NotAFile { .. })));
-    let refused = session.symlink(&path("/ada/file"), b"x").await;
-    assert!(matches!(refused, Err(ClientError::Exists { .. })));
+    let rejected = world.try_put("/ada/link", b"x", &PutOptions::standard()).await;
+    assert!(matches!(rejected, Err(ClientError::NotAFile { .. })));
+    let rejected = session.symlink(&path("/ada/file"), b"x").await;
+    assert!(matches!(rejected, Err(ClientError::Exists { .. })));
 
-    session.copy(&path("/ada/file"), &path("/ada/dir/copy"), false, &Silent).await.unwrap();
-    session.copy(&path("/ada/link"), &path("/ada/dir/link"), false, &Silent).await.unwrap();
-    session.copy(&path("/ada/dir"), &path("/ada/twin"), true, &Silent).await.unwrap();
+    session.copy(&path("/ada/file"), &path("/ada/dir/copy"), false, &NoProgress).await.unwrap();
+    session.copy(&path("/ada/link"), &path("/ada/dir/link"), false, &NoProgress).await.unwrap();
+    session.copy(&path("/ada/dir"), &path("/ada/twin"), true, &NoProgress).await.unwrap();
     assert!(world.get("/ada/twin/copy").await.unwrap() == noise(MIB + 1, 1));
     let link = session.stat(&path("/ada/twin/link")).await.unwrap();
     assert_eq!(link.target.as_deref(), Some(&b"../elsewhere"[..]));
 }
 
 /// Puts to a location that was resolved before a concurrent write.
-async fn put_late(
+async fn put_with_stale_lookup(
     session: &Session,
     to: &str,
     found: Located,
     source: Source,
     if_version: Option<u64>,
 ) -> Result<Committed, ClientError> {
-    let tally = Tally::default();
+    let tally = TransferCounters::default();
     let content = NewContent {
         seed: None,
         kind: Kind::File,
@@ -459,11 +459,11 @@ async fn put_late(
         class: None,
         if_version,
         if_etag: None,
-        named: None,
+        idempotency_key: None,
         write: write_id(),
         resumed: false,
         tally: &tally,
-        progress: &Silent,
+        progress: &NoProgress,
     };
     let target = Target { parent: found.parent, name: &found.name, found: found.found, path: to };
     session.put_content(target, content).await
@@ -471,9 +471,9 @@ async fn put_late(
 
 /// Proves S12, S13 of docs/semantics.md.
 #[tokio::test]
-async fn a_put_that_loses_its_race_becomes_the_next_version_or_takes_the_name() {
+async fn racing_put_becomes_next_version() {
     let world = World::new().await;
-    let other = world.again("other").await;
+    let other = world.new_session("other").await;
     let big = noise(MIB + 5, 1);
     let from_memory = || Source::Memory(big.clone().into());
     let from_stream = || {
@@ -494,7 +494,7 @@ async fn a_put_that_loses_its_race_becomes_the_next_version_or_takes_the_name() 
         }
         let found = world.session.locate(&path(to), attrs_and_head()).await.unwrap();
         put(&other, to, b"winner", &plain).await.unwrap();
-        let committed = put_late(&world.session, to, found, source, None).await.unwrap();
+        let committed = put_with_stale_lookup(&world.session, to, found, source, None).await.unwrap();
         assert_eq!(committed.version, version, "{to}");
         assert!(world.get(to).await.unwrap() == big, "{to}");
     }
@@ -503,28 +503,28 @@ async fn a_put_that_loses_its_race_becomes_the_next_version_or_takes_the_name() 
 
     let found = world.session.locate(&path("/ada/a"), attrs_and_head()).await.unwrap();
     put(&other, "/ada/a", b"winner", &plain).await.unwrap();
-    let refused = put_late(&world.session, "/ada/a", found, from_memory(), Some(2)).await;
-    assert!(matches!(refused, Err(ClientError::Conflict { .. })));
+    let rejected = put_with_stale_lookup(&world.session, "/ada/a", found, from_memory(), Some(2)).await;
+    assert!(matches!(rejected, Err(ClientError::Conflict { .. })));
 }
 
 /// Proves S12 of docs/semantics.md.
 #[tokio::test]
-async fn a_put_may_ask_for_a_version() {
+async fn put_checks_version_precondition() {
     let world = World::new().await;
     let with = |if_version| PutOptions { if_version: Some(if_version), ..PutOptions::standard() };
-    let refused = world.try_put("/ada/file", b"x", &with(3)).await;
-    assert!(matches!(refused, Err(ClientError::NotFound { .. })));
+    let rejected = world.try_put("/ada/file", b"x", &with(3)).await;
+    assert!(matches!(rejected, Err(ClientError::NotFound { .. })));
     world.try_put("/ada/file", b"one", &with(0)).await.unwrap();
-    let refused = world.try_put("/ada/file", b"x", &with(0)).await;
-    assert!(matches!(refused, Err(ClientError::Exists { .. })));
-    let refused = world.try_put("/ada/file", b"x", &with(7)).await;
-    assert!(matches!(refused, Err(ClientError::Conflict { .. })));
+    let rejected = world.try_put("/ada/file", b"x", &with(0)).await;
+    assert!(matches!(rejected, Err(ClientError::Exists { .. })));
+    let rejected = world.try_put("/ada/file", b"x", &with(7)).await;
+    assert!(matches!(rejected, Err(ClientError::Conflict { .. })));
     world.try_put("/ada/file", b"two", &with(1)).await.unwrap();
 }
 
 /// Proves S20 of docs/semantics.md.
 #[tokio::test]
-async fn receipts_that_ran_out_are_renewed_and_only_what_is_gone_is_sent_again() {
+async fn expired_receipts_resend_only_lost_chunks() {
     let world = World::new().await;
     let local = world.dir.path().join("local");
     fs::write(&local, noise(3 * MIB, 1)).unwrap();
@@ -541,7 +541,7 @@ async fn receipts_that_ran_out_are_renewed_and_only_what_is_gone_is_sent_again()
     }));
     let target = path("/ada/file");
     let options = PutOptions::standard();
-    let report = world.session.put_file(&local, &target, &options, &Silent).await.unwrap();
+    let report = world.session.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     assert_eq!((report.transfer.slots_sent, report.transfer.chunks_skipped), (4, 2));
     assert!(world.get("/ada/file").await.unwrap() == noise(3 * MIB, 1));
 }
@@ -550,14 +550,14 @@ async fn receipts_that_ran_out_are_renewed_and_only_what_is_gone_is_sent_again()
 struct Stalled {
     content: std::io::Cursor<Vec<u8>>,
     after: u64,
-    go_on: std::sync::mpsc::Receiver<()>,
+    resume: std::sync::mpsc::Receiver<()>,
 }
 
 impl std::io::Read for Stalled {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         if self.content.position() == self.after {
             // If the sender is gone, the test has already failed.
-            let _ = self.go_on.recv();
+            let _ = self.resume.recv();
             self.after = u64::MAX;
         }
         let left = self.after.saturating_sub(self.content.position());
@@ -571,25 +571,25 @@ impl std::io::Read for Stalled {
 ///
 /// Proves S51 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread")]
-async fn receipts_are_renewed_while_a_stream_gives_nothing() {
+async fn stalled_stream_renews_receipts() {
     let world = World::new().await;
     world.cluster.keep_ms.store(300, Ordering::Relaxed);
-    let (go_on, waits) = std::sync::mpsc::channel();
+    let (resume, waits) = std::sync::mpsc::channel();
     let content = std::io::Cursor::new(noise(3 * MIB, 1));
-    let source = Stalled { content, after: 2 * u64::try_from(MIB).unwrap(), go_on: waits };
+    let source = Stalled { content, after: 2 * u64::try_from(MIB).unwrap(), resume: waits };
     let (target, options) = (path("/ada/file"), PutOptions::standard());
-    let put = world.session.put(Box::new(source), Path::new("-"), &target, &options, &Silent);
+    let put = world.session.put(Box::new(source), Path::new("-"), &target, &options, &NoProgress);
     let renewed = async {
         while world.cluster.calls("renew_receipts") < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let go_on = async {
+    let resume = async {
         let renewed = tokio::time::timeout(Duration::from_secs(60), renewed).await;
-        go_on.send(()).unwrap();
+        resume.send(()).unwrap();
         renewed.expect("receipts were not renewed");
     };
-    let (report, ()) = tokio::join!(put, go_on);
+    let (report, ()) = tokio::join!(put, resume);
     assert_eq!(report.unwrap().transfer.slots_sent, 3);
     assert!(world.get("/ada/file").await.unwrap() == noise(3 * MIB, 1));
 }
@@ -599,7 +599,7 @@ async fn receipts_are_renewed_while_a_stream_gives_nothing() {
 ///
 /// Proves S51 of docs/semantics.md.
 #[tokio::test]
-async fn a_late_commit_of_a_stream_counts_only_if_every_chunk_is_there() {
+async fn late_stream_commit_requires_all_chunks() {
     for lose in [false, true] {
         let world = World::new().await;
         let cluster = Arc::clone(&world.cluster);
@@ -614,7 +614,7 @@ async fn a_late_commit_of_a_stream_counts_only_if_every_chunk_is_there() {
         }));
         let source = Box::new(std::io::Cursor::new(noise(3 * MIB, 1)));
         let (target, options) = (path("/ada/file"), PutOptions::standard());
-        let put = world.session.put(source, Path::new("-"), &target, &options, &Silent).await;
+        let put = world.session.put(source, Path::new("-"), &target, &options, &NoProgress).await;
         if lose {
             assert!(matches!(put, Err(ClientError::NotDurable { .. })), "{put:?}");
             let found = world.get("/ada/file").await;
@@ -628,50 +628,50 @@ async fn a_late_commit_of_a_stream_counts_only_if_every_chunk_is_there() {
 
 /// Proves S4 of docs/semantics.md.
 #[tokio::test]
-async fn an_interrupted_upload_goes_on_where_it_was() {
+async fn interrupted_upload_resumes() {
     let world = World::new().await;
     let local = world.dir.path().join("local");
     fs::write(&local, noise(8 * MIB, 1)).unwrap();
     let target = path("/ada/file");
     let options = PutOptions::standard();
-    let refuse = || Some(tonic::Status::internal("stopped"));
-    *world.cluster.on_submit.lock() = Some(Box::new(refuse));
-    world.session.put_file(&local, &target, &options, &Silent).await.unwrap_err();
+    let reject = || Some(tonic::Status::internal("stopped"));
+    *world.cluster.on_submit.lock() = Some(Box::new(reject));
+    world.session.put_file(&local, &target, &options, &NoProgress).await.unwrap_err();
     *world.cluster.on_submit.lock() = None;
     assert_eq!(world.cluster.chunk_count(), 8);
     let mut lost = false;
     world.cluster.lose_chunks(|_| !std::mem::replace(&mut lost, true));
 
     // Another process of the same user resumes the upload.
-    let again = world.again("state").await;
-    let report = again.put_file(&local, &target, &options, &Silent).await.unwrap();
+    let again = world.new_session("state").await;
+    let report = again.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     assert_eq!((report.transfer.slots_sent, report.transfer.chunks_skipped), (1, 7));
     assert!(world.get("/ada/file").await.unwrap() == noise(8 * MIB, 1));
     // The upload is complete, so the next put creates a new version.
-    let report = again.put_file(&local, &target, &options, &Silent).await.unwrap();
+    let report = again.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     let sent = (report.transfer.slots_sent, report.transfer.chunks_skipped);
     assert_eq!((report.version, sent), (2, (0, 8)), "its chunks are unchanged");
 }
 
 /// Proves S3 of docs/semantics.md.
 #[tokio::test]
-async fn a_commit_whose_answer_was_lost_is_not_repeated() {
+async fn commit_with_lost_response_applies_once() {
     let world = World::new().await;
     let write = Some(write_id());
     let options = PutOptions { write_id: write, mtime_ns: Some(7), ..PutOptions::standard() };
     let local = world.dir.path().join("local");
     fs::write(&local, noise(MIB, 1)).unwrap();
     let target = path("/ada/file");
-    let first = world.session.put_file(&local, &target, &options, &Silent).await.unwrap();
-    let second = world.session.put_file(&local, &target, &options, &Silent).await.unwrap();
+    let first = world.session.put_file(&local, &target, &options, &NoProgress).await.unwrap();
+    let second = world.session.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     assert_eq!((first.version, second.version), (1, 1));
     fs::write(&local, noise(MIB + 1, 1)).unwrap();
-    let refused = world.session.put_file(&local, &target, &options, &Silent).await;
-    assert!(matches!(refused, Err(ClientError::Conflict { .. })));
+    let rejected = world.session.put_file(&local, &target, &options, &NoProgress).await;
+    assert!(matches!(rejected, Err(ClientError::Conflict { .. })));
 }
 
 #[tokio::test]
-async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
+async fn multipart_upload_resumes_between_parts() {
     const CLASS: u64 = 64 * 1024;
     let world = World::new().await;
     let local = world.dir.path().join("local");
@@ -690,12 +690,12 @@ async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
         submitted += 1;
         (submitted > 1).then(|| tonic::Status::internal("stopped"))
     }));
-    world.session.put_file(&local, &target, &options, &Silent).await.unwrap_err();
+    world.session.put_file(&local, &target, &options, &NoProgress).await.unwrap_err();
     *world.cluster.on_submit.lock() = None;
 
-    let again = world.again("state").await;
+    let again = world.new_session("state").await;
     let before = world.cluster.calls("submit");
-    let report = again.put_file(&local, &target, &options, &Silent).await.unwrap();
+    let report = again.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     assert_eq!(world.cluster.calls("submit") - before, 2, "one more part, and the version");
     assert!(report.transfer.chunks_skipped >= 2, "{report:?}");
     assert_eq!(report.transfer.chunks_skipped + report.transfer.slots_sent, 7);
@@ -705,7 +705,7 @@ async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
         assert!(read == noise(100, 1), "{slot}");
     }
     let copy = world.dir.path().join("copy");
-    again.get_file(&found, &copy, &GetOptions::standard(), &Silent).await.unwrap();
+    again.get_file(&found, &copy, &GetOptions::standard(), &NoProgress).await.unwrap();
     let (one, other) = (fs::metadata(&local).unwrap(), fs::metadata(&copy).unwrap());
     assert_eq!((one.len(), one.mtime()), (other.len(), other.mtime()));
     assert!(other.blocks() < 10_000, "holes stay holes");
@@ -716,7 +716,7 @@ async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
     for (slot, bytes) in &changes {
         file.write_all_at(bytes, slot * CLASS).unwrap();
     }
-    let report = world.session.put_file(&local, &target, &options, &Silent).await.unwrap();
+    let report = world.session.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     assert_eq!((report.transfer.slots_sent, report.transfer.chunks_skipped), (1, 4));
     for (slot, bytes) in changes {
         assert_eq!(
@@ -727,7 +727,7 @@ async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
 }
 
 #[tokio::test]
-async fn time_that_was_guessed_wrong_is_corrected() {
+async fn wrong_log_time_estimate_is_corrected() {
     let world = World::new().await;
     world.put("/ada/file", b"x").await;
     for later_ms in [3600, 7200, 7205] {
@@ -743,23 +743,23 @@ async fn time_that_was_guessed_wrong_is_corrected() {
         }
     }
     world.cluster.tick(START_MS + 13 * 3600 * 1000);
-    let over = world.session.stat(&path("/ada")).await;
-    assert!(matches!(over, Err(ClientError::SessionExpired)));
+    let expired = world.session.stat(&path("/ada")).await;
+    assert!(matches!(expired, Err(ClientError::SessionExpired)));
 }
 
 /// Proves S24 of docs/semantics.md.
 #[tokio::test]
-async fn a_closed_session_does_nothing_more_but_what_it_wrote_stays_good() {
+async fn closed_session_fails_but_its_writes_verify() {
     let world = World::new().await;
     world.put("/ada/file", b"kept").await;
     world.session.close().await.unwrap();
     assert!(matches!(world.get("/ada/file").await, Err(ClientError::SessionExpired)));
-    let again = world.again("other").await;
+    let again = world.new_session("other").await;
     assert!(read(&again, "/ada/file").await.unwrap() == b"kept");
 }
 
 #[tokio::test]
-async fn ops_that_arrive_together_share_bundles() {
+async fn concurrent_ops_share_bundles() {
     let world = World::new().await;
     let before = world.cluster.calls("submit");
     let puts = (0..300).map(|number| {
@@ -775,7 +775,7 @@ async fn ops_that_arrive_together_share_bundles() {
 }
 
 #[tokio::test]
-async fn a_put_with_a_name_is_made_once() {
+async fn put_with_write_id_is_idempotent() {
     let world = World::new().await;
     let options =
         PutOptions { write_id: Some(write_id()), if_version: Some(0), ..PutOptions::standard() };
@@ -792,13 +792,13 @@ async fn a_put_with_a_name_is_made_once() {
         assert_eq!((late.version, late.length), (1, content.len() as u64));
         assert!(world.get(&to.to_string()).await.unwrap() == b"other");
         let another = PutOptions { write_id: Some(write_id()), ..options.clone() };
-        let refused = world.session.put_bytes(&content, &to, &another).await;
-        assert!(matches!(refused, Err(ClientError::Exists { .. })), "{refused:?}");
+        let rejected = world.session.put_bytes(&content, &to, &another).await;
+        assert!(matches!(rejected, Err(ClientError::Exists { .. })), "{rejected:?}");
     }
 }
 
 #[tokio::test]
-async fn pieces_of_any_size_are_one_file_and_a_broken_stream_is_none() {
+async fn piecewise_upload_is_atomic() {
     let world = World::new().await;
     let content = noise(2 * MIB + 5, 3);
     for size in [17_001, MIB, 3 * MIB] {
@@ -821,7 +821,7 @@ async fn pieces_of_any_size_are_one_file_and_a_broken_stream_is_none() {
 /// Starts more uploads than the session's memory budget has slots, each stalled in its second slot. Other uploads must
 /// still proceed.
 #[tokio::test]
-async fn uploads_that_wait_for_pieces_take_no_room() {
+async fn stalled_uploads_release_memory_budget() {
     const UPLOADS: usize = 20;
     let world = World::new().await;
     let waiting = Arc::new(tokio::sync::Semaphore::new(0));
@@ -850,7 +850,7 @@ async fn uploads_that_wait_for_pieces_take_no_room() {
 /// Opens more readers than the session's memory budget has slots, each paused after its first piece. All must return
 /// the right bytes.
 #[tokio::test]
-async fn readers_that_pause_take_no_room() {
+async fn paused_readers_release_memory_budget() {
     let world = World::new().await;
     let content = noise(4 * MIB + 5, 6);
     world.put("/ada/file", &content).await;
@@ -874,7 +874,7 @@ async fn readers_that_pause_take_no_room() {
 }
 
 #[tokio::test]
-async fn pages_go_on_from_their_token_and_from_no_other() {
+async fn page_tokens_are_bound_to_their_listing() {
     let world = World::new().await;
     for number in 0..5 {
         world.put(&format!("/ada/file-{number}"), b"x").await;
@@ -916,7 +916,7 @@ async fn pages_go_on_from_their_token_and_from_no_other() {
 /// If a concurrent call has already fetched a newer descriptor, a call that used the old one must see it. Otherwise it
 /// would reject a new node's receipts as forged.
 #[tokio::test]
-async fn a_descriptor_that_another_call_has_learnt_of_counts() {
+async fn descriptor_fetched_concurrently_is_seen() {
     let world = World::new().await;
     let connection = world.session.connection();
     let known = connection.descriptors().get();

@@ -23,16 +23,16 @@ mod direct;
 mod gateway;
 mod peers;
 pub(crate) mod pinning;
-mod repeat;
+mod retry;
 mod servers;
-mod unreached;
+mod diagnostics;
 
-pub use addresses::own_network;
+pub use addresses::is_private_network;
 pub use cluster::{ChunkRoute, ClusterTransport};
 pub use gateway::{GatewayTransport, with_proof};
 pub use peers::{PeerEvents, PeersTransport};
-pub use repeat::Repeats;
-pub use unreached::{way_out, when_waiting};
+pub use retry::RetryPolicy;
+pub use diagnostics::{tls_advice, on_waiting};
 
 /// The future of an RPC result.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, Status>>;
@@ -96,7 +96,7 @@ pub trait Transport: Send + Sync + 'static {
     fn doubt(&self) {}
     /// This machine's clock, in Unix milliseconds. A simulated cluster supplies its own.
     fn local_ms(&self) -> u64 {
-        crate::types::clock::own_ms()
+        crate::types::clock::wall_clock_ms()
     }
     /// Waits briefly for replica writes that continue in the background.
     fn settle(&self) -> BoxFuture<'_, ()> {
@@ -107,8 +107,8 @@ pub trait Transport: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
     /// Chunk traffic so far, by route.
-    fn ways(&self) -> Ways {
-        Ways::default()
+    fn ways(&self) -> RouteStats {
+        RouteStats::default()
     }
     /// The peer RPCs, if this transport supports them.
     fn peers(&self) -> Option<&dyn PeersTransport> {
@@ -141,13 +141,13 @@ pub struct Reach {
 
 /// Chunk traffic by route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ways {
+pub struct RouteStats {
     /// Directly to or from the storage nodes.
     pub direct: Traffic,
     /// Through a gateway.
     pub gateway: Traffic,
     /// Gateway calls that were fallbacks after a failed direct attempt.
-    pub fallen_back: u64,
+    pub fallbacks: u64,
     /// Downloaded from peers.
     pub peers: Traffic,
 }

@@ -39,7 +39,7 @@ fn open_session(info: SessionInfo) -> pb::OpenSession {
         id: info.id.as_hash().to_string(),
         started_at: Some(timestamp_ms(info.began_ms)),
         expires_at: Some(timestamp_ms(info.expires_ms)),
-        current: info.is_this,
+        current: info.is_current,
         address: info.from.unwrap_or_default(),
         user_agent: info.program.unwrap_or_default(),
     }

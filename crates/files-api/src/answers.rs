@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coffer_client::Suspicion;
+use coffer_client::FailureKind;
 use coffer_client::{
-    AccessEffect, ClientError, EntryInfo, Gone, How, Moment, Report, Session, Stat, TrashItem,
+    AccessEffect, ClientError, EntryInfo, Departure, DepartureKind, Moment, Report, Session, Stat, TrashItem,
     VersionInfo,
 };
 use coffer_model::id::PrincipalId;
@@ -155,9 +155,9 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
             Reason::PageTokenInvalid,
             "the page token belongs to a different listing",
         ),
-        E::ListingGone => (
+        E::ListingExpired => (
             Code::Aborted,
-            Reason::ListingGone,
+            Reason::ListingExpired,
             "the listing was interrupted; restart it from the first page",
         ),
         E::QuotaExceeded { .. } => (
@@ -195,7 +195,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
                 "the cluster may have been rolled back; contact your administrator",
             )
         }
-        E::OtherRelease => {
+        E::ReleaseMismatch => {
             let text =
                 "the gateway and the cluster run different releases; contact your administrator";
             (Code::Unimplemented, Reason::Unsupported, text)
@@ -228,7 +228,7 @@ pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
 
 /// Reports an error to the cluster in the background, if it is a failed verification.
 pub(crate) fn report(session: &Session, error: &ClientError) {
-    if let Some(suspicion) = Suspicion::of(error) {
+    if let Some(suspicion) = FailureKind::of(error) {
         let session = session.clone();
         tokio::spawn(for_present_caller(async move { session.report(suspicion).await }));
     }
@@ -280,20 +280,20 @@ fn name_in(names: &Names, id: &PrincipalId) -> String {
 }
 
 /// Converts the record of how an item left its path.
-fn gone(gone: &Gone, names: &Names) -> pb::Gone {
+fn gone(gone: &Departure, names: &Names) -> pb::Departure {
     let how = match gone.how {
-        How::Removed => pb::GoneHow::Removed,
-        How::Moved => pb::GoneHow::Moved,
-        How::Replaced => pb::GoneHow::Replaced,
-        How::WithDirectory => pb::GoneHow::WithDirectory,
+        DepartureKind::Removed => pb::GoneHow::Removed,
+        DepartureKind::Moved => pb::GoneHow::Moved,
+        DepartureKind::Replaced => pb::GoneHow::Replaced,
+        DepartureKind::WithDirectory => pb::GoneHow::WithDirectory,
     };
     let at = Some(timestamp_ms(gone.at.unix_ms()));
-    pb::Gone { how: how.into(), at, by: gone.by.to_string(), by_name: name_in(names, &gone.by) }
+    pb::Departure { how: how.into(), at, by: gone.by.to_string(), by_name: name_in(names, &gone.by) }
 }
 
 /// An item in the trash; `replaced` if another item has its path.
 pub(crate) fn trash_item(item: TrashItem, replaced: bool, names: &Names) -> pb::TrashItem {
-    let left = Gone { how: item.how, at: item.deleted, by: item.by };
+    let left = Departure { how: item.how, at: item.deleted, by: item.by };
     pb::TrashItem {
         file: Some(pb::File { deleted: true, ..file(&item.path, item.stat) }),
         gone: Some(gone(&left, names)),

@@ -132,7 +132,7 @@ impl Files {
         self.uploads.abort_of(is_over);
         self.links.revoke(|link| is_over(&link.owner.session));
         if let Some((_, session)) = &current {
-            local_login::save_marks(session).await;
+            local_login::save_watermarks(session).await;
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coffer_client::{Stat, Ways};
+use coffer_client::{Stat, RouteStats};
 use coffer_model::hash::Hash;
 use coffer_model::id::PrincipalId;
 use coffer_model::name::RemotePath;
@@ -80,7 +80,7 @@ impl Link {
     }
 
     /// Records that everything before `offset` was sent. `before` and `now` are the session's traffic counters.
-    pub(crate) fn advance(&self, offset: u64, before: &Ways, now: &Ways) {
+    pub(crate) fn advance(&self, offset: u64, before: &RouteStats, now: &RouteStats) {
         let routes = [
             ("peers", now.peers.bytes > before.peers.bytes),
             ("nodes", now.direct.bytes > before.direct.bytes),
@@ -194,7 +194,7 @@ mod tests {
     fn a_user_displaces_only_own_idle_links_and_idle_links_expire() {
         let links = Links::default();
         let [other, running, idle] = [2, 1, 1].map(|user| links.insert(link(user)).unwrap());
-        links.find(&running).unwrap().advance(1, &Ways::default(), &Ways::default());
+        links.find(&running).unwrap().advance(1, &RouteStats::default(), &RouteStats::default());
         for _ in 0..LINKS_PER_USER {
             links.insert(link(1)).unwrap();
         }

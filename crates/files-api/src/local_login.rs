@@ -107,7 +107,7 @@ impl LocalLogin {
         let login = self.check(token)?;
         let current = self.current(engine).await.filter(|(id, _)| Some(*id) == login);
         let (id, session) = current.ok_or_else(|| refusal(&ClientError::SessionExpired))?;
-        session.load_marks().await.map_err(|error| refusal(&error))?;
+        session.load_watermarks().await.map_err(|error| refusal(&error))?;
         Ok((id, session))
     }
 
@@ -170,15 +170,15 @@ impl LocalLogin {
 }
 
 /// Saves the cluster state that a login has verified.
-pub(crate) async fn save_marks(session: &Session) {
-    if let Err(error) = session.save_marks().await {
+pub(crate) async fn save_watermarks(session: &Session) {
+    if let Err(error) = session.save_watermarks().await {
         tracing::warn!(%error, "cannot save the verified cluster state");
     }
 }
 
 async fn close(login: Option<Current>) {
     if let Some(login) = login {
-        save_marks(&login.session).await;
+        save_watermarks(&login.session).await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! `PeersService` for users in gateway custody: online peers, publications and messages.
 
 use coffer_client::{
-    ClientError, Inbox, Incoming, Message, Outgoing, PeerEvents, PublishOptions, Published, Silent,
-    Wanted,
+    ClientError, Inbox, Incoming, Message, Outgoing, PeerEvents, PublishOptions, Published, NoProgress,
+    MessageFilter,
 };
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::{Reason, status};
@@ -88,7 +88,7 @@ impl Files {
         let path = if message.names_only {
             String::new()
         } else {
-            let published = session.publish(&path, &options, &Silent).await;
+            let published = session.publish(&path, &options, &NoProgress).await;
             let rule = "your directory `public` must not be shared with individual users";
             published.map_err(|error| self.rejected_by(&hash, &error, rule))?.exact()
         };
@@ -157,7 +157,7 @@ impl Files {
         };
         let number = match message.dry_run {
             true => 0,
-            false => session.send(&to, what, &Silent).await.map_err(refused)?,
+            false => session.send(&to, what, &NoProgress).await.map_err(refused)?,
         };
         Ok(Response::new(pb::SendMessageResponse { number, restricted }))
     }
@@ -186,7 +186,7 @@ impl Files {
         request: Request<pb::ListMessagesRequest>,
     ) -> Result<Response<pb::ListMessagesResponse>, Status> {
         let call = self.admit(request).await?;
-        let wanted = if call.message.all { Wanted::All } else { Wanted::New };
+        let wanted = if call.message.all { MessageFilter::All } else { MessageFilter::New };
         let from = Some(&call.message.from[..]).filter(|from| !from.is_empty());
         let wanted = wanted.sent_by(from.map(user_name).transpose()?);
         let session = call.session.tolerant();

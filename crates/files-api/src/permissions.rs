@@ -79,10 +79,10 @@ fn members(members: Vec<GroupMember>) -> Vec<pb::GroupMember> {
 /// The error message for an invalid access change.
 const fn access_rule(change: &AccessChange) -> &'static str {
     match change {
-        AccessChange::Give { .. } | AccessChange::Update { .. } => {
+        AccessChange::Grant { .. } | AccessChange::Update { .. } => {
             "`until` must be in the future, `user` must not be the owner, and `path` must be inside a home and keep an admin"
         }
-        AccessChange::Take { .. } => {
+        AccessChange::Revoke { .. } => {
             "`user` must not be the owner, and `path` must be inside a home and keep an admin"
         }
         AccessChange::Restrict(_) => "`path` must be inside a home and keep an admin",
@@ -256,7 +256,7 @@ impl PermissionsService for Files {
             let role = (message.role != 0).then(|| role(message.role())).transpose()?;
             AccessChange::Update { user, role, until }
         } else {
-            AccessChange::Give { user, role: role(message.role())?, until }
+            AccessChange::Grant { user, role: role(message.role())?, until }
         };
         let (access, changed) = self.change_access(&call, &message.path, &change).await?;
         Ok(Response::new(pb::ShareResponse {
@@ -271,7 +271,7 @@ impl PermissionsService for Files {
         request: Request<pb::UnshareRequest>,
     ) -> Result<Response<pb::UnshareResponse>, Status> {
         let call = self.admit(request).await?;
-        let change = AccessChange::Take { user: user_name(&call.message.user)? };
+        let change = AccessChange::Revoke { user: user_name(&call.message.user)? };
         let (access, changed) = self.change_access(&call, &call.message.path, &change).await?;
         Ok(Response::new(pb::UnshareResponse { access, orphaned: changed.is_orphaned }))
     }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use coffer_client::{
-    ClientError, CopyOptions, Effects, Guards, Moment, Restored, Session, SetBackMode, Silent,
-    Which,
+    ClientError, CopyOptions, Effects, Guards, Moment, Restored, Session, RollbackMode, NoProgress,
+    VersionSelector,
 };
 use coffer_model::name::RemotePath;
 use coffer_proto::v1 as pb;
@@ -60,7 +60,7 @@ impl Files {
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let options =
             CopyOptions { recursive: message.recursive, guards, dry_run: message.dry_run };
-        let effects = session.copy_with(&from, &to, &options, &Silent).await;
+        let effects = session.copy_with(&from, &to, &options, &NoProgress).await;
         let effects = effects.map_err(|error| self.refused(&hash, &error))?;
         if !message.dry_run && !effects.skipped.is_empty() {
             return Err(refusal(&ClientError::Denied { what: String::new() }));
@@ -88,9 +88,9 @@ impl Files {
             ));
         }
         let which = match (message.version, message.revision) {
-            (0, 0) => Which::Last,
-            (version, 0) => Which::Version(version),
-            (0, revision) => Which::Revision(revision),
+            (0, 0) => VersionSelector::Last,
+            (version, 0) => VersionSelector::Version(version),
+            (0, revision) => VersionSelector::Revision(revision),
             _ => {
                 return Err(invalid(
                     Reason::ArgumentInvalid,
@@ -100,7 +100,7 @@ impl Files {
         };
         let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
         // Undeleting never replaces an item that is created at the path meanwhile.
-        let is_undelete = matches!(which, Which::Last) && message.to.is_empty();
+        let is_undelete = matches!(which, VersionSelector::Last) && message.to.is_empty();
         let if_etag = message.if_etag.as_deref().or(is_undelete.then_some(""));
         let refused = |error: ClientError| self.refused(hash, &error);
         let (stat, access, restricted, removed) = if message.dry_run {
@@ -134,13 +134,13 @@ impl Files {
             return Err(invalid(Reason::ArgumentInvalid, text));
         }
         let mode = match (message.dry_run, message.dry_run_revision) {
-            (true, 0) => SetBackMode::Preview,
-            (true, revision) => SetBackMode::PreviewUntil(revision),
-            (false, 0) => SetBackMode::Apply,
-            (false, revision) => SetBackMode::ApplyPreviewed(revision),
+            (true, 0) => RollbackMode::Preview,
+            (true, revision) => RollbackMode::PreviewUntil(revision),
+            (false, 0) => RollbackMode::Apply,
+            (false, revision) => RollbackMode::ApplyPreviewed(revision),
         };
         let refused = |error: ClientError| self.refused(hash, &error);
-        let back = session.restore_tree(path, at, mode, Arc::new(Silent)).await.map_err(refused)?;
+        let back = session.restore_tree(path, at, mode, Arc::new(NoProgress)).await.map_err(refused)?;
         if let Some((_, error)) = back.failures.iter().find(|(_, it)| it.is_verification_failure())
         {
             return Err(self.refused(hash, error));

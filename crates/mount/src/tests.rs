@@ -215,12 +215,12 @@ impl World {
     /// Makes Bob a writer.
     async fn share(&self, at: &str) {
         let give =
-            AccessChange::Give { user: self.bob.name().clone(), role: Role::Writer, until: None };
+            AccessChange::Grant { user: self.bob.name().clone(), role: Role::Writer, until: None };
         self.other.change_access(&path(at), &give).await.unwrap();
     }
 
     async fn unshare(&self, at: &str) {
-        let take = AccessChange::Take { user: self.bob.name().clone() };
+        let take = AccessChange::Revoke { user: self.bob.name().clone() };
         self.other.change_access(&path(at), &take).await.unwrap();
     }
 

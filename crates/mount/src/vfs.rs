@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use coffer_client::{ClientError, MemoryBudget, Session, Suspicion, Vacancy};
+use coffer_client::{ClientError, MemoryBudget, Session, FailureKind, Vacancy};
 use coffer_model::name::{FileName, RemotePath};
 use coffer_service::cache::BoundedCache;
 use fuser::Errno;
@@ -154,7 +154,7 @@ impl Vfs {
         {
             self.notify(error.to_string());
         }
-        if let Some(suspicion) = Suspicion::of(error) {
+        if let Some(suspicion) = FailureKind::of(error) {
             self.session.report(suspicion).await;
         }
         errno

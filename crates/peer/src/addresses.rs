@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use coffer_client::transport::own_network;
+use coffer_client::transport::is_private_network;
 use coffer_discovery::{Interface, Use, interfaces};
 use coffer_proto::ADDRESSES_PER_PEER;
 
@@ -18,7 +18,7 @@ fn chosen(interfaces: &[Interface], listen: SocketAddr, with_loopback: bool) -> 
     let fits = |interface: &&Interface| {
         let is_family = listen.is_ipv6() || interface.address.is_ipv4();
         let is_told = with_loopback || !interface.address.is_loopback();
-        is_family && is_told && own_network(interface.address)
+        is_family && is_told && is_private_network(interface.address)
     };
     let mut found: Vec<&Interface> = interfaces.iter().filter(fits).collect();
     // Tunnels and container bridges are reachable by few peers, so they go last.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coffer_client::Session;
-use coffer_client::transport::own_network;
+use coffer_client::transport::is_private_network;
 use coffer_discovery::{
     Announcement, Announcing, Reach, Use, announce, browse, interfaces, leading_to, network_changed,
 };
@@ -69,7 +69,7 @@ async fn what_to_announce(session: &Session) -> Option<(Announcement, Reach)> {
     let (server, server_name) = session.gateway();
     // Resolve the name only to check that it is on this network; receivers resolve it themselves.
     let address = lookup_host(&server).await.ok()?.next()?;
-    let own = leading_to(address).filter(|_| own_network(address.ip()))?;
+    let own = leading_to(address).filter(|_| is_private_network(address.ip()))?;
     let containers = interfaces().into_iter().filter(|it| it.used_for == Use::Containers);
     let reach = containers.map(|it| it.address).chain([own]).collect();
     let announcement = Announcement { cluster: session.cluster(), at: server, server_name };

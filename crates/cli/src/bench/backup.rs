@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use coffer_backup::{Cluster, Destination, Job, Options, ROLE};
-use coffer_client::{PutOptions, Session, Silent};
+use coffer_client::{PutOptions, Session, NoProgress};
 use coffer_crypto::backup::BackupKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::observe::metrics::Metrics;
@@ -91,7 +91,7 @@ pub(super) async fn measure(
     let large = Box::new(Noise::new(&noise::pattern()?, 0, LARGE_BYTES));
     bench
         .session
-        .put(large, Path::new("-"), &path("/bench/large")?, &PutOptions::standard(), &Silent)
+        .put(large, Path::new("-"), &path("/bench/large")?, &PutOptions::standard(), &NoProgress)
         .await?;
     let (files, member_disk_bytes) =
         (bench.files, disk_bytes(&cluster.dir().join(MEMBER).join("data")));

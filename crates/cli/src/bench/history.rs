@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::{Moment, PutOptions, Session, SetBackMode, Silent};
+use coffer_client::{Moment, PutOptions, Session, RollbackMode, NoProgress};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -92,7 +92,7 @@ pub(super) async fn measure(
     let started = Instant::now();
     let moment = Moment::Revision(revision);
     let report =
-        session.restore_tree(&directory, moment, SetBackMode::Apply, Arc::new(Silent)).await?;
+        session.restore_tree(&directory, moment, RollbackMode::Apply, Arc::new(NoProgress)).await?;
     let restore_time = started.elapsed();
     ensure!(
         (report.changed, report.failed) == (args.files, 0),

@@ -104,7 +104,7 @@ pub(super) async fn measure(
 
 fn is_listing_expired(pages: &Result<u64>) -> bool {
     let error = pages.as_ref().err().and_then(|error| error.downcast_ref());
-    matches!(error, Some(ClientError::ListingGone))
+    matches!(error, Some(ClientError::ListingExpired))
 }
 
 fn name_of(number: u64) -> String {

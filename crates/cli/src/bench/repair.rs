@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::{PutOptions, Session, Silent};
+use coffer_client::{PutOptions, Session, NoProgress};
 use coffer_proto::v1::NodeStatus;
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -138,7 +138,7 @@ async fn fill(session: &Session, mib: u32) -> Result<()> {
         let bytes = usize::try_from(FILE_MIB)? * MIB;
         let source = Box::new(Noise::new(&pattern, u64::from(number), bytes));
         let file = path(&format!("/bench/large-{number}"))?;
-        session.put(source, Path::new("-"), &file, &PutOptions::standard(), &Silent).await?;
+        session.put(source, Path::new("-"), &file, &PutOptions::standard(), &NoProgress).await?;
     }
     Ok(())
 }

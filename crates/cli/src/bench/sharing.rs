@@ -59,7 +59,7 @@ pub(super) async fn measure(
     let started = Instant::now();
     for user in &people {
         let (user, role, until) = (user.clone(), Role::Writer, None);
-        session.change_access(&directory, &AccessChange::Give { user, role, until }).await?;
+        session.change_access(&directory, &AccessChange::Grant { user, role, until }).await?;
     }
     let shared = started.elapsed();
     let target = people[0].clone();
@@ -67,7 +67,7 @@ pub(super) async fn measure(
     let file = path("/bench/team/1")?;
     target_session.put_bytes(b"by somebody else", &file, &PutOptions::standard()).await?;
     let started = Instant::now();
-    session.change_access(&directory, &AccessChange::Take { user: target }).await?;
+    session.change_access(&directory, &AccessChange::Revoke { user: target }).await?;
     let revoked = started.elapsed();
     ensure!(target_session.stat(&file).await.is_err(), "the revoked user still has access");
     let started = Instant::now();

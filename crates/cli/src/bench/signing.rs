@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use coffer_client::{AccountOptions, PutOptions, Session, Silent};
+use coffer_client::{AccountOptions, PutOptions, Session, NoProgress};
 use coffer_model::name::UserName;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -104,7 +104,7 @@ pub(super) async fn measure(
                 let amount = side.run(args, work, round, &pattern).await?;
                 side.session.settle().await;
                 side.session.cross_check().await?;
-                side.session.save_marks().await?;
+                side.session.save_watermarks().await?;
                 side.costs[index].push((seconds()? - before) / amount);
             }
         }
@@ -151,7 +151,7 @@ impl Side {
             Work::Put => {
                 let source = Box::new(Noise::new(pattern, u64::from(round), bytes));
                 let options = PutOptions::standard();
-                session.put(source, Path::new("-"), &large, &options, &Silent).await?;
+                session.put(source, Path::new("-"), &large, &options, &NoProgress).await?;
                 Ok(gib)
             }
             Work::Get => {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::{GetOptions, PutOptions, PutTreeOptions, Session, Silent, SyncOptions};
+use coffer_client::{GetOptions, PutOptions, PutTreeOptions, Session, NoProgress, SyncOptions};
 use coffer_model::name::RemotePath;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -108,7 +108,7 @@ impl Workloads<'_> {
         let (before, started) = (self.processes.seconds()?, Instant::now());
         let latencies = work.await?;
         let elapsed = started.elapsed();
-        self.session.save_marks().await?;
+        self.session.save_watermarks().await?;
         let factor = match metric.cpu {
             CpuUnit::SecondsPerGib => 1024.0 / amount,
             CpuUnit::MillisecondsPerOperation => 1000.0 / amount,
@@ -152,7 +152,7 @@ impl Workloads<'_> {
             let source = Box::new(Noise::new(&pattern, number, bytes));
             async move {
                 let options = PutOptions::standard();
-                session.put(source, Path::new("-"), &file(stream)?, &options, &Silent).await?;
+                session.put(source, Path::new("-"), &file(stream)?, &options, &NoProgress).await?;
                 Ok(())
             }
         });
@@ -283,14 +283,14 @@ impl Workloads<'_> {
         let session = self.session.clone();
         let put = async {
             let options = PutTreeOptions::standard();
-            let report = session.put_tree(&local, &remote, &options, Arc::new(Silent)).await?;
+            let report = session.put_tree(&local, &remote, &options, Arc::new(NoProgress)).await?;
             ensure!(report.failed == 0, "{} files failed", report.failed);
             Ok(Vec::new())
         };
         self.measure(&Metric::files("tree_put"), f64::from(count), put).await?;
         let get = async {
             let options = GetOptions::standard();
-            let report = session.get_tree(&remote, &downloaded, &options, Arc::new(Silent)).await?;
+            let report = session.get_tree(&remote, &downloaded, &options, Arc::new(NoProgress)).await?;
             ensure!(report.failed == 0, "{} files failed", report.failed);
             Ok(Vec::new())
         };
@@ -303,7 +303,7 @@ impl Workloads<'_> {
         let count = self.args.tree_files;
         create_tree(&local, count, SYNCED_BYTES, self.pattern)?;
         self.session
-            .put_tree(&local, &remote, &PutTreeOptions::standard(), Arc::new(Silent))
+            .put_tree(&local, &remote, &PutTreeOptions::standard(), Arc::new(NoProgress))
             .await?;
         let walk = async {
             for directory in std::fs::read_dir(&local)? {
@@ -318,7 +318,7 @@ impl Workloads<'_> {
         let session = self.user.log_in("sync").await?;
         let sync = async {
             let report = session
-                .sync_to_remote(&local, &remote, &SyncOptions::standard(), Arc::new(Silent))
+                .sync_to_remote(&local, &remote, &SyncOptions::standard(), Arc::new(NoProgress))
                 .await?;
             ensure!(
                 report.unchanged >= u64::from(count),

@@ -31,7 +31,7 @@ impl StayLoggedIn {
         let Some(args) = self.password() else { return Ok(()) };
         let engine = engine(console, session)?;
         let password = password::read_existing(&args, &engine, session.name()).await?;
-        if engine.is_password(session.name(), &password).await? {
+        if engine.check_password(session.name(), &password).await? {
             Ok(())
         } else {
             Err(ClientError::WrongPassword.into())
@@ -122,5 +122,5 @@ fn engine(console: &Console, session: &Session) -> Result<Engine> {
     if (current.cluster(), current.name()) != (session.cluster(), session.name()) {
         return Err(ClientError::SessionExpired.into());
     }
-    Ok(Engine::of_session(&current, StateDir::standard()?)?)
+    Ok(Engine::from_session(&current, StateDir::standard()?)?)
 }

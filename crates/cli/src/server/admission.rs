@@ -76,7 +76,7 @@ impl Admission<'_> {
             server_name: None,
             authority: Authority::PemFile(self.config.ca.clone()),
         };
-        let mut cluster = Administration::connect(&endpoint, &StateDir::nowhere()).await?;
+        let mut cluster = Administration::connect(&endpoint, &StateDir::in_memory()).await?;
         ensure!(
             (cluster.cluster(), cluster.descriptor()) == (inquiry.cluster, &inquiry.descriptor),
             "the gateway shows a different descriptor than the members"

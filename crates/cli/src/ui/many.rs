@@ -30,5 +30,5 @@ pub(crate) async fn each<T>(
 
 /// Whether every remaining item would fail in the same way.
 fn aborts_batch(error: &anyhow::Error) -> bool {
-    error.downcast_ref().is_some_and(ClientError::is_hopeless)
+    error.downcast_ref().is_some_and(ClientError::is_fatal)
 }

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use coffer_client::{
-    ClientError, EntryInfo, How, Note, RansomwareWarning, Stat, Suspicion, Traffic, VersionInfo,
-    Ways,
+    ClientError, EntryInfo, DepartureKind, Note, RansomwareWarning, Stat, FailureKind, Traffic, VersionInfo,
+    RouteStats,
 };
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;
@@ -32,8 +32,8 @@ pub(crate) fn note_file(path: &str, note: Note) {
         return;
     }
     let kind = match note {
-        Note::PassedOver => "passed_over",
-        Note::ChangedMeanwhile => "changed_meanwhile",
+        Note::SpecialFile => "passed_over",
+        Note::ChangedDuringRead => "changed_meanwhile",
         Note::NotShared => "not_shared",
         Note::NoSymlinks => "no_symlinks",
         Note::MountPoint => "mount_point",
@@ -61,13 +61,13 @@ pub(crate) fn is_json() -> bool {
 }
 
 /// Verification failures that were shown to the user but not yet reported to the cluster.
-static SUSPICIONS: Mutex<BTreeSet<Suspicion>> = Mutex::new(BTreeSet::new());
+static SUSPICIONS: Mutex<BTreeSet<FailureKind>> = Mutex::new(BTreeSet::new());
 
 pub(crate) fn note_suspicion(error: &ClientError) {
-    SUSPICIONS.lock().extend(Suspicion::of(error));
+    SUSPICIONS.lock().extend(FailureKind::of(error));
 }
 
-pub(crate) fn take_suspicions() -> BTreeSet<Suspicion> {
+pub(crate) fn take_suspicions() -> BTreeSet<FailureKind> {
     std::mem::take(&mut SUSPICIONS.lock())
 }
 
@@ -388,12 +388,12 @@ pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
 }
 
 /// Describes how an item was removed from a path.
-pub(crate) const fn how_name(how: How) -> &'static str {
+pub(crate) const fn how_name(how: DepartureKind) -> &'static str {
     match how {
-        How::Removed => "deleted",
-        How::Moved => "moved away",
-        How::Replaced => "replaced",
-        How::WithDirectory => "gone with its directory",
+        DepartureKind::Removed => "deleted",
+        DepartureKind::Moved => "moved away",
+        DepartureKind::Replaced => "replaced",
+        DepartureKind::WithDirectory => "gone with its directory",
     }
 }
 
@@ -412,18 +412,18 @@ pub(crate) fn log_time_text(unix_ms: u64) -> String {
 }
 
 /// Formats the traffic on each route as JSON.
-pub(crate) fn routes_json(routes: &Ways) -> Value {
+pub(crate) fn routes_json(routes: &RouteStats) -> Value {
     let traffic = |it: &Traffic| json!({ "calls": it.calls, "bytes": it.bytes });
     json!({
         "direct": traffic(&routes.direct),
         "gateway": traffic(&routes.gateway),
-        "fallen_back": routes.fallen_back,
+        "fallen_back": routes.fallbacks,
         "peers": traffic(&routes.peers),
     })
 }
 
 /// Formats the traffic on each route as text.
-pub(crate) fn routes_text(routes: &Ways) -> String {
+pub(crate) fn routes_text(routes: &RouteStats) -> String {
     let traffic = |it: &Traffic| format!("{} in {} requests", size_text(it.bytes), it.calls);
     let mut text = format!(
         "chunks: {} direct to storage nodes, {} through the gateway",
@@ -433,8 +433,8 @@ pub(crate) fn routes_text(routes: &Ways) -> String {
     if routes.peers.calls > 0 {
         text += &format!(", {} from peers", traffic(&routes.peers));
     }
-    if routes.fallen_back > 0 {
-        text += &format!("; {} of these fell back from the direct route", routes.fallen_back);
+    if routes.fallbacks > 0 {
+        text += &format!("; {} of these fell back from the direct route", routes.fallbacks);
     }
     text
 }

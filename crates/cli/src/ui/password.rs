@@ -70,7 +70,7 @@ pub(crate) async fn read_existing(
     let line = first_line(path)?;
     let password = strip_bom(path, &line);
     let has_bom = line.starts_with(BYTE_ORDER_MARK);
-    Ok(if has_bom && !engine.is_password(name, &password).await? { line } else { password })
+    Ok(if has_bom && !engine.check_password(name, &password).await? { line } else { password })
 }
 
 fn from_file(path: &Path) -> Result<Zeroizing<String>> {

@@ -16,6 +16,6 @@ pub(crate) struct Selected {
 
 impl Selected {
     pub(crate) fn selection(&self) -> Result<Selection, ClientError> {
-        Selection::without(&self.exclude, self.one_file_system)
+        Selection::excluding(&self.exclude, self.one_file_system)
     }
 }

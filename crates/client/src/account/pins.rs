@@ -10,13 +10,13 @@ use coffer_model::op::{Change, Op};
 
 use super::{Account, Engine};
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::known_keys::People;
+use crate::metadata::known_keys::KnownIdentities;
 use crate::types::error::ClientError;
 
 impl Engine {
     /// Adds the identities pinned on this machine since the last login, and the signed-answers mark, to the keyring. On
     /// failure, the next login retries.
-    pub(super) async fn keep_pins(&self, name: &UserName, account: &mut Account) {
+    pub(super) async fn sync_pins(&self, name: &UserName, account: &mut Account) {
         if let Err(error) = self.write_pins(name, account).await {
             tracing::debug!(%error, "cannot store pinned identities in the keyring");
         }
@@ -26,8 +26,8 @@ impl Engine {
         let (cluster, user) = (self.pinned.cluster, &account.user.leaf);
         let Some(dir) = self.state_dir.of_user(&cluster, name) else { return Ok(()) };
         let own = (name, user.principal, user.identity);
-        let people = People::load(Some(dir.join("people")), own, &account.opened.keyring.pins)?;
-        let pins = joined(&account.opened.keyring.pins, people.pins(), name);
+        let people = KnownIdentities::load(Some(dir.join("people")), own, &account.opened.keyring.pins)?;
+        let pins = merge_pins(&account.opened.keyring.pins, people.pins(), name);
         let needs_mark = !account.sealed.requires_signed_answers()
             && self.signed_answers_mark(name).await?.is_some();
         if pins == account.opened.keyring.pins && !needs_mark {
@@ -53,10 +53,10 @@ impl Engine {
 }
 
 /// Returns the pins to store, sorted by name. If they exceed `PINS_MAX`, those already in the keyring have priority.
-fn joined(kept: &[Pin], mut pins: Vec<Pin>, own: &UserName) -> Vec<Pin> {
-    let kept: BTreeSet<&UserName> = kept.iter().map(|pin| &pin.name).collect();
+fn merge_pins(stored: &[Pin], mut pins: Vec<Pin>, own: &UserName) -> Vec<Pin> {
+    let stored: BTreeSet<&UserName> = stored.iter().map(|pin| &pin.name).collect();
     pins.retain(|pin| pin.name != *own);
-    pins.sort_by_key(|pin| !kept.contains(&pin.name));
+    pins.sort_by_key(|pin| !stored.contains(&pin.name));
     pins.truncate(PINS_MAX);
     pins.sort_by(|one, other| one.name.cmp(&other.name));
     pins
@@ -88,7 +88,7 @@ mod tests {
 
     /// A local pin reaches the keyring, and a login without new pins submits nothing.
     #[tokio::test]
-    async fn the_keyring_takes_pins_along() {
+    async fn keyring_stores_local_pins() {
         let cluster = FakeCluster::start();
         let dir = tempfile::tempdir().unwrap();
         let (ada, _) = (cluster.register("ada").await, cluster.register("bob").await);
@@ -107,7 +107,7 @@ mod tests {
 
     /// An accepted key replaces the old pin for that name, even if the keyring is full.
     #[tokio::test]
-    async fn an_accepted_key_replaces_the_one_in_the_keyring() {
+    async fn accepted_key_replaces_keyring_pin() {
         let cluster = FakeCluster::start();
         let dir = tempfile::tempdir().unwrap();
         let (ada, _) = (cluster.register("ada").await, cluster.register("bob").await);

@@ -13,9 +13,9 @@ use coffer_model::object::{LeafHash, Role, UserLeaf, VaultLeaf, VaultMember};
 use coffer_model::op::{Change, Op, renewal_bytes};
 use coffer_model::signing::{Domain, Signer};
 
-use super::{Account, Engine, Registered, Whose, parse_password};
+use super::{Account, Engine, Registered, SessionOwner, parse_password};
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::verify::Need;
+use crate::metadata::verify::CheckPolicy;
 use crate::session::state::SessionState;
 use crate::types::error::ClientError;
 use crate::util::boxed;
@@ -104,9 +104,9 @@ impl Engine {
         let UserLeaf { principal, home, identity, .. } = user.leaf;
         let hpke = HpkeSecret::generate();
         let secrets = SessionSecrets { key: session, hpke, pins: Vec::new(), former: Vec::new() };
-        let whose = Whose { name, principal, home, identity };
+        let session_owner = SessionOwner { name, principal, home, identity };
         let identities = opened.keyring.former.iter().map(|keys| keys.identity).collect();
-        let state = self.session_state_by(whose, certificate, secrets, identities).await?;
+        let state = self.session_state_with_identities(session_owner, certificate, secrets, identities).await?;
         let keys = NewKeys::generate(&state, &opened.keyring)?;
         let owner = KeyringOwner { cluster: self.pinned.cluster, principal };
         let (key, recovery_code) = (KeyringKey::generate(), RecoveryCode::generate());
@@ -119,7 +119,7 @@ impl Engine {
         let sealed = SealedKeyring::seal(&owner, epoch, &key, &keys.keyring, wraps)?.encode();
         let (_, op) = keys.record(&state, (&user.leaf, user.hash), sealed, login_record);
         let signer = (name, principal, &opened.keyring.identity);
-        let outcome = self.submit_as(signer, &clock, &[op], Some(Need::Confirmation)).await?;
+        let outcome = self.submit_as(signer, &clock, &[op], Some(CheckPolicy::Confirmation)).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
         Ok(Registered { recovery_code })
     }

@@ -12,7 +12,7 @@ use coffer_proto::QUERIES_PER_READ;
 
 use crate::metadata::commit::PlannedOp;
 use crate::session::Session;
-use crate::types::clock::own_ms;
+use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
@@ -21,7 +21,7 @@ const ACTIONS: [&str; 3] = ["open_session", "end_sessions", "renew_user"];
 /// Only this many of the latest sessions are checked. Only scripts log in more often in 12 hours.
 const SESSIONS_MAX: usize = 1000;
 /// Allowed clock skew between members.
-const CLOCKS_MS: u64 = 60 * 60 * 1000;
+const CLOCK_SKEW_MS: u64 = 60 * 60 * 1000;
 
 /// An open session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct SessionInfo {
     /// Expiry time, in ms since the Unix epoch.
     pub expires_ms: u64,
     /// Whether this is the caller's own session.
-    pub is_this: bool,
+    pub is_current: bool,
     /// The address that it was opened from.
     pub from: Option<String>,
     /// The user agent that opened it.
@@ -40,7 +40,7 @@ pub struct SessionInfo {
     certificate: SignedCertificate,
 }
 
-fn hash_of(text: &str) -> Option<Hash> {
+fn parse_hash(text: &str) -> Option<Hash> {
     let mut hash = [0; 32];
     hex::decode_to_slice(text, &mut hash).ok()?;
     Some(Hash::from_bytes(hash))
@@ -48,7 +48,7 @@ fn hash_of(text: &str) -> Option<Hash> {
 
 /// Where a session was opened, as reported by a server (unverified).
 #[derive(Default)]
-struct Opened {
+struct SessionOrigin {
     from: Option<String>,
     program: Option<String>,
 }
@@ -58,18 +58,18 @@ impl Session {
     /// is only the client's estimate.
     #[boxed]
     pub async fn open_sessions(&self) -> Result<Vec<SessionInfo>, ClientError> {
-        let mut opened = self.opened_lately().await?;
-        let this = self.connection().login().credentials.certificate();
-        if opened.iter().all(|(id, _)| *id != this) {
-            opened.insert(0, (this, Opened::default()));
+        let mut opened = self.recently_opened().await?;
+        let current = self.connection().login().credentials.certificate();
+        if opened.iter().all(|(id, _)| *id != current) {
+            opened.insert(0, (current, SessionOrigin::default()));
         }
         let mut open = Vec::new();
-        for some in opened.chunks(QUERIES_PER_READ) {
+        for batch in opened.chunks(QUERIES_PER_READ) {
             let leaves = futures_util::future::try_join_all(
-                some.iter().map(|(id, _)| self.metadata.session_leaf(*id)),
+                batch.iter().map(|(id, _)| self.metadata.session_leaf(*id)),
             )
             .await?;
-            for ((id, Opened { from, program }), leaf) in some.iter().zip(leaves) {
+            for ((id, SessionOrigin { from, program }), leaf) in batch.iter().zip(leaves) {
                 let Some(SessionLeaf { certificate, closed }) = leaf else { continue };
                 let content = &certificate.certificate;
                 let is_own = content.principal == self.principal();
@@ -80,7 +80,7 @@ impl Session {
                     id: *id,
                     began_ms: content.issued.unix_ms(),
                     expires_ms: content.expires.unix_ms(),
-                    is_this: *id == this,
+                    is_current: *id == current,
                     from: from.clone(),
                     program: program.clone(),
                     certificate,
@@ -108,20 +108,20 @@ impl Session {
         let op = Op::CloseSession { session: Change { key, expected, leaf } };
         let outcome = self.metadata.changes()?.apply(PlannedOp::new(op, Vec::new())).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, "the session"))?;
-        self.save_marks().await
+        self.save_watermarks().await
     }
 
     /// Sessions that may still be open: those opened within the maximum session lifetime and after the last revocation
     /// of all sessions.
-    async fn opened_lately(&self) -> Result<Vec<(CertificateHash, Opened)>, ClientError> {
+    async fn recently_opened(&self) -> Result<Vec<(CertificateHash, SessionOrigin)>, ClientError> {
         let query = EventQuery {
-            since_ms: own_ms().saturating_sub(SESSION_MS_MAX + CLOCKS_MS),
+            since_ms: wall_clock_ms().saturating_sub(SESSION_MS_MAX + CLOCK_SKEW_MS),
             user: self.name().to_string(),
             actions: ACTIONS.map(str::to_owned).to_vec(),
             ..EventQuery::default()
         };
         let mut events = self.audit_events(query).await?;
-        let mut opened: Vec<(CertificateHash, Opened)> = Vec::new();
+        let mut opened: Vec<(CertificateHash, SessionOrigin)> = Vec::new();
         while let Some(event) = events.next().await? {
             if event.text("decision") != Some("allowed") {
                 continue;
@@ -131,12 +131,12 @@ impl Session {
                 continue;
             }
             // Members of an earlier release do not log the session ID.
-            let Some(id) = event.text("session").and_then(hash_of) else { continue };
+            let Some(id) = event.text("session").and_then(parse_hash) else { continue };
             let text = |field| event.text(field).map(str::to_owned);
-            let place = Opened { from: text("from"), program: text("user_agent") };
+            let origin = SessionOrigin { from: text("from"), program: text("user_agent") };
             let id = CertificateHash::from_hash(id);
             opened.retain(|(known, _)| *known != id);
-            opened.push((id, place));
+            opened.push((id, origin));
             if opened.len() > SESSIONS_MAX {
                 opened.remove(0);
             }

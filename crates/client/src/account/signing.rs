@@ -12,7 +12,7 @@ use coffer_model::name::UserName;
 
 use super::Engine;
 use crate::metadata::commit::{OpOutcome, PlannedOp, Signing, submit};
-use crate::metadata::verify::{CosignedCheckpoint, Members, Need};
+use crate::metadata::verify::{CosignedCheckpoint, Members, CheckPolicy};
 use crate::types::clock::LogClock;
 use crate::types::error::ClientError;
 use crate::util::boxed;
@@ -27,7 +27,7 @@ impl Engine {
     /// the user's keyring knows that the cluster signs.
     #[must_use]
     pub fn without_signed_answers(self) -> Self {
-        self.pin.stop_asking(Duration::from_secs(86_400));
+        self.pin.suspend_signed_calls(Duration::from_secs(86_400));
         self
     }
 
@@ -62,7 +62,7 @@ impl Engine {
 
     /// Requires signed answers if the keyring has the mark. Call this only for a keyring that the user's password or
     /// recovery code has unlocked.
-    pub(super) fn heed_mark(&self, keyring: &SealedKeyring) {
+    pub(super) fn apply_signed_answers_mark(&self, keyring: &SealedKeyring) {
         if keyring.requires_signed_answers() {
             self.pin.require();
         }
@@ -74,14 +74,14 @@ impl Engine {
         (name, principal, identity): (&UserName, PrincipalId, &IdentityKey),
         clock: &LogClock,
         ops: &[PlannedOp],
-        need: Option<Need>,
+        need: Option<CheckPolicy>,
     ) -> Result<OpOutcome, ClientError> {
         let members = self.members(Some(name))?;
-        if need == Some(Need::Confirmation) {
+        if need == Some(CheckPolicy::Confirmation) {
             // Fail before writing if the write could not be confirmed afterwards.
             let _guard = members.guard();
             members.probe().await?;
-            members.confirm(None, Need::Confirmation).await?;
+            members.confirm(None, CheckPolicy::Confirmation).await?;
         }
         let by = Signing {
             members: &members,
@@ -92,7 +92,7 @@ impl Engine {
         };
         let outcomes = submit(&by, identity, ops).await?.outcomes;
         if need.is_some() {
-            members.confirm(None, Need::Warn).await?;
+            members.confirm(None, CheckPolicy::Warn).await?;
         }
         outcomes.into_iter().next().ok_or(ClientError::Stopped)
     }

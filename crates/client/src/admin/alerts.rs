@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::admin::Administration;
 use crate::session::Session;
 use crate::transport::Transport;
-use crate::types::clock::own_ms;
+use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
@@ -134,7 +134,7 @@ impl Administration {
         administrator: &(dyn Signer + Sync),
         action: AlertAction,
     ) -> Option<pb::AlertSignature> {
-        let signed_until_ms = own_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
+        let signed_until_ms = wall_clock_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
         let (key, signature) =
             AlertRequest { action, signed_until_ms }.sign(&self.cluster(), administrator);
         let (key, signature) =

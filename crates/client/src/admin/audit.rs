@@ -21,14 +21,14 @@ use crate::admin::Administration;
 use crate::metadata::connection::Connection;
 use crate::session::Session;
 use crate::transport::Transport;
-use crate::types::clock::own_ms;
+use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
 /// Events per page.
 const PAGE_SIZE: u32 = 1000;
 /// Number of recent events remembered, to drop those that two members both store.
-const REMEMBERED: usize = 10_000;
+const DEDUP_WINDOW: usize = 10_000;
 
 /// One line of the audit log.
 #[derive(Clone, Debug, PartialEq)]
@@ -112,27 +112,27 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-enum Asks<'a> {
+enum Requester<'a> {
     User(&'a Connection),
     Administrator(ClusterId, &'a (dyn Signer + Sync)),
 }
 
 /// A paging cursor over one member's events.
-struct Pages {
+struct MemberCursor {
     member: String,
     token: String,
     events: VecDeque<AuditEvent>,
-    is_over: bool,
+    is_exhausted: bool,
     /// The token with which `events` was fetched.
     fetched_with: String,
     /// The digest of the last event consumed from that page, or empty if none was.
-    taken: String,
+    last_digest: String,
 }
 
-impl Pages {
+impl MemberCursor {
     fn take(&mut self) -> Option<AuditEvent> {
         let event = self.events.pop_front()?;
-        self.taken = if self.events.is_empty() { String::new() } else { event.digest() };
+        self.last_digest = if self.events.is_empty() { String::new() } else { event.digest() };
         Some(event)
     }
 }
@@ -140,14 +140,14 @@ impl Pages {
 /// The merged events of all members, oldest first.
 pub struct AuditEvents<'a> {
     transport: &'a dyn Transport,
-    asks: Asks<'a>,
+    requester: Requester<'a>,
     query: EventQuery,
-    members: Vec<Pages>,
+    members: Vec<MemberCursor>,
     silent: BTreeMap<String, String>,
     /// Whether to return duplicates of events that two members both store.
-    gives_all: bool,
-    remembered: VecDeque<String>,
-    known: BTreeSet<String>,
+    keeps_duplicates: bool,
+    recent_order: VecDeque<String>,
+    recent_keys: BTreeSet<String>,
 }
 
 impl Session {
@@ -156,7 +156,7 @@ impl Session {
     #[boxed]
     pub async fn audit_events(&self, query: EventQuery) -> Result<AuditEvents<'_>, ClientError> {
         let connection = self.connection();
-        AuditEvents::begin(&*connection.transport, Asks::User(connection), query).await
+        AuditEvents::begin(&*connection.transport, Requester::User(connection), query).await
     }
 }
 
@@ -168,22 +168,22 @@ impl Administration {
         administrator: &'a (dyn Signer + Sync),
         query: EventQuery,
     ) -> Result<AuditEvents<'a>, ClientError> {
-        let asks = Asks::Administrator(self.cluster(), administrator);
-        AuditEvents::begin(self.transport(), asks, query).await
+        let requester = Requester::Administrator(self.cluster(), administrator);
+        AuditEvents::begin(self.transport(), requester, query).await
     }
 }
 
 impl<'a> AuditEvents<'a> {
     async fn begin(
         transport: &'a dyn Transport,
-        asks: Asks<'a>,
+        requester: Requester<'a>,
         query: EventQuery,
     ) -> Result<Self, ClientError> {
         let status = transport
             .get_status(None, pb::GetStatusRequest {})
             .await
             .map_err(|error| ClientError::of_status(&error))?;
-        let mut silent = BTreeMap::new();
+        let mut unreachable = BTreeMap::new();
         let mut members = Vec::new();
         for member in status.members {
             if !query.member.is_empty() && query.member != member.id {
@@ -191,29 +191,29 @@ impl<'a> AuditEvents<'a> {
             }
             // Do not wait for a call that would time out.
             if !member.reachable {
-                silent.insert(member.id.clone(), "unreachable".to_owned());
+                unreachable.insert(member.id.clone(), "unreachable".to_owned());
             }
-            members.push(Pages {
+            members.push(MemberCursor {
                 member: member.id,
                 token: String::new(),
                 events: VecDeque::new(),
-                is_over: !member.reachable,
+                is_exhausted: !member.reachable,
                 fetched_with: String::new(),
-                taken: String::new(),
+                last_digest: String::new(),
             });
         }
-        let (remembered, known, gives_all) = (VecDeque::new(), BTreeSet::new(), false);
-        Ok(Self { transport, asks, members, query, silent, gives_all, remembered, known })
+        let (recent_order, recent_keys, keeps_duplicates) = (VecDeque::new(), BTreeSet::new(), false);
+        Ok(Self { transport, requester, members, query, silent: unreachable, keeps_duplicates, recent_order, recent_keys })
     }
 
     /// Returns events as stored, including duplicates, for a [`LogCheck`].
     #[must_use]
     pub fn as_stored(self) -> Self {
-        Self { gives_all: true, ..self }
+        Self { keeps_duplicates: true, ..self }
     }
 
     pub fn members(&self) -> Vec<String> {
-        self.members.iter().map(|pages| pages.member.clone()).collect()
+        self.members.iter().map(|cursor| cursor.member.clone()).collect()
     }
 
     /// The members that did not respond, each with the error. Their events are missing.
@@ -224,28 +224,28 @@ impl<'a> AuditEvents<'a> {
     /// A token with which another reader of the same query can resume after the events returned so far. `None` at the
     /// end.
     pub fn position(&self) -> Option<String> {
-        let places = self.members.iter().filter_map(|pages| match pages.events.is_empty() {
-            true if pages.is_over => None,
-            true => Some(format!("{}:{}:", pages.member, pages.token)),
-            false => Some(format!("{}:{}:{}", pages.member, pages.fetched_with, pages.taken)),
+        let cursors = self.members.iter().filter_map(|cursor| match cursor.events.is_empty() {
+            true if cursor.is_exhausted => None,
+            true => Some(format!("{}:{}:", cursor.member, cursor.token)),
+            false => Some(format!("{}:{}:{}", cursor.member, cursor.fetched_with, cursor.last_digest)),
         });
-        Some(places.collect::<Vec<_>>().join(";")).filter(|position| !position.is_empty())
+        Some(cursors.collect::<Vec<_>>().join(";")).filter(|position| !position.is_empty())
     }
 
     /// Continues at a [position](Self::position).
     pub fn resume(&mut self, position: &str) -> Result<(), ClientError> {
-        let places = position.split(';').map(|place| {
-            let (member, rest) = place.split_once(':')?;
+        let cursors = position.split(';').map(|part| {
+            let (member, rest) = part.split_once(':')?;
             Some((member, rest.split_once(':')?))
         });
-        let places: BTreeMap<_, _> =
-            places.collect::<Option<_>>().ok_or(ClientError::WrongPageToken)?;
-        for pages in &mut self.members {
-            match places.get(&*pages.member) {
+        let cursors: BTreeMap<_, _> =
+            cursors.collect::<Option<_>>().ok_or(ClientError::WrongPageToken)?;
+        for cursor in &mut self.members {
+            match cursors.get(&*cursor.member) {
                 Some((token, taken)) => {
-                    (pages.token, pages.taken) = ((*token).to_owned(), (*taken).to_owned())
+                    (cursor.token, cursor.last_digest) = ((*token).to_owned(), (*taken).to_owned())
                 }
-                None => pages.is_over = true,
+                None => cursor.is_exhausted = true,
             }
         }
         Ok(())
@@ -254,49 +254,49 @@ impl<'a> AuditEvents<'a> {
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<AuditEvent>, ClientError> {
         loop {
-            for at in 0..self.members.len() {
-                while self.members[at].events.is_empty() && !self.members[at].is_over {
-                    self.fill(at).await?;
+            for index in 0..self.members.len() {
+                while self.members[index].events.is_empty() && !self.members[index].is_exhausted {
+                    self.fill(index).await?;
                 }
             }
-            let first = self.members.iter_mut().filter(|pages| !pages.events.is_empty());
-            let first = first.min_by_key(|pages| pages.events.front().map(AuditEvent::time_ms));
-            let Some(event) = first.and_then(Pages::take) else {
+            let first = self.members.iter_mut().filter(|cursor| !cursor.events.is_empty());
+            let first = first.min_by_key(|cursor| cursor.events.front().map(AuditEvent::time_ms));
+            let Some(event) = first.and_then(MemberCursor::take) else {
                 return Ok(None);
             };
             // After a leader change, two members may store the same event.
             let instance = event.text("instance").unwrap_or_default();
-            let number = event.text("seq").filter(|_| !self.gives_all);
+            let number = event.text("seq").filter(|_| !self.keeps_duplicates);
             let Some(number) = number else { return Ok(Some(event)) };
             let key = format!("{instance} {number}");
-            if !self.known.insert(key.clone()) {
+            if !self.recent_keys.insert(key.clone()) {
                 continue;
             }
-            self.remembered.push_back(key);
-            if self.remembered.len() > REMEMBERED
-                && let Some(oldest) = self.remembered.pop_front()
+            self.recent_order.push_back(key);
+            if self.recent_order.len() > DEDUP_WINDOW
+                && let Some(oldest) = self.recent_order.pop_front()
             {
-                self.known.remove(&oldest);
+                self.recent_keys.remove(&oldest);
             }
             return Ok(Some(event));
         }
     }
 
-    async fn fill(&mut self, at: usize) -> Result<(), ClientError> {
-        let pages = &self.members[at];
+    async fn fill(&mut self, index: usize) -> Result<(), ClientError> {
+        let cursor = &self.members[index];
         let query = EventQuery {
-            member: pages.member.clone(),
-            page_token: pages.token.clone(),
+            member: cursor.member.clone(),
+            page_token: cursor.token.clone(),
             page_size: PAGE_SIZE,
             ..self.query.clone()
         };
-        let answer = match &self.asks {
-            Asks::User(connection) => {
+        let response = match &self.requester {
+            Requester::User(connection) => {
                 let login = connection.login();
                 self.transport.list_events(Some(&login.credentials), request(query, None)).await
             }
-            Asks::Administrator(cluster, signer) => {
-                let signed_until_ms = own_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
+            Requester::Administrator(cluster, signer) => {
+                let signed_until_ms = wall_clock_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
                 let query = EventQuery { signed_until_ms, ..query };
                 let (key, signature) = query.sign(cluster, *signer);
                 let signature = pb::AdministratorSignature {
@@ -306,28 +306,28 @@ impl<'a> AuditEvents<'a> {
                 self.transport.list_events(None, request(query, Some(signature))).await
             }
         };
-        let pages = &mut self.members[at];
-        match answer.map_err(|error| ClientError::of_status(&error)) {
-            Ok(answer) => {
-                pages.is_over = answer.next_page_token.is_empty();
-                pages.fetched_with = std::mem::replace(&mut pages.token, answer.next_page_token);
+        let cursor = &mut self.members[index];
+        match response.map_err(|error| ClientError::of_status(&error)) {
+            Ok(response) => {
+                cursor.is_exhausted = response.next_page_token.is_empty();
+                cursor.fetched_with = std::mem::replace(&mut cursor.token, response.next_page_token);
                 // Skip lines that cannot be parsed.
-                let lines = answer.events.into_iter();
-                pages.events = lines
-                    .filter_map(|it| AuditEvent::parse(it, &answer.names, &answer.member))
+                let lines = response.events.into_iter();
+                cursor.events = lines
+                    .filter_map(|it| AuditEvent::parse(it, &response.names, &response.member))
                     .collect();
-                if !pages.taken.is_empty() {
-                    let taken = pages.events.iter().position(|event| event.digest() == pages.taken);
-                    pages.events.drain(..taken.map_or(0, |at| at + 1));
+                if !cursor.last_digest.is_empty() {
+                    let taken = cursor.events.iter().position(|event| event.digest() == cursor.last_digest);
+                    cursor.events.drain(..taken.map_or(0, |index| index + 1));
                 }
-                if pages.events.is_empty() {
-                    pages.taken.clear();
+                if cursor.events.is_empty() {
+                    cursor.last_digest.clear();
                 }
             }
             // Continue with the other members' events.
             Err(error) if error.is_temporary() => {
-                self.silent.insert(pages.member.clone(), error.to_string());
-                pages.is_over = true;
+                self.silent.insert(cursor.member.clone(), error.to_string());
+                cursor.is_exhausted = true;
             }
             Err(error) => return Err(error),
         }

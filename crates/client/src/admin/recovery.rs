@@ -49,7 +49,7 @@ pub struct LostChange {
 
 impl Session {
     /// Makes the change log record inode IDs only, without names.
-    pub fn record_no_names(&self) {
+    pub fn disable_name_recording(&self) {
         self.connection().members.changes.iter().for_each(ChangeLog::omit_names);
     }
 

@@ -92,16 +92,16 @@ mod tests {
     }
 
     #[test]
-    fn written_front_to_back_the_right_edge_is_enough() {
+    fn sequential_write_needs_only_right_edge() {
         let mut edge = Manifest::default();
-        let mut whole = Manifest::default();
+        let mut full = Manifest::default();
         let mut at = 0;
         for part in [1, 63, 64, 1, 4095, 8192, 5000] {
             let changes: Vec<_> = (at..at + part).filter(|n| n % 7 != 3).map(slot).collect();
             at += part;
             edge.change(at, &changes).unwrap();
-            whole.change(at, &changes).unwrap();
-            assert_eq!(edge.root, whole.root);
+            full.change(at, &changes).unwrap();
+            assert_eq!(edge.root, full.root);
             edge.keep_right_edge().unwrap();
             assert!(edge.pages.len() <= 4);
         }

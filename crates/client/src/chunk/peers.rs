@@ -35,7 +35,7 @@ pub(crate) use self::division::PeerId;
 pub(crate) use self::file::{FILE_BYTES_MIN, FileSources};
 use crate::local::cache::ChunkCache;
 use crate::metadata::connection::Connection;
-use crate::transport::{Traffic, own_network};
+use crate::transport::{Traffic, is_private_network};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,27 +44,27 @@ const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum calls in flight to one peer.
 const CALLS_PER_PEER: usize = 4;
 /// How long an unreachable peer is skipped.
-const AVOIDED_FOR: Duration = Duration::from_secs(30);
+const FAILED_PEER_BACKOFF: Duration = Duration::from_secs(30);
 /// Rate limit on connection attempts, so that a malicious source list cannot use clients to scan or flood hosts.
 const ATTEMPTS_PER_MINUTE: u32 = 256;
 /// Lower ports belong to other services.
 const PORT_MIN: u16 = 1024;
 
 /// A session's peer connections and traffic counters.
-pub(crate) struct Sources {
+pub(crate) struct PeerPool {
     connection: Arc<Connection>,
     /// The directory of chunks served to peers. `None` if the session writes no local state.
     cache: Option<PathBuf>,
-    links: Mutex<HashMap<PeerId, Link>>,
+    links: Mutex<HashMap<PeerId, PeerConnection>>,
     /// Peers that returned a corrupt chunk.
-    liars: Mutex<HashSet<PeerId>>,
+    corrupt_peers: Mutex<HashSet<PeerId>>,
     attempts: Mutex<(Option<Instant>, u32)>,
     calls: AtomicU64,
     bytes: AtomicU64,
 }
 
 #[derive(Clone)]
-enum Link {
+enum PeerConnection {
     Open(Peer),
     /// When the connection failed.
     Failed(Instant),
@@ -78,7 +78,7 @@ struct Peer {
 }
 
 /// The outcome of requesting a chunk from a peer.
-enum Given {
+enum PeerReply {
     Bytes(Bytes),
     NotYet,
     /// The peer is at its concurrency or upload limit.
@@ -88,13 +88,13 @@ enum Given {
     Failed,
 }
 
-impl Sources {
+impl PeerPool {
     pub(crate) fn new(connection: &Arc<Connection>, cache: Option<PathBuf>) -> Self {
         Self {
             connection: Arc::clone(connection),
             cache,
             links: Mutex::default(),
-            liars: Mutex::default(),
+            corrupt_peers: Mutex::default(),
             attempts: Mutex::new((None, 0)),
             calls: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
@@ -126,14 +126,14 @@ impl Sources {
         (id, peer): &(PeerId, Peer),
         ticket: &Bytes,
         chunk: ChunkId,
-        patience: Duration,
-    ) -> Given {
-        let Ok(Ok(_call)) = timeout(patience, peer.calls.acquire()).await else {
-            return Given::Busy;
+        queue_timeout: Duration,
+    ) -> PeerReply {
+        let Ok(Ok(_call)) = timeout(queue_timeout, peer.calls.acquire()).await else {
+            return PeerReply::Busy;
         };
         // The connection may have failed while this call waited for its permit.
-        if !matches!(self.links.lock().get(id), Some(Link::Open(_))) {
-            return Given::Failed;
+        if !matches!(self.links.lock().get(id), Some(PeerConnection::Open(_))) {
+            return PeerReply::Failed;
         }
         let chunk_ids = vec![Bytes::copy_from_slice(chunk.as_bytes())];
         let mut request = Request::new(pb::GetChunksRequest { ticket: ticket.clone(), chunk_ids });
@@ -143,16 +143,16 @@ impl Sources {
         request.metadata_mut().insert_bin(PROOF_HEADER, proof);
         let mut client = ChunkServiceClient::new(peer.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let answer = timeout(CHUNK_TIMEOUT, contained(client.get_chunks(request))).await;
-        let fetched = match answer {
-            Ok(Ok(answer)) => answer.into_inner().fetched.pop(),
+        let response = timeout(CHUNK_TIMEOUT, contained(client.get_chunks(request))).await;
+        let fetched = match response {
+            Ok(Ok(response)) => response.into_inner().fetched.pop(),
             Ok(Err(error)) if error.code() == Code::ResourceExhausted => {
                 sleep(OVERLOAD_PAUSE).await;
-                return Given::Busy;
+                return PeerReply::Busy;
             }
             // A broken connection is `Unavailable` too, but carries no reason code.
             Ok(Err(error)) if error.code() == Code::Unavailable && reason_of(&error).is_some() => {
-                return Given::Paused;
+                return PeerReply::Paused;
             }
             Ok(Err(error)) => {
                 if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) {
@@ -160,41 +160,41 @@ impl Sources {
                 }
                 let error = error.message();
                 tracing::debug!(peer = %id, error, "cannot fetch chunk from peer");
-                return Given::Failed;
+                return PeerReply::Failed;
             }
             Err(_) => {
                 self.avoid(*id);
-                return Given::Failed;
+                return PeerReply::Failed;
             }
         };
         match fetched.map(|fetched| fetched.data).filter(|data| !data.is_empty()) {
-            None => Given::NotYet,
+            None => PeerReply::NotYet,
             Some(data) => {
                 self.calls.fetch_add(1, Ordering::Relaxed);
                 let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
                 self.bytes.fetch_add(bytes, Ordering::Relaxed);
-                Given::Bytes(data)
+                PeerReply::Bytes(data)
             }
         }
     }
 
     /// Skips a peer for `FAILED_PEER_BACKOFF`.
     fn avoid(&self, id: PeerId) {
-        self.links.lock().insert(id, Link::Failed(Instant::now()));
+        self.links.lock().insert(id, PeerConnection::Failed(Instant::now()));
     }
 
     /// Connects to the peer with this certificate, or reuses its connection. `None` if it is unreachable.
-    async fn reach(&self, id: PeerId, source: &pb::Source) -> Option<Peer> {
+    async fn connect_peer(&self, id: PeerId, source: &pb::Source) -> Option<Peer> {
         match self.links.lock().get(&id) {
-            Some(Link::Open(peer)) => return Some(peer.clone()),
-            Some(Link::Failed(at)) if at.elapsed() < AVOIDED_FOR => return None,
+            Some(PeerConnection::Open(peer)) => return Some(peer.clone()),
+            Some(PeerConnection::Failed(at)) if at.elapsed() < FAILED_PEER_BACKOFF => return None,
             _ => {}
         }
-        let is_here = self.connection.transport.peers().is_some_and(|peers| peers.is_on_loopback());
+        let gateway_is_local = self.connection.transport.peers().is_some_and(|peers| peers.is_on_loopback());
         let addresses = source.addresses.iter().take(coffer_proto::ADDRESSES_PER_PEER);
         let addresses = addresses.filter_map(|address| address.parse().ok());
         let addresses: Vec<SocketAddr> =
-            addresses.filter(|it| is_of_a_peer(*it, is_here) && self.may_try()).collect();
+            addresses.filter(|it| is_allowed_peer_address(*it, gateway_is_local) && self.admit_connection_attempt()).collect();
         let certificate = CertificateDer::from(source.certificate.to_vec());
         let tls = Arc::new(client_config_without_certificate(&[certificate]).ok()?);
         let connecting = addresses.into_iter().map(|address| {
@@ -212,13 +212,13 @@ impl Sources {
         let reached = if connecting.is_empty() { None } else { select_ok(connecting).await.ok() };
         let peer = reached
             .map(|(channel, _)| Peer { channel, calls: Arc::new(Semaphore::new(CALLS_PER_PEER)) });
-        let link = peer.clone().map_or_else(|| Link::Failed(Instant::now()), Link::Open);
+        let link = peer.clone().map_or_else(|| PeerConnection::Failed(Instant::now()), PeerConnection::Open);
         self.links.lock().insert(id, link);
         peer
     }
 
     /// Counts a connection attempt, and returns whether it is within the rate limit.
-    fn may_try(&self) -> bool {
+    fn admit_connection_attempt(&self) -> bool {
         let mut attempts = self.attempts.lock();
         if attempts.0.is_none_or(|began| began.elapsed() > Duration::from_secs(60)) {
             *attempts = (Some(Instant::now()), 0);
@@ -230,10 +230,10 @@ impl Sources {
 
 /// Whether an address is acceptable for a peer. This stops a malicious source list from directing clients to other
 /// services or outside their network. Loopback is allowed only if the gateway is local too.
-fn is_of_a_peer(address: SocketAddr, is_here: bool) -> bool {
+fn is_allowed_peer_address(address: SocketAddr, gateway_is_local: bool) -> bool {
     address.port() >= PORT_MIN
-        && own_network(address.ip())
-        && (is_here || !address.ip().is_loopback())
+        && is_private_network(address.ip())
+        && (gateway_is_local || !address.ip().is_loopback())
 }
 
 #[cfg(test)]
@@ -242,8 +242,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ports_of_peers_in_the_own_network_are_tried() {
-        for (address, elsewhere, here) in [
+    fn only_local_unprivileged_addresses_are_allowed() {
+        for (address, with_remote_gateway, with_local_gateway) in [
             ("192.168.1.7:7427", true, true),
             ("192.168.1.7:22", false, false),
             ("127.0.0.1:7427", false, true),
@@ -251,8 +251,8 @@ mod tests {
             ("169.254.169.254:7427", false, false),
             ("[2001:db8::1]:7427", false, false),
         ] {
-            let tried = [false, true].map(|here| is_of_a_peer(address.parse().unwrap(), here));
-            assert_eq!(tried, [elsewhere, here], "{address}");
+            let allowed = [false, true].map(|with_local_gateway| is_allowed_peer_address(address.parse().unwrap(), with_local_gateway));
+            assert_eq!(allowed, [with_remote_gateway, with_local_gateway], "{address}");
         }
     }
 }

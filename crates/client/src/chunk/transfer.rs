@@ -25,7 +25,7 @@ use tonic::Status;
 
 use crate::metadata::connection::Connection;
 use crate::metadata::verify::id_bytes;
-use crate::types::error::{ClientError, is_ticket_expired, is_ticket_refused};
+use crate::types::error::{ClientError, is_ticket_expired, is_ticket_rejected};
 use crate::util::batch::{Batcher, Limits, Weight};
 use crate::util::rate_limit::RateLimit;
 
@@ -102,7 +102,7 @@ impl From<SealedChunk<Vec<u8>>> for Sealed {
 }
 
 /// A session's chunk batchers, memory budgets and rate limits.
-pub(crate) struct Chunks {
+pub(crate) struct ChunkTransfer {
     puts: Batcher<Sealed, Stored>,
     renewals: Batcher<(ChunkId, u32), Renewed>,
     gets: Batcher<ChunkId, Fetched>,
@@ -113,7 +113,7 @@ pub(crate) struct Chunks {
     pub(crate) download_limit: RateLimit,
 }
 
-impl Chunks {
+impl ChunkTransfer {
     pub(crate) fn start(connection: &Arc<Connection>) -> Self {
         let limits = Limits {
             items_max: CHUNKS_PER_CALL,
@@ -158,7 +158,7 @@ impl Chunks {
         &self,
         bytes: u64,
     ) -> Result<OwnedSemaphorePermit, ClientError> {
-        room(&self.upload, bytes, UPLOAD_BYTES_MAX).await
+        acquire_budget(&self.upload, bytes, UPLOAD_BYTES_MAX).await
     }
 
     /// Reserves `bytes` of the download budget.
@@ -166,7 +166,7 @@ impl Chunks {
         &self,
         bytes: u64,
     ) -> Result<OwnedSemaphorePermit, ClientError> {
-        room(&self.download, bytes, DOWNLOAD_BYTES_MAX).await
+        acquire_budget(&self.download, bytes, DOWNLOAD_BYTES_MAX).await
     }
 
     /// Stores a chunk, charged to `home`. With `renew_first`, tries to renew its receipts, and sends the bytes only if
@@ -175,11 +175,11 @@ impl Chunks {
         &self,
         home: InodeId,
         chunk: Sealed,
-        ask_first: bool,
+        renew_first: bool,
     ) -> Result<Stored, ClientError> {
         let bytes = chunk.bytes.len();
         let length = u32::try_from(bytes).unwrap_or(u32::MAX);
-        if ask_first && let Renewed::Kept(stored) = self.renew(home, chunk.id, length).await? {
+        if renew_first && let Renewed::Kept(stored) = self.renew(home, chunk.id, length).await? {
             return Ok(stored);
         }
         self.upload_limit.wait(length).await;
@@ -208,7 +208,7 @@ impl Chunks {
     }
 }
 
-async fn room(
+async fn acquire_budget(
     budget: &Arc<Semaphore>,
     bytes: u64,
     bytes_max: usize,
@@ -246,32 +246,32 @@ struct Ticket {
 impl HomeTicket {
     /// Returns a ticket with `bytes` of allowance left, requesting a new one if needed.
     async fn take(&self, connection: &Connection, bytes: u64) -> Result<Bytes, Status> {
-        let mut held = self.held.lock().await;
-        if let Some(ticket) = held.as_mut()
+        let mut cached = self.held.lock().await;
+        if let Some(ticket) = cached.as_mut()
             && ticket.bytes_left >= bytes
             && ticket.issued.elapsed() < TICKET_AGE_MAX
         {
             ticket.bytes_left -= bytes;
             return Ok(ticket.signed.clone());
         }
-        let asked = TICKET_BYTES.max(bytes).min(TICKET_BYTES_MAX);
-        let request = pb::IssueWriteTicketRequest { inode: self.home.clone(), bytes: asked };
+        let requested = TICKET_BYTES.max(bytes).min(TICKET_BYTES_MAX);
+        let request = pb::IssueWriteTicketRequest { inode: self.home.clone(), bytes: requested };
         let issued = Instant::now();
-        let answer = connection
+        let response = connection
             .transport
             .issue_write_ticket(Some(&connection.login().credentials), request)
             .await?;
-        connection.clock.note(answer.log_time_ms);
-        let signed = answer.ticket;
-        *held = Some(Ticket {
+        connection.clock.note(response.log_time_ms);
+        let signed = response.ticket;
+        *cached = Some(Ticket {
             signed: signed.clone(),
-            bytes_left: asked.saturating_sub(bytes),
+            bytes_left: requested.saturating_sub(bytes),
             issued,
         });
         Ok(signed)
     }
 
-    async fn forget(&self) {
+    async fn invalidate(&self) {
         *self.held.lock().await = None;
     }
 }
@@ -281,20 +281,20 @@ async fn put(
     tickets: &HomeTicket,
     chunks: Vec<Sealed>,
 ) -> Result<Vec<Result<Stored, ClientError>>, ClientError> {
-    let asked: Vec<(ChunkId, u32)> = chunks
+    let requested: Vec<(ChunkId, u32)> = chunks
         .iter()
         .map(|chunk| (chunk.id, u32::try_from(chunk.bytes.len()).unwrap_or(u32::MAX)))
         .collect();
-    let bytes = asked.iter().map(|(_, length)| u64::from(*length)).sum();
-    let ids: Vec<ChunkId> = asked.iter().map(|(id, _)| *id).collect();
+    let bytes = requested.iter().map(|(_, length)| u64::from(*length)).sum();
+    let ids: Vec<ChunkId> = requested.iter().map(|(id, _)| *id).collect();
     let sealed: Vec<Bytes> = chunks.into_iter().map(|chunk| chunk.bytes).collect();
     let login = connection.login();
-    let answer = with_ticket(connection, tickets, bytes, |ticket| {
+    let response = with_ticket(connection, tickets, bytes, |ticket| {
         let request = pb::PutChunksRequest { ticket, chunks: sealed.clone(), layout_version: 0 };
         connection.transport.put_chunks(&login.credentials, &ids, request)
     })
     .await?;
-    let verified = verify_receipts(connection, asked, answer.stored, true).await?;
+    let verified = verify_receipts(connection, requested, response.stored, true).await?;
     let has_receipts = |stored: Option<Stored>| {
         stored.ok_or_else(|| ClientError::NotDurable { what: "no receipts".to_owned() })
     };
@@ -304,18 +304,18 @@ async fn put(
 async fn renew(
     connection: &Arc<Connection>,
     tickets: &HomeTicket,
-    asked: Vec<(ChunkId, u32)>,
+    requested: Vec<(ChunkId, u32)>,
 ) -> Result<Vec<Result<Renewed, ClientError>>, ClientError> {
-    let chunk_ids: Vec<Bytes> = asked.iter().map(|(id, _)| chunk_bytes(id)).collect();
+    let chunk_ids: Vec<Bytes> = requested.iter().map(|(id, _)| chunk_bytes(id)).collect();
     let login = connection.login();
-    let answer = with_ticket(connection, tickets, 0, |ticket| {
+    let response = with_ticket(connection, tickets, 0, |ticket| {
         let request = pb::RenewReceiptsRequest { ticket, chunk_ids: chunk_ids.clone() };
         connection.transport.renew_receipts(&login.credentials, request)
     })
     .await?;
     let unknown: BTreeSet<usize> =
-        answer.unknown.iter().filter_map(|position| usize::try_from(*position).ok()).collect();
-    let verified = verify_receipts(connection, asked, answer.stored, false).await?;
+        response.unknown.iter().filter_map(|position| usize::try_from(*position).ok()).collect();
+    let verified = verify_receipts(connection, requested, response.stored, false).await?;
     let renewed = |(position, stored): (usize, Result<Option<Stored>, ClientError>)| {
         Ok(match stored? {
             Some(stored) => Renewed::Kept(stored),
@@ -329,26 +329,26 @@ async fn renew(
 async fn get(
     connection: &Connection,
     ticket: Bytes,
-    asked: Vec<ChunkId>,
+    requested: Vec<ChunkId>,
 ) -> Result<Vec<Result<Fetched, ClientError>>, ClientError> {
     let request =
-        pb::GetChunksRequest { ticket, chunk_ids: asked.iter().map(chunk_bytes).collect() };
-    let answer =
+        pb::GetChunksRequest { ticket, chunk_ids: requested.iter().map(chunk_bytes).collect() };
+    let response =
         match connection.transport.get_chunks(&connection.login().credentials, request).await {
-            Ok(answer) => answer,
-            Err(status) if is_ticket_refused(&status) => {
-                return Ok(asked.iter().map(|_| Ok(Fetched::Refused)).collect());
+            Ok(response) => response,
+            Err(status) if is_ticket_rejected(&status) => {
+                return Ok(requested.iter().map(|_| Ok(Fetched::Refused)).collect());
             }
             Err(status) => return Err(ClientError::of_status(&status)),
         };
-    if answer.fetched.len() != asked.len() {
+    if response.fetched.len() != requested.len() {
         return Err(ClientError::tampered("the number of chunks does not match the request"));
     }
     let fetched = |fetched: pb::Fetched| match fetched.data {
         data if data.is_empty() => Fetched::NotHere,
         data => Fetched::Bytes(data),
     };
-    Ok(answer.fetched.into_iter().map(|it| Ok(fetched(it))).collect())
+    Ok(response.fetched.into_iter().map(|it| Ok(fetched(it))).collect())
 }
 
 /// Makes a call that needs a write ticket, and retries with a new ticket if it is rejected.
@@ -361,22 +361,22 @@ async fn with_ticket<'a, R, F>(
 where
     F: Future<Output = Result<R, Status>> + 'a,
 {
-    let (mut refused, mut jitter) = (0, Jitter::random());
+    let (mut rejections, mut jitter) = (0, Jitter::random());
     loop {
         let called = async { call(tickets.take(connection, bytes).await?).await };
         match called.await {
-            Ok(answer) => return Ok(answer),
-            Err(status) if is_ticket_refused(&status) => {
-                tickets.forget().await;
+            Ok(response) => return Ok(response),
+            Err(status) if is_ticket_rejected(&status) => {
+                tickets.invalidate().await;
                 let pause = match is_ticket_expired(&status) {
                     // The first ticket may simply have been too old.
-                    true if refused == 0 => Some(Duration::ZERO),
-                    true => EXPIRED_BACKOFF.delay(refused, &mut jitter),
-                    false => (refused + 1 < TICKET_ATTEMPTS).then_some(Duration::ZERO),
+                    true if rejections == 0 => Some(Duration::ZERO),
+                    true => EXPIRED_BACKOFF.delay(rejections, &mut jitter),
+                    false => (rejections + 1 < TICKET_ATTEMPTS).then_some(Duration::ZERO),
                 };
                 let Some(pause) = pause else { return Err(ClientError::of_status(&status)) };
                 tokio::time::sleep(pause).await;
-                refused += 1;
+                rejections += 1;
             }
             Err(status) => return Err(ClientError::of_status(&status)),
         }
@@ -387,22 +387,22 @@ where
 /// the descriptor is refreshed before tampering is reported.
 async fn verify_receipts(
     connection: &Arc<Connection>,
-    asked: Vec<(ChunkId, u32)>,
+    requested: Vec<(ChunkId, u32)>,
     stored: Vec<pb::Stored>,
     sent: bool,
 ) -> Result<Vec<Result<Option<Stored>, ClientError>>, ClientError> {
-    if stored.len() != asked.len() {
+    if stored.len() != requested.len() {
         return Err(ClientError::tampered(
             "the number of receipts does not match the number of chunks",
         ));
     }
-    let answer: Arc<Vec<_>> = Arc::new(asked.into_iter().zip(stored).collect());
+    let response: Arc<Vec<_>> = Arc::new(requested.into_iter().zip(stored).collect());
     let known = connection.descriptors().get().number;
-    let verified = verify_receipts_once(connection, Arc::clone(&answer), sent).await?;
-    let is_doubtful =
+    let verified = verify_receipts_once(connection, Arc::clone(&response), sent).await?;
+    let is_invalid =
         |verified: &Result<_, ClientError>| matches!(verified, Err(ClientError::Tampered { .. }));
-    if verified.iter().any(is_doubtful) && connection.descriptors().knows_later(known).await? {
-        return verify_receipts_once(connection, answer, sent).await;
+    if verified.iter().any(is_invalid) && connection.descriptors().knows_later(known).await? {
+        return verify_receipts_once(connection, response, sent).await;
     }
     Ok(verified)
 }
@@ -410,7 +410,7 @@ async fn verify_receipts(
 /// Verifies receipts on a blocking thread, because there are many signatures.
 async fn verify_receipts_once(
     connection: &Arc<Connection>,
-    answer: Arc<Vec<((ChunkId, u32), pb::Stored)>>,
+    response: Arc<Vec<((ChunkId, u32), pb::Stored)>>,
     sent: bool,
 ) -> Result<Vec<Result<Option<Stored>, ClientError>>, ClientError> {
     let (descriptor, cluster) = (connection.descriptors().for_receipts(), connection.cluster);
@@ -422,7 +422,7 @@ async fn verify_receipts_once(
             let keep_until = durable_until(&descriptor, &cluster, *id, *length, &stored.receipts)?;
             Ok(Some(Stored { keep_until, sent }))
         };
-        answer.iter().map(verify).collect()
+        response.iter().map(verify).collect()
     });
     verified.await.map_err(|_| ClientError::Stopped)
 }

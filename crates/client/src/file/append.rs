@@ -1,7 +1,7 @@
 //! Appends or writes a pipe or local file of any length into a remote file. Slots are encrypted and stored as they
 //! arrive, and committed as one version.
 //!
-//! Input that fits in [`HELD_BYTES_MAX`] is buffered, so it can be re-encrypted after a concurrent change. A longer
+//! Input that fits in [`BUFFER_BYTES_MAX`] is buffered, so it can be re-encrypted after a concurrent change. A longer
 //! local file is read again. A longer pipe cannot be replayed, so the write fails with a conflict.
 
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::op::{Base, Rejection};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::file::edit::{Made, Plan, too_many_slots};
+use crate::file::edit::{PreparedVersion, EditPlan, too_many_slots};
 use crate::file::reader::Content;
 use crate::metadata::commit::SLOT_CHANGE_BYTES;
 use crate::types::clock::now_ns;
@@ -26,14 +26,14 @@ use crate::types::error::ClientError;
 use crate::util::boxed;
 
 use crate::file::input::Source;
-use crate::file::lease::{Promise, due};
-use crate::file::upload::Seal;
+use crate::file::lease::{Lease, due};
+use crate::file::upload::SlotEncryptor;
 use crate::session::Session;
 use crate::types::options::WriteOptions;
-use crate::types::progress::{Report, Tally};
+use crate::types::progress::{Report, TransferCounters};
 
 /// Maximum input buffered in memory.
-const HELD_BYTES_MAX: usize = 16 << 20;
+const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Slots encrypted and stored concurrently.
 const SLOTS_IN_FLIGHT: usize = 8;
 
@@ -51,7 +51,7 @@ impl Incoming {
     async fn next(&mut self, count: usize) -> Result<Vec<u8>, ClientError> {
         let mut bytes = self.ahead.split_to(count.min(self.ahead.len())).to_vec();
         if bytes.len() < count {
-            let more = self.source.read_off(self.read, count - bytes.len()).await?;
+            let more = self.source.read_at_offset(self.read, count - bytes.len()).await?;
             self.read += more.len() as u64;
             bytes.extend_from_slice(&more);
         }
@@ -99,18 +99,18 @@ impl Session {
         offset: Option<u64>,
         options: &WriteOptions,
     ) -> Result<Report, ClientError> {
-        let mut ahead = Bytes::from(source.read_off(0, HELD_BYTES_MAX).await?);
-        if ahead.len() < HELD_BYTES_MAX {
+        let mut ahead = Bytes::from(source.read_at_offset(0, BUFFER_BYTES_MAX).await?);
+        if ahead.len() < BUFFER_BYTES_MAX {
             return match offset {
                 Some(offset) => self.overwrite_range(path, offset, &ahead, options).await,
                 None => self.append(path, &ahead, options).await,
             };
         }
-        let (what, tally) = (path.to_string(), Tally::default());
+        let (what, counters) = (path.to_string(), TransferCounters::default());
         let mut attempts = self.attempts(path.to_string());
         // The version already uploaded from a stream, with the etag that it is based on. A stream cannot be
         // re-encrypted.
-        let mut stored: Option<(String, WriteId, Made)> = None;
+        let mut stored: Option<(String, WriteId, PreparedVersion)> = None;
         loop {
             let (found, content) = self.content_to_change(path).await?;
             let current = content.number;
@@ -118,22 +118,22 @@ impl Session {
                 return Err(ClientError::Conflict { what });
             }
             let (read, at) = (ahead.len() as u64, offset.unwrap_or(content.length));
-            let ahead_now = std::mem::take(&mut ahead);
-            let incoming = Incoming { source: source.clone(), ahead: ahead_now, read, at };
-            let (write, made) = match stored.take() {
-                Some((etag, write, made)) if etag == found.etag() => (write, made),
+            let buffered = std::mem::take(&mut ahead);
+            let incoming = Incoming { source: source.clone(), ahead: buffered, read, at };
+            let (write, prepared) = match stored.take() {
+                Some((etag, write, prepared)) if etag == found.etag() => (write, prepared),
                 Some(_) => return Err(ClientError::Conflict { what }),
                 None => {
                     let write = write_id();
-                    (write, self.lay(&content, incoming, write, &tally).await?)
+                    (write, self.upload_incoming(&content, incoming, write, &counters).await?)
                 }
             };
-            stored = (!source.is_repeatable()).then(|| (found.etag(), write, made.clone()));
-            let (length, mtime_ns) = (made.length, options.mtime_ns.unwrap_or_else(now_ns));
-            match self.commit(&found, &content, made, write, mtime_ns).await? {
+            stored = (!source.is_repeatable()).then(|| (found.etag(), write, prepared.clone()));
+            let (length, mtime_ns) = (prepared.length, options.mtime_ns.unwrap_or_else(now_ns));
+            match self.commit(&found, &content, prepared, write, mtime_ns).await? {
                 Ok(()) => {
-                    self.save_marks_if_due().await?;
-                    let (version, transfer) = (current + 1, tally.transfer());
+                    self.save_watermarks_if_due().await?;
+                    let (version, transfer) = (current + 1, counters.transfer());
                     return Ok(Report { version, length, etag: None, transfer });
                 }
                 Err(rejection @ Rejection::ReceiptsExpired) if stored.is_some() => {
@@ -145,15 +145,15 @@ impl Session {
     }
 
     /// Encrypts and stores the input slot by slot, and returns a version based on `content`.
-    async fn lay(
+    async fn upload_incoming(
         &self,
         content: &Content,
         incoming: Incoming,
         write: WriteId,
-        tally: &Tally,
-    ) -> Result<Made, ClientError> {
+        counters: &TransferCounters,
+    ) -> Result<PreparedVersion, ClientError> {
         let (class, old_length, offset) = (content.head.class, content.length, incoming.at);
-        let seal = Arc::new(Seal {
+        let encryptor = Arc::new(SlotEncryptor {
             cluster: self.connection().cluster,
             inode: content.inode,
             key: Arc::clone(&content.key),
@@ -161,29 +161,29 @@ impl Session {
             class,
             vault: Arc::clone(&content.vault),
         });
-        let (mut changes, mut promise) = (Vec::new(), Promise::of(content.vault.inode()));
+        let (mut changes, mut lease) = (Vec::new(), Lease::of(content.vault.inode()));
         // A partial last slot must be extended to full size once data follows it.
         let edge = old_length / class.bytes();
         if edge < offset / class.bytes() && !old_length.is_multiple_of(class.bytes()) {
-            let plan = Plan { old_length, length: offset, offset, bytes: &[] };
-            let (slot, entry, until) = self.edit_slot(content, &plan, &seal, edge, tally).await?;
+            let plan = EditPlan { old_length, length: offset, offset, bytes: &[] };
+            let (slot, entry, until) = self.edit_slot(content, &plan, &encryptor, edge, counters).await?;
             changes.push((slot, entry));
-            promise.add(self.connection().clock.now(), until);
+            lease.add(self.connection().clock.now(), until);
         }
         let parts = stream::try_unfold(incoming, move |mut incoming| async move {
             let (at, slot) = (incoming.at, incoming.at / class.bytes());
-            let room = usize::try_from((slot + 1) * class.bytes() - at).unwrap_or(usize::MAX);
-            let bytes = incoming.next(room).await?;
+            let slot_remaining = usize::try_from((slot + 1) * class.bytes() - at).unwrap_or(usize::MAX);
+            let bytes = incoming.next(slot_remaining).await?;
             Ok::<_, ClientError>((!bytes.is_empty()).then_some(((slot, at, bytes), incoming)))
         });
         let mut stored = parts
             .map_ok(|(slot, offset, bytes)| {
-                let seal = Arc::clone(&seal);
+                let encryptor = Arc::clone(&encryptor);
                 async move {
                     let end = offset + bytes.len() as u64;
                     let length = end.max(old_length);
-                    let plan = Plan { old_length, length, offset, bytes: &bytes };
-                    let stored = self.edit_slot(content, &plan, &seal, slot, tally).await?;
+                    let plan = EditPlan { old_length, length, offset, bytes: &bytes };
+                    let stored = self.edit_slot(content, &plan, &encryptor, slot, counters).await?;
                     Ok::<_, ClientError>((stored, end))
                 }
             })
@@ -191,11 +191,11 @@ impl Session {
             .boxed();
         let mut length = old_length;
         loop {
-            let due_in = promise.due_in(self.connection().clock.now());
+            let due_in = lease.due_in(self.connection().clock.now());
             let next = tokio::select! {
                 next = stored.try_next() => next?,
                 () = due(due_in) => {
-                    self.renew_if_due(&mut promise, &changes, 0).await?;
+                    self.renew_if_due(&mut lease, &changes, 0).await?;
                     continue;
                 }
             };
@@ -204,17 +204,17 @@ impl Session {
                 return Err(too_many_slots(class));
             }
             changes.push((slot, entry));
-            promise.add(self.connection().clock.now(), until);
+            lease.add(self.connection().clock.now(), until);
             length = length.max(end);
         }
         drop(stored);
-        self.renew_if_due(&mut promise, &changes, 0).await?;
-        tally.slot_changes((changes.len() * SLOT_CHANGE_BYTES) as u64);
+        self.renew_if_due(&mut lease, &changes, 0).await?;
+        counters.slot_changes((changes.len() * SLOT_CHANGE_BYTES) as u64);
         let slots: BTreeSet<u64> = changes.iter().map(|(slot, _): &(u64, Slot)| *slot).collect();
-        let plan = Plan { old_length, length, offset, bytes: &[] };
+        let plan = EditPlan { old_length, length, offset, bytes: &[] };
         let mut manifest = self.manifest_for(content, plan.length, &slots).await?;
         manifest.change(length.div_ceil(class.bytes()), &changes)?;
-        Ok(Made {
+        Ok(PreparedVersion {
             length,
             inline: None,
             base: match content.inline {
@@ -224,7 +224,7 @@ impl Session {
             slots: manifest.slots,
             root: manifest.root,
             changes,
-            receipts_until: promise.until(),
+            receipts_until: lease.until(),
             restored: 0,
         })
     }

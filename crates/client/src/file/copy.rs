@@ -16,11 +16,11 @@ use crate::metadata::verify::{Listing, Vault};
 use crate::namespace::effects::{Audience, Effects, is_restricted, record_access, record_path};
 use crate::namespace::names::{check_etag, new_directory_attributes};
 use crate::namespace::placement::{Site, guard_of};
-use crate::namespace::resolve::all_of_a_small_file;
+use crate::namespace::resolve::want_small_file;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions};
-use crate::types::progress::{Progress, Silent};
+use crate::types::progress::{Progress, NoProgress};
 use crate::util::boxed;
 
 /// Entries listed per page. The small files of a page are copied concurrently.
@@ -41,7 +41,7 @@ pub struct CopyOptions {
 }
 
 /// A copy in progress.
-struct Copying<'a> {
+struct CopyJob<'a> {
     /// Reads the source as it was when the copy started.
     snapshot: Session,
     options: &'a CopyOptions,
@@ -58,7 +58,7 @@ enum Restrictions {
 
 /// A directory that receives copies, or a file that receives content.
 #[derive(Clone)]
-struct Receiver {
+struct CopyTarget {
     /// A session based at this directory.
     session: Session,
     site: Site,
@@ -72,7 +72,7 @@ struct Pending {
     from: RemotePath,
     source: Arc<Directory>,
     to: RemotePath,
-    receiver: Receiver,
+    target: CopyTarget,
 }
 
 impl Session {
@@ -116,7 +116,7 @@ impl Session {
         // A failed copy reports no effects, so a clash inside an existing directory must be found before anything is written.
         if !options.dry_run && self.stat(to).await.is_ok_and(|stat| stat.kind == Kind::Directory) {
             let check = CopyOptions { dry_run: true, ..options.clone() };
-            Box::pin(self.copy_item(from, to, &check, Restrictions::Keep, &Silent)).await?;
+            Box::pin(self.copy_item(from, to, &check, Restrictions::Keep, &NoProgress)).await?;
         }
         Box::pin(self.copy_item(from, to, options, Restrictions::Keep, progress)).await
     }
@@ -169,7 +169,7 @@ impl Session {
     ) -> Result<(), ClientError> {
         let (empty, new) = (Source::Memory([].into()), PutOptions::standard());
         let new = PutOptions { if_version: Some(0), ..new };
-        let etag = self.put_source(found.kind(), empty, to, &new, false, &Silent).await?.etag;
+        let etag = self.put_source(found.kind(), empty, to, &new, false, &NoProgress).await?.etag;
         let options = PutOptions { if_version: None, if_etag: etag.clone(), ..options.clone() };
         let copied = async {
             self.restrict(to).await?;
@@ -218,49 +218,49 @@ impl Session {
         if options.dry_run && current.is_none_or(|found| found.kind() != Kind::Directory) {
             self.check_writable(destination.vault(), to)?;
         }
-        let mut receiver = Receiver {
+        let mut target = CopyTarget {
             session: destination.session.clone(),
             site: self.site(&destination.directory.vault),
             is_new: false,
             reported: Audience::default(),
         };
         let effects = Effects::default();
-        let mut copying = Copying { snapshot, options, restrictions, progress, effects };
+        let mut job = CopyJob { snapshot, options, restrictions, progress, effects };
         if is_directory {
-            let source = copying.snapshot.directory(from).await?;
+            let source = job.snapshot.directory(from).await?;
             for path in destination.missing.iter().filter(|_| !options.dry_run) {
                 let attributes = new_directory_attributes();
-                receiver.session =
-                    receiver.session.enter_new_directory(path, attributes, false).await?;
+                target.session =
+                    target.session.enter_new_directory(path, attributes, false).await?;
             }
             let existing = match current {
                 None if destination.is_root => Some(&destination.directory),
                 current => current.map(|found| directory_of(found, to)).transpose()?,
             };
             let attributes = (stat.mode, stat.mtime_ns);
-            let receiver = copying.enter(&source, attributes, to, existing, &receiver).await?;
-            copying.tree(Pending { from: from.clone(), source, to: to.clone(), receiver }).await?;
+            let target = job.enter(&source, attributes, to, existing, &target).await?;
+            job.tree(Pending { from: from.clone(), source, to: to.clone(), target }).await?;
         } else {
             if let Some(parent) = destination.missing.first() {
                 return Err(ClientError::not_found(parent));
             }
-            let found = copying.snapshot.locate(from, attrs_and_head()).await?.live(from)?;
-            let restricts = copying.place_file(&found, to, current, &receiver).await?;
+            let found = job.snapshot.locate(from, attrs_and_head()).await?.live(from)?;
+            let restricts = job.place_file(&found, to, current, &target).await?;
             let if_etag = target_etag.clone().or_else(|| guard_of(current));
-            copying.file(from, to, &receiver.session, if_etag, restricts).await?;
+            job.file(from, to, &target.session, if_etag, restricts).await?;
         }
-        self.save_marks_if_due().await?;
-        Ok(copying.effects)
+        self.save_watermarks_if_due().await?;
+        Ok(job.effects)
     }
 }
 
-impl Copying<'_> {
+impl CopyJob<'_> {
     async fn tree(&mut self, root: Pending) -> Result<(), ClientError> {
         let mut pending = vec![root];
         while let Some(directory) = pending.pop() {
             let source = Arc::clone(&directory.source);
             let mut listing = Listing::of(source, attrs_and_head(), false, PAGE);
-            while let Some(page) = listing.next_page_of_any(&self.snapshot.metadata).await? {
+            while let Some(page) = listing.next_page_restarting(&self.snapshot.metadata).await? {
                 pending.extend(self.page(&directory, &page).await?);
             }
         }
@@ -273,7 +273,7 @@ impl Copying<'_> {
         parent: &Pending,
         page: &[Found],
     ) -> Result<Vec<Pending>, ClientError> {
-        let Receiver { session, is_new, .. } = &parent.receiver;
+        let CopyTarget { session, is_new, .. } = &parent.target;
         let look_up = |found: &Found| {
             let to = join(&parent.to, &found.name);
             async move {
@@ -297,12 +297,12 @@ impl Copying<'_> {
             if let Some(source) = found.directory().cloned() {
                 let existing = current.as_ref().map(|it| directory_of(it, &to)).transpose()?;
                 let attributes = (stat.mode, stat.mtime_ns);
-                let receiver =
-                    self.enter(&source, attributes, &to, existing, &parent.receiver).await?;
-                directories.push(Pending { from, source, to, receiver });
+                let target =
+                    self.enter(&source, attributes, &to, existing, &parent.target).await?;
+                directories.push(Pending { from, source, to, target });
                 continue;
             }
-            let restricts = self.place_file(found, &to, current.as_ref(), &parent.receiver).await?;
+            let restricts = self.place_file(found, &to, current.as_ref(), &parent.target).await?;
             let if_etag = guard_of(current.as_ref());
             if restricts || if_etag.is_some() || stat.length > SMALL_BYTES_MAX {
                 self.file(&from, &to, session, if_etag, restricts).await?;
@@ -324,8 +324,8 @@ impl Copying<'_> {
         (inode, vault): (InodeId, &Vault),
         to: &RemotePath,
         existing: Option<&Vault>,
-        parent: &Receiver,
-    ) -> Result<(Receiver, bool), ClientError> {
+        parent: &CopyTarget,
+    ) -> Result<(CopyTarget, bool), ClientError> {
         let session = parent.session.clone();
         let is_restricted = self.restrictions == Restrictions::Keep && is_restricted(inode, vault);
         let (site, restricts) = match existing {
@@ -335,15 +335,15 @@ impl Copying<'_> {
         if restricts {
             record_path(&mut self.effects.restricted, to);
         }
-        let gained = site.audience.beyond(&session.audience(vault));
+        let gained = site.audience.difference(&session.audience(vault));
         // A directory's effect covers its contents, except restricted ones.
-        if (is_restricted || !gained.beyond(&parent.reported).is_empty())
+        if (is_restricted || !gained.difference(&parent.reported).is_empty())
             && let Some(effect) = session.effect(to, &Audience::default(), &gained).await?
         {
             record_access(&mut self.effects.access, effect);
         }
         let reported = parent.reported.with(&gained);
-        Ok((Receiver { session, site, is_new: existing.is_none(), reported }, restricts))
+        Ok((CopyTarget { session, site, is_new: existing.is_none(), reported }, restricts))
     }
 
     async fn place_file(
@@ -351,7 +351,7 @@ impl Copying<'_> {
         source: &Found,
         to: &RemotePath,
         current: Option<&Found>,
-        parent: &Receiver,
+        parent: &CopyTarget,
     ) -> Result<bool, ClientError> {
         source.secret.keys()?;
         if let Some(current) = current {
@@ -371,17 +371,17 @@ impl Copying<'_> {
         attributes: (u32, i64),
         to: &RemotePath,
         existing: Option<&Arc<Directory>>,
-        parent: &Receiver,
-    ) -> Result<Receiver, ClientError> {
+        parent: &CopyTarget,
+    ) -> Result<CopyTarget, ClientError> {
         let vault = existing.map(|directory| &*directory.vault);
-        let (receiver, restricts) =
+        let (target, restricts) =
             self.place((source.inode, &source.vault), to, vault, parent).await?;
         let session = match existing {
             Some(directory) => parent.session.within_directory(to, directory),
-            None if self.options.dry_run => return Ok(receiver),
+            None if self.options.dry_run => return Ok(target),
             None => parent.session.enter_new_directory(to, attributes, restricts).await?,
         };
-        Ok(Receiver { session, ..receiver })
+        Ok(CopyTarget { session, ..target })
     }
 
     async fn file(
@@ -395,7 +395,7 @@ impl Copying<'_> {
         if self.options.dry_run {
             return Ok(());
         }
-        let found = self.snapshot.locate(from, all_of_a_small_file()).await?.live(from)?;
+        let found = self.snapshot.locate(from, want_small_file()).await?.live(from)?;
         let content = Content::current(session, &found, &from.to_string())?;
         let cluster = &session.connection().cluster;
         let open = |attrs| open_attributes(cluster, found.inode(), found.secret.keys()?, attrs);

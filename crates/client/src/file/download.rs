@@ -14,14 +14,14 @@ use futures_util::stream::{StreamExt, TryStreamExt};
 
 use crate::file::reader::{Content, FileReader, SLOTS_AHEAD};
 use crate::file::upload::blocking;
-use crate::local::arrival::{Arrival, Destination};
+use crate::local::arrival::{StagedEntry, Destination};
 use crate::local::dir::LocalDir;
 use crate::local::pairing::spelling_in;
-use crate::local::unfinished::{Unfinished, forget_unfinished};
+use crate::local::unfinished::{PartialDownload, remove_expired_downloads};
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{Found, open_attributes, plain_attrs};
 use crate::metadata::shares::PUBLIC;
-use crate::namespace::resolve::all_of_a_small_file;
+use crate::namespace::resolve::want_small_file;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
@@ -86,13 +86,13 @@ impl Session {
         progress: &dyn Progress,
     ) -> Result<u64, ClientError> {
         let (found, content) = match self.content(path, options.version).await {
-            Err(refusal @ ClientError::NotAFile { .. }) => {
+            Err(not_a_file @ ClientError::NotAFile { .. }) => {
                 let link = self.stat(path).await?;
-                let target = OsString::from_vec(link.target.ok_or(refusal)?.to_vec());
+                let target = OsString::from_vec(link.target.ok_or(not_a_file)?.to_vec());
                 let (local, overwrite) = (local.to_owned(), options.overwrite);
                 blocking(move || {
                     let destination = destination(&local, overwrite)?;
-                    Arrival::symlink(destination, &target, link.mtime_ns)?.publish()
+                    StagedEntry::symlink(destination, &target, link.mtime_ns)?.publish()
                 })
                 .await?;
                 progress.done(&path.to_string());
@@ -103,12 +103,12 @@ impl Session {
         let (to, overwrite, length) = (local.to_owned(), options.overwrite, content.length);
         let destination = blocking(move || destination(&to, overwrite)).await?;
         progress.found(1, length);
-        let arrival = self.fetch_to(&found, content, destination, progress).await;
-        let arrival = arrival.map_err(|error| error.about(local))?;
-        blocking(move || arrival.publish()).await?;
+        let staged = self.fetch_to(&found, content, destination, progress).await;
+        let staged = staged.map_err(|error| error.about(local))?;
+        blocking(move || staged.publish()).await?;
         progress.done(&path.to_string());
-        count_fetched(self, path).await?;
-        self.save_marks_if_due().await?;
+        count_download(self, path).await?;
+        self.save_watermarks_if_due().await?;
         Ok(length)
     }
 
@@ -117,9 +117,9 @@ impl Session {
         &self,
         path: &RemotePath,
     ) -> Result<(Found, Content), ClientError> {
-        let found = self.locate_to_change(path, all_of_a_small_file()).await?.live(path)?;
+        let found = self.locate_to_change(path, want_small_file()).await?.live(path)?;
         let what = path.to_string();
-        is_a_file(&found, &what)?;
+        require_file(&found, &what)?;
         let content = Content::current(self, &found, &what)?;
         Ok((found, content))
     }
@@ -131,7 +131,7 @@ impl Session {
         mut content: Content,
         destination: Destination,
         progress: &dyn Progress,
-    ) -> Result<Arrival, ClientError> {
+    ) -> Result<StagedEntry, ClientError> {
         let (length, mtime_ns) = (content.length, content.mtime_ns);
         let attrs = match &found.attrs {
             Some(attrs) => {
@@ -143,40 +143,40 @@ impl Session {
         let attrs = Attrs { mtime_ns, ..attrs };
         let (dir, mark) = (Arc::clone(&destination.dir), mark(&content, &destination.name));
         if let Some(inline) = content.inline.as_ref().map(|inline| inline.to_vec()) {
-            let arrival = blocking(move || {
-                let file = Arc::new(Unfinished::resume(dir, mark)?);
+            let staged = blocking(move || {
+                let file = Arc::new(PartialDownload::resume(dir, mark)?);
                 file.write_at(0, &inline)?;
-                Arrival::file(destination, file, length, &attrs)
+                StagedEntry::file(destination, file, length, &attrs)
             });
-            return arrival.await.inspect(|_| progress.bytes(length));
+            return staged.await.inspect(|_| progress.bytes(length));
         }
-        let file = Arc::new(blocking(move || Unfinished::resume(dir, mark)).await?);
+        let file = Arc::new(blocking(move || PartialDownload::resume(dir, mark)).await?);
         let version = (content.inode, content.head.version);
         content.sources = self.sources().of_file(version, length, true).await;
         let content = Arc::new(content);
         let slots = content.head.slots;
         let class = content.head.class.bytes();
-        let (of, to) = (&content, &file);
+        let (source, target) = (&content, &file);
         let jobs = match &content.sources {
-            Some(sources) => self.jobs_together(Arc::clone(&content), Arc::clone(sources)).boxed(),
+            Some(sources) => self.jobs_for_peer_download(Arc::clone(&content), Arc::clone(sources)).boxed(),
             None => self.jobs(Arc::clone(&content), 0, slots).boxed(),
         };
         let fetched = jobs
             .map_ok(|job| async move {
-                let file = Arc::clone(to);
+                let file = Arc::clone(target);
                 let bytes = (length - job.slot * class).min(class);
-                if to.is_begun() {
+                if target.has_data() {
                     let (offset, count) = (job.slot * class, usize::try_from(bytes));
-                    let there = Arc::clone(to);
-                    let read = move || there.read_at(offset, count.ok()?);
-                    if self.is_slot(of, &job, read).await? {
+                    let partial = Arc::clone(target);
+                    let read = move || partial.read_at(offset, count.ok()?);
+                    if self.matches_slot(source, &job, read).await? {
                         progress.bytes(bytes);
                         return Ok(());
                     }
                 }
                 let write =
                     move |slot, plaintext: Plaintext| file.write_at(slot * class, &plaintext);
-                let written = self.open_slot(Arc::clone(of), job, write).await?;
+                let written = self.open_slot(Arc::clone(source), job, write).await?;
                 drop(written);
                 progress.bytes(bytes);
                 Ok(())
@@ -197,7 +197,7 @@ impl Session {
             })
             .await?;
         }
-        blocking(move || Arrival::file(destination, file, length, &attrs)).await
+        blocking(move || StagedEntry::file(destination, file, length, &attrs)).await
     }
 
     /// Resolves a path and opens the current or the given version. That version may belong to an earlier file at the
@@ -208,11 +208,11 @@ impl Session {
         version: Option<u64>,
     ) -> Result<(Found, Content), ClientError> {
         let what = path.to_string();
-        let located = self.locate(path, all_of_a_small_file()).await;
+        let located = self.locate(path, want_small_file()).await;
         let found = located.and_then(|located| located.live(path));
         let (found, version) = match (found, version) {
             (Ok(found), None) => {
-                is_a_file(&found, &what)?;
+                require_file(&found, &what)?;
                 let content = Content::current(self, &found, &what)?;
                 return Ok((found, content));
             }
@@ -226,18 +226,18 @@ impl Session {
             let content = Content::current(self, found, &what)?;
             return Ok((found.clone(), content));
         }
-        let (found, own) = match current.filter(|found| version > found.versions_before) {
+        let (found, inode_version) = match current.filter(|found| version > found.versions_before) {
             Some(found) => {
-                let own = version - found.versions_before;
-                (found, own)
+                let inode_version = version - found.versions_before;
+                (found, inode_version)
             }
             None => {
-                let (stretch, own) = self.version_at(path, version).await?;
-                (stretch.found, own)
+                let (period, inode_version) = self.version_at(path, version).await?;
+                (period.found, inode_version)
             }
         };
-        is_a_file(&found, &what)?;
-        let content = self.version_of(&found, own, &what).await.map_err(|error| match error {
+        require_file(&found, &what)?;
+        let content = self.version_of(&found, inode_version, &what).await.map_err(|error| match error {
             // Report the version number that was requested, not the file's own numbering.
             ClientError::NotFound { .. } => {
                 ClientError::not_found(format!("version {version} of {path}"))
@@ -251,9 +251,9 @@ impl Session {
 /// Resolves the local destination of a single download. Blocks.
 fn destination(local: &Path, overwrite: bool) -> Result<Destination, ClientError> {
     let (dir, name) = LocalDir::of_file(local)?;
-    forget_unfinished(&dir);
+    remove_expired_downloads(&dir);
     let name = spelling_in(&dir, name)?;
-    let compared = dir.look(&name)?.map(|seen| seen.state);
+    let compared = dir.try_stat(&name)?.map(|seen| seen.state);
     if compared.is_some() && !overwrite {
         return Err(ClientError::Exists { what: local.display().to_string() });
     }
@@ -269,7 +269,7 @@ fn mark(content: &Content, name: &OsStr) -> [u8; 8] {
     hasher.finalize().as_bytes()[..8].try_into().expect("a hash has 32 bytes")
 }
 
-fn is_a_file(found: &Found, path: &str) -> Result<(), ClientError> {
+fn require_file(found: &Found, path: &str) -> Result<(), ClientError> {
     let what = path.to_owned();
     match found.kind() {
         Kind::File => Ok(()),
@@ -280,7 +280,7 @@ fn is_a_file(found: &Found, path: &str) -> Result<(), ClientError> {
 
 /// Counts the user as a downloader of the publication that contains `path`, if any. Only failed verification is an error: a
 /// download must not fail over a counter.
-pub(crate) async fn count_fetched(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+pub(crate) async fn count_download(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
     let is_publication =
         |path: &RemotePath| matches!(path.names(), [first, _] if first.as_str() == PUBLIC);
     let publication = path.prefixes().find(is_publication);

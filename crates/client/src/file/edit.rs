@@ -21,8 +21,8 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use crate::chunk::manifest::Manifest;
 use crate::file::input::Source;
 use crate::file::reader::{Content, FileReader};
-use crate::file::upload::{Seal, earliest};
-use crate::history::versions::Which;
+use crate::file::upload::{SlotEncryptor, earliest};
+use crate::history::versions::VersionSelector;
 use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
 use crate::metadata::inode::{
     Found, Keys, Secret, attrs_and_head, open_attributes, seal_attributes, seal_version_info,
@@ -33,7 +33,7 @@ use crate::session::Session;
 use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::{PutOptions, WriteOptions};
-use crate::types::progress::{Report, Silent, Tally};
+use crate::types::progress::{Report, NoProgress, TransferCounters};
 use crate::util::boxed;
 
 /// Slots read, encrypted and stored concurrently.
@@ -51,7 +51,7 @@ enum Edit<'a> {
 
 /// An edit resolved against the file's length: the new length, and the bytes to write at `offset`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Plan<'a> {
+pub(crate) struct EditPlan<'a> {
     pub(crate) old_length: u64,
     pub(crate) length: u64,
     pub(crate) offset: u64,
@@ -59,7 +59,7 @@ pub(crate) struct Plan<'a> {
 }
 
 impl<'a> Edit<'a> {
-    fn plan(self, old_length: u64) -> Result<Plan<'a>, ClientError> {
+    fn plan(self, old_length: u64) -> Result<EditPlan<'a>, ClientError> {
         let (offset, bytes, length) = match self {
             Self::Write { offset, bytes } => (offset, bytes, None),
             Self::Append { bytes } => (old_length, bytes, None),
@@ -71,11 +71,11 @@ impl<'a> Edit<'a> {
         let count = u64::try_from(bytes.len()).map_err(|_| too_long())?;
         let end = offset.checked_add(count).ok_or_else(too_long)?;
         let length = length.unwrap_or(if count == 0 { old_length } else { end.max(old_length) });
-        Ok(Plan { old_length, length, offset, bytes })
+        Ok(EditPlan { old_length, length, offset, bytes })
     }
 }
 
-impl Plan<'_> {
+impl EditPlan<'_> {
     /// The slots whose content or length changes: those written, and the partial slot at the old or new end. Other
     /// added slots are holes.
     fn slots(&self, class: u64) -> BTreeSet<u64> {
@@ -159,8 +159,8 @@ impl Session {
         path: &RemotePath,
         version: u64,
     ) -> Result<Report, ClientError> {
-        let stat = self.restore(path, Which::Version(version), path).await?;
-        let transfer = Tally::default().transfer();
+        let stat = self.restore(path, VersionSelector::Version(version), path).await?;
+        let transfer = TransferCounters::default().transfer();
         Ok(Report { version: stat.version, length: stat.length, etag: stat.etag, transfer })
     }
 
@@ -170,7 +170,7 @@ impl Session {
         let source = Source::Memory(target.into());
         let options =
             PutOptions { mode: Some(0o777), if_version: Some(0), ..PutOptions::standard() };
-        let put = self.put_source(Kind::Symlink, source, path, &options, false, &Silent).await;
+        let put = self.put_source(Kind::Symlink, source, path, &options, false, &NoProgress).await;
         put.map(|_| ())
     }
 
@@ -192,9 +192,9 @@ impl Session {
         let mut attempts = self.attempts(path.to_string());
         loop {
             let (found, content) = self.content_to_change(path).await?;
-            let made = Made::same_as(&content);
-            match self.commit(&found, &content, made, write_id(), mtime_ns).await? {
-                Ok(()) => return self.save_marks_if_due().await,
+            let prepared = PreparedVersion::same_as(&content);
+            match self.commit(&found, &content, prepared, write_id(), mtime_ns).await? {
+                Ok(()) => return self.save_watermarks_if_due().await,
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
@@ -207,7 +207,7 @@ impl Session {
         options: &WriteOptions,
     ) -> Result<Report, ClientError> {
         let what = path.to_string();
-        let tally = Tally::default();
+        let counters = TransferCounters::default();
         let mut attempts = self.attempts(path.to_string());
         loop {
             let (found, content) = self.content_to_change(path).await?;
@@ -217,13 +217,13 @@ impl Session {
             }
             let plan = edit.plan(content.length)?;
             let write = write_id();
-            let made = self.make_version(&content, &plan, write, &tally).await?;
+            let prepared = self.prepare_version(&content, &plan, write, &counters).await?;
             let mtime_ns = options.mtime_ns.unwrap_or_else(now_ns);
-            match self.commit(&found, &content, made, write, mtime_ns).await? {
+            match self.commit(&found, &content, prepared, write, mtime_ns).await? {
                 Ok(()) => {
-                    self.save_marks_if_due().await?;
+                    self.save_watermarks_if_due().await?;
                     let (version, length) = (current + 1, plan.length);
-                    let transfer = tally.transfer();
+                    let transfer = counters.transfer();
                     return Ok(Report { version, length, etag: None, transfer });
                 }
                 Err(Rejection::Conflict { .. }) if options.if_version.is_some() => {
@@ -236,24 +236,24 @@ impl Session {
     }
 
     /// Prepares the next version by encrypting and storing the changed slots.
-    async fn make_version(
+    async fn prepare_version(
         &self,
         content: &Content,
-        plan: &Plan<'_>,
+        plan: &EditPlan<'_>,
         write: WriteId,
-        tally: &Tally,
-    ) -> Result<Made, ClientError> {
+        counters: &TransferCounters,
+    ) -> Result<PreparedVersion, ClientError> {
         let class = content.head.class;
         if plan.length <= u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX) {
             let old = self.first_bytes(content, plan.old_length.min(plan.length)).await?;
             let inline = plan.content(0, class.bytes(), &old);
-            return Ok(Made { length: plan.length, inline: Some(inline), ..Made::empty() });
+            return Ok(PreparedVersion { length: plan.length, inline: Some(inline), ..PreparedVersion::empty() });
         }
         let slots = plan.slots(class.bytes());
         if slots.len() > CHANGES_MAX {
             return Err(too_many_slots(class));
         }
-        let seal = Arc::new(Seal {
+        let encryptor = Arc::new(SlotEncryptor {
             cluster: self.connection().cluster,
             inode: content.inode,
             key: Arc::clone(&content.key),
@@ -263,7 +263,7 @@ impl Session {
         });
         let mut manifest = self.manifest_for(content, plan.length, &slots).await?;
         let stored: Vec<(u64, Slot, Option<LogTime>)> = stream::iter(slots)
-            .map(|slot| self.edit_slot(content, plan, &seal, slot, tally))
+            .map(|slot| self.edit_slot(content, plan, &encryptor, slot, counters))
             .buffered(SLOTS_IN_FLIGHT)
             .try_collect()
             .await?;
@@ -271,9 +271,9 @@ impl Session {
         let changes: Vec<(u64, Slot)> =
             stored.into_iter().map(|(slot, entry, _)| (slot, entry)).collect();
         let slot_bytes = changes.len() * SLOT_CHANGE_BYTES;
-        tally.slot_changes(u64::try_from(slot_bytes).unwrap_or(u64::MAX));
+        counters.slot_changes(u64::try_from(slot_bytes).unwrap_or(u64::MAX));
         manifest.change(plan.length.div_ceil(class.bytes()), &changes)?;
-        Ok(Made {
+        Ok(PreparedVersion {
             length: plan.length,
             inline: None,
             base: match content.inline {
@@ -292,27 +292,27 @@ impl Session {
     pub(crate) async fn edit_slot(
         &self,
         content: &Content,
-        plan: &Plan<'_>,
-        seal: &Arc<Seal>,
+        plan: &EditPlan<'_>,
+        encryptor: &Arc<SlotEncryptor>,
         slot: u64,
-        tally: &Tally,
+        counters: &TransferCounters,
     ) -> Result<(u64, Slot, Option<LogTime>), ClientError> {
-        let class = seal.class.bytes();
+        let class = encryptor.class.bytes();
         let old = match &content.inline {
             Some(inline) if slot == 0 => inline.to_vec(),
             Some(_) => Vec::new(),
             None if plan.covers(slot, class) => Vec::new(),
             None => self.old_slot(content, slot).await?,
         };
-        let room = self.chunks().reserve_upload(class).await?;
-        let (bytes, sealer) = (plan.content(slot, class, &old), Arc::clone(seal));
-        let Some((chunk, entry)) = self.compute(move || sealer.slot(slot, bytes)).await?? else {
-            tally.hole();
+        let permit = self.chunks().reserve_upload(class).await?;
+        let (bytes, worker_encryptor) = (plan.content(slot, class, &old), Arc::clone(encryptor));
+        let Some((chunk, entry)) = self.compute(move || worker_encryptor.slot(slot, bytes)).await?? else {
+            counters.hole();
             return Ok((slot, Slot::Hole, None));
         };
-        let stored = self.chunks().store(seal.vault.inode(), chunk, false).await?;
-        drop(room);
-        tally.chunk(stored.sent, u64::from(entry.length));
+        let stored = self.chunks().store(encryptor.vault.inode(), chunk, false).await?;
+        drop(permit);
+        counters.chunk(stored.sent, u64::from(entry.length));
         Ok((slot, Slot::Chunk(entry), Some(stored.keep_until)))
     }
 
@@ -377,13 +377,13 @@ impl Session {
         &self,
         found: &Found,
         current: &Content,
-        made: Made,
+        prepared: PreparedVersion,
         write: WriteId,
         mtime_ns: i64,
     ) -> Result<Result<(), Rejection>, ClientError> {
         let (cluster, inode, key) = (self.connection().cluster, current.inode, &current.key);
-        let inline = made.inline.map(Plaintext::from);
-        let info = VersionInfo { length: made.length, mtime_ns, inline };
+        let inline = prepared.inline.map(Plaintext::from);
+        let info = VersionInfo { length: prepared.length, mtime_ns, inline };
         let padding = current.vault.padding();
         let payload = seal_version_info(&cluster, inode, write, key.latest(), &info, padding)?;
         let expected = found.head.as_ref().map(|head| head.hash);
@@ -392,18 +392,18 @@ impl Session {
             write,
             generation: key.generation(),
             class: current.head.class,
-            slots: made.slots,
-            root: made.root,
+            slots: prepared.slots,
+            root: prepared.root,
             payload: payload_hash(&payload),
-            restored: made.restored,
+            restored: prepared.restored,
         };
         let head = HeadChange {
             change: Change { key: inode, expected, leaf },
-            base: made.base,
-            receipts_until: made.receipts_until,
+            base: prepared.base,
+            receipts_until: prepared.receipts_until,
         };
         let op = Op::Commit { head, attrs: None };
-        let op = PlannedOp::within(&current.vault, op, vec![payload]).with_slots(made.changes);
+        let op = PlannedOp::within(&current.vault, op, vec![payload]).with_slots(prepared.changes);
         Ok(self.metadata.changes()?.apply(op).await?.map(|_| ()))
     }
 
@@ -430,7 +430,7 @@ impl Session {
         loop {
             let (inode, vault, secret, existing) =
                 match self.place_to_change(path, attrs_and_head()).await? {
-                    Place::Top | Place::Way(_) => {
+                    Place::Top | Place::ShareAncestor(_) => {
                         return Err(ClientError::Denied {
                             what: "cannot write to `/`; use a path inside a home directory"
                                 .to_owned(),
@@ -452,7 +452,7 @@ impl Session {
                 changed(&open_attributes(&self.connection().cluster, inode, keys, &existing)?)?;
             let op = self.attrs_op(&vault, inode, keys, &existing, &|it| it.clone_from(&attrs))?;
             match self.metadata.changes()?.apply(op).await? {
-                Ok(_) => return self.save_marks_if_due().await.map(|()| (inode, attrs)),
+                Ok(_) => return self.save_watermarks_if_due().await.map(|()| (inode, attrs)),
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
@@ -486,7 +486,7 @@ pub(crate) fn too_many_slots(class: ChunkClass) -> ClientError {
 
 /// A version that is ready to be committed.
 #[derive(Clone)]
-pub(crate) struct Made {
+pub(crate) struct PreparedVersion {
     pub(crate) length: u64,
     pub(crate) inline: Option<Vec<u8>>,
     pub(crate) base: Base,
@@ -497,7 +497,7 @@ pub(crate) struct Made {
     pub(crate) restored: u64,
 }
 
-impl Made {
+impl PreparedVersion {
     const fn empty() -> Self {
         Self {
             length: 0,
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_touches_the_slots_it_must_and_no_others() {
+    fn edit_touches_only_affected_slots() {
         let old: Vec<u8> = (1..=35).collect();
         let rows: &[(Edit<'_>, &[u64])] = &[
             (Edit::Write { offset: 3, bytes: b"xy" }, &[0]),
@@ -591,30 +591,30 @@ mod tests {
         for (edit, expected) in rows {
             let (content, slots) = apply(&old, *edit);
             assert_eq!(slots, *expected);
-            let mut whole = old.clone();
+            let mut reference = old.clone();
             match *edit {
-                Edit::Resize { length } => whole.resize(index(length), 0),
-                Edit::Append { bytes } => whole.extend_from_slice(bytes),
+                Edit::Resize { length } => reference.resize(index(length), 0),
+                Edit::Append { bytes } => reference.extend_from_slice(bytes),
                 Edit::Write { offset, bytes } => {
                     let end = index(offset) + bytes.len();
                     if !bytes.is_empty() {
-                        whole.resize(whole.len().max(end), 0);
+                        reference.resize(reference.len().max(end), 0);
                     }
-                    whole[index(offset)..end].copy_from_slice(bytes);
+                    reference[index(offset)..end].copy_from_slice(bytes);
                 }
             }
-            assert_eq!(content, whole);
+            assert_eq!(content, reference);
         }
     }
 
     #[test]
-    fn a_write_beyond_the_end_of_the_world_is_refused() {
+    fn write_with_overflowing_offset_is_rejected() {
         let edit = Edit::Write { offset: u64::MAX, bytes: b"x" };
         assert!(matches!(edit.plan(0), Err(ClientError::Invalid { .. })));
     }
 
     #[test]
-    fn ranges_cover_the_slots_within_the_bounds_of_a_question() {
+    fn ranges_cover_slots_within_query_limit() {
         type Row<'a> = (&'a [u64], &'a [(u64, u64)]);
         let rows: &[Row<'_>] = &[
             (&[], &[]),

@@ -16,7 +16,7 @@ use crate::file::upload::mtime_ns;
 use crate::types::error::ClientError;
 
 /// Bytes read from a file that reports length zero before it is treated as a stream.
-const FIRST_BYTES: u64 = 64 << 10;
+const PROBE_BYTES: u64 = 64 << 10;
 
 /// The content of an upload.
 #[derive(Clone)]
@@ -81,13 +81,13 @@ impl Source {
     /// Wraps an open file. Files in `/proc` and on some mounts report length zero but have content; these are read as
     /// streams.
     pub(crate) fn file(mut file: File, path: &Path) -> Result<Self, ClientError> {
-        let found = file.metadata().map_err(|error| ClientError::local("stat", path, error))?;
-        let length = found.len();
+        let metadata = file.metadata().map_err(|error| ClientError::local("stat", path, error))?;
+        let length = metadata.len();
         if length == 0 {
             let mut first = Vec::new();
-            let read = file.by_ref().take(FIRST_BYTES).read_to_end(&mut first);
+            let read = file.by_ref().take(PROBE_BYTES).read_to_end(&mut first);
             let read = read.map_err(|error| ClientError::local("read", path, error))?;
-            return Ok(match u64::try_from(read) == Ok(FIRST_BYTES) {
+            return Ok(match u64::try_from(read) == Ok(PROBE_BYTES) {
                 true => Self::stream(Box::new(io::Cursor::new(first).chain(file)), path),
                 false => Self::Memory(first.into()),
             });
@@ -96,7 +96,7 @@ impl Source {
             file: Arc::new(file),
             path: path.to_owned(),
             length,
-            mtime_ns: mtime_ns(&found),
+            mtime_ns: mtime_ns(&metadata),
         })
     }
 
@@ -166,7 +166,7 @@ impl Source {
 
     /// Reads up to `count` bytes at `offset`, fewer only at the end. Streams and remote files must be read
     /// sequentially.
-    pub(crate) async fn read_off(&self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
+    pub(crate) async fn read_at_offset(&self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
         if let Self::Remote(remote, _) = self {
             return remote.lock().await.read(count).await;
         }

@@ -20,25 +20,25 @@ use crate::types::error::ClientError;
 /// Maximum concurrent renewals for one part. They are batched into calls.
 const RENEWALS_IN_FLIGHT: usize = 4096;
 /// A lease is renewed when its lifetime divided by this remains. Nodes extend a receipt once half remains.
-const LEFT_PART: u64 = 3;
+const RENEWAL_DIVISOR: u64 = 3;
 /// A failed renewal is retried after the lifetime divided by this.
-const RETRY_PART: u64 = 12;
+const RETRY_DIVISOR: u64 = 12;
 /// Minimum delay between renewal attempts, however short the lease.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 
 /// Tracks the earliest receipt expiry among the chunks of an upload part.
-pub(crate) struct Promise {
+pub(crate) struct Lease {
     /// The home that is charged for the chunks.
     home: InodeId,
     until: Option<LogTime>,
     /// The longest receipt lifetime seen.
-    life_ms: u64,
+    lifetime_ms: u64,
     not_before: Option<Instant>,
 }
 
-impl Promise {
+impl Lease {
     pub(crate) fn of(home: InodeId) -> Self {
-        Self { home, until: None, life_ms: 0, not_before: None }
+        Self { home, until: None, lifetime_ms: 0, not_before: None }
     }
 
     /// The earliest expiry, or `None` if there are no chunks.
@@ -50,15 +50,15 @@ impl Promise {
     pub(crate) fn add(&mut self, now: LogTime, until: Option<LogTime>) {
         let Some(until) = until else { return };
         self.until = earliest(self.until, Some(until));
-        self.life_ms = self.life_ms.max(until.unix_ms().saturating_sub(now.unix_ms()));
+        self.lifetime_ms = self.lifetime_ms.max(until.unix_ms().saturating_sub(now.unix_ms()));
     }
 
     /// The time until the next renewal, or `None` if there is nothing to renew.
     pub(crate) fn due_in(&self, now: LogTime) -> Option<Duration> {
         let left = self.until?.unix_ms().saturating_sub(now.unix_ms());
-        let due = Duration::from_millis(left.saturating_sub(self.life_ms / LEFT_PART));
-        let held_off = self.not_before.map(|at| at.saturating_duration_since(Instant::now()));
-        Some(due.max(held_off.unwrap_or_default()))
+        let due = Duration::from_millis(left.saturating_sub(self.lifetime_ms / RENEWAL_DIVISOR));
+        let backoff = self.not_before.map(|at| at.saturating_duration_since(Instant::now()));
+        Some(due.max(backoff.unwrap_or_default()))
     }
 }
 
@@ -75,34 +75,34 @@ impl Session {
     /// chunk is gone. Fails if too few nodes respond to decide.
     pub(crate) async fn renew(
         &self,
-        promise: &mut Promise,
+        lease: &mut Lease,
         changes: &[(u64, Slot)],
         from: u64,
     ) -> Result<bool, ClientError> {
-        let wait = Duration::from_millis(promise.life_ms / RETRY_PART).max(RETRY_AFTER_MIN);
-        promise.not_before = Some(Instant::now() + wait);
-        let asked = changes.iter().filter_map(|(slot, content)| match content {
+        let wait = Duration::from_millis(lease.lifetime_ms / RETRY_DIVISOR).max(RETRY_AFTER_MIN);
+        lease.not_before = Some(Instant::now() + wait);
+        let chunks = changes.iter().filter_map(|(slot, content)| match content {
             Slot::Chunk(chunk) if *slot >= from => Some((chunk.chunk, chunk.length)),
             _ => None,
         });
-        let home = promise.home;
-        let answers: Vec<Renewed> = stream::iter(asked.collect::<Vec<_>>())
+        let home = lease.home;
+        let outcomes: Vec<Renewed> = stream::iter(chunks.collect::<Vec<_>>())
             .map(|(chunk, length)| self.chunks().renew(home, chunk, length))
             .buffer_unordered(RENEWALS_IN_FLIGHT)
             .try_collect()
             .await?;
-        if answers.contains(&Renewed::Gone) {
+        if outcomes.contains(&Renewed::Gone) {
             return Ok(false);
         }
-        if answers.contains(&Renewed::Unknown) {
+        if outcomes.contains(&Renewed::Unknown) {
             let what = "too few storage nodes confirmed that they hold the chunks".to_owned();
             return Err(ClientError::NotDurable { what });
         }
-        let kept = answers.into_iter().filter_map(|renewed| match renewed {
+        let expiries = outcomes.into_iter().filter_map(|renewed| match renewed {
             Renewed::Kept(stored) => Some(stored.keep_until),
             Renewed::Gone | Renewed::Unknown => None,
         });
-        promise.until = kept.min().or(promise.until);
+        lease.until = expiries.min().or(lease.until);
         Ok(true)
     }
 
@@ -110,14 +110,14 @@ impl Session {
     /// before the lease expires.
     pub(crate) async fn renew_if_due(
         &self,
-        promise: &mut Promise,
+        lease: &mut Lease,
         changes: &[(u64, Slot)],
         from: u64,
     ) -> Result<(), ClientError> {
-        if promise.due_in(self.connection().clock.now()) != Some(Duration::ZERO) {
+        if lease.due_in(self.connection().clock.now()) != Some(Duration::ZERO) {
             return Ok(());
         }
-        match self.renew(promise, changes, from).await {
+        match self.renew(lease, changes, from).await {
             Err(error) if !error.is_temporary() => Err(error),
             _ => Ok(()),
         }
@@ -130,19 +130,19 @@ mod tests {
 
     /// Also checks that a failed renewal is not retried immediately.
     #[test]
-    fn renewal_is_due_when_a_third_is_left() {
+    fn renewal_is_due_with_one_third_left() {
         let at = LogTime::from_unix_ms;
-        let mut promise = Promise::of(InodeId::from_bytes([1; 16]));
-        assert_eq!(promise.due_in(at(0)), None);
-        promise.add(at(0), None);
-        assert_eq!(promise.due_in(at(0)), None);
-        promise.add(at(0), Some(at(3000)));
-        promise.add(at(1000), Some(at(4000)));
-        assert_eq!(promise.until(), Some(at(3000)));
-        assert_eq!(promise.due_in(at(500)), Some(Duration::from_millis(1500)));
-        assert_eq!(promise.due_in(at(2500)), Some(Duration::ZERO));
-        assert_eq!(promise.due_in(at(9000)), Some(Duration::ZERO));
-        promise.not_before = Some(Instant::now() + Duration::from_secs(3600));
-        assert!(promise.due_in(at(9000)) > Some(Duration::from_secs(1800)));
+        let mut lease = Lease::of(InodeId::from_bytes([1; 16]));
+        assert_eq!(lease.due_in(at(0)), None);
+        lease.add(at(0), None);
+        assert_eq!(lease.due_in(at(0)), None);
+        lease.add(at(0), Some(at(3000)));
+        lease.add(at(1000), Some(at(4000)));
+        assert_eq!(lease.until(), Some(at(3000)));
+        assert_eq!(lease.due_in(at(500)), Some(Duration::from_millis(1500)));
+        assert_eq!(lease.due_in(at(2500)), Some(Duration::ZERO));
+        assert_eq!(lease.due_in(at(9000)), Some(Duration::ZERO));
+        lease.not_before = Some(Instant::now() + Duration::from_secs(3600));
+        assert!(lease.due_in(at(9000)) > Some(Duration::from_secs(1800)));
     }
 }

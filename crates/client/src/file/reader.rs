@@ -20,13 +20,13 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use crate::chunk::manifest::{bad_page, by_hash};
 use crate::chunk::peers::{FileSources, PeerId};
 use crate::chunk::transfer::Fetched;
-use crate::file::download::count_fetched;
+use crate::file::download::count_download;
 use crate::file::upload::class_bytes;
 use crate::metadata::inode::{FileKeys, Found, open_version_info};
 use crate::metadata::verify::{Checked, Vault};
 use crate::namespace::resolve::SMALL_FILE_SLOTS;
 use crate::session::Session;
-use crate::session::reports::Suspicion;
+use crate::session::reports::FailureKind;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
@@ -37,7 +37,7 @@ const TICKET_AGE_MAX: Duration = Duration::from_secs(40);
 /// Maximum attempts to fetch a missing chunk, each with a new ticket.
 const FETCH_ATTEMPTS: u32 = 4;
 /// Maximum attempts if new tickets are rejected. A member with a wrong clock detects that within seconds.
-const REFUSED_ATTEMPTS: u32 = 6;
+const TICKET_REJECTED_ATTEMPTS: u32 = 6;
 /// Backoff step between attempts, to allow for a node restart or a replica repair.
 const FETCH_PAUSE: Duration = Duration::from_millis(500);
 
@@ -67,7 +67,7 @@ pub(crate) struct Range {
 }
 
 /// The slots of the current range that remain to be fetched.
-struct Queue {
+struct SlotQueue {
     range: Option<Arc<Range>>,
     /// The first slot of the next range.
     next: u64,
@@ -81,15 +81,15 @@ pub(crate) struct Job {
     pub(crate) slot: u64,
     chunk: Option<SlotChunk>,
     range: Arc<Range>,
-    room: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A decrypted slot. `plaintext` is `None` for a hole.
-pub(crate) struct Opened {
+pub(crate) struct DecryptedSlot {
     pub(crate) slot: u64,
     pub(crate) plaintext: Option<Plaintext>,
     /// Released when the plaintext is dropped.
-    _room: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Content {
@@ -201,12 +201,12 @@ impl Session {
         }
         let head =
             self.metadata.head_of(found.inode(), &found.vault, version, SMALL_FILE_SLOTS).await?;
-        let (head, answer) = head
+        let (head, response) = head
             .filter(|_| version > 0)
             .ok_or_else(|| ClientError::not_found(format!("version {version} of {path}")))?;
         let mut content = Content::open(self, found, &head, path)?;
         let to = SMALL_FILE_SLOTS.min(content.head.slots);
-        content.first = Some(Range::read(&content.head, 0, to, &answer.pages, answer.ticket)?);
+        content.first = Some(Range::read(&content.head, 0, to, &response.pages, response.ticket)?);
         Ok(content)
     }
 
@@ -224,8 +224,8 @@ impl Session {
         // Align ranges to manifest pages, so that no ticket exceeds its chunk limit.
         let from = from - from % SMALL_FILE_SLOTS;
         let to = (from + SLOTS_PER_QUERY).min(content.head.slots);
-        let answer = self.metadata.pages((content.inode, content.head.version), from, to).await?;
-        Range::read(&content.head, from, to, &answer.pages, answer.ticket)
+        let response = self.metadata.pages((content.inode, content.head.version), from, to).await?;
+        Range::read(&content.head, from, to, &response.pages, response.ticket)
     }
 
     /// Returns one query's worth of chunks starting at slot `from`, and the next slot to query.
@@ -267,25 +267,25 @@ impl Session {
                 None => session.range(&content, slot).await?,
             };
             let chunk = range.chunk(slot);
-            let room = match &chunk {
+            let permit = match &chunk {
                 // Plaintext and ciphertext are briefly in memory together.
                 Some(chunk) => {
                     Some(session.chunks().reserve_download(u64::from(chunk.length)).await?)
                 }
                 None => None,
             };
-            let job = Job { slot, chunk, range: Arc::clone(&range), room };
+            let job = Job { slot, chunk, range: Arc::clone(&range), permit };
             Ok(Some((job, (session, content, slot + 1, Some(range)))))
         })
     }
 
     /// Yields read jobs for all slots, starting with those that peers wait for.
-    pub(crate) fn jobs_together(
+    pub(crate) fn jobs_for_peer_download(
         &self,
         content: Arc<Content>,
         sources: Arc<FileSources>,
     ) -> impl futures_util::Stream<Item = Result<Job, ClientError>> + Send + use<> {
-        let queue = Queue { range: None, next: 0, slots: VecDeque::new(), changes: 0 };
+        let queue = SlotQueue { range: None, next: 0, slots: VecDeque::new(), changes: 0 };
         let start = (self.clone(), content, sources, queue);
         stream::try_unfold(start, |(session, content, sources, mut queue)| async move {
             if queue.slots.is_empty() {
@@ -306,13 +306,13 @@ impl Session {
             }
             let next = queue.slots.pop_front().zip(queue.range.clone());
             let ((slot, chunk), range) = next.ok_or(ClientError::Stopped)?;
-            let room = match &chunk {
+            let permit = match &chunk {
                 Some(chunk) => {
                     Some(session.chunks().reserve_download(u64::from(chunk.length)).await?)
                 }
                 None => None,
             };
-            Ok(Some((Job { slot, chunk, range, room }, (session, content, sources, queue))))
+            Ok(Some((Job { slot, chunk, range, permit }, (session, content, sources, queue))))
         })
     }
 
@@ -321,31 +321,31 @@ impl Session {
         &self,
         content: Arc<Content>,
         job: Job,
-        with: impl FnOnce(u64, Plaintext) -> Result<T, ClientError> + Send + 'static,
+        consume: impl FnOnce(u64, Plaintext) -> Result<T, ClientError> + Send + 'static,
     ) -> Result<Option<(T, Option<OwnedSemaphorePermit>)>, ClientError> {
         let Some(chunk) = job.chunk else { return Ok(None) };
         let (cluster, slot) = (self.connection().cluster, job.slot);
-        let of = Arc::clone(&content);
+        let version = Arc::clone(&content);
         let open = move |sealed: SealedChunk<Bytes>| {
             if u32::try_from(sealed.bytes().len()) != Ok(chunk.length) {
                 return Err(ClientError::tampered("a chunk has the wrong length"));
             }
-            let context = ChunkContext { cluster, inode: of.inode, write: chunk.write, slot };
-            let mut plaintext = open_chunk(of.key.of(chunk.generation)?, &context, &sealed)?;
+            let context = ChunkContext { cluster, inode: version.inode, write: chunk.write, slot };
+            let mut plaintext = open_chunk(version.key.of(chunk.generation)?, &context, &sealed)?;
             drop(sealed);
-            fit(&of, slot, &mut plaintext)?;
-            with(slot, plaintext)
+            strip_padding(&version, slot, &mut plaintext)?;
+            consume(slot, plaintext)
         };
-        let keeping = content.sources.clone();
+        let peer_sources = content.sources.clone();
         let check = move |bytes: Bytes| {
             let checked = SealedChunk::check(chunk.chunk, bytes);
-            if let (Ok(sealed), Some(sources)) = (&checked, &keeping) {
-                sources.keep(chunk.chunk, sealed.bytes());
+            if let (Ok(sealed), Some(sources)) = (&checked, &peer_sources) {
+                sources.cache_chunk(chunk.chunk, sealed.bytes());
             }
             checked
         };
         self.chunks().download_limit.wait(chunk.length).await;
-        let (peer, bytes) = match self.fetch_near(&content, &job, &chunk).await? {
+        let (peer, bytes) = match self.fetch_from_cache_or_peer(&content, &job, &chunk).await? {
             Some((peer, bytes)) => (peer, bytes),
             None => (None, self.fetch(&content, &job, &chunk).await?),
         };
@@ -358,10 +358,10 @@ impl Session {
             // One holder returned a corrupt chunk. Try another.
             Err((open, check)) => {
                 match (peer, &content.sources) {
-                    (Some(peer), Some(sources)) => sources.lied(peer),
+                    (Some(peer), Some(sources)) => sources.ban_peer(peer),
                     _ => self.connection().transport.doubt(),
                 }
-                self.report(Suspicion::WrongChunk).await;
+                self.report(FailureKind::WrongChunk).await;
                 let bytes = self.fetch(&content, &job, &chunk).await?;
                 let opened = self.compute(move || {
                     open(check(bytes).map_err(|error| ClientError::tampered(error.to_string()))?)
@@ -369,7 +369,7 @@ impl Session {
                 opened.await??
             }
         };
-        Ok(Some((opened, job.room)))
+        Ok(Some((opened, job.permit)))
     }
 
     /// Fetches and decrypts one slot of a range. `None` for a hole.
@@ -380,32 +380,32 @@ impl Session {
         slot: u64,
     ) -> Result<Option<Plaintext>, ClientError> {
         let Some(chunk) = range.chunk(slot) else { return Ok(None) };
-        let room = Some(self.chunks().reserve_download(u64::from(chunk.length)).await?);
-        let job = Job { slot, chunk: Some(chunk), range, room };
+        let permit = Some(self.chunks().reserve_download(u64::from(chunk.length)).await?);
+        let job = Job { slot, chunk: Some(chunk), range, permit };
         let opened = self.open_slot(content, job, |_, plaintext| Ok(plaintext)).await?;
         Ok(opened.map(|(plaintext, _)| plaintext))
     }
 
     /// Whether local bytes equal a slot's content: re-encrypting them must produce the slot's chunk ID.
-    pub(crate) async fn is_slot(
+    pub(crate) async fn matches_slot(
         &self,
         content: &Arc<Content>,
         job: &Job,
         read: impl FnOnce() -> Option<Vec<u8>> + Send + 'static,
     ) -> Result<bool, ClientError> {
         let Some(chunk) = job.chunk else { return Ok(false) };
-        let (cluster, slot, of) = (self.connection().cluster, job.slot, Arc::clone(content));
+        let (cluster, slot, version) = (self.connection().cluster, job.slot, Arc::clone(content));
         let is_same = move || {
             let Some(bytes) = read() else { return Ok(false) };
-            let context = ChunkContext { cluster, inode: of.inode, write: chunk.write, slot };
-            let sealed = seal_chunk(of.key.of(chunk.generation)?, &context, &bytes)?;
+            let context = ChunkContext { cluster, inode: version.inode, write: chunk.write, slot };
+            let sealed = seal_chunk(version.key.of(chunk.generation)?, &context, &bytes)?;
             Ok(sealed.id() == chunk.chunk)
         };
         self.compute(is_same).await?
     }
 
     /// Fetches a chunk from the local cache or a peer, if either has it.
-    async fn fetch_near(
+    async fn fetch_from_cache_or_peer(
         &self,
         content: &Content,
         job: &Job,
@@ -439,7 +439,7 @@ impl Session {
                 }
                 Fetched::Refused => {
                     let detail = "the storage nodes rejected the read ticket".to_owned();
-                    (ClientError::Unavailable { detail }, REFUSED_ATTEMPTS)
+                    (ClientError::Unavailable { detail }, TICKET_REJECTED_ATTEMPTS)
                 }
             };
             if attempt >= attempts_max {
@@ -455,37 +455,37 @@ impl Session {
         &self,
         content: &Content,
         range: &Range,
-        refused: bool,
+        rejected: bool,
     ) -> Result<Bytes, ClientError> {
-        let mut held = range.ticket.lock().await;
-        let (ticket, issued) = &*held;
+        let mut cached = range.ticket.lock().await;
+        let (ticket, issued) = &*cached;
         let age = issued.elapsed();
-        if age < TICKET_AGE_MAX && !(refused && age > FETCH_PAUSE) {
+        if age < TICKET_AGE_MAX && !(rejected && age > FETCH_PAUSE) {
             return Ok(ticket.clone());
         }
-        let asked = Instant::now();
-        let answer = self
+        let requested_at = Instant::now();
+        let response = self
             .metadata
             .pages((content.inode, content.head.version), range.from, range.to)
             .await?;
-        *held = (answer.ticket.clone(), asked);
-        Ok(answer.ticket)
+        *cached = (response.ticket.clone(), requested_at);
+        Ok(response.ticket)
     }
 }
 
 /// Checks a decrypted slot's length and strips its padding. Only the last slot may be partial or padded.
-fn fit(content: &Content, slot: u64, plaintext: &mut Plaintext) -> Result<(), ClientError> {
-    let belongs = usize::try_from(content.slot_bytes(slot)).unwrap_or(usize::MAX);
+fn strip_padding(content: &Content, slot: u64, plaintext: &mut Plaintext) -> Result<(), ClientError> {
+    let content_len = usize::try_from(content.slot_bytes(slot)).unwrap_or(usize::MAX);
     let last = slot + 1 == content.head.slots;
     let fits = if last {
-        plaintext.len() >= belongs && plaintext.len() <= class_bytes(content.head.class)
+        plaintext.len() >= content_len && plaintext.len() <= class_bytes(content.head.class)
     } else {
-        plaintext.len() == belongs
+        plaintext.len() == content_len
     };
     if !fits {
         return Err(ClientError::tampered("a chunk's length does not match its slot"));
     }
-    plaintext.truncate(belongs);
+    plaintext.truncate(content_len);
     Ok(())
 }
 
@@ -499,7 +499,7 @@ pub struct FileReader {
     /// The read-ahead limit. At least one slot is always read.
     ahead_bytes: u64,
     /// The read-ahead stream, starting at `at`.
-    opened: Option<BoxStream<'static, Result<Opened, ClientError>>>,
+    opened: Option<BoxStream<'static, Result<DecryptedSlot, ClientError>>>,
     /// The path whose download is counted when the end of the file is reached.
     download_of: Option<RemotePath>,
 }
@@ -528,20 +528,20 @@ impl FileReader {
     }
 
     /// Starts reading ahead from the current position.
-    fn ahead(&self) -> BoxStream<'static, Result<Opened, ClientError>> {
+    fn ahead(&self) -> BoxStream<'static, Result<DecryptedSlot, ClientError>> {
         let class = self.content.head.class.bytes();
         let (first, end) = (self.at / class, self.to.div_ceil(class));
-        let (of, by) = (Arc::clone(&self.content), self.session.clone());
+        let (version, worker) = (Arc::clone(&self.content), self.session.clone());
         self.session
             .jobs(Arc::clone(&self.content), first, end)
             .map_ok(move |job| {
-                let (content, session) = (Arc::clone(&of), by.clone());
+                let (content, session) = (Arc::clone(&version), worker.clone());
                 async move {
                     let slot = job.slot;
                     let done =
                         session.open_slot(content, job, |_, plaintext| Ok(plaintext)).await?;
-                    let (plaintext, room) = done.unzip();
-                    Ok(Opened { slot, plaintext, _room: room.flatten() })
+                    let (plaintext, permit) = done.unzip();
+                    Ok(DecryptedSlot { slot, plaintext, _permit: permit.flatten() })
                 }
             })
             .try_buffered(index(self.ahead_bytes / class).clamp(1, SLOTS_AHEAD))
@@ -573,7 +573,7 @@ impl FileReader {
     pub async fn next(&mut self) -> Result<Option<Plaintext>, ClientError> {
         if self.at >= self.to {
             if let Some(path) = self.download_of.take() {
-                count_fetched(&self.session, &path).await?;
+                count_download(&self.session, &path).await?;
             }
             return Ok(None);
         }
@@ -585,7 +585,7 @@ impl FileReader {
         let mut ahead = self.opened.take().unwrap_or_else(|| self.ahead());
         let next = ahead.try_next().await;
         self.opened = Some(ahead);
-        if let Some(suspicion) = next.as_ref().err().and_then(Suspicion::of) {
+        if let Some(suspicion) = next.as_ref().err().and_then(FailureKind::of) {
             self.session.report(suspicion).await;
         }
         let Some(opened) = next? else { return Ok(None) };

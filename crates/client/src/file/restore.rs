@@ -12,7 +12,7 @@ use coffer_model::op::{Base, Change, HeadChange, Op};
 use self::plan::{Method, Plan};
 use crate::file::reader::Content;
 use crate::history::past::{Moment, history_since};
-use crate::history::versions::{Period, Which};
+use crate::history::versions::{Period, VersionSelector};
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{Directory, Found, attrs_and_head};
 use crate::metadata::verify::Checked;
@@ -22,8 +22,8 @@ use crate::namespace::relink::Target;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
-use crate::types::progress::Silent;
-use crate::types::stat::{How, Stat};
+use crate::types::progress::NoProgress;
+use crate::types::stat::{DepartureKind, Stat};
 use crate::util::boxed;
 
 /// A file or directory that was restored.
@@ -48,7 +48,7 @@ struct Item {
     /// The version in the inode's own numbering. `None` for its last one.
     version: Option<u64>,
     /// How errors refer to the item.
-    shown: String,
+    label: String,
 }
 
 impl Session {
@@ -58,7 +58,7 @@ impl Session {
     pub async fn restore_if(
         &self,
         path: &RemotePath,
-        which: Which,
+        which: VersionSelector,
         to: &RemotePath,
         if_etag: Option<&str>,
     ) -> Result<Restored, ClientError> {
@@ -72,11 +72,11 @@ impl Session {
         match (method, &wanted) {
             (Method::Copy { restricts }, Some(head)) => {
                 let if_etag = if_etag.or(guard.as_deref());
-                Box::pin(session.copy_back(&item.found, head, to, if_etag, restricts)).await?;
+                Box::pin(session.restore_by_copy(&item.found, head, to, if_etag, restricts)).await?;
             }
-            _ => Box::pin(session.put_back(&item, wanted, method, to, if_etag)).await?,
+            _ => Box::pin(session.restore_by_link(&item, wanted, method, to, if_etag)).await?,
         }
-        self.save_marks_if_due().await?;
+        self.save_watermarks_if_due().await?;
         let Effects { access, restricted, removed, .. } = effects;
         Ok(Restored { stat: session.stat(to).await?, access, restricted, removed })
     }
@@ -86,11 +86,11 @@ impl Session {
     pub async fn preview_restore(
         &self,
         path: &RemotePath,
-        which: Which,
+        which: VersionSelector,
         to: &RemotePath,
         if_etag: Option<&str>,
     ) -> Result<Effects, ClientError> {
-        if which == Which::Last && path == to && !self.keeps_history().await? {
+        if which == VersionSelector::Last && path == to && !self.keeps_history().await? {
             return Ok(Effects::default());
         }
         let item = Box::pin(self.without_base().item(path, which)).await?;
@@ -103,7 +103,7 @@ impl Session {
     pub async fn restore(
         &self,
         path: &RemotePath,
-        which: Which,
+        which: VersionSelector,
         to: &RemotePath,
     ) -> Result<Stat, ClientError> {
         self.restore_if(path, which, to, None).await.map(|restored| restored.stat)
@@ -116,68 +116,68 @@ impl Session {
             return names::undelete(self, path).await.map(|()| Vec::new());
         }
         // The empty etag protects an item created at the path concurrently.
-        self.restore_if(path, Which::Last, path, Some("")).await.map(|restored| restored.access)
+        self.restore_if(path, VersionSelector::Last, path, Some("")).await.map(|restored| restored.access)
     }
 
     /// False for a cluster of a release without history, or one that is still upgrading from it.
     async fn keeps_history(&self) -> Result<bool, ClientError> {
         match history_since(self).await {
-            Err(ClientError::OtherRelease) => Ok(false),
+            Err(ClientError::ReleaseMismatch) => Ok(false),
             since => Ok(since? > 0),
         }
     }
 
-    async fn item(&self, path: &RemotePath, which: Which) -> Result<Item, ClientError> {
-        let shown = match which {
-            Which::Version(number) => format!("version {number} of {path}"),
-            Which::Last | Which::Revision(_) => path.to_string(),
+    async fn item(&self, path: &RemotePath, which: VersionSelector) -> Result<Item, ClientError> {
+        let label = match which {
+            VersionSelector::Version(number) => format!("version {number} of {path}"),
+            VersionSelector::Last | VersionSelector::Revision(_) => path.to_string(),
         };
         Ok(match which {
-            Which::Last => {
+            VersionSelector::Last => {
                 let period = self.periods_with_trash(path).await?.into_iter().next();
                 let period = period.ok_or_else(|| ClientError::not_found(path))?;
                 if period.gone.is_none() {
                     return Err(ClientError::Exists { what: path.to_string() });
                 }
                 // A moved file may have gained versions at its new path.
-                let version = self.version_when_gone(path, &period).await?;
-                Item { parent: period.parent, found: period.found, version, shown }
+                let version = self.version_at_departure(path, &period).await?;
+                Item { parent: period.parent, found: period.found, version, label }
             }
-            Which::Version(number) => {
-                let (period, own) = self.version_at(path, number).await?;
-                let version = (period.found.kind() != Kind::Directory).then_some(own);
-                Item { parent: period.parent, found: period.found, version, shown }
+            VersionSelector::Version(number) => {
+                let (period, inode_version) = self.version_at(path, number).await?;
+                let version = (period.found.kind() != Kind::Directory).then_some(inode_version);
+                Item { parent: period.parent, found: period.found, version, label }
             }
-            Which::Revision(revision) => {
+            VersionSelector::Revision(revision) => {
                 // A trash row is identified by its current path and the revision of its removal.
                 let is_row = |period: &Period| {
                     period.to == Some(revision)
                         && period
                             .gone
-                            .is_some_and(|gone| matches!(gone.how, How::Removed | How::Replaced))
+                            .is_some_and(|gone| matches!(gone.how, DepartureKind::Removed | DepartureKind::Replaced))
                 };
                 let row = match self.periods_with_trash(path).await {
                     Err(ClientError::NotFound { .. }) => None,
                     periods => periods?.into_iter().rfind(is_row),
                 };
                 if let Some(period) = row {
-                    let version = self.version_when_gone(path, &period).await?;
-                    return Ok(Item { parent: period.parent, found: period.found, version, shown });
+                    let version = self.version_at_departure(path, &period).await?;
+                    return Ok(Item { parent: period.parent, found: period.found, version, label });
                 }
-                let then = match revision < history_since(self).await? {
+                let past = match revision < history_since(self).await? {
                     true => Err(ClientError::not_found(path)),
                     false => self.found_at(path, revision).await,
                 };
-                match then {
+                match past {
                     Ok((parent, found)) => {
                         let version = found.head.as_ref().map(|head| head.leaf.version);
-                        Item { parent, found, version, shown }
+                        Item { parent, found, version, label }
                     }
                     // Versions are listed with the revision that wrote them, which may precede the file's arrival at
                     // this path.
                     Err(ClientError::NotFound { .. }) => {
                         let (period, version) = self.version_written_at(path, revision).await?;
-                        Item { parent: period.parent, found: period.found, version, shown }
+                        Item { parent: period.parent, found: period.found, version, label }
                     }
                     Err(error) => return Err(error),
                 }
@@ -186,7 +186,7 @@ impl Session {
     }
 
     /// The version that a file had when it left a path; none for a directory. A purged one is never substituted.
-    async fn version_when_gone(
+    async fn version_at_departure(
         &self,
         path: &RemotePath,
         period: &Period,
@@ -196,7 +196,7 @@ impl Session {
             return Err(ClientError::Purged);
         }
         // A file that still exists elsewhere may have had just that version purged.
-        let has_moved = version.is_some() && period.gone.is_some_and(|gone| gone.how == How::Moved);
+        let has_moved = version.is_some() && period.gone.is_some_and(|gone| gone.how == DepartureKind::Moved);
         if let Some(left) = period.to.filter(|_| has_moved)
             && let Err(error) = self.found_at(path, left).await
             && (matches!(error, ClientError::Purged)
@@ -214,13 +214,13 @@ impl Session {
         path: &RemotePath,
         revision: u64,
     ) -> Result<(Arc<Directory>, Found), ClientError> {
-        let then = self.as_of(Moment::Revision(revision)).await?;
-        let located = then.locate(path, attrs_and_head()).await?;
+        let past = self.as_of(Moment::Revision(revision)).await?;
+        let located = past.locate(path, attrs_and_head()).await?;
         Ok((Arc::clone(&located.parent), located.live(path)?))
     }
 
     /// Links the item at `to` if needed, then makes the wanted version current.
-    async fn put_back(
+    async fn restore_by_link(
         &self,
         item: &Item,
         wanted: Option<Checked<HeadLeaf>>,
@@ -240,9 +240,9 @@ impl Session {
                     let differs = wanted
                         .as_ref()
                         .zip(found.head.as_ref())
-                        .filter(|(then, now)| then.leaf.version != now.leaf.version);
-                    let Some((then, now)) = differs else { return Ok(()) };
-                    match self.metadata.changes()?.apply(restoring(found, then, now)).await? {
+                        .filter(|(past, latest)| past.leaf.version != latest.leaf.version);
+                    let Some((past, latest)) = differs else { return Ok(()) };
+                    match self.metadata.changes()?.apply(restore_version_op(found, past, latest)).await? {
                         Ok(_) => return Ok(()),
                         Err(rejection) => rejection,
                     }
@@ -254,7 +254,7 @@ impl Session {
                     if method != Method::Link || source.live_in.is_some() {
                         return Err(ClientError::Conflict { what: to.to_string() });
                     }
-                    names::is_within_reach(&located.parent, to)?;
+                    names::check_parent_access(&located.parent, to)?;
                     let guards =
                         if_etag.and(located.current()).and_then(required).into_iter().collect();
                     match self
@@ -280,7 +280,7 @@ impl Session {
     }
 
     /// Restores one version by copying it. The original file stays where it is.
-    async fn copy_back(
+    async fn restore_by_copy(
         &self,
         found: &Found,
         head: &Checked<HeadLeaf>,
@@ -296,9 +296,9 @@ impl Session {
             ..PutOptions::standard()
         };
         if restricts {
-            self.copy_content_restricted(found, content, to, &options, &Silent).await
+            self.copy_content_restricted(found, content, to, &options, &NoProgress).await
         } else {
-            self.copy_content(found, content, to, &options, &Silent).await
+            self.copy_content(found, content, to, &options, &NoProgress).await
         }
     }
 
@@ -309,22 +309,22 @@ impl Session {
         version: u64,
     ) -> Result<Checked<HeadLeaf>, ClientError> {
         let head = self.metadata.head_of(item.found.inode(), &item.found.vault, version, 0).await?;
-        head.map(|(head, _)| head).ok_or_else(|| ClientError::not_found(&item.shown))
+        head.map(|(head, _)| head).ok_or_else(|| ClientError::not_found(&item.label))
     }
 }
 
 /// Builds the op that makes a previous version the file's new head, without re-encryption.
-pub(crate) fn restoring(
+pub(crate) fn restore_version_op(
     file: &Found,
-    then: &Checked<HeadLeaf>,
-    now: &Checked<HeadLeaf>,
+    past: &Checked<HeadLeaf>,
+    latest: &Checked<HeadLeaf>,
 ) -> PlannedOp {
-    let restored = then.leaf.version;
-    let leaf = HeadLeaf { version: now.leaf.version + 1, restored, ..then.leaf.clone() };
+    let restored = past.leaf.version;
+    let leaf = HeadLeaf { version: latest.leaf.version + 1, restored, ..past.leaf.clone() };
     let head = HeadChange {
-        change: Change { key: file.inode(), expected: Some(now.hash), leaf },
+        change: Change { key: file.inode(), expected: Some(latest.hash), leaf },
         base: Base::Version(restored),
         receipts_until: None,
     };
-    PlannedOp::within(&file.vault, Op::Commit { head, attrs: None }, vec![then.payload.to_vec()])
+    PlannedOp::within(&file.vault, Op::Commit { head, attrs: None }, vec![past.payload.to_vec()])
 }

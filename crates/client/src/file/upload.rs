@@ -4,8 +4,8 @@
 //!
 //! Start reading at [`Session::put_content`]. Its helpers follow in call order.
 
-mod goal;
-mod named;
+mod commit_target;
+mod idempotency_key;
 mod previous;
 mod seal;
 
@@ -30,12 +30,12 @@ use coffer_model::time::LogTime;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::OwnedSemaphorePermit;
 
-use self::goal::Goal;
-use self::named::NamedRequest;
+use self::commit_target::CommitTarget;
+use self::idempotency_key::IdempotentRequest;
 use self::previous::PreviousChunks;
-pub(crate) use self::seal::{Seal, class_bytes};
+pub(crate) use self::seal::{SlotEncryptor, class_bytes};
 use crate::chunk::manifest::Manifest;
-use crate::file::lease::{Promise, due};
+use crate::file::lease::{Lease, due};
 use crate::file::ransomware::looks_encrypted;
 use crate::local::cache::ChunkCache;
 use crate::local::journal::{JOURNALED_BYTES_MIN, Stamp};
@@ -44,7 +44,7 @@ use crate::metadata::inode::{Directory, FIRST_KEY, Found, Wrapped, seal_entry};
 use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
-use crate::types::progress::{Note, Progress, Report, Silent, Tally};
+use crate::types::progress::{Note, Progress, Report, NoProgress, TransferCounters};
 use crate::util::boxed;
 
 use crate::chunk::peers::FILE_BYTES_MIN;
@@ -54,7 +54,7 @@ use crate::namespace::effects::is_restricted;
 use crate::session::Session;
 
 /// New files of at least this size are checked against the quota before the upload starts.
-const ASKED_BYTES_MIN: u64 = 4 << 20;
+const QUOTA_CHECK_BYTES_MIN: u64 = 4 << 20;
 const SLOTS_IN_FLIGHT: usize = 256;
 /// Large files are staged in parts of this many slots, the most that one op can change.
 const PART_SLOTS: u64 = CHANGES_MAX as u64;
@@ -93,14 +93,14 @@ pub(crate) struct NewContent<'a> {
     pub(crate) if_version: Option<u64>,
     pub(crate) if_etag: Option<String>,
     /// Idempotency key: a retry returns the original result.
-    pub(crate) named: Option<WriteId>,
+    pub(crate) idempotency_key: Option<WriteId>,
     pub(crate) write: WriteId,
     /// Whether chunks of this write may already be stored.
     pub(crate) resumed: bool,
     /// For a stream, which cannot be encrypted again: a new file's key and inode derive from this secret instead of the directory's,
     /// so that they stay valid if a user is revoked during the upload.
     pub(crate) seed: Option<Arc<DirectorySecret>>,
-    pub(crate) tally: &'a Tally,
+    pub(crate) tally: &'a TransferCounters,
     pub(crate) progress: &'a dyn Progress,
 }
 
@@ -136,17 +136,17 @@ impl Session {
         progress: &dyn Progress,
     ) -> Result<Report, ClientError> {
         let file = File::open(local).map_err(|error| ClientError::local("open", local, error))?;
-        let found = file.metadata().map_err(|error| ClientError::local("stat", local, error))?;
-        if !found.is_file() {
+        let metadata = file.metadata().map_err(|error| ClientError::local("stat", local, error))?;
+        if !metadata.is_file() {
             let mut options = options.clone();
             options.mode = options.mode.or(Some(FILE_MODE));
             return self.put(Box::new(file), local, remote, &options, progress).await;
         }
-        let stamp = Stamp { length: found.len(), mtime_ns: mtime_ns(&found) };
+        let stamp = Stamp { length: metadata.len(), mtime_ns: mtime_ns(&metadata) };
         let xattrs = crate::local::xattrs::read(&file, local);
         let options = PutOptions {
             xattrs: options.xattrs.clone().or_else(|| Some(listed(&xattrs))),
-            mode: options.mode.or(Some(found.mode())),
+            mode: options.mode.or(Some(metadata.mode())),
             mtime_ns: options.mtime_ns.or(Some(stamp.mtime_ns)),
             ..options.clone()
         };
@@ -202,7 +202,7 @@ impl Session {
         options: &PutOptions,
     ) -> Result<Report, ClientError> {
         let source = Source::Memory(bytes.into());
-        self.put_source(Kind::File, source, remote, options, options.write_id.is_some(), &Silent)
+        self.put_source(Kind::File, source, remote, options, options.write_id.is_some(), &NoProgress)
             .await
     }
 
@@ -214,7 +214,7 @@ impl Session {
         remote: &RemotePath,
         options: &PutOptions,
     ) -> Result<Report, ClientError> {
-        self.put_source(Kind::File, Source::pieces(pieces), remote, options, false, &Silent).await
+        self.put_source(Kind::File, Source::pieces(pieces), remote, options, false, &NoProgress).await
     }
 
     /// Uploads content as a file or symlink.
@@ -232,9 +232,9 @@ impl Session {
         if located.found.as_ref().is_some_and(is_directory) {
             return Err(ClientError::IsADirectory { what: remote.to_string() });
         }
-        let is_whole = matches!(source, Source::Memory(_));
+        let is_in_memory = matches!(source, Source::Memory(_));
         let read = source.clone();
-        let tally = Tally::default();
+        let counters = TransferCounters::default();
         let path = remote.exact();
         progress.found(1, source.length().unwrap_or(0));
         let content = NewContent {
@@ -249,10 +249,10 @@ impl Session {
             class: options.class,
             if_version: options.if_version,
             if_etag: options.if_etag.clone(),
-            named: options.write_id.filter(|_| is_whole),
+            idempotency_key: options.write_id.filter(|_| is_in_memory),
             write: options.write_id.unwrap_or_else(write_id),
             resumed,
-            tally: &tally,
+            tally: &counters,
             progress,
         };
         let target = Target {
@@ -262,13 +262,13 @@ impl Session {
             path: &path,
         };
         let committed = self.put_content(target, content).await?;
-        if !is_whole && blocking(move || Ok(read.has_changed())).await? {
-            progress.noted(&path, Note::ChangedMeanwhile);
+        if !is_in_memory && blocking(move || Ok(read.has_changed())).await? {
+            progress.noted(&path, Note::ChangedDuringRead);
         }
         progress.done(&path);
-        self.save_marks_if_due().await?;
+        self.save_watermarks_if_due().await?;
         let Committed { version, length, etag } = committed;
-        Ok(Report { version, length, etag, transfer: tally.transfer() })
+        Ok(Report { version, length, etag, transfer: counters.transfer() })
     }
 
     /// Uploads and commits content as a new file, or as a new version of the existing one. Retries after conflicts.
@@ -279,36 +279,36 @@ impl Session {
     ) -> Result<Committed, ClientError> {
         let mut uploaded: Option<Uploaded> = None;
         // The error of a renewal that could not confirm that the chunks still exist.
-        let mut unsure: Option<ClientError> = None;
+        let mut renewal_error: Option<ClientError> = None;
         let mut attempts = self.attempts(target.path);
-        let (mut sealed_anew, mut is_elsewhere) = (false, false);
+        let (mut reencrypted, mut needs_lookup) = (false, false);
         // The directory key generation under which a stream's file key was first sent.
         let mut sent_under = None;
-        let mut request = NamedRequest::of(content.named);
+        let mut request = IdempotentRequest::of(content.idempotency_key);
         let revision = self.begin_change();
         // Content meant for a restricted file must not go to another file that takes its name.
         let restricted = target.found.as_ref().filter(|found| found.is_live());
         let restricted =
             restricted.filter(|it| is_restricted(it.inode(), &it.vault)).map(Found::inode);
         loop {
-            if std::mem::take(&mut is_elsewhere)
+            if std::mem::take(&mut needs_lookup)
                 || self.must_resolve(&target.parent, target.found.as_ref())
             {
                 let (session, path) = target.pinned(self)?;
                 let located = session.locate_to_change(&path, attrs_and_head()).await?;
                 (target.parent, target.found) = (located.parent, located.found);
             }
-            if let Some(done) = request.answered(self, target.path).await? {
+            if let Some(done) = request.earlier_result(self, target.path).await? {
                 return Ok(done);
             }
-            if let Some(done) = self.is_done(&target, &content)? {
+            if let Some(done) = self.already_committed(&target, &content)? {
                 return Ok(done);
             }
-            let goal = Goal::at(&target, &content)?;
-            if restricted.is_some_and(|inode| inode != goal.inode()) {
+            let commit_target = CommitTarget::at(&target, &content)?;
+            if restricted.is_some_and(|inode| inode != commit_target.inode()) {
                 return Err(ClientError::Conflict { what: target.path.to_owned() });
             }
-            if let Goal::Existing(existing) = &goal
+            if let CommitTarget::Existing(existing) = &commit_target
                 && content.source.is_repeatable()
             {
                 let is_stale = |(_, slot): &(u64, Slot)| matches!(slot, Slot::Chunk(chunk) if chunk.generation < existing.key.generation());
@@ -317,26 +317,26 @@ impl Session {
                 }
             }
             let mut current = match uploaded.take() {
-                Some(current) if current.inode == goal.inode() => current,
+                Some(current) if current.inode == commit_target.inode() => current,
                 // Inline content is not encrypted yet, so it can go to any inode.
                 Some(current) if current.inline.is_some() => {
-                    Uploaded { inode: goal.inode(), ..current }
+                    Uploaded { inode: commit_target.inode(), ..current }
                 }
                 Some(mut lost) if !content.source.is_repeatable() => {
                     // The winning file has a different key, and the source cannot be re-encrypted.
-                    self.renew_if_due(&mut lost.promise, &lost.changes, lost.found).await?;
-                    return self.take_name(&target, &content, lost).await;
+                    self.renew_if_due(&mut lost.lease, &lost.changes, lost.found).await?;
+                    return self.commit_over_winner(&target, &content, lost).await;
                 }
-                _ => self.upload(&target, &goal, &content).await?,
+                _ => self.upload(&target, &commit_target, &content).await?,
             };
-            self.renew_if_due(&mut current.promise, &current.changes, current.found).await?;
-            let op = goal.op(self.connection().cluster, &target, &content, &current)?;
+            self.renew_if_due(&mut current.lease, &current.changes, current.found).await?;
+            let op = commit_target.op(self.connection().cluster, &target, &content, &current)?;
             let (slot_bytes, etag) = (op.slot_bytes(), op.etag(&self.connection().cluster));
             let generation = target.parent.generation;
             let is_exposed = content.seed.is_some()
-                && matches!(goal, Goal::New { .. })
+                && matches!(commit_target, CommitTarget::New { .. })
                 && *sent_under.get_or_insert(generation) != generation;
-            let outcome = self.metadata.changes()?.apply(op.named(request.id())).await?;
+            let outcome = self.metadata.changes()?.apply(op.idempotency_key(request.id())).await?;
             content.tally.slot_changes(slot_bytes);
             match outcome {
                 Ok(_) => {
@@ -346,11 +346,11 @@ impl Session {
                         let (session, path) = target.pinned(self)?;
                         Box::pin(session.rotate_one(&path)).await?;
                     }
-                    if let Some((cache, chunks)) = current.kept.take() {
-                        let (inode, version) = (goal.inode(), goal.version());
+                    if let Some((cache, chunks)) = current.cached.take() {
+                        let (inode, version) = (commit_target.inode(), commit_target.version());
                         blocking(move || Ok(cache.finish(inode, version, &chunks))).await?;
                     }
-                    let is_overwrite = matches!(goal, Goal::Existing(_));
+                    let is_overwrite = matches!(commit_target, CommitTarget::Existing(_));
                     let random_after = current.is_random.then_some(revision);
                     self.bursts().wrote(
                         target.path,
@@ -359,7 +359,7 @@ impl Session {
                         is_overwrite,
                     );
                     self.check_for_ransomware(false).await;
-                    return Ok(Committed { version: goal.number(), length: current.length, etag });
+                    return Ok(Committed { version: commit_target.number(), length: current.length, etag });
                 }
                 Err(Rejection::Conflict { .. }) if content.is_guarded() => {
                     return Err(ClientError::Conflict { what: target.path.to_owned() });
@@ -367,7 +367,7 @@ impl Session {
                 // A concurrent write won: repeat the lookup. The stored chunks stay valid for the same inode.
                 Err(Rejection::Conflict { .. }) => uploaded = Some(current),
                 // The file was removed, and another may have taken its name.
-                Err(Rejection::NotFound) if matches!(goal, Goal::Existing(_)) => {
+                Err(Rejection::NotFound) if matches!(commit_target, CommitTarget::Existing(_)) => {
                     uploaded = Some(current);
                 }
                 // This write's inode ID is taken: the same upload was committed at another path.
@@ -376,20 +376,20 @@ impl Session {
                     content.resumed = false;
                 }
                 // Another file has claimed one of the chunk IDs. A new write ID changes them all.
-                Err(Rejection::Manifest) if content.source.is_repeatable() && !sealed_anew => {
-                    sealed_anew = true;
+                Err(Rejection::Manifest) if content.source.is_repeatable() && !reencrypted => {
+                    reencrypted = true;
                     content.write = write_id();
                     content.resumed = false;
                 }
                 // The receipts expired: renew them, and resend only missing chunks.
                 Err(rejection @ Rejection::ReceiptsExpired) => {
-                    match self.renew(&mut current.promise, &current.changes, current.found).await {
+                    match self.renew(&mut current.lease, &current.changes, current.found).await {
                         Ok(true) => uploaded = Some(current),
                         Err(error) if !error.is_temporary() => return Err(error),
                         _ if content.source.is_repeatable() => content.resumed = true,
                         Ok(false) => return Err(ClientError::rejected(rejection, target.path)),
                         // The chunks may all still exist: retry the nodes that did not respond.
-                        Err(error) => (uploaded, unsure) = (Some(current), Some(error)),
+                        Err(error) => (uploaded, renewal_error) = (Some(current), Some(error)),
                     }
                 }
                 // Access has changed. Re-encrypt the content under the new key, unless it came from a stream.
@@ -400,18 +400,18 @@ impl Session {
                         (content.write, content.resumed) = (write_id(), false);
                     }
                     self.retry(&mut attempts, rejection, &remote_path(target.path)?).await?;
-                    is_elsewhere = true;
+                    needs_lookup = true;
                     continue;
                 }
                 Err(rejection) => return Err(ClientError::rejected(rejection, target.path)),
             }
-            attempts.next_attempt().await.map_err(|lost| unsure.take().unwrap_or(lost))?;
+            attempts.next_attempt().await.map_err(|lost| renewal_error.take().unwrap_or(lost))?;
             target.found = self.metadata.look_up(&target.parent, target.name).await?;
         }
     }
 
     /// Detects a resumed write that was already committed but whose response was lost.
-    fn is_done(
+    fn already_committed(
         &self,
         target: &Target<'_>,
         content: &NewContent<'_>,
@@ -440,34 +440,34 @@ impl Session {
     async fn upload(
         &self,
         target: &Target<'_>,
-        goal: &Goal,
+        commit_target: &CommitTarget,
         content: &NewContent<'_>,
     ) -> Result<Uploaded, ClientError> {
         let inline_max = u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX);
-        if !content.resumed && matches!(goal, Goal::New { .. }) {
-            self.fits_quota(target.path, content.source.length()).await?;
+        if !content.resumed && matches!(commit_target, CommitTarget::New { .. }) {
+            self.check_quota(target.path, content.source.length()).await?;
         }
-        let class = goal.class(content);
-        let seal = Arc::new(Seal {
+        let class = commit_target.class(content);
+        let encryptor = Arc::new(SlotEncryptor {
             cluster: self.connection().cluster,
-            inode: goal.inode(),
-            key: goal.file_key(target, content),
+            inode: commit_target.inode(),
+            key: commit_target.file_key(target, content),
             write: content.write,
             class,
-            vault: Arc::clone(goal.vault(target)),
+            vault: Arc::clone(commit_target.vault(target)),
         });
         // Reading the first slot shows whether a stream is short enough to be inline.
         let class_bytes = class_bytes(class);
         let first = match content.source.length() {
             Some(length) if length > inline_max => None,
-            _ => Some(content.source.read_off(0, class_bytes).await?),
+            _ => Some(content.source.read_at_offset(0, class_bytes).await?),
         };
         if let Some(first) = &first
             && first.len() <= INLINE_BYTES_MAX
         {
             let length = u64::try_from(first.len()).unwrap_or(u64::MAX);
             content.progress.bytes(length);
-            return Ok(Uploaded::inline(&seal, first.clone(), length));
+            return Ok(Uploaded::inline(&encryptor, first.clone(), length));
         }
         if content.kind == Kind::Symlink {
             return Err(ClientError::Unsupported {
@@ -475,34 +475,34 @@ impl Session {
             });
         }
 
-        let mut staging = self.staging(target, &seal, content).await?;
-        let previous = goal.previous(class);
+        let mut staging = self.staging(target, &encryptor, content).await?;
+        let previous = commit_target.previous(class);
         staging.first_base = previous.as_ref().map_or(Base::Empty, PreviousChunks::base);
         let long = content.source.length().is_none_or(|length| length >= FILE_BYTES_MIN);
         let cache = if long { self.sources().cache() } else { None };
-        let (mut kept, mut is_random) = (Vec::new(), false);
+        let (mut cached, mut is_random) = (Vec::new(), false);
         let slots = self.read_slots(content.source.clone(), class, first, previous);
         let staged_slots = staging.found;
         let mut stored = slots
-            .map_ok(|part| self.store_slot(&seal, part, staged_slots, content, cache.clone()))
+            .map_ok(|part| self.store_slot(&encryptor, part, staged_slots, content, cache.clone()))
             .try_buffered(SLOTS_IN_FLIGHT)
             .boxed();
         loop {
-            let due_in = staging.promise.due_in(self.connection().clock.now());
+            let due_in = staging.lease.due_in(self.connection().clock.now());
             let next = tokio::select! {
                 next = stored.try_next() => next?,
                 () = due(due_in) => {
-                    let Staging { promise, changes, found, .. } = &mut staging;
-                    self.renew_if_due(promise, changes, *found).await?;
+                    let Staging { lease, changes, found, .. } = &mut staging;
+                    self.renew_if_due(lease, changes, *found).await?;
                     continue;
                 }
             };
             let Some(done) = next else { break };
             if done.slot > 0 && done.slot.is_multiple_of(PART_SLOTS) {
-                self.stage(&mut staging, done.slot, &seal, target, content).await?;
+                self.stage(&mut staging, done.slot, &encryptor, target, content).await?;
             }
             if let (Some(_), Some(Slot::Chunk(entry))) = (&cache, done.entry) {
-                kept.push(entry.chunk);
+                cached.push(entry.chunk);
             }
             is_random |= done.is_random;
             staging.take(done, self.connection().clock.now());
@@ -511,7 +511,7 @@ impl Session {
         let slots = staging.length.div_ceil(class.bytes());
         staging.manifest.change(slots, &staging.changes)?;
         Ok(Uploaded {
-            inode: seal.inode,
+            inode: encryptor.inode,
             length: staging.length,
             class,
             inline: None,
@@ -520,16 +520,16 @@ impl Session {
             slots,
             changes: staging.changes,
             found: staging.found,
-            promise: staging.promise,
-            kept: cache.map(|cache| (cache, kept)),
+            lease: staging.lease,
+            cached: cache.map(|cache| (cache, cached)),
             is_random,
         })
     }
 
     /// Rejects a new file that exceeds the quota before any data is sent. Overwrites are not checked, because the
     /// amount of new data is unknown.
-    async fn fits_quota(&self, path: &str, length: Option<u64>) -> Result<(), ClientError> {
-        let Some(length) = length.filter(|length| *length >= ASKED_BYTES_MIN) else {
+    async fn check_quota(&self, path: &str, length: Option<u64>) -> Result<(), ClientError> {
+        let Some(length) = length.filter(|length| *length >= QUOTA_CHECK_BYTES_MIN) else {
             return Ok(());
         };
         let home = path.parse::<RemotePath>().ok().and_then(|path| path.home().cloned());
@@ -553,34 +553,34 @@ impl Session {
         class: ChunkClass,
         first: Option<Vec<u8>>,
         previous: Option<PreviousChunks>,
-    ) -> impl futures_util::Stream<Item = Result<Part, ClientError>> + Send + '_ {
+    ) -> impl futures_util::Stream<Item = Result<SlotPlaintext, ClientError>> + Send + '_ {
         let start = Reader { source, slot: 0, first, previous, ended: false };
         stream::try_unfold(start, move |mut reader| async move {
             let offset = reader.slot * class.bytes();
-            let over = reader.source.length().is_some_and(|length| offset >= length);
-            if reader.ended || over {
+            let is_past_end = reader.source.length().is_some_and(|length| offset >= length);
+            if reader.ended || is_past_end {
                 return Ok(None);
             }
             let left = reader.source.length().map_or(u64::MAX, |length| length - offset);
             let mut bytes = reader.first.take();
             if bytes.is_none() && matches!(reader.source, Source::Pieces(_)) {
                 // A stream may stall, so read before reserving budget that other uploads need.
-                bytes = Some(reader.source.read_off(offset, class_bytes(class)).await?);
+                bytes = Some(reader.source.read_at_offset(offset, class_bytes(class)).await?);
             }
             let previous = match &mut reader.previous {
                 Some(chunks) => chunks.at(self, reader.slot).await?,
                 None => None,
             };
-            let room = self.chunks().reserve_upload(class.bytes().min(left)).await?;
+            let permit = self.chunks().reserve_upload(class.bytes().min(left)).await?;
             let bytes = match bytes {
                 Some(bytes) => bytes,
-                None => reader.source.read_off(offset, class_bytes(class)).await?,
+                None => reader.source.read_at_offset(offset, class_bytes(class)).await?,
             };
             if bytes.is_empty() {
                 return Ok(None);
             }
             reader.ended = bytes.len() < class_bytes(class);
-            let part = Part { slot: reader.slot, bytes, previous, room };
+            let part = SlotPlaintext { slot: reader.slot, bytes, previous, permit };
             reader.slot += 1;
             Ok(Some((part, reader)))
         })
@@ -589,17 +589,17 @@ impl Session {
     /// Encrypts and stores one slot.
     async fn store_slot(
         &self,
-        seal: &Arc<Seal>,
-        part: Part,
+        encryptor: &Arc<SlotEncryptor>,
+        part: SlotPlaintext,
         staged_slots: u64,
         content: &NewContent<'_>,
         cache: Option<Arc<ChunkCache>>,
     ) -> Result<StoredSlot, ClientError> {
-        let Part { slot, bytes, previous, room } = part;
+        let SlotPlaintext { slot, bytes, previous, permit } = part;
         let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         let is_random = slot == 0 && looks_encrypted(&bytes);
-        let sealer = Arc::clone(seal);
-        let sealed = self.compute(move || sealer.slot_replacing(slot, bytes, previous)).await??;
+        let worker_encryptor = Arc::clone(encryptor);
+        let sealed = self.compute(move || worker_encryptor.slot_replacing(slot, bytes, previous)).await??;
         let Some((chunk, entry)) = sealed else {
             content.tally.hole();
             content.progress.bytes(length);
@@ -620,12 +620,12 @@ impl Session {
             None
         } else {
             // An unchanged chunk is sent only if the nodes have lost it.
-            let ask_first = content.resumed || previous == Some(entry);
-            let stored = self.chunks().store(seal.vault.inode(), chunk, ask_first).await?;
+            let renew_first = content.resumed || previous == Some(entry);
+            let stored = self.chunks().store(encryptor.vault.inode(), chunk, renew_first).await?;
             content.tally.chunk(stored.sent, u64::from(entry.length));
             Some(stored.keep_until)
         };
-        drop(room);
+        drop(permit);
         content.progress.bytes(length);
         Ok(StoredSlot { slot, length, entry: Some(Slot::Chunk(entry)), keep_until, is_random })
     }
@@ -634,18 +634,18 @@ impl Session {
     async fn staging(
         &self,
         target: &Target<'_>,
-        seal: &Seal,
+        encryptor: &SlotEncryptor,
         content: &NewContent<'_>,
     ) -> Result<Staging, ClientError> {
-        let mut staging = Staging::of(seal.vault.inode());
-        let long = content.source.length().is_none_or(|all| all > PART_SLOTS * seal.class.bytes());
+        let mut staging = Staging::of(encryptor.vault.inode());
+        let long = content.source.length().is_none_or(|all| all > PART_SLOTS * encryptor.class.bytes());
         if !content.resumed || !long {
             return Ok(staging);
         }
-        let key = StagedKey { inode: seal.inode, write: seal.write };
-        if let Some(staged) = self.metadata.staged(key, &seal.vault).await? {
+        let key = StagedKey { inode: encryptor.inode, write: encryptor.write };
+        if let Some(staged) = self.metadata.staged(key, &encryptor.vault).await? {
             let fits =
-                staged.leaf.class == seal.class && staged.leaf.directory == target.parent.inode;
+                staged.leaf.class == encryptor.class && staged.leaf.directory == target.parent.inode;
             if !fits || !staged.leaf.slots.is_multiple_of(PART_SLOTS) {
                 return Err(source_changed(target.path));
             }
@@ -661,48 +661,48 @@ impl Session {
         &self,
         staging: &mut Staging,
         slots: u64,
-        seal: &Seal,
+        encryptor: &SlotEncryptor,
         target: &Target<'_>,
         content: &NewContent<'_>,
     ) -> Result<(), ClientError> {
-        let Staging { promise, changes, found, .. } = staging;
-        self.renew_if_due(promise, changes, *found).await?;
+        let Staging { lease, changes, found, .. } = staging;
+        self.renew_if_due(lease, changes, *found).await?;
         staging.manifest.change(slots, &staging.changes)?;
         staging.manifest.keep_right_edge()?;
         let changes = std::mem::take(&mut staging.changes);
-        let next = Promise::of(seal.vault.inode());
-        let mut promise = std::mem::replace(&mut staging.promise, next);
+        let next = Lease::of(encryptor.vault.inode());
+        let mut lease = std::mem::replace(&mut staging.lease, next);
         if slots <= staging.found {
             let differs = slots == staging.found && staging.manifest.root != staging.found_root;
             return if differs { Err(source_changed(target.path)) } else { Ok(()) };
         }
-        let key = StagedKey { inode: seal.inode, write: seal.write };
+        let key = StagedKey { inode: encryptor.inode, write: encryptor.write };
         let leaf = StagedLeaf {
             directory: target.parent.inode,
-            class: seal.class,
+            class: encryptor.class,
             slots,
             root: staging.manifest.root,
         };
         let base = staging.base();
         let staged = Change { key, expected: staging.leaf, leaf };
         let next = LeafHash::of(
-            &seal.cluster,
+            &encryptor.cluster,
             &Object::Staged(key),
             staged.expected,
             &Leaf::Staged(staged.leaf.clone()),
         );
         let slot_bytes = changes.len() * SLOT_CHANGE_BYTES;
         content.tally.slot_changes(u64::try_from(slot_bytes).unwrap_or(u64::MAX));
-        let (mut vault, mut is_renewed) = (Arc::clone(&seal.vault), false);
+        let (mut vault, mut is_renewed) = (Arc::clone(&encryptor.vault), false);
         // Use a separate conflict queue, because the upload may already hold the one for its path.
         let mut attempts = crate::util::conflict::ConflictQueues::default().attempts(target.path);
         loop {
-            let op = Op::Stage { staged: staged.clone(), base, receipts_until: promise.until() };
+            let op = Op::Stage { staged: staged.clone(), base, receipts_until: lease.until() };
             let planned = PlannedOp::within(&vault, op, Vec::new());
             match self.metadata.changes()?.apply(planned.with_slots(changes.clone())).await? {
                 Ok(_) => break,
                 Err(Rejection::ReceiptsExpired)
-                    if !is_renewed && self.renew(&mut promise, &changes, staging.found).await? =>
+                    if !is_renewed && self.renew(&mut lease, &changes, staging.found).await? =>
                 {
                     is_renewed = true
                 }
@@ -723,25 +723,25 @@ impl Session {
 
     /// Commits a streamed file that lost the race for its name: creates it under a temporary name and renames it over
     /// the winner.
-    async fn take_name(
+    async fn commit_over_winner(
         &self,
         target: &Target<'_>,
         content: &NewContent<'_>,
         uploaded: Uploaded,
     ) -> Result<Committed, ClientError> {
         let cluster = self.connection().cluster;
-        let refused = || ClientError::Conflict { what: target.path.to_owned() };
+        let conflict = || ClientError::Conflict { what: target.path.to_owned() };
         let parent = &target.parent;
         if uploaded.inode != content.origin(parent).inode_for(&content.write) {
-            return Err(refused());
+            return Err(conflict());
         }
-        let spare: FileName = format!(".coffer-{}", hex::encode(random_bytes::<8>()))
+        let temp_name: FileName = format!(".coffer-{}", hex::encode(random_bytes::<8>()))
             .parse()
             .map_err(|_| ClientError::Stopped)?;
-        let beside =
-            Target { parent: Arc::clone(parent), name: &spare, found: None, path: target.path };
-        let goal = Goal::New { inode: uploaded.inode, former: None, versions_before: 0 };
-        let create = goal.op(cluster, &beside, content, &uploaded)?;
+        let temp_target =
+            Target { parent: Arc::clone(parent), name: &temp_name, found: None, path: target.path };
+        let commit_target = CommitTarget::New { inode: uploaded.inode, former: None, versions_before: 0 };
+        let create = commit_target.op(cluster, &temp_target, content, &uploaded)?;
         let Op::Create { entry, .. } = &create.op else { return Err(ClientError::Stopped) };
         let from_key = entry.key;
         let created = LeafHash::of(
@@ -775,8 +775,8 @@ impl Session {
 }
 
 /// Parses a displayed path.
-pub(crate) fn remote_path(shown: &str) -> Result<RemotePath, ClientError> {
-    shown.parse().map_err(|why| ClientError::InvalidName { name: shown.to_owned(), why })
+pub(crate) fn remote_path(text: &str) -> Result<RemotePath, ClientError> {
+    text.parse().map_err(|why| ClientError::InvalidName { name: text.to_owned(), why })
 }
 
 /// Content that is stored but not yet committed.
@@ -791,17 +791,17 @@ struct Uploaded {
     changes: Vec<(u64, Slot)>,
     /// Slots before this one were staged by an earlier attempt.
     found: u64,
-    promise: Promise,
+    lease: Lease,
     /// The chunks cached locally for peers.
-    kept: Option<(Arc<ChunkCache>, Vec<ChunkId>)>,
+    cached: Option<(Arc<ChunkCache>, Vec<ChunkId>)>,
     /// Whether the plaintext looks encrypted.
     is_random: bool,
 }
 
 impl Uploaded {
-    fn inline(seal: &Seal, content: Vec<u8>, length: u64) -> Self {
+    fn inline(encryptor: &SlotEncryptor, content: Vec<u8>, length: u64) -> Self {
         Self {
-            inode: seal.inode,
+            inode: encryptor.inode,
             length,
             class: ChunkClass::Large,
             is_random: looks_encrypted(&content),
@@ -811,8 +811,8 @@ impl Uploaded {
             slots: 0,
             changes: Vec::new(),
             found: 0,
-            promise: Promise::of(seal.vault.inode()),
-            kept: None,
+            lease: Lease::of(encryptor.vault.inode()),
+            cached: None,
         }
     }
 }
@@ -821,7 +821,7 @@ impl Uploaded {
 struct Staging {
     manifest: Manifest,
     changes: Vec<(u64, Slot)>,
-    promise: Promise,
+    lease: Lease,
     length: u64,
     /// The base version of the first part.
     first_base: Base,
@@ -837,7 +837,7 @@ impl Staging {
         Self {
             manifest: Manifest::default(),
             changes: Vec::new(),
-            promise: Promise::of(home),
+            lease: Lease::of(home),
             length: 0,
             first_base: Base::Empty,
             leaf: None,
@@ -853,7 +853,7 @@ impl Staging {
     fn take(&mut self, stored: StoredSlot, now: LogTime) {
         self.length += stored.length;
         self.changes.extend(stored.entry.map(|entry| (stored.slot, entry)));
-        self.promise.add(now, stored.keep_until);
+        self.lease.add(now, stored.keep_until);
     }
 }
 
@@ -874,11 +874,11 @@ struct Reader {
 }
 
 /// One slot's plaintext, with its share of the upload budget.
-struct Part {
+struct SlotPlaintext {
     slot: u64,
     bytes: Vec<u8>,
     previous: Option<SlotChunk>,
-    room: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 /// A stored slot or a hole.
@@ -906,8 +906,8 @@ fn attributes_of(listed: &[(Vec<u8>, Vec<u8>)]) -> Result<Xattrs, ClientError> {
 }
 
 /// A local file's mtime in nanoseconds since the Unix epoch.
-pub(crate) fn mtime_ns(found: &std::fs::Metadata) -> i64 {
-    found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec())
+pub(crate) fn mtime_ns(metadata: &std::fs::Metadata) -> i64 {
+    metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec())
 }
 
 fn source_changed(path: &str) -> ClientError {

@@ -22,10 +22,10 @@ impl Session {
             Moment::Time(time) => time.unix_ms(),
             Moment::Revision(_) => u64::MAX,
         };
-        let found = self.metadata.revisions_at(time).await?;
-        let now = found.now;
+        let revisions = self.metadata.revisions_at(time).await?;
+        let now = revisions.now;
         let at = match moment {
-            Moment::Time(_) => found.then,
+            Moment::Time(_) => revisions.then,
             Moment::Revision(u64::MAX) => now,
             Moment::Revision(revision) if revision > now => {
                 let what =
@@ -34,11 +34,11 @@ impl Session {
             }
             Moment::Revision(revision) => revision,
         };
-        if found.first == 0 {
+        if revisions.first == 0 {
             let what = "reading history before all metadata members have finished upgrading";
             return Err(ClientError::Unsupported { what: what.to_owned() });
         }
-        if at < found.first {
+        if at < revisions.first {
             let what = "no history is available for that time: the cluster's history starts later"
                 .to_owned();
             return Err(ClientError::Invalid { what });
@@ -55,8 +55,8 @@ impl Session {
             return Ok(self.clone());
         }
         match self.as_of(Moment::Revision(u64::MAX)).await {
-            Err(ClientError::Unsupported { .. } | ClientError::OtherRelease) => Ok(self.clone()),
-            still => still,
+            Err(ClientError::Unsupported { .. } | ClientError::ReleaseMismatch) => Ok(self.clone()),
+            result => result,
         }
     }
 }

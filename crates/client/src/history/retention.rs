@@ -158,10 +158,10 @@ impl Session {
         home_of(path)?;
         match self.place(path, nothing()).await? {
             Place::Home(root) => Ok(PurgeTarget { directory: root.inode, tag: None }),
-            Place::Name(located) if !located.parent.is_out_of_reach() => {
+            Place::Name(located) if !located.parent.is_inaccessible() => {
                 let tag = located.parent.secret.name_tag(&located.name);
                 if located.found.is_none()
-                    && self.metadata.held(&located.parent, tag, u64::MAX).await?.is_empty()
+                    && self.metadata.name_history(&located.parent, tag, u64::MAX).await?.is_empty()
                 {
                     return Err(ClientError::not_found(path));
                 }
@@ -185,14 +185,14 @@ impl Session {
             Secret::Directory(directory) => Some(directory),
             _ => None,
         };
-        let above = traced.entry.as_ref().map(|(above, _)| above);
-        if directory.or(above).is_none_or(|directory| directory.vault.home() != home) {
+        let parent = traced.entry.as_ref().map(|(parent, _)| parent);
+        if directory.or(parent).is_none_or(|directory| directory.vault.home() != home) {
             return Err(ClientError::tampered("a rule of a different home"));
         }
         let Some((directory, tag)) = directory.zip(target.tag) else {
             return Ok(Some(traced.path));
         };
-        let held = self.metadata.held(directory, tag, u64::MAX).await?;
+        let held = self.metadata.name_history(directory, tag, u64::MAX).await?;
         // A member may not see what was deleted before they joined.
         held.first().map(|held| join(&traced.path, &held.found.name)).transpose()
     }
@@ -206,14 +206,14 @@ impl Session {
     ) -> Result<LogTime, ClientError> {
         let hold_ms = self.purge_hold_ms().await?;
         let connection = self.connection();
-        let by = Signing {
+        let signing = Signing {
             members: &connection.members,
             session: None,
             principal: connection.principal,
             author: Author::Identity,
             clock: &connection.clock,
         };
-        let mut submitted = submit(&by, &key.0, &[PlannedOp::new(op, Vec::new())]).await?;
+        let mut submitted = submit(&signing, &key.0, &[PlannedOp::new(op, Vec::new())]).await?;
         accepted(submitted.outcomes.pop().ok_or(ClientError::Stopped)?, path, missing)?;
         connection.admit_revision(submitted.revision, 0, &submitted.position).await?;
         Ok(connection.clock.now().plus_ms(hold_ms))

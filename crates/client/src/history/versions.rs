@@ -12,13 +12,13 @@ use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
 
 use crate::metadata::inode::{Directory, Found, Located, open_version_info};
-use crate::metadata::verify::Held;
+use crate::metadata::verify::NamePeriod;
 use crate::metadata::verify::{PERIODS_MAX, VERSIONS_PAGE};
 use crate::namespace::names::Page;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
-use crate::types::stat::{Gone, How, VersionInfo};
+use crate::types::stat::{Departure, DepartureKind, VersionInfo};
 use crate::util::boxed;
 
 /// Type tag of a page token, so that tokens of other listings are rejected.
@@ -26,7 +26,7 @@ const VERSIONS_TOKEN: u8 = 3;
 
 /// Selects an item from a path's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum VersionSelector {
     /// The most recent item.
     Last,
     /// The version with this number.
@@ -47,7 +47,7 @@ pub(crate) struct Period {
     pub(crate) to: Option<u64>,
     /// The log time at which it began (unverified).
     since: LogTime,
-    pub(crate) gone: Option<Gone>,
+    pub(crate) gone: Option<Departure>,
     /// Whether all ancestors are the path's current ones. Only then do its versions have numbers.
     is_numbered: bool,
 }
@@ -70,12 +70,12 @@ enum Scope {
 }
 
 /// An ancestor directory of a path, and the period during which it was one.
-struct Above {
+struct Ancestor {
     directory: Arc<Directory>,
     from: u64,
     to: Option<u64>,
     since: LogTime,
-    gone: Option<Gone>,
+    gone: Option<Departure>,
     is_numbered: bool,
 }
 
@@ -104,22 +104,22 @@ impl Session {
             (Place::Home(root), depth) => (root, depth),
             (Place::Name(located), _) => return Ok(vec![Period::of_shared(*located, path)?]),
             (Place::Top, _) => return Err(ClientError::not_found(path)),
-            (Place::Way(_), _) => return Err(is_a_directory()),
+            (Place::ShareAncestor(_), _) => return Err(is_a_directory()),
         };
         let (last, above) = path.names()[depth..].split_last().ok_or_else(is_a_directory)?;
         let (from, to, since, gone) = (0, None, LogTime::ZERO, None);
-        let mut at = vec![Above { directory: root, from, to, since, gone, is_numbered: true }];
+        let mut at = vec![Ancestor { directory: root, from, to, since, gone, is_numbered: true }];
         for name in above {
-            let periods = self.below(&at, name, scope).await?;
+            let periods = self.child_periods(&at, name, scope).await?;
             let directories = periods.into_iter().filter_map(|period| {
                 let directory = period.found.directory().cloned()?;
                 let Period { from, to, since, gone, is_numbered, .. } = period;
                 let is_numbered = is_numbered && to.is_none();
-                Some(Above { directory, from, to, since, gone, is_numbered })
+                Some(Ancestor { directory, from, to, since, gone, is_numbered })
             });
             at = directories.collect();
         }
-        let mut periods = self.below(&at, last, scope).await?;
+        let mut periods = self.child_periods(&at, last, scope).await?;
         if periods.is_empty() {
             return Err(ClientError::not_found(path));
         }
@@ -137,20 +137,20 @@ impl Session {
     }
 
     /// The periods of a name in each of these directories, limited to the time that the directory was on the path.
-    async fn below(
+    async fn child_periods(
         &self,
-        above: &[Above],
+        above: &[Ancestor],
         name: &FileName,
         scope: Scope,
     ) -> Result<Vec<Period>, ClientError> {
         let mut periods = Vec::new();
         for above in above {
             let with_trash =
-                scope == Scope::WithTrash && above.gone.is_none_or(|gone| gone.how != How::Moved);
+                scope == Scope::WithTrash && above.gone.is_none_or(|gone| gone.how != DepartureKind::Moved);
             let tag = above.directory.secret.name_tag(name);
             let held = match self
                 .metadata
-                .held(&above.directory, tag, if with_trash { 0 } else { above.from })
+                .name_history(&above.directory, tag, if with_trash { 0 } else { above.from })
                 .await
             {
                 // The directory was purged, or moved where the user has no access.
@@ -158,10 +158,10 @@ impl Session {
                 Err(ClientError::Denied { .. }) if above.to.is_some() => continue,
                 held => held?,
             };
-            for Held { parent, found, began, since, ended } in held {
+            for NamePeriod { parent, found, began, since, ended } in held {
                 let begins_later = above.to.is_some_and(|to| began >= to);
                 let ended_before = ended.is_some_and(|(end, gone)| {
-                    end < above.from && !(with_trash && gone.how != How::Moved)
+                    end < above.from && !(with_trash && gone.how != DepartureKind::Moved)
                 });
                 if begins_later || ended_before || periods.len() >= PERIODS_MAX {
                     continue;
@@ -178,7 +178,7 @@ impl Session {
                     },
                     to: end.or(above.to),
                     since: since.max(above.since),
-                    gone: gone.or(above.gone.map(|gone| Gone { how: How::WithDirectory, ..gone })),
+                    gone: gone.or(above.gone.map(|gone| Departure { how: DepartureKind::WithDirectory, ..gone })),
                     is_numbered: above.is_numbered,
                 });
             }
@@ -274,34 +274,34 @@ impl Session {
         let start = periods.iter().position(is_next).ok_or(ClientError::WrongPageToken)?;
         let mut seen: BTreeSet<InodeId> =
             periods[..start].iter().map(|period| period.found.inode()).collect();
-        let (mut page_token, mut is_under_way) =
-            token.map_or_else(Default::default, |token| (token.page_token, token.is_under_way));
+        let (mut page_token, mut is_started) =
+            token.map_or_else(Default::default, |token| (token.page_token, token.is_started));
         let mut items = Vec::new();
         for period in &periods[start..] {
             // An inode that returned to the path is listed once, under its latest period.
-            if !seen.insert(period.found.inode()) && !is_under_way {
+            if !seen.insert(period.found.inode()) && !is_started {
                 continue;
             }
             loop {
                 if items.len() >= wanted {
                     let (from, inode) = (period.from, period.found.inode());
-                    let token = VersionsToken { from, inode, page_token, is_under_way };
+                    let token = VersionsToken { from, inode, page_token, is_started };
                     return Ok(Page { items, next: Some(token.encode()) });
                 }
                 let left = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
                 let token = std::mem::take(&mut page_token);
-                let asked = self.versions_of(period, left, token, is_under_way).await;
-                let (versions, next) = match asked {
+                let result = self.versions_of(period, left, token, is_started).await;
+                let (versions, next) = match result {
                     // The file was purged during the listing.
                     Err(ClientError::NotFound { .. }) => break,
                     // The file has moved where the user has no access.
                     Err(ClientError::Denied { .. }) if period.to.is_some() => break,
-                    asked => asked?,
+                    result => result?,
                 };
                 for mut version in versions {
-                    if !is_under_way {
+                    if !is_started {
                         version.gone = period.gone;
-                        is_under_way = true;
+                        is_started = true;
                     }
                     items.push(version);
                 }
@@ -310,7 +310,7 @@ impl Session {
                     break;
                 }
             }
-            (page_token, is_under_way) = (String::new(), false);
+            (page_token, is_started) = (String::new(), false);
         }
         Ok(Page { items, next: None })
     }
@@ -330,13 +330,13 @@ impl Session {
         let of_number =
             |period: &Period| period.is_numbered && number > period.found.versions_before;
         let period = periods.into_iter().find(of_number).ok_or_else(missing)?;
-        let own = number - period.found.versions_before;
+        let inode_version = number - period.found.versions_before;
         // Later versions belong to the file's new path, and use its keys.
         let has_left = period.to.is_some() && period.found.file_keys().is_some();
-        if has_left && self.last_version(&period).await?.is_none_or(|last| own > last) {
+        if has_left && self.last_version(&period).await?.is_none_or(|last| inode_version > last) {
             return Err(missing());
         }
-        Ok((period, own))
+        Ok((period, inode_version))
     }
 
     /// Finds the newest item in a path's history that was written at or before `revision`. It may have reached the path
@@ -416,7 +416,7 @@ struct VersionsToken {
     inode: InodeId,
     page_token: String,
     /// Whether that period's newest version was already returned.
-    is_under_way: bool,
+    is_started: bool,
 }
 
 impl VersionsToken {

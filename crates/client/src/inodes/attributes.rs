@@ -8,7 +8,7 @@ use coffer_model::id::InodeId;
 use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::{Kind, LeafHash};
 
-use crate::local::xattrs::{OF_USERS, OWNER};
+use crate::local::xattrs::{USER_XATTR_PREFIX, OWNER};
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
@@ -58,7 +58,7 @@ impl InodeInfo {
         let pair = |name: &[u8]| borsh::from_slice(attrs.xattrs.get(name)?).ok();
         Self {
             mtime_ns: attrs.mtime_ns,
-            has_xattrs: attrs.xattrs.iter().any(|(name, _)| name.starts_with(OF_USERS)),
+            has_xattrs: attrs.xattrs.iter().any(|(name, _)| name.starts_with(USER_XATTR_PREFIX)),
             owner: pair(OWNER),
             special: pair(SPECIAL).filter(|_| kind == Kind::File),
             ..Self::bare(Some(id), kind, attrs.mode.bits())
@@ -81,7 +81,7 @@ pub(crate) fn spelling_of(name: &FileName, attrs: &Attrs) -> Option<String> {
 pub type UserXattrs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 pub(crate) fn user_xattrs(xattrs: &Xattrs) -> UserXattrs {
-    let own = xattrs.iter().filter(|(name, _)| name.starts_with(OF_USERS));
+    let own = xattrs.iter().filter(|(name, _)| name.starts_with(USER_XATTR_PREFIX));
     own.map(|(name, value)| (name.to_vec(), value.to_vec())).collect()
 }
 

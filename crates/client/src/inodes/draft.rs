@@ -55,7 +55,7 @@ pub struct Draft {
     base: Base,
     base_length: u64,
     /// The lowest truncation point: the base is valid up to here.
-    kept: u64,
+    base_valid_length: u64,
     length: u64,
     class: ChunkClass,
     slots: ChangedSlots,
@@ -119,7 +119,7 @@ impl Draft {
             file,
             base: Base::Empty,
             base_length: 0,
-            kept: 0,
+            base_valid_length: 0,
             length: 0,
             class: ChunkClass::Large,
             attrs: plain_attrs(0o644, mtime_ns),
@@ -160,7 +160,7 @@ impl Draft {
             (version_tag(&found.head.as_ref().ok_or_else(no_attributes)?.hash), content.mtime_ns);
         if tag != self.version_tag {
             (self.version_tag, self.class) = (tag, content.head.class);
-            (self.length, self.base_length, self.kept) =
+            (self.length, self.base_length, self.base_valid_length) =
                 (content.length, content.length, content.length);
             self.slots = ChangedSlots::new(&self.budget, found.vault.inode());
             self.base = Base::Open(SlotCache::new(content));
@@ -297,11 +297,11 @@ impl Draft {
         if self.slots_of(offset, end).any(|slot| self.slots.is_evicted(slot)) {
             self.commit_early().await?;
         }
-        self.read_held(offset, end).await
+        self.read_buffered(offset, end).await
     }
 
     /// Reads a range that has no evicted slot.
-    async fn read_held(&mut self, offset: u64, end: u64) -> Result<Vec<u8>, ClientError> {
+    async fn read_buffered(&mut self, offset: u64, end: u64) -> Result<Vec<u8>, ClientError> {
         let (mut bytes, class) = (Vec::with_capacity(index(end - offset)), self.class.bytes());
         for slot in self.slots_of(offset, end) {
             let (from, to) = (offset.max(slot * class), end.min((slot + 1) * class));
@@ -330,10 +330,10 @@ impl Draft {
 
     async fn write_step(&mut self, offset: u64, bytes: &[u8]) -> Result<(), ClientError> {
         let (end, is_sequential) = (offset + bytes.len() as u64, offset == self.next_offset);
-        if !is_sequential || self.kept > 0 {
+        if !is_sequential || self.base_valid_length > 0 {
             self.use_small_slots().await?;
         }
-        self.make_room(is_sequential, offset / self.class.bytes()).await?;
+        self.flush_and_evict(is_sequential, offset / self.class.bytes()).await?;
         // An early commit comes before any change, so that it never stores half of this write.
         let length = end.max(self.length);
         let is_evicted =
@@ -386,7 +386,7 @@ impl Draft {
     }
 
     /// Uploads in the background and drops plaintext, so that the draft stays within its bounds.
-    async fn make_room(&mut self, is_sequential: bool, current: u64) -> Result<(), ClientError> {
+    async fn flush_and_evict(&mut self, is_sequential: bool, current: u64) -> Result<(), ClientError> {
         let is_exhausted = self.budget.is_exhausted();
         if self.is_unlinked {
             return if is_exhausted { Err(self.out_of_memory()) } else { Ok(()) };
@@ -432,8 +432,8 @@ impl Draft {
     /// The base slots that a truncation removed and that lie within `length` again.
     fn superseded(&self, length: u64) -> std::ops::Range<u64> {
         let class = self.class.bytes();
-        let end = if self.kept == 0 { 0 } else { length.min(self.base_length).div_ceil(class) };
-        self.kept.div_ceil(class)..end
+        let end = if self.base_valid_length == 0 { 0 } else { length.min(self.base_length).div_ceil(class) };
+        self.base_valid_length.div_ceil(class)..end
     }
 
     /// Resizes the file, keeping every changed slot at its exact length.
@@ -445,7 +445,7 @@ impl Draft {
         if length < self.length {
             self.slots.truncate(length.div_ceil(self.class.bytes()));
         }
-        (self.length, self.kept) = (length, self.kept.min(length));
+        (self.length, self.base_valid_length) = (length, self.base_valid_length.min(length));
         if let Some(slot) = edge {
             let slot_length = self.slot_length(slot);
             self.slots.edit(slot, |content| content.resize(slot_length, 0));
@@ -468,10 +468,10 @@ impl Draft {
     async fn use_small_slots(&mut self) -> Result<(), ClientError> {
         let (large, small) = (ChunkClass::Large.bytes(), ChunkClass::Small.bytes());
         let has_one_slot = self.slots.len() == usize::from(self.slots.get(0).is_some());
-        if self.class == ChunkClass::Large && self.kept <= large && has_one_slot {
-            let bytes = self.read_held(0, self.length.min(large)).await?;
+        if self.class == ChunkClass::Large && self.base_valid_length <= large && has_one_slot {
+            let bytes = self.read_buffered(0, self.length.min(large)).await?;
             self.slots.truncate(0);
-            (self.base, self.base_length, self.kept) = (Base::Empty, 0, 0);
+            (self.base, self.base_length, self.base_valid_length) = (Base::Empty, 0, 0);
             self.class = ChunkClass::Small;
             for (slot, part) in (0..).zip(bytes.chunks(index(small))) {
                 self.slots.edit(slot, |content| content.extend_from_slice(part));
@@ -483,7 +483,7 @@ impl Draft {
 
     /// The bytes that the base has for a slot; zeros follow them.
     async fn base_slot(&mut self, slot: u64) -> Result<&[u8], ClientError> {
-        if slot * self.class.bytes() >= self.kept {
+        if slot * self.class.bytes() >= self.base_valid_length {
             return Ok(&[]);
         }
         self.open_base().await?;

@@ -35,7 +35,7 @@ impl Session {
     /// The risk of removing or replacing what a lookup found.
     pub fn removal_risk(&self, item: &Lookup) -> Option<AccessRisk> {
         let has_list = match &item.located {
-            Some(located) => located.current().is_some_and(|found| self.has_list(found)),
+            Some(located) => located.current().is_some_and(|found| self.has_access_list(found)),
             // A home, a share, or a directory that leads to shares.
             None => !item.path.names().is_empty(),
         };
@@ -68,7 +68,7 @@ impl Session {
                 }
             }
             // An editor renames a file to its backup, and creates another in its place.
-            Some(moved) if moved.kind() != Kind::Directory && self.has_list(moved) => {
+            Some(moved) if moved.kind() != Kind::Directory && self.has_access_list(moved) => {
                 return Ok(Some(AccessRisk::EndsList(path)));
             }
             Some(moved) if is_restricted_itself(moved) => return Ok(None),
@@ -83,7 +83,7 @@ impl Session {
 
     /// Whether an item has an access list that affects who can access it. A list remains after its last guest is
     /// removed.
-    pub(super) fn has_list(&self, found: &Found) -> bool {
+    pub(super) fn has_access_list(&self, found: &Found) -> bool {
         let Some(list) = found.vault.shared().filter(|_| found.entry.is_vault_root()) else {
             return found.is_closed();
         };
@@ -107,21 +107,21 @@ impl Session {
         found: &Found,
         path: &RemotePath,
     ) -> Result<Option<RemotePath>, ClientError> {
-        if self.has_list(found) {
+        if self.has_access_list(found) {
             return Ok(Some(path.clone()));
         }
         if found.kind() != Kind::Directory {
             return Ok(None);
         }
         let mut shares = self.metadata.shares_below(found.inode()).await?.into_iter();
-        let share = shares.find(|it| it.entry.as_ref().is_some_and(|(_, it)| self.has_list(it)));
+        let share = shares.find(|it| it.entry.as_ref().is_some_and(|(_, it)| self.has_access_list(it)));
         Ok(share.map(|share| share.path))
     }
 
     /// The other users and groups who can read in a vault. A group stands for its members.
     fn other_readers(&self, vault: &Vault) -> BTreeSet<PrincipalId> {
         let (mut readers, now) = (BTreeSet::new(), self.connection().clock.now());
-        for vault in vault.counting() {
+        for vault in vault.effective_chain() {
             match vault.shared().filter(|list| !list.is_group) {
                 Some(list) => readers.extend(
                     list.members.iter().filter(|it| it.is_active(now)).map(|it| it.principal),

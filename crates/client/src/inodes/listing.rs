@@ -37,7 +37,7 @@ impl DirectoryReader {
     #[boxed]
     pub async fn next_page(&mut self) -> Result<Option<Vec<DirectoryEntry>>, ClientError> {
         let Some(pages) = &mut self.pages else { return Ok(self.ready.take()) };
-        let Some(page) = pages.next_page_of_any(&self.session.metadata).await? else {
+        let Some(page) = pages.next_page_restarting(&self.session.metadata).await? else {
             return Ok(None);
         };
         let entries = page.into_iter().map(|found| {
@@ -60,7 +60,7 @@ impl Session {
     #[boxed]
     pub async fn read_directory(&self, path: &RemotePath) -> Result<DirectoryReader, ClientError> {
         let session = self.clone();
-        if let (Place::Top | Place::Way(_), _) = self.start(path).await? {
+        if let (Place::Top | Place::ShareAncestor(_), _) = self.start(path).await? {
             let mut entries = Vec::new();
             for listed in self.list(path, false).await? {
                 let info = match self.lookup(&join(path, &listed.name)?, false).await {
@@ -79,7 +79,7 @@ impl Session {
         let directory = self.directory(path).await?;
         let id = Some(directory.inode);
         let mut pages = Listing::of(directory, attrs_and_head(), false, PAGE);
-        pages.looks_ahead = true;
+        pages.prefetches = true;
         Ok(DirectoryReader { session, id, pages: Some(pages), ready: None })
     }
 }

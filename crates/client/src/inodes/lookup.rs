@@ -12,7 +12,7 @@ use crate::inodes::attributes::{InodeInfo, UserXattrs, user_xattrs, version_tag}
 use crate::metadata::inode::{
     Directory, Found, Keys, Located, attrs_and_head, join, open_attributes, open_version_info,
 };
-use crate::namespace::resolve::{Place, all_of_a_small_file};
+use crate::namespace::resolve::{Place, want_small_file};
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
@@ -41,7 +41,7 @@ impl Lookup {
     /// The directory that contains the name, if the user can open it.
     pub fn parent(&self) -> Option<InodeId> {
         let parent = &self.located.as_ref()?.parent;
-        (!parent.is_out_of_reach()).then_some(parent.inode)
+        (!parent.is_inaccessible()).then_some(parent.inode)
     }
 
     /// The free name, if nothing was found.
@@ -98,10 +98,10 @@ impl Session {
         };
         let cluster = &self.connection().cluster;
         match self
-            .place(path, if to_read { all_of_a_small_file() } else { attrs_and_head() })
+            .place(path, if to_read { want_small_file() } else { attrs_and_head() })
             .await?
         {
-            Place::Top | Place::Way(_) => {
+            Place::Top | Place::ShareAncestor(_) => {
                 lookup.info = Some(InodeInfo::bare(None, Kind::Directory, VIRTUAL_MODE));
             }
             Place::Home(root) => {

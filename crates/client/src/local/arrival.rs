@@ -17,12 +17,12 @@ use rustix::fs::{fsync, syncfs};
 use rustix::io::Errno;
 
 use crate::local::dir::{EntryState, LocalDir, MODE_MASK};
-use crate::local::unfinished::{Spare, Unfinished};
+use crate::local::unfinished::{TempName, PartialDownload};
 use crate::local::xattrs;
 use crate::types::error::ClientError;
 
 /// Up to this many files or directories per batch are flushed individually.
-const FLUSHED_SINGLY_MAX: usize = 16;
+const INDIVIDUAL_FLUSHES_MAX: usize = 16;
 
 /// The final location of a download.
 pub(crate) struct Destination {
@@ -39,26 +39,26 @@ impl Destination {
 }
 
 /// A completely written entry that is not yet durable under its name.
-pub(crate) struct Arrival {
+pub(crate) struct StagedEntry {
     destination: Destination,
     entry: Entry,
 }
 
 enum Entry {
     File {
-        file: Arc<Unfinished>,
+        file: Arc<PartialDownload>,
         is_flushed: bool,
     },
-    Symlink(Spare),
+    Symlink(TempName),
     /// Directories are created under their final name.
     Directory,
 }
 
-impl Arrival {
+impl StagedEntry {
     /// Sets the length and attributes of a completely written file.
     pub(crate) fn file(
         destination: Destination,
-        file: Arc<Unfinished>,
+        file: Arc<PartialDownload>,
         length: u64,
         attrs: &Attrs,
     ) -> Result<Self, ClientError> {
@@ -75,9 +75,9 @@ impl Arrival {
         target: &OsStr,
         mtime_ns: i64,
     ) -> Result<Self, ClientError> {
-        let spare = Spare::symlink(Arc::clone(&destination.dir), target, mtime_ns)
+        let temp = TempName::symlink(Arc::clone(&destination.dir), target, mtime_ns)
             .map_err(|error| ClientError::local("create symlink", &destination.path(), error))?;
-        Ok(Self { destination, entry: Entry::Symlink(spare) })
+        Ok(Self { destination, entry: Entry::Symlink(temp) })
     }
 
     /// A directory that was just created in `dir`.
@@ -106,7 +106,7 @@ impl Arrival {
         publish_all(vec![self]).into_iter().collect()
     }
 
-    fn unflushed(&self) -> Option<&Unfinished> {
+    fn unflushed(&self) -> Option<&PartialDownload> {
         match &self.entry {
             Entry::File { file, is_flushed: false } => Some(file),
             _ => None,
@@ -114,59 +114,59 @@ impl Arrival {
     }
 
     /// Renames the entry into place, and returns the directory to flush.
-    fn take_name(self) -> Result<Arc<LocalDir>, ClientError> {
+    fn rename_into_place(self) -> Result<Arc<LocalDir>, ClientError> {
         let Destination { dir, name, compared } = self.destination;
-        let spare = match &self.entry {
-            Entry::File { file, .. } => &file.spare,
-            Entry::Symlink(spare) => spare,
+        let temp = match &self.entry {
+            Entry::File { file, .. } => &file.temp,
+            Entry::Symlink(temp) => temp,
             Entry::Directory => return Ok(dir),
         };
-        dir.rename(spare.name(), &name, compared)?;
-        spare.keep();
+        dir.rename(temp.name(), &name, compared)?;
+        temp.keep();
         Ok(dir)
     }
 }
 
 /// Makes entries of one file system durable under their names, and returns the result of each.
-pub(crate) fn publish_all(batch: Vec<Arrival>) -> Vec<Result<(), ClientError>> {
+pub(crate) fn publish_all(batch: Vec<StagedEntry>) -> Vec<Result<(), ClientError>> {
     publish_with(batch, &flush)
 }
 
-fn publish_with(batch: Vec<Arrival>, flush: &impl Flush) -> Vec<Result<(), ClientError>> {
+fn publish_with(batch: Vec<StagedEntry>, flush: &impl Flush) -> Vec<Result<(), ClientError>> {
     let Some(any) = batch.first().map(|first| Arc::clone(&first.destination.dir)) else {
         return Vec::new();
     };
-    let is_worth_syncfs = |count| count > FLUSHED_SINGLY_MAX && any.disk().flushes_together;
+    let is_worth_syncfs = |count| count > INDIVIDUAL_FLUSHES_MAX && any.disk().supports_syncfs;
 
     // syncfs reports the write errors since its descriptor was opened, so it is called on the oldest. After an error, flushing
     // each file shows which were affected.
-    let unflushed = || batch.iter().filter_map(Arrival::unflushed);
+    let unflushed = || batch.iter().filter_map(StagedEntry::unflushed);
     let oldest = unflushed().min_by_key(|file| file.opened);
     let is_flushed = is_worth_syncfs(unflushed().count())
         && oldest.is_some_and(|oldest| flush(Scope::FileSystem, oldest.file.as_fd()).is_ok());
-    let mut batch: Vec<_> = batch.into_iter().map(|arrival| (Ok(()), arrival)).collect();
+    let mut batch: Vec<_> = batch.into_iter().map(|staged| (Ok(()), staged)).collect();
     if !is_flushed {
-        batch.iter_mut().for_each(|(flushed, arrival)| *flushed = arrival.flush_with(flush));
+        batch.iter_mut().for_each(|(flushed, staged)| *flushed = staged.flush_with(flush));
     }
 
     // The commit point of each entry.
-    let named: Vec<_> = batch
+    let renamed: Vec<_> = batch
         .into_iter()
-        .map(|(flushed, arrival)| flushed.and_then(|()| arrival.take_name()))
+        .map(|(flushed, staged)| flushed.and_then(|()| staged.rename_into_place()))
         .collect();
 
-    let dirs: BTreeMap<_, _> = named.iter().flatten().map(|dir| (dir.path(), dir)).collect();
+    let dirs: BTreeMap<_, _> = renamed.iter().flatten().map(|dir| (dir.path(), dir)).collect();
     let is_flushed = is_worth_syncfs(dirs.len()) && flush(Scope::FileSystem, any.as_fd()).is_ok();
     let failed: BTreeMap<_, _> = dirs
         .into_iter()
         .filter(|_| !is_flushed)
         .filter_map(|(path, dir)| Some((path, flush(Scope::File, dir.as_fd()).err()?)))
         .collect();
-    let outcome = |named: &Result<Arc<LocalDir>, ClientError>| {
-        let path = named.as_ref().map_err(Clone::clone)?.path();
+    let outcome = |renamed: &Result<Arc<LocalDir>, ClientError>| {
+        let path = renamed.as_ref().map_err(Clone::clone)?.path();
         failed.get(path).map_or(Ok(()), |error| Err(ClientError::local("write", path, *error)))
     };
-    named.iter().map(outcome).collect()
+    renamed.iter().map(outcome).collect()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,40 +200,40 @@ mod tests {
 
     use super::*;
     use crate::local::disk::{DiskProfile, simulated};
-    use crate::types::filter::is_spare;
+    use crate::types::filter::is_temp_name;
 
     /// Publishes files while the first `failures` flushes fail. Returns each flush with the number of files renamed by
     /// then, and the number of successes.
     fn publish(count: usize, disk: DiskProfile, failures: usize) -> (Vec<(Scope, usize)>, usize) {
-        let place = tempfile::tempdir().unwrap();
-        simulated::mount(place.path(), disk);
-        let dir = Arc::new(LocalDir::open(place.path()).unwrap());
+        let temp_dir = tempfile::tempdir().unwrap();
+        simulated::mount(temp_dir.path(), disk);
+        let dir = Arc::new(LocalDir::open(temp_dir.path()).unwrap());
         let attrs = Attrs { mode: Mode::from_bits(0o644), mtime_ns: 0, xattrs: Xattrs::default() };
-        let arrival = |number: usize| {
-            let file = Arc::new(Unfinished::create(Arc::clone(&dir)).unwrap());
+        let staged = |number: usize| {
+            let file = Arc::new(PartialDownload::create(Arc::clone(&dir)).unwrap());
             let (dir, name) = (Arc::clone(&dir), number.to_string().into());
-            Arrival::file(Destination { dir, name, compared: None }, file, 1, &attrs).unwrap()
+            StagedEntry::file(Destination { dir, name, compared: None }, file, 1, &attrs).unwrap()
         };
         let flushes = RefCell::new(Vec::new());
         let flush = |scope: Scope, _: BorrowedFd<'_>| {
-            let named = dir.names().unwrap().flatten().filter(|name| !is_spare(name)).count();
-            flushes.borrow_mut().push((scope, named));
+            let renamed = dir.names().unwrap().flatten().filter(|name| !is_temp_name(name)).count();
+            flushes.borrow_mut().push((scope, renamed));
             if flushes.borrow().len() <= failures { Err(Errno::IO) } else { Ok(()) }
         };
-        let published = publish_with((0..count).map(arrival).collect(), &flush);
+        let published = publish_with((0..count).map(staged).collect(), &flush);
         let succeeded = published.iter().flatten().count();
-        assert_eq!(fs::read_dir(place.path()).unwrap().count(), succeeded);
+        assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), succeeded);
         (flushes.into_inner(), succeeded)
     }
 
     /// Proves S10 of docs/semantics.md.
     #[test]
-    fn data_is_flushed_before_it_is_named_and_the_directory_afterwards() {
+    fn flushes_data_then_renames_then_flushes_directory() {
         let (file, all, posix) = (Scope::File, Scope::FileSystem, DiskProfile::POSIX);
         assert_eq!(publish(2, posix, 0), (vec![(file, 0), (file, 0), (file, 2)], 2));
         assert_eq!(publish(20, posix, 0), (vec![(all, 0), (file, 20)], 20));
-        let singly = |named| [vec![(file, 0); 20], vec![(file, named)]].concat();
-        let fuse = DiskProfile { flushes_together: false, ..posix };
+        let singly = |renamed| [vec![(file, 0); 20], vec![(file, renamed)]].concat();
+        let fuse = DiskProfile { supports_syncfs: false, ..posix };
         assert_eq!(publish(20, fuse, 0), (singly(20), 20));
         // A file whose flush fails is not renamed.
         assert_eq!(publish(20, posix, 2), ([vec![(all, 0)], singly(19)].concat(), 19));

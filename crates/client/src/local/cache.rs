@@ -24,28 +24,28 @@ use coffer_service::files::create_private_dir;
 use parking_lot::{Mutex, MutexGuard};
 
 /// How long the cached free space is used before it is read again.
-const ROOM_FRESH_FOR: Duration = Duration::from_secs(1);
+const FREE_SPACE_TTL: Duration = Duration::from_secs(1);
 /// How long a chunk that belongs to no complete file is kept.
-const UNLISTED_KEPT_FOR: Duration = Duration::from_secs(60 * 60);
+const UNLISTED_CHUNK_TTL: Duration = Duration::from_secs(60 * 60);
 /// Temporary files of interrupted writes are removed after this time.
-const UNFINISHED_KEPT_FOR: Duration = Duration::from_secs(10 * 60);
+const TEMP_FILE_TTL: Duration = Duration::from_secs(10 * 60);
 /// The suffix of a temporary file.
-const UNFINISHED: &str = ".part";
+const TEMP_SUFFIX: &str = ".part";
 /// Eviction trims the cache to this percentage of its limit, leaving headroom for new chunks.
 const FILLED_PERCENT: u64 = 90;
 
 /// A directory of encrypted chunks.
 pub struct ChunkCache {
     dir: PathBuf,
-    room: Mutex<Room>,
+    free_space: Mutex<FreeSpace>,
 }
 
 /// This process's estimate of the cache's free space.
 #[derive(Default)]
-struct Room {
+struct FreeSpace {
     left: u64,
-    looked: Option<Instant>,
-    /// The mtime of the `room` file when it was last read.
+    checked_at: Option<Instant>,
+    /// The mtime of the `free_space` file when it was last read.
     written: Option<SystemTime>,
 }
 
@@ -64,7 +64,7 @@ pub struct CacheState {
 impl ChunkCache {
     /// Opens the cache in `dir`, whether or not a peer serves it.
     pub fn at(dir: PathBuf) -> Self {
-        Self { dir, room: Mutex::default() }
+        Self { dir, free_space: Mutex::default() }
     }
 
     pub fn dir(&self) -> &Path {
@@ -80,8 +80,8 @@ impl ChunkCache {
     /// Creates the cache directory if needed, and locks it for serving. `None` if another process holds the lock.
     pub fn serve(&self) -> io::Result<Option<Serving>> {
         create_private_dir(&self.dir)?;
-        for below in ["chunks", "files"] {
-            create_private_dir(&self.dir.join(below))?;
+        for subdir in ["chunks", "files"] {
+            create_private_dir(&self.dir.join(subdir))?;
         }
         let lock =
             File::options().create(true).write(true).truncate(false).open(self.dir.join("lock"))?;
@@ -95,7 +95,7 @@ impl ChunkCache {
     /// Adds a chunk if there is space. Disk errors are ignored: the peer merely serves less.
     pub fn put(&self, id: &ChunkId, sealed: &[u8]) {
         let path = self.chunk(id);
-        if path.exists() || !self.has_room(sealed.len()) {
+        if path.exists() || !self.try_reserve(sealed.len()) {
             return;
         }
         if let Err(error) = write(&path, sealed) {
@@ -104,30 +104,30 @@ impl ChunkCache {
     }
 
     /// Reserves `bytes` of free space, and returns whether they fit.
-    fn has_room(&self, bytes: usize) -> bool {
-        let mut room = self.room();
-        let rest = room.left.checked_sub(u64::try_from(bytes).unwrap_or(u64::MAX));
-        room.left = rest.unwrap_or(room.left);
+    fn try_reserve(&self, bytes: usize) -> bool {
+        let mut free_space = self.free_space();
+        let rest = free_space.left.checked_sub(u64::try_from(bytes).unwrap_or(u64::MAX));
+        free_space.left = rest.unwrap_or(free_space.left);
         rest.is_some()
     }
 
     pub(crate) fn fits(&self, bytes: u64) -> bool {
-        bytes <= self.room().left
+        bytes <= self.free_space().left
     }
 
-    fn room(&self) -> MutexGuard<'_, Room> {
-        let mut room = self.room.lock();
-        if room.looked.is_none_or(|looked| looked.elapsed() >= ROOM_FRESH_FOR) {
+    fn free_space(&self) -> MutexGuard<'_, FreeSpace> {
+        let mut free_space = self.free_space.lock();
+        if free_space.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= FREE_SPACE_TTL) {
             let path = self.dir.join("room");
-            let written = fs::metadata(&path).and_then(|about| about.modified()).ok();
+            let written = fs::metadata(&path).and_then(|metadata| metadata.modified()).ok();
             // Reload only if the file has changed: it excludes this process's additions until the next trim.
-            if written != room.written || written.is_none() {
-                let told = fs::read_to_string(&path).unwrap_or_default();
-                *room = Room { left: told.trim().parse().unwrap_or(0), looked: None, written };
+            if written != free_space.written || written.is_none() {
+                let text = fs::read_to_string(&path).unwrap_or_default();
+                *free_space = FreeSpace { left: text.trim().parse().unwrap_or(0), checked_at: None, written };
             }
-            room.looked = Some(Instant::now());
+            free_space.checked_at = Some(Instant::now());
         }
-        room
+        free_space
     }
 
     /// Reads and verifies a chunk. A corrupt one is removed.
@@ -176,9 +176,9 @@ impl ChunkCache {
 
     /// Removes unwanted versions, and the chunks that only they use.
     pub(crate) fn retain(&self, is_wanted: impl Fn((InodeId, u64)) -> bool) -> io::Result<()> {
-        let mut files = found_in(&self.dir.join("files"))?;
+        let mut files = list_files(&self.dir.join("files"))?;
         let is_unwanted =
-            |it: &mut Found| parse_file(&it.name).is_some_and(|file| !is_wanted(file));
+            |it: &mut CacheFile| parse_file(&it.name).is_some_and(|file| !is_wanted(file));
         let mut unused = HashSet::new();
         for found in files.extract_if(.., is_unwanted) {
             unused.extend(self.chunks_of(&found));
@@ -197,23 +197,23 @@ impl ChunkCache {
         Ok(())
     }
 
-    fn chunks_of(&self, file: &Found) -> Vec<ChunkId> {
+    fn chunks_of(&self, file: &CacheFile) -> Vec<ChunkId> {
         let list = fs::read(self.dir.join("files").join(&file.name)).unwrap_or_default();
         list.chunks_exact(32).filter_map(|id| ChunkId::try_from(id).ok()).collect()
     }
 
     fn trim(&self, target: u64, limit: u64, now: SystemTime) -> io::Result<CacheState> {
-        let age = |found: &Found| now.duration_since(found.changed).unwrap_or_default();
-        let files = found_in(&self.dir.join("files"))?;
-        let mut chunks: BTreeMap<ChunkId, Found> = BTreeMap::new();
-        for found in found_in(&self.dir.join("chunks"))? {
+        let age = |found: &CacheFile| now.duration_since(found.changed).unwrap_or_default();
+        let files = list_files(&self.dir.join("files"))?;
+        let mut chunks: BTreeMap<ChunkId, CacheFile> = BTreeMap::new();
+        for found in list_files(&self.dir.join("chunks"))? {
             match found.name.parse() {
                 Ok(id) => drop(chunks.insert(id, found)),
                 Err(_) => self.remove_unfinished("chunks", &found, age(&found)),
             }
         }
         let (mut state, mut kept) = (CacheState::default(), HashSet::new());
-        let mut newest: Vec<&Found> = files.iter().collect();
+        let mut newest: Vec<&CacheFile> = files.iter().collect();
         newest.sort_by_key(|found| std::cmp::Reverse(found.changed));
         for found in newest {
             let Some(file) = parse_file(&found.name) else {
@@ -235,24 +235,24 @@ impl ChunkCache {
                 None => drop(fs::remove_file(path)),
             }
         }
-        let mut others: Vec<(&ChunkId, &Found)> =
+        let mut others: Vec<(&ChunkId, &CacheFile)> =
             chunks.iter().filter(|(id, _)| !kept.contains(*id)).collect();
         others.sort_by_key(|(_, found)| std::cmp::Reverse(found.changed));
         for (id, found) in others {
-            if age(found) < UNLISTED_KEPT_FOR && state.bytes + found.bytes <= target {
+            if age(found) < UNLISTED_CHUNK_TTL && state.bytes + found.bytes <= target {
                 state.bytes += found.bytes;
             } else {
                 let _ = fs::remove_file(self.chunk(id));
             }
         }
         write(&self.dir.join("room"), limit.saturating_sub(state.bytes).to_string().as_bytes())?;
-        *self.room() = Room::default();
+        *self.free_space() = FreeSpace::default();
         Ok(state)
     }
 
-    fn remove_unfinished(&self, below: &str, found: &Found, age: Duration) {
-        if found.name.ends_with(UNFINISHED) && age > UNFINISHED_KEPT_FOR {
-            let _ = fs::remove_file(self.dir.join(below).join(&found.name));
+    fn remove_unfinished(&self, subdir: &str, found: &CacheFile, age: Duration) {
+        if found.name.ends_with(TEMP_SUFFIX) && age > TEMP_FILE_TTL {
+            let _ = fs::remove_file(self.dir.join(subdir).join(&found.name));
         }
     }
 
@@ -262,19 +262,19 @@ impl ChunkCache {
 }
 
 /// A file in the cache directory.
-struct Found {
+struct CacheFile {
     name: String,
     bytes: u64,
     changed: SystemTime,
 }
 
-fn found_in(dir: &Path) -> io::Result<Vec<Found>> {
+fn list_files(dir: &Path) -> io::Result<Vec<CacheFile>> {
     let found = |entry: io::Result<fs::DirEntry>| {
         let entry = entry.ok()?;
         // The file may have been removed concurrently.
-        let about = entry.metadata().ok().filter(fs::Metadata::is_file)?;
+        let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;
         let name = entry.file_name().into_string().ok()?;
-        Some(Found { name, bytes: about.len(), changed: about.modified().ok()? })
+        Some(CacheFile { name, bytes: metadata.len(), changed: metadata.modified().ok()? })
     };
     Ok(fs::read_dir(dir)?.filter_map(found).collect())
 }
@@ -286,12 +286,12 @@ fn parse_file(name: &str) -> Option<(InodeId, u64)> {
 
 /// Writes a file atomically, through a temporary name.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let unfinished =
-        path.with_extension(format!("{}{UNFINISHED}", hex::encode(random_bytes::<8>())));
-    let written = fs::write(&unfinished, bytes).and_then(|()| fs::rename(&unfinished, path));
+    let temp_path =
+        path.with_extension(format!("{}{TEMP_SUFFIX}", hex::encode(random_bytes::<8>())));
+    let written = fs::write(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, path));
     if written.is_err() {
         // Best effort: report the original error.
-        let _ = fs::remove_file(&unfinished);
+        let _ = fs::remove_file(&temp_path);
     }
     written
 }
@@ -308,7 +308,7 @@ mod tests {
 
     /// The cache stays within its limit, evicts the oldest files first, and never removes foreign files.
     #[test]
-    fn the_oldest_files_make_room() {
+    fn oldest_files_are_evicted_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("peer");
         let cache = ChunkCache::at(path.clone());

@@ -18,7 +18,7 @@ use coffer_model::id::InodeId;
 use coffer_service::files::PRIVATE_FILE;
 use parking_lot::Mutex;
 
-use crate::local::state_dir::{open_lock, read_if_there};
+use crate::local::state_dir::{open_lock, read_if_exists};
 use crate::types::error::ClientError;
 
 const FILE: &str = "changes";
@@ -119,10 +119,10 @@ impl ChangeLog {
     /// Reads the changes in `dir`, decrypting with the current key or a previous one. Blocks.
     pub(crate) fn read(&self, dir: &Path, former: &[LocalKey]) -> Result<Recorded, ClientError> {
         let (path, mut recorded) = (dir.join(FILE), Recorded::default());
-        let old = read_if_there(&path.with_extension("old"))?;
+        let old = read_if_exists(&path.with_extension("old"))?;
         recorded.is_rotated = old.is_some();
         recorded.has_gaps = !path.exists() && dir.join(super::watermarks::FILE).exists();
-        for file in old.into_iter().chain(read_if_there(&path)?) {
+        for file in old.into_iter().chain(read_if_exists(&path)?) {
             let mut rest = &file[..];
             while let Some((length, tail)) = rest.split_first_chunk() {
                 let record;

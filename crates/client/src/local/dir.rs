@@ -24,7 +24,7 @@ use rustix::io::Errno;
 
 use crate::local::disk::{DiskProfile, device_of};
 use crate::types::error::ClientError;
-use crate::types::filter::SPARE_PREFIX;
+use crate::types::filter::TEMP_PREFIX;
 use crate::types::stat::Stat;
 
 /// Permission bits that downloads restore. Setuid and setgid are excluded, or whoever ran the file would get the
@@ -33,12 +33,12 @@ pub(crate) const MODE_MASK: u32 = 0o1777;
 /// Setuid and setgid. A directory keeps those that it has.
 const SET_ID: u32 = 0o6000;
 /// The mode of a new directory until its final mode is set.
-const PRIVATE_DIRECTORY: u32 = 0o700;
+const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
 /// The mode, before the umask, of a directory that has no mode of its own.
-const USUAL_DIRECTORY: u32 = 0o777;
+const DEFAULT_DIRECTORY_MODE: u32 = 0o777;
 
 /// Maximum numeric suffix used to move a file to a name that is taken.
-const NAMESAKES_MAX: u32 = 1000;
+const NAME_SUFFIX_MAX: u32 = 1000;
 
 /// An open directory descriptor.
 pub(crate) struct LocalDir {
@@ -51,7 +51,7 @@ pub(crate) struct LocalDir {
 
 /// The result of `stat` on a local entry.
 #[derive(Clone)]
-pub(crate) struct Seen {
+pub(crate) struct LocalStat {
     pub(crate) stat: Stat,
     pub(crate) device: u64,
     pub(crate) state: EntryState,
@@ -70,7 +70,7 @@ pub(crate) struct EntryState {
 
 impl EntryState {
     /// Whether the entry was neither replaced nor modified between the two states. A directory's contents are ignored.
-    fn is_still(self, now: Self) -> bool {
+    fn is_unchanged_in(self, now: Self) -> bool {
         let is_unchanged = (self.length, self.mtime_ns) == (now.length, now.mtime_ns)
             && self.ctime_ns.zip(now.ctime_ns).is_none_or(|(then, now)| then == now);
         self.kind == now.kind && (self.kind == Kind::Directory || is_unchanged)
@@ -115,7 +115,7 @@ impl LocalDir {
     /// Opens a directory by a user-supplied path, creating it if needed. With `gets_mode`, it is private until its
     /// final mode is set.
     pub(crate) fn make(path: &Path, gets_mode: bool) -> Result<Self, ClientError> {
-        let mode = if gets_mode { PRIVATE_DIRECTORY } else { USUAL_DIRECTORY };
+        let mode = if gets_mode { PRIVATE_DIRECTORY_MODE } else { DEFAULT_DIRECTORY_MODE };
         match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(ClientError::local("create directory", path, error))
@@ -127,14 +127,14 @@ impl LocalDir {
     /// Opens or creates a subdirectory, and returns whether it was created. Fails if the name is anything else, such as
     /// a symlink.
     pub(crate) fn subdirectory(&self, name: &OsStr) -> Result<(Self, bool), ClientError> {
-        let fresh = match mkdirat(&self.fd, name, Mode::from_raw_mode(PRIVATE_DIRECTORY)) {
+        let is_new = match mkdirat(&self.fd, name, Mode::from_raw_mode(PRIVATE_DIRECTORY_MODE)) {
             Ok(()) => true,
             Err(Errno::EXIST) => false,
             Err(error) => {
                 return Err(ClientError::local("create directory", &self.path.join(name), error));
             }
         };
-        Ok((self.enter(name)?, fresh))
+        Ok((self.enter(name)?, is_new))
     }
 
     /// Like [`Self::subdirectory`], for a directory that Coffer itself owns.
@@ -181,25 +181,25 @@ impl LocalDir {
     }
 
     /// The profile of the file system that stores an entry's attributes, which for a mount point is the mounted one.
-    pub(crate) fn disk_of(&self, name: &OsStr, seen: &Seen) -> DiskProfile {
-        let mounted = self.is_mount_point(seen).then(|| self.enter(name).ok()).flatten();
+    pub(crate) fn disk_of(&self, name: &OsStr, entry: &LocalStat) -> DiskProfile {
+        let mounted = self.is_mount_point(entry).then(|| self.enter(name).ok()).flatten();
         mounted.map_or_else(|| self.disk(), |mounted| mounted.disk())
     }
 
     /// Whether an entry of this directory is the top of another file system.
-    pub(crate) fn is_mount_point(&self, seen: &Seen) -> bool {
-        seen.stat.kind == Kind::Directory && seen.device != self.device
+    pub(crate) fn is_mount_point(&self, entry: &LocalStat) -> bool {
+        entry.stat.kind == Kind::Directory && entry.device != self.device
     }
 
     /// Stats an entry without following symlinks. `None` if it does not exist.
-    pub(crate) fn look(&self, name: &OsStr) -> Result<Option<Seen>, ClientError> {
+    pub(crate) fn try_stat(&self, name: &OsStr) -> Result<Option<LocalStat>, ClientError> {
         let local = |error| ClientError::local("stat", &self.path.join(name), error);
-        let found = match statat(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(found) => found,
+        let raw_stat = match statat(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(raw_stat) => raw_stat,
             Err(Errno::NOENT) => return Ok(None),
             Err(error) => return Err(local(error)),
         };
-        let kind = kind_of(FileType::from_raw_mode(found.st_mode));
+        let kind = kind_of(FileType::from_raw_mode(raw_stat.st_mode));
         let target = match kind {
             Kind::Symlink => {
                 let target = readlinkat(&self.fd, name, Vec::new()).map_err(local)?;
@@ -208,13 +208,13 @@ impl LocalDir {
             _ => None,
         };
         let (mtime_ns, length) =
-            (mtime_ns(&found), u64::try_from(found.st_size).unwrap_or_default());
-        let ctime_ns = (kind == Kind::Directory || found.st_nlink <= 1).then(|| ctime_ns(&found));
+            (mtime_ns(&raw_stat), u64::try_from(raw_stat.st_size).unwrap_or_default());
+        let ctime_ns = (kind == Kind::Directory || raw_stat.st_nlink <= 1).then(|| ctime_ns(&raw_stat));
         let stat = Stat {
             inode: None,
             directory: None,
             kind,
-            mode: Mode::from_raw_mode(found.st_mode).bits(),
+            mode: Mode::from_raw_mode(raw_stat.st_mode).bits(),
             mtime_ns,
             length,
             version: 0,
@@ -225,32 +225,32 @@ impl LocalDir {
             is_restricted: false,
         };
         let state = EntryState { kind, length, mtime_ns, ctime_ns };
-        Ok(Some(Seen { stat, device: device_of(&self.path, name, &found), state }))
+        Ok(Some(LocalStat { stat, device: device_of(&self.path, name, &raw_stat), state }))
     }
 
     /// Stats an entry that must exist.
-    pub(crate) fn seen(&self, name: &OsStr) -> Result<Seen, ClientError> {
+    pub(crate) fn seen(&self, name: &OsStr) -> Result<LocalStat, ClientError> {
         let missing = || ClientError::local("stat", &self.path.join(name), Errno::NOENT);
-        self.look(name)?.ok_or_else(missing)
+        self.try_stat(name)?.ok_or_else(missing)
     }
 
     /// Stats the directory itself.
-    pub(crate) fn itself(&self) -> Result<Seen, ClientError> {
+    pub(crate) fn stat_self(&self) -> Result<LocalStat, ClientError> {
         self.seen(OsStr::new("."))
     }
 
     /// Fails unless the entry is still in the state that was compared.
     pub(crate) fn expect(&self, name: &OsStr, compared: EntryState) -> Result<(), ClientError> {
-        match self.look(name)? {
-            Some(now) if compared.is_still(now.state) => Ok(()),
+        match self.try_stat(name)? {
+            Some(now) if compared.is_unchanged_in(now.state) => Ok(()),
             _ => Err(ClientError::Conflict { what: self.path.join(name).display().to_string() }),
         }
     }
 
     fn attributes(&self) -> Result<(u32, i64), ClientError> {
-        let found =
+        let raw_stat =
             fstat(&self.fd).map_err(|error| ClientError::local("stat", &self.path, error))?;
-        Ok((Mode::from_raw_mode(found.st_mode).bits(), mtime_ns(&found)))
+        Ok((Mode::from_raw_mode(raw_stat.st_mode).bits(), mtime_ns(&raw_stat)))
     }
 
     /// The names in this directory, in the order of the file system.
@@ -274,8 +274,8 @@ impl LocalDir {
     pub(crate) fn move_to(&self, name: &OsStr, into: &Self) -> Result<bool, ClientError> {
         let attempt = || {
             let mut free = name.to_owned();
-            for number in 2..=NAMESAKES_MAX {
-                match rename_to_free(&self.fd, name, &into.fd, &free) {
+            for number in 2..=NAME_SUFFIX_MAX {
+                match rename_no_replace(&self.fd, name, &into.fd, &free) {
                     Err(Errno::EXIST) => {
                         free = name.to_owned();
                         free.push(format!(" ({number})"));
@@ -311,7 +311,7 @@ impl LocalDir {
                 self.expect(to, compared)?;
                 renameat(&self.fd, from, &self.fd, to)
             }
-            None => rename_to_free(&self.fd, from, &self.fd, to),
+            None => rename_no_replace(&self.fd, from, &self.fd, to),
         };
         renamed.map_err(|error| match error {
             Errno::EXIST => ClientError::Exists { what: self.path.join(to).display().to_string() },
@@ -327,12 +327,12 @@ impl LocalDir {
         to: &OsStr,
         compared: EntryState,
     ) -> Result<EntryState, ClientError> {
-        let between =
-            OsString::from(format!("{SPARE_PREFIX}{}.new", hex::encode(random_bytes::<8>())));
+        let temp_name =
+            OsString::from(format!("{TEMP_PREFIX}{}.new", hex::encode(random_bytes::<8>())));
         self.expect(from, compared)?;
-        self.rename(from, &between, None)?;
-        if let Err(error) = self.rename(&between, to, None) {
-            self.rename(&between, from, None)?;
+        self.rename(from, &temp_name, None)?;
+        if let Err(error) = self.rename(&temp_name, to, None) {
+            self.rename(&temp_name, from, None)?;
             return Err(error);
         }
         Ok(self.seen(to)?.state)
@@ -344,7 +344,7 @@ impl LocalDir {
         edit: impl FnOnce(&Self) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let (mode, mtime_ns) = self.attributes()?;
-        self.open_for_filling(mode)?;
+        self.make_writable(mode)?;
         let edited = edit(self);
         let restored = self.set_attributes(mode, mtime_ns);
         edited.and_then(|edited| restored.map(|()| edited))
@@ -358,10 +358,10 @@ impl LocalDir {
             Err(Errno::ISDIR) => {}
             Err(error) => return Err(local(error)),
         }
-        let below = self.enter(name)?;
-        below.open_for_filling(0)?;
-        for name in below.names()? {
-            below.remove(&name?)?;
+        let subdir = self.enter(name)?;
+        subdir.make_writable(0)?;
+        for name in subdir.names()? {
+            subdir.remove(&name?)?;
         }
         unlinkat(&self.fd, name, AtFlags::REMOVEDIR).map_err(local)
     }
@@ -376,9 +376,9 @@ impl LocalDir {
         let file = self.open_file(name)?;
         self.expect(name, compared)?;
         let path = self.path.join(name);
-        let found = fstat(&file).map_err(|error| ClientError::local("stat", &path, error))?;
+        let raw_stat = fstat(&file).map_err(|error| ClientError::local("stat", &path, error))?;
         // A new mode clears setuid and setgid, since it could let others run the file.
-        let mode = Some(mode & MODE_MASK).filter(|mode| *mode != found.st_mode & MODE_MASK);
+        let mode = Some(mode & MODE_MASK).filter(|mode| *mode != raw_stat.st_mode & MODE_MASK);
         self.set_mode_and_time(file.as_fd(), &path, mode, mtime_ns)
     }
 
@@ -400,12 +400,12 @@ impl LocalDir {
 
     /// Makes the directory writable by its owner while it is filled. Others get no more access than the final `mode`
     /// allows.
-    pub(crate) fn open_for_filling(&self, mode: u32) -> Result<(), ClientError> {
+    pub(crate) fn make_writable(&self, mode: u32) -> Result<(), ClientError> {
         let (existing, _) = self.attributes()?;
-        let meanwhile = (existing & (mode | SET_ID)) | PRIVATE_DIRECTORY;
-        if meanwhile != existing {
+        let interim_mode = (existing & (mode | SET_ID)) | PRIVATE_DIRECTORY_MODE;
+        if interim_mode != existing {
             // If this fails, so does setting the final mode, which reports the error.
-            let _ = fchmod(&self.fd, Mode::from_raw_mode(meanwhile));
+            let _ = fchmod(&self.fd, Mode::from_raw_mode(interim_mode));
         }
         Ok(())
     }
@@ -429,7 +429,7 @@ impl AsFd for LocalDir {
 }
 
 /// Renames a file or directory, failing if the new name exists.
-fn rename_to_free(from: &OwnedFd, name: &OsStr, to: &OwnedFd, free: &OsStr) -> Result<(), Errno> {
+fn rename_no_replace(from: &OwnedFd, name: &OsStr, to: &OwnedFd, free: &OsStr) -> Result<(), Errno> {
     match renameat_with(from, name, to, free, RenameFlags::NOREPLACE) {
         Err(Errno::INVAL | Errno::NOSYS) => {}
         renamed => return renamed,
@@ -455,12 +455,12 @@ fn kind_of(file_type: FileType) -> Kind {
     }
 }
 
-pub(super) fn mtime_ns(found: &rustix::fs::Stat) -> i64 {
-    nanoseconds(found.st_mtime, found.st_mtime_nsec)
+pub(super) fn mtime_ns(raw_stat: &rustix::fs::Stat) -> i64 {
+    nanoseconds(raw_stat.st_mtime, raw_stat.st_mtime_nsec)
 }
 
-pub(super) fn ctime_ns(found: &rustix::fs::Stat) -> i64 {
-    nanoseconds(found.st_ctime, found.st_ctime_nsec)
+pub(super) fn ctime_ns(raw_stat: &rustix::fs::Stat) -> i64 {
+    nanoseconds(raw_stat.st_ctime, raw_stat.st_ctime_nsec)
 }
 
 fn nanoseconds(seconds: i64, fraction: impl TryInto<i64>) -> i64 {

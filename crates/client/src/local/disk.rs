@@ -12,7 +12,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use crate::local::dir::{mtime_ns, timestamps};
-use crate::local::unfinished::spare_name;
+use crate::local::unfinished::temp_name;
 
 const SECOND_NS: i64 = 1_000_000_000;
 /// Timestamp granularities, coarsest first.
@@ -50,7 +50,7 @@ pub(crate) struct DiskProfile {
     pub(crate) keeps_modes: bool,
     pub(crate) has_symlinks: bool,
     /// Whether syncfs(2) makes all files durable. It does not reach the server of a FUSE mount.
-    pub(crate) flushes_together: bool,
+    pub(crate) supports_syncfs: bool,
 }
 
 impl DiskProfile {
@@ -59,14 +59,14 @@ impl DiskProfile {
         folds_case: false,
         keeps_modes: true,
         has_symlinks: true,
-        flushes_together: true,
+        supports_syncfs: true,
     };
     pub(crate) const FAT: Self = Self {
         time_unit_ns: 2 * SECOND_NS,
         folds_case: true,
         keeps_modes: false,
         has_symlinks: false,
-        flushes_together: true,
+        supports_syncfs: true,
     };
 
     /// The profile of the file system that holds `dir`. Blocks.
@@ -74,22 +74,22 @@ impl DiskProfile {
         if let Some((_, profile)) = simulated::at(path, OsStr::new(".")) {
             return profile;
         }
-        let unknown = Self { flushes_together: false, ..Self::POSIX };
-        let (Ok(file_system), Ok(itself)) = (fstatfs(dir), fstat(dir)) else { return unknown };
+        let unknown = Self { supports_syncfs: false, ..Self::POSIX };
+        let (Ok(file_system), Ok(dir_stat)) = (fstatfs(dir), fstat(dir)) else { return unknown };
         match u32::try_from(file_system.f_type).unwrap_or_default() {
             FAT => Self::FAT,
             EXFAT => Self { time_unit_ns: 10_000_000, ..Self::FAT },
             NFS => unknown,
             known if NATIVE.contains(&known) => Self {
                 // Small ext4 inodes keep whole seconds. No program can set the change time, so it shows the unit.
-                time_unit_ns: if itself.st_ctime_nsec == 0 { SECOND_NS } else { 1 },
+                time_unit_ns: if dir_stat.st_ctime_nsec == 0 { SECOND_NS } else { 1 },
                 folds_case: ioctl_getflags(dir)
                     .is_ok_and(|flags| flags.bits() & CASEFOLD_FLAG != 0),
                 ..Self::POSIX
             },
-            _ => Self::probe(dir, &itself).unwrap_or_else(|_| {
+            _ => Self::probe(dir, &dir_stat).unwrap_or_else(|_| {
                 // Drivers for FAT and NTFS show every entry with all permissions.
-                let is_posix = itself.st_mode & 0o1777 != 0o777;
+                let is_posix = dir_stat.st_mode & 0o1777 != 0o777;
                 Self { keeps_modes: is_posix, has_symlinks: is_posix, ..unknown }
             }),
         }
@@ -100,7 +100,7 @@ impl DiskProfile {
         // A user who may not restore the time must not change it.
         let time = timestamps(mtime_ns(before));
         futimens(dir, &time)?;
-        let name = spare_name();
+        let name = temp_name();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         drop(openat(dir, &name, flags, Mode::RUSR | Mode::WUSR)?);
         // The result of `statat` shows whether these had an effect.
@@ -109,7 +109,7 @@ impl DiskProfile {
         let found = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW);
         let folds_case = statat(dir, name.to_uppercase(), AtFlags::SYMLINK_NOFOLLOW).is_ok();
         unlinkat(dir, &name, AtFlags::empty())?;
-        let link = spare_name();
+        let link = temp_name();
         let linked = symlinkat("probe", dir, &link);
         if linked.is_ok() {
             unlinkat(dir, &link, AtFlags::empty())?;
@@ -122,7 +122,7 @@ impl DiskProfile {
             folds_case,
             keeps_modes: found.st_mode & 0o777 == PROBE_MODE,
             has_symlinks: !matches!(linked, Err(Errno::PERM | Errno::NOSYS | Errno::NOTSUP)),
-            flushes_together: false,
+            supports_syncfs: false,
         })
     }
 
@@ -179,13 +179,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_finds_the_abilities_and_leaves_no_trace() {
-        let place = tempfile::tempdir().unwrap();
-        let dir = File::open(place.path()).unwrap();
+    fn probe_detects_capabilities_and_cleans_up() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = File::open(temp_dir.path()).unwrap();
         futimens(&dir, &timestamps(5 * SECOND_NS)).unwrap();
         let probed = DiskProfile::probe(dir.as_fd(), &fstat(&dir).unwrap()).unwrap();
-        assert_eq!(probed, DiskProfile { flushes_together: false, ..DiskProfile::POSIX });
-        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 0);
+        assert_eq!(probed, DiskProfile { supports_syncfs: false, ..DiskProfile::POSIX });
+        assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 0);
         assert_eq!(mtime_ns(&fstat(&dir).unwrap()), 5 * SECOND_NS);
     }
 }

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use coffer_model::object::Kind;
 
-use crate::local::dir::{EntryState, LocalDir, Seen};
+use crate::local::dir::{EntryState, LocalDir, LocalStat};
 use crate::local::pairing::LocalNames;
 use crate::types::error::ClientError;
 
 /// How long listings are cached. Coarse timestamps can hide a change to a directory.
-const FRESH_FOR: Duration = Duration::from_secs(1);
+const LISTING_TTL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Finder {
     root: Arc<LocalDir>,
@@ -29,7 +29,7 @@ struct Level {
 /// How much of a path exists locally.
 pub(crate) struct Reach {
     /// The last entry that exists, which may be the root.
-    pub(crate) last: Seen,
+    pub(crate) last: LocalStat,
     /// The number of trailing components that do not exist.
     pub(crate) missing: usize,
 }
@@ -48,16 +48,16 @@ impl Finder {
 
     /// Resolves a relative path of remote names. Blocks.
     pub(crate) fn follow(&mut self, path: &str) -> Result<Reach, ClientError> {
-        let mut reach = Reach { last: self.root.itself()?, missing: path.split('/').count() };
+        let mut resolved = Reach { last: self.root.stat_self()?, missing: path.split('/').count() };
         let (mut parent, mut spelling) = (Arc::clone(&self.root), OsString::new());
         for (depth, name) in path.split('/').enumerate() {
-            if reach.last.stat.kind != Kind::Directory {
+            if resolved.last.stat.kind != Kind::Directory {
                 break;
             }
             let is_current = self.levels.get(depth).is_some_and(|level| {
-                level.state == reach.last.state
+                level.state == resolved.last.state
                     && level.dir.path() == parent.path().join(&spelling)
-                    && level.read.elapsed() < FRESH_FOR
+                    && level.read.elapsed() < LISTING_TTL
             });
             if !is_current {
                 let dir = if depth == 0 { parent } else { Arc::new(parent.enter(&spelling)?) };
@@ -65,7 +65,7 @@ impl Finder {
                 self.levels.truncate(depth);
                 self.levels.push(Level {
                     dir,
-                    state: reach.last.state,
+                    state: resolved.last.state,
                     names,
                     read: Instant::now(),
                 });
@@ -73,10 +73,10 @@ impl Finder {
             let level = &self.levels[depth];
             let remote = name.parse().map_err(|why| ClientError::invalid_name(name, why))?;
             let Some(local) = level.names.find(&remote) else { break };
-            let Some(last) = level.dir.look(&local.spelling)? else { break };
-            reach = Reach { last, missing: reach.missing - 1 };
+            let Some(last) = level.dir.try_stat(&local.spelling)? else { break };
+            resolved = Reach { last, missing: resolved.missing - 1 };
             (parent, spelling) = (Arc::clone(&level.dir), local.spelling);
         }
-        Ok(reach)
+        Ok(resolved)
     }
 }

@@ -13,7 +13,7 @@ use coffer_model::id::{InodeId, NameTag};
 use coffer_model::object::{Kind, LeafHash};
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
-use crate::local::state_dir::{make_parent, read_if_there};
+use crate::local::state_dir::{make_parent, read_if_exists};
 use crate::local::watermarks::damaged;
 use crate::types::error::ClientError;
 
@@ -30,12 +30,12 @@ pub(crate) struct Record {
     pub(crate) version: Option<(u64, LeafHash)>,
     /// The generation of the directory's key, and the name encrypted with it.
     pub(crate) name: (u32, Vec<u8>),
-    pub(crate) seen: Sighting,
+    pub(crate) seen: Observation,
 }
 
 /// When an entry was last observed to be current.
 #[derive(Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(crate) struct Sighting {
+pub(crate) struct Observation {
     /// Any op that replaces the entry has at least this log sequence.
     pub(crate) revision: u64,
     pub(crate) time_ms: u64,
@@ -60,7 +60,7 @@ impl Inventory {
 
     pub(crate) fn read(&self, directory: InodeId) -> Result<Records, ClientError> {
         let Some(path) = self.path(directory) else { return Ok(Records::new()) };
-        match read_if_there(&path)?.map(|bytes| decode("inventory", &bytes)) {
+        match read_if_exists(&path)?.map(|bytes| decode("inventory", &bytes)) {
             None => Ok(Records::new()),
             Some(Ok((FORMAT, records))) => Ok(Vec::into_iter(records).collect()),
             Some(Ok(_)) => Err(damaged(&path, "written by a different version of Coffer")),

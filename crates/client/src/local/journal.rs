@@ -17,7 +17,7 @@ use coffer_model::id::WriteId;
 use coffer_model::name::RemotePath;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
-use crate::local::state_dir::{make_parent, read_if_there};
+use crate::local::state_dir::{make_parent, read_if_exists};
 use crate::types::error::ClientError;
 
 const FORMAT: u8 = 1;
@@ -61,10 +61,10 @@ impl Journal {
         };
         let absolute =
             std::path::absolute(local).map_err(|error| ClientError::local("name", local, error))?;
-        let named = encode(&(remote.to_string(), absolute.as_os_str().as_encoded_bytes()));
-        let path = dir.join(Hash::of("coffer/v1/client/upload", &named).to_string());
+        let key = encode(&(remote.to_string(), absolute.as_os_str().as_encoded_bytes()));
+        let path = dir.join(Hash::of("coffer/v1/client/upload", &key).to_string());
         // If the entry cannot be decoded, the upload starts again.
-        let existing = read_if_there(&path)?
+        let existing = read_if_exists(&path)?
             .and_then(|bytes| decode::<(u8, u64, i64, WriteId)>("upload", &bytes).ok());
         if let Some((FORMAT, length, mtime_ns, write)) = existing
             && stamp == (Stamp { length, mtime_ns })
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_upload_is_found_again_until_it_is_done_or_the_file_changes() {
+    fn upload_resumes_until_finished_or_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let journal = Journal::at(Some(dir.path().join("uploads")));
         let (local, remote) = (Path::new("some/file"), "/ada/file".parse().unwrap());
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_entry_begins_anew() {
+    fn corrupt_entry_restarts_upload() {
         let dir = tempfile::tempdir().unwrap();
         let journal = Journal::at(Some(dir.path().to_owned()));
         let (local, remote) = (Path::new("file"), "/ada/file".parse().unwrap());

@@ -15,7 +15,7 @@ use coffer_model::encoding::{decode, encode};
 use coffer_model::hash::Hash;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
-use crate::local::state_dir::read_if_there;
+use crate::local::state_dir::read_if_exists;
 use crate::local::watermarks::damaged;
 use crate::types::error::ClientError;
 
@@ -49,7 +49,7 @@ pub(crate) struct KnownLog {
 
 impl KnownLog {
     pub(crate) fn read(path: &Path) -> Result<Self, ClientError> {
-        match read_if_there(path)?.map(|bytes| decode("known log", &bytes)) {
+        match read_if_exists(path)?.map(|bytes| decode("known log", &bytes)) {
             None => Ok(Self::default()),
             Some(Ok((FORMAT, log))) => Ok(log),
             Some(Ok(_)) => Err(damaged(path, "written by a different version of Coffer")),

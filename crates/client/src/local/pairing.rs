@@ -157,7 +157,7 @@ impl<T> Pairing<T> {
 /// The existing spelling of a single name in `dir`, or else the name itself. Case is left to the disk. Blocks.
 pub(crate) fn spelling_in(dir: &LocalDir, name: OsString) -> Result<OsString, ClientError> {
     let Ok(remote) = FileName::from_bytes(name.as_bytes()) else { return Ok(name) };
-    if name.is_ascii() || dir.look(&name)?.is_some() {
+    if name.is_ascii() || dir.try_stat(&name)?.is_some() {
         return Ok(name);
     }
     Ok(LocalNames::new(spellings(dir)?, false).find(&remote).map_or(name, |local| local.spelling))
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn names_pair_by_normal_form_and_then_by_case() {
+    fn names_pair_by_nfc_then_case() {
         for (folds_case, local, remote, expected) in [
             (false, "e\u{301}", "é", "é=e\u{301}"),
             (false, "e\u{301} é", "é", "é=é"),

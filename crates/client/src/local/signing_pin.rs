@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::local::state_dir::{StateDir, make_parent};
 
 /// A long-running client notices an upgrade after this long.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(30);
+const REPROBE_AFTER: Duration = Duration::from_secs(30);
 
 pub(crate) struct SigningPin {
     path: Option<PathBuf>,
@@ -53,10 +53,10 @@ impl SigningPin {
     }
 
     pub(crate) fn note_unsupported(&self) {
-        self.stop_asking(ASK_AGAIN_AFTER);
+        self.suspend_signed_calls(REPROBE_AFTER);
     }
 
-    pub(crate) fn stop_asking(&self, pause: Duration) {
+    pub(crate) fn suspend_signed_calls(&self, pause: Duration) {
         let until = Some(Instant::now() + pause);
         *self.unsupported.lock() = until;
     }

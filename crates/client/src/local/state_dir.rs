@@ -35,7 +35,7 @@ impl StateDir {
     }
 
     /// No directory: state is kept in memory only.
-    pub const fn nowhere() -> Self {
+    pub const fn in_memory() -> Self {
         Self(None)
     }
 
@@ -80,7 +80,7 @@ impl Stamp {
 }
 
 /// Reads a file, or returns `None` if it does not exist.
-pub(crate) fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, ClientError> {
+pub(crate) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, ClientError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

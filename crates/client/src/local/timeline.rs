@@ -12,7 +12,7 @@ use coffer_model::recovery::Recovery;
 use crate::local::inventory::Inventory;
 use crate::local::known_log::{self, KnownLog};
 use crate::local::state_dir::open_lock;
-use crate::local::watermarks::{self, Seen};
+use crate::local::watermarks::{self, Watermarks};
 use crate::types::error::ClientError;
 
 /// The recoveries of a cluster with their timelines, oldest first.
@@ -47,7 +47,7 @@ pub(crate) fn open(user_dir: &Path, recoveries: &Recoveries) -> Result<PathBuf, 
     {
         let staged = dir.with_extension("new");
         let _ = fs::remove_dir_all(&staged);
-        Seen::load(Some(from.join(watermarks::FILE)))?
+        Watermarks::load(Some(from.join(watermarks::FILE)))?
             .save_until(common, staged.join(watermarks::FILE))?;
         KnownLog::read(&from.join(known_log::FILE))?
             .until(common)

@@ -20,7 +20,7 @@ use crate::types::error::ClientError;
 use crate::types::filter::TRASH;
 
 /// How long removed files are kept.
-const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The trash of one sync.
 pub(crate) struct LocalTrash {
@@ -94,11 +94,11 @@ impl LocalTrash {
 }
 
 fn expire_in(dir: &LocalDir) -> Result<(), ClientError> {
-    if dir.look(OsStr::new(TRASH))?.is_none() {
+    if dir.try_stat(OsStr::new(TRASH))?.is_none() {
         return Ok(());
     }
     let now = coffer_service::clock::since_epoch();
-    let oldest = run_name(now.saturating_sub(KEPT));
+    let oldest = run_name(now.saturating_sub(RETENTION));
     let trash = dir.enter(OsStr::new(TRASH))?;
     for name in trash.names()? {
         let name = name?;
@@ -117,10 +117,10 @@ fn run_name(since_epoch: Duration) -> String {
 }
 
 fn is_run(name: &str) -> bool {
-    let form = run_name(Duration::ZERO);
-    name.len() == form.len()
-        && name.bytes().zip(form.bytes()).all(|(given, formal)| {
-            if formal.is_ascii_digit() { given.is_ascii_digit() } else { given == formal }
+    let template = run_name(Duration::ZERO);
+    name.len() == template.len()
+        && name.bytes().zip(template.bytes()).all(|(actual, expected)| {
+            if expected.is_ascii_digit() { actual.is_ascii_digit() } else { actual == expected }
         })
 }
 
@@ -134,18 +134,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_removed_is_kept_for_thirty_days() {
-        let place = tempfile::tempdir().unwrap();
-        let root = Arc::new(LocalDir::open(place.path()).unwrap());
-        fs::create_dir(place.path().join("docs")).unwrap();
-        fs::write(place.path().join("docs/letter"), b"mine").unwrap();
+    fn removed_files_are_kept_for_thirty_days() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = Arc::new(LocalDir::open(temp_dir.path()).unwrap());
+        fs::create_dir(temp_dir.path().join("docs")).unwrap();
+        fs::write(temp_dir.path().join("docs/letter"), b"mine").unwrap();
         let trash = LocalTrash::of(Arc::clone(&root));
         assert!(trash.places().is_empty());
         let (docs, letter) = (root.enter(OsStr::new("docs")).unwrap(), OsStr::new("letter"));
         let first = docs.seen(letter).unwrap().state;
         trash.take(Path::new("docs"), letter, first).unwrap();
         // Remove the same name again within one second.
-        fs::write(place.path().join("docs/letter"), b"also mine").unwrap();
+        fs::write(temp_dir.path().join("docs/letter"), b"also mine").unwrap();
         trash.take(Path::new("docs"), letter, first).unwrap_err();
         trash.take(Path::new("docs"), letter, docs.seen(letter).unwrap().state).unwrap();
         let run = trash.places().remove(0);
@@ -156,7 +156,7 @@ mod tests {
         kept.sort();
         assert_eq!(kept, [b"also mine".to_vec(), b"mine".to_vec()]);
 
-        let all = place.path().join(TRASH);
+        let all = temp_dir.path().join(TRASH);
         let now = coffer_service::clock::since_epoch();
         let days = |days: u64| run_name(now - Duration::from_secs(days * 86_400));
         for name in [&days(31), &days(29), "notes", "2001"] {
@@ -169,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_directory_is_removed_without_privileges() {
-        let place = tempfile::tempdir().unwrap();
-        fs::create_dir_all(place.path().join("outer/inner")).unwrap();
+    fn read_only_directory_is_removed_without_privileges() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(temp_dir.path().join("outer/inner")).unwrap();
         for dir in ["outer/inner", "outer"] {
-            fs::set_permissions(place.path().join(dir), fs::Permissions::from_mode(0o555)).unwrap();
+            fs::set_permissions(temp_dir.path().join(dir), fs::Permissions::from_mode(0o555)).unwrap();
         }
-        let root = Arc::new(LocalDir::open(place.path()).unwrap());
+        let root = Arc::new(LocalDir::open(temp_dir.path()).unwrap());
         let state =
             root.enter(OsStr::new("outer")).unwrap().seen(OsStr::new("inner")).unwrap().state;
         let trash = LocalTrash::of(Arc::clone(&root));
@@ -187,7 +187,7 @@ mod tests {
             trash.take(Path::new("outer"), OsStr::new("inner"), state)
         };
         std::thread::scope(|scope| scope.spawn(take).join().unwrap()).unwrap();
-        for dir in [place.path().join("outer"), trash.places()[0].join("outer/inner")] {
+        for dir in [temp_dir.path().join("outer"), trash.places()[0].join("outer/inner")] {
             assert_eq!(fs::metadata(dir).unwrap().permissions().mode() & 0o777, 0o555);
         }
     }

@@ -19,23 +19,23 @@ use rustix::process::geteuid;
 
 use crate::local::dir::{LocalDir, ctime_ns, timestamps};
 use crate::types::error::ClientError;
-use crate::types::filter::{SPARE_PREFIX, SPARE_SUFFIX, is_spare};
+use crate::types::filter::{TEMP_PREFIX, TEMP_SUFFIX, is_temp_name};
 
 /// The mode of a file until it is complete.
 const PRIVATE_FILE: u32 = 0o600;
 /// How long an interrupted download can be resumed.
-const UNFINISHED_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
+const PARTIAL_DOWNLOAD_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum directory entries scanned for expired downloads.
 const NAMES_SEARCHED_MAX: usize = 100_000;
 
 /// A temporary name, which is unlinked on drop unless it is kept.
-pub(super) struct Spare {
+pub(super) struct TempName {
     dir: Arc<LocalDir>,
     name: String,
     is_kept: AtomicBool,
 }
 
-impl Spare {
+impl TempName {
     fn new(dir: Arc<LocalDir>, name: String) -> Self {
         Self { dir, name, is_kept: AtomicBool::new(false) }
     }
@@ -46,11 +46,11 @@ impl Spare {
         target: &OsStr,
         mtime_ns: i64,
     ) -> Result<Self, Errno> {
-        let name = spare_name();
+        let name = temp_name();
         symlinkat(target, &*dir, &name)?;
-        let spare = Self::new(dir, name);
-        utimensat(&*spare.dir, &spare.name, &timestamps(mtime_ns), AtFlags::SYMLINK_NOFOLLOW)?;
-        Ok(spare)
+        let temp = Self::new(dir, name);
+        utimensat(&*temp.dir, &temp.name, &timestamps(mtime_ns), AtFlags::SYMLINK_NOFOLLOW)?;
+        Ok(temp)
     }
 
     pub(super) fn name(&self) -> &OsStr {
@@ -62,7 +62,7 @@ impl Spare {
     }
 }
 
-impl Drop for Spare {
+impl Drop for TempName {
     fn drop(&mut self) {
         if !self.is_kept.load(Ordering::Relaxed) {
             let _ = unlinkat(&*self.dir, &self.name, AtFlags::empty());
@@ -71,28 +71,28 @@ impl Drop for Spare {
 }
 
 /// A file that is being downloaded.
-pub(crate) struct Unfinished {
+pub(crate) struct PartialDownload {
     /// Declared before `file`, so that the name is unlinked while the lock is held.
-    pub(super) spare: Spare,
+    pub(super) temp: TempName,
     pub(super) file: File,
     pub(super) opened: Instant,
-    is_begun: bool,
+    has_data: bool,
 }
 
-impl Unfinished {
+impl PartialDownload {
     /// Creates a new file in `dir`.
     pub(crate) fn create(dir: Arc<LocalDir>) -> Result<Self, ClientError> {
-        let name = spare_name();
+        let name = temp_name();
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = openat(&*dir, &name, flags, Mode::from_raw_mode(PRIVATE_FILE))
             .map_err(|error| ClientError::local("create a file in", dir.path(), error))?;
-        Ok(Self::of(Spare::new(dir, name), File::from(fd), false))
+        Ok(Self::of(TempName::new(dir, name), File::from(fd), false))
     }
 
-    /// Opens and locks the file that an interrupted attempt with the same `mark` left in `dir`, or creates it.
-    pub(crate) fn resume(dir: Arc<LocalDir>, mark: [u8; 8]) -> Result<Self, ClientError> {
-        let name = format!("{SPARE_PREFIX}{}{SPARE_SUFFIX}", hex::encode(mark));
+    /// Opens and locks the file that an interrupted attempt with the same `resume_key` left in `dir`, or creates it.
+    pub(crate) fn resume(dir: Arc<LocalDir>, resume_key: [u8; 8]) -> Result<Self, ClientError> {
+        let name = format!("{TEMP_PREFIX}{}{TEMP_SUFFIX}", hex::encode(resume_key));
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = openat(&*dir, &name, flags, Mode::from_raw_mode(PRIVATE_FILE));
         let usable = opened.and_then(|fd| {
@@ -105,19 +105,19 @@ impl Unfinished {
             is_own.then_some((fd, found.st_size > 0)).ok_or(Errno::ACCESS)
         });
         match usable {
-            Ok((fd, is_begun)) => Ok(Self::of(Spare::new(dir, name), File::from(fd), is_begun)),
+            Ok((fd, has_data)) => Ok(Self::of(TempName::new(dir, name), File::from(fd), has_data)),
             // Another command is using it, or it belongs to another user.
             Err(_) => Self::create(dir),
         }
     }
 
-    fn of(spare: Spare, file: File, is_begun: bool) -> Self {
-        Self { spare, file, opened: Instant::now(), is_begun }
+    fn of(temp: TempName, file: File, has_data: bool) -> Self {
+        Self { temp, file, opened: Instant::now(), has_data }
     }
 
     /// Whether an earlier attempt left data in it.
-    pub(crate) const fn is_begun(&self) -> bool {
-        self.is_begun
+    pub(crate) const fn has_data(&self) -> bool {
+        self.has_data
     }
 
     /// What an earlier attempt wrote at an offset, unless that is incomplete or a hole.
@@ -129,23 +129,23 @@ impl Unfinished {
 
     /// Keeps the file for a later attempt to resume.
     pub(crate) fn keep(&self) {
-        self.spare.keep();
+        self.temp.keep();
     }
 
     /// Writes bytes at an offset. Unwritten ranges are holes.
     pub(crate) fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), ClientError> {
         self.file.write_all_at(bytes, offset).map_err(|error| {
-            ClientError::local("write", &self.spare.dir.path().join(&self.spare.name), error)
+            ClientError::local("write", &self.temp.dir.path().join(&self.temp.name), error)
         })
     }
 }
 
 /// Removes partial downloads that were not resumed for a week. Best effort.
-pub(crate) fn forget_unfinished(dir: &LocalDir) {
+pub(crate) fn remove_expired_downloads(dir: &LocalDir) {
     let Ok(names) = dir.names() else { return };
     let now = coffer_service::clock::since_epoch();
-    let oldest = i64::try_from(now.saturating_sub(UNFINISHED_KEPT).as_nanos()).unwrap_or_default();
-    for name in names.take(NAMES_SEARCHED_MAX).flatten().filter(|name| is_spare(name)) {
+    let oldest = i64::try_from(now.saturating_sub(PARTIAL_DOWNLOAD_TTL).as_nanos()).unwrap_or_default();
+    for name in names.take(NAMES_SEARCHED_MAX).flatten().filter(|name| is_temp_name(name)) {
         // Use ctime, because a file that awaits its flush already has its final mtime.
         let found = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW);
         if found.is_ok_and(|found| ctime_ns(&found) < oldest) {
@@ -154,6 +154,6 @@ pub(crate) fn forget_unfinished(dir: &LocalDir) {
     }
 }
 
-pub(super) fn spare_name() -> String {
-    format!("{SPARE_PREFIX}{}{SPARE_SUFFIX}", hex::encode(random_bytes::<8>()))
+pub(super) fn temp_name() -> String {
+    format!("{TEMP_PREFIX}{}{TEMP_SUFFIX}", hex::encode(random_bytes::<8>()))
 }

@@ -25,7 +25,7 @@ use coffer_model::position::Position;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use parking_lot::Mutex;
 
-use crate::local::state_dir::{Stamp, open_lock, read_if_there};
+use crate::local::state_dir::{Stamp, open_lock, read_if_exists};
 use crate::types::error::ClientError;
 
 /// Maximum files tracked. The least recently seen are evicted first.
@@ -37,7 +37,7 @@ pub(crate) const FILE: &str = "seen";
 const FORMAT: u8 = 1;
 
 /// The watermarks of one user in one cluster.
-pub(crate) struct Seen {
+pub(crate) struct Watermarks {
     path: Option<PathBuf>,
     marks: Mutex<Marks>,
     loaded: Mutex<Stamp>,
@@ -106,7 +106,7 @@ impl Marks {
     }
 
     /// Raises the revision to a signed position.
-    fn believe(&mut self, position: Position) {
+    fn raise_signed(&mut self, position: Position) {
         if self.is_signed {
             return self.raise(position.revision);
         }
@@ -152,11 +152,11 @@ impl Marks {
     }
 }
 
-impl Seen {
+impl Watermarks {
     /// Loads a user's marks, which are empty for a new user. Without a path, they are kept in memory only.
     pub(crate) fn load(path: Option<PathBuf>) -> Result<Self, ClientError> {
         let stored = match &path {
-            Some(path) => read_if_there(path)?.map(|bytes| parse(path, &bytes)).transpose()?,
+            Some(path) => read_if_exists(path)?.map(|bytes| parse(path, &bytes)).transpose()?,
             None => None,
         };
         let position = path.as_deref().map(read_position).transpose()?.flatten();
@@ -192,18 +192,18 @@ impl Seen {
     /// of `position`.
     pub(crate) fn check_revision(
         &self,
-        answered: u64,
+        revision: u64,
         at_least: u64,
         position: Option<Position>,
     ) -> Result<(), ClientError> {
-        if answered < at_least {
+        if revision < at_least {
             return Err(ClientError::RolledBack {
-                what: format!("got revision {answered}, expected at least {at_least}"),
+                what: format!("got revision {revision}, expected at least {at_least}"),
             });
         }
         match position {
-            Some(position) => self.lock().believe(position),
-            None => self.lock().raise(answered),
+            Some(position) => self.lock().raise_signed(position),
+            None => self.lock().raise(revision),
         }
         Ok(())
     }
@@ -289,12 +289,12 @@ impl Seen {
     }
 
     fn merge_from(&self, path: &Path) -> Result<(), ClientError> {
-        let others = read_if_there(path)?.map(|bytes| parse(path, &bytes)).transpose()?;
+        let others = read_if_exists(path)?.map(|bytes| parse(path, &bytes)).transpose()?;
         let position = read_position(path)?;
         let mut marks = self.lock();
         let changed = marks.changed;
         if let Some(position) = position {
-            marks.believe(position);
+            marks.raise_signed(position);
         }
         if let Some(others) = others {
             marks.merge(others);
@@ -349,7 +349,7 @@ fn position_path(seen: &Path) -> PathBuf {
 /// Reads the latest signed position, if any.
 fn read_position(seen: &Path) -> Result<Option<Position>, ClientError> {
     let path = position_path(seen);
-    let Some(bytes) = read_if_there(&path)? else { return Ok(None) };
+    let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
     match decode("position", &bytes) {
         Ok((FORMAT, position)) => Ok(Some(position)),
         Ok(_) => Err(damaged(&path, "written by a different version of Coffer")),
@@ -398,11 +398,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_is_remembered_merged_and_bounded() {
+    fn marks_are_persisted_merged_and_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/marks");
-        let first = Seen::load(Some(path.clone())).unwrap();
-        let second = Seen::load(Some(path.clone())).unwrap();
+        let first = Watermarks::load(Some(path.clone())).unwrap();
+        let second = Watermarks::load(Some(path.clone())).unwrap();
         first.check_revision(7, 0, None).unwrap();
         first.check_head(inode(1), 3, 7).unwrap();
         second.check_revision(5, 0, None).unwrap();
@@ -410,12 +410,12 @@ mod tests {
         first.save().unwrap();
         second.save().unwrap();
 
-        let third = Seen::load(Some(path)).unwrap();
+        let third = Watermarks::load(Some(path)).unwrap();
         assert_eq!(third.revision(), 7);
-        let refused = |result| matches!(result, Err(ClientError::RolledBack { .. }));
-        assert!(refused(third.check_head(inode(1), 2, 7)));
-        assert!(refused(third.check_head(inode(2), 8, 8)));
-        assert!(refused(third.check_revision(6, 7, None)));
+        let is_rollback = |result| matches!(result, Err(ClientError::RolledBack { .. }));
+        assert!(is_rollback(third.check_head(inode(1), 2, 7)));
+        assert!(is_rollback(third.check_head(inode(2), 8, 8)));
+        assert!(is_rollback(third.check_revision(6, 7, None)));
         // An older snapshot may show an older version.
         third.check_head(inode(1), 2, 6).unwrap();
         third.check_head(inode(1), 3, 8).unwrap();
@@ -430,9 +430,9 @@ mod tests {
     }
 
     #[test]
-    fn of_many_operations_that_end_together_one_saves() {
+    fn only_one_concurrent_caller_saves() {
         let dir = tempfile::tempdir().unwrap();
-        let seen = Seen::load(Some(dir.path().join("marks"))).unwrap();
+        let seen = Watermarks::load(Some(dir.path().join("marks"))).unwrap();
         seen.check_revision(7, 0, None).unwrap();
         assert!(!seen.is_due());
         seen.lock().saved -= SAVE_EVERY;
@@ -449,34 +449,34 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("marks");
         std::fs::write(&path, b"?").unwrap();
-        assert!(matches!(Seen::load(Some(path)), Err(ClientError::Local { .. })));
+        assert!(matches!(Watermarks::load(Some(path)), Err(ClientError::Local { .. })));
     }
 
     /// A forged revision neither locks the user out nor weakens rollback protection.
     #[test]
-    fn a_revision_that_nobody_signed_does_not_stay() {
+    fn unsigned_revision_is_not_trusted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("seen");
         let signed = |revision| {
             let signature = Signature::from_bytes([0; 64]);
             Some(Position { member: MemberId::from_u64(1), revision, signature })
         };
-        let first = Seen::load(Some(path.clone())).unwrap();
+        let first = Watermarks::load(Some(path.clone())).unwrap();
         first.check_revision(7, 0, signed(7)).unwrap();
         first.check_revision(u64::MAX, 7, None).unwrap();
         first.check_head(inode(1), 3, u64::MAX).unwrap();
         assert_eq!(first.revision(), 7);
         first.save().unwrap();
         // An earlier release accepted and saved the forged revision.
-        let believed = Stored { format: FORMAT, revision: u64::MAX, heads: Vec::new() };
-        std::fs::write(&path, encode(&believed)).unwrap();
+        let forged = Stored { format: FORMAT, revision: u64::MAX, heads: Vec::new() };
+        std::fs::write(&path, encode(&forged)).unwrap();
 
-        let second = Seen::load(Some(path)).unwrap();
+        let second = Watermarks::load(Some(path)).unwrap();
         assert_eq!(second.revision(), 7);
         second.check_revision(8, 7, signed(8)).unwrap();
         assert_eq!(second.revision(), 8);
-        let refused = |result| matches!(result, Err(ClientError::RolledBack { .. }));
-        assert!(refused(second.check_revision(7, 8, signed(7))));
-        assert!(refused(first.check_head(inode(1), 2, 7)));
+        let is_rollback = |result| matches!(result, Err(ClientError::RolledBack { .. }));
+        assert!(is_rollback(second.check_revision(7, 8, signed(7))));
+        assert!(is_rollback(first.check_head(inode(1), 2, 7)));
     }
 }

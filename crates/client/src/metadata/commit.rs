@@ -29,7 +29,7 @@ use crate::types::clock::{self, LogClock};
 use crate::types::error::{ClientError, bundle_rejection};
 use crate::util::batch::{Batcher, Limits, Pending, Weight};
 
-use crate::metadata::verify::{Members, Need, Vault};
+use crate::metadata::verify::{Members, CheckPolicy, Vault};
 use crate::transport::Credentials;
 
 /// Maximum size of a bundle with its payloads, a quarter of the submission limit.
@@ -37,7 +37,7 @@ const BUNDLE_BYTES_MAX: usize = 1 << 20;
 /// Maximum attempts to sign a bundle when the estimate of log time is wrong.
 const TIME_ATTEMPTS: u32 = 4;
 /// Maximum resubmissions after an access list has changed.
-const LIST_ATTEMPTS: u32 = 4;
+const RESUBMIT_ATTEMPTS: u32 = 4;
 /// The encoded size of one slot change.
 pub(crate) const SLOT_CHANGE_BYTES: usize = 66;
 
@@ -78,7 +78,7 @@ impl PlannedOp {
 
     /// An op that cites exactly these access records. It is sent in a bundle with no others.
     pub(crate) fn citing(vaults: Vec<LeafHash>, op: Op, blobs: Vec<Vec<u8>>) -> Self {
-        Self { vaults, ..Self::new(op, blobs) }.named(Some(request_id()))
+        Self { vaults, ..Self::new(op, blobs) }.idempotency_key(Some(request_id()))
     }
 
     /// Also cites the access records of a second vault.
@@ -138,14 +138,14 @@ impl PlannedOp {
     }
 
     /// The cross-check required before sending an op that handles a share's keys.
-    fn need(&self) -> Option<Need> {
+    fn need(&self) -> Option<CheckPolicy> {
         let handles_keys =
             matches!(self.op, Op::Share { .. } | Op::Rekey { .. } | Op::Revoke { .. });
-        handles_keys.then_some(if self.is_grant { Need::Confirmation } else { Need::Warn })
+        handles_keys.then_some(if self.is_grant { CheckPolicy::Confirmation } else { CheckPolicy::Warn })
     }
 
     /// Sets the request ID, so that the op is applied once however often it is sent.
-    pub(crate) fn named(self, request: Option<RequestId>) -> Self {
+    pub(crate) fn idempotency_key(self, request: Option<RequestId>) -> Self {
         Self { request, ..self }
     }
 
@@ -195,7 +195,7 @@ impl PlannedOp {
 
     /// The inode whose access records a content write must cite. `None` for other ops, whose callers replan after an
     /// access change.
-    fn place(&self) -> Option<InodeId> {
+    fn target_inode(&self) -> Option<InodeId> {
         match &self.op {
             Op::Create { entry, .. } => Some(entry.key.directory),
             Op::Commit { head, .. } => Some(head.change.key),
@@ -214,7 +214,7 @@ impl PlannedOp {
 pub(crate) type OpOutcome = Result<Outcome, Rejection>;
 
 /// The queue that batches ops into bundles.
-pub(crate) struct Changes {
+pub(crate) struct CommitQueue {
     connection: Arc<Connection>,
     batcher: Batcher<Vec<PlannedOp>, Vec<OpOutcome>>,
 }
@@ -229,7 +229,7 @@ impl PendingOp {
     }
 }
 
-impl Changes {
+impl CommitQueue {
     /// Starts the queue for the session of `connection`.
     pub(crate) fn start(connection: Arc<Connection>) -> Self {
         let limits = Limits {
@@ -247,9 +247,9 @@ impl Changes {
     }
 
     /// Queues one op. Ops are applied in queue order.
-    pub(crate) async fn hand_in(&self, op: PlannedOp) -> Result<PendingOp, ClientError> {
+    pub(crate) async fn enqueue(&self, op: PlannedOp) -> Result<PendingOp, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: op.bytes() };
-        Ok(PendingOp(self.batcher.hand_in(weight, vec![op]).await?))
+        Ok(PendingOp(self.batcher.enqueue(weight, vec![op]).await?))
     }
 
     /// Applies one op.
@@ -269,7 +269,7 @@ impl Changes {
         };
         self.connection.confirm(need).await?;
         let outcomes = self.batcher.answer(weight, ops).await?;
-        self.connection.confirm(Need::Warn).await?;
+        self.connection.confirm(CheckPolicy::Warn).await?;
         Ok(outcomes)
     }
 }
@@ -280,14 +280,14 @@ async fn submit_all(
     items: Vec<Vec<PlannedOp>>,
 ) -> Result<Vec<Result<Vec<OpOutcome>, ClientError>>, ClientError> {
     let login = connection.login();
-    let by = Signing {
+    let signing = Signing {
         members: &connection.members,
         session: Some(&login.credentials),
         principal: connection.principal,
         author: Author::Session(login.credentials.certificate()),
         clock: &connection.clock,
     };
-    let mut answers = Vec::with_capacity(items.len());
+    let mut results = Vec::with_capacity(items.len());
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
         let (mut ops, mut counts) = (Vec::new(), Vec::new());
@@ -296,15 +296,15 @@ async fn submit_all(
             ops.extend(item);
         }
         let heads: Vec<_> = ops.iter().map(PlannedOp::head).collect();
-        match submit_by_present_lists(&by, login.credentials.key(), connection, &ops, &counts).await
+        match submit_with_current_records(&signing, login.credentials.key(), connection, &ops, &counts).await
         {
             Ok(Submitted { outcomes, revision, position }) => {
                 if revision > 0 {
                     connection.admit_revision(revision, 0, &position).await?;
                 }
                 // Raise the watermarks of the versions just written.
-                let made = heads.into_iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
-                for (inode, version) in made.filter_map(|(head, _)| head) {
+                let written = heads.into_iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
+                for (inode, version) in written.filter_map(|(head, _)| head) {
                     connection.seen.note_head(inode, version, revision);
                 }
                 for (planned, _) in ops.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok())
@@ -318,44 +318,44 @@ async fn submit_all(
                     }
                 }
                 let mut outcomes = outcomes.into_iter();
-                answers.extend(
+                results.extend(
                     counts.iter().map(|count| Ok(outcomes.by_ref().take(*count).collect())),
                 );
             }
-            Err(error) => answers.extend(counts.iter().map(|_| Err(error.clone()))),
+            Err(error) => results.extend(counts.iter().map(|_| Err(error.clone()))),
         }
     }
-    Ok(answers)
+    Ok(results)
 }
 
 /// Submits ops, and resubmits those rejected for a changed access list with the current list cited. Servers reject any
 /// whose keys are then stale. Ops already applied are reported even if the resubmission fails.
-async fn submit_by_present_lists(
-    by: &Signing<'_>,
+async fn submit_with_current_records(
+    signing: &Signing<'_>,
     key: &impl Signer,
     connection: &Connection,
     ops: &[PlannedOp],
     counts: &[usize],
 ) -> Result<Submitted, ClientError> {
-    let mut submitted = submit(by, key, ops).await?;
-    for _ in 0..LIST_ATTEMPTS {
-        let (mut numbers, mut again, mut present) = (Vec::new(), Vec::new(), BTreeMap::new());
-        for item in late_items(ops, counts, &submitted.outcomes) {
-            let mut renamed = Vec::with_capacity(item.len());
+    let mut submitted = submit(signing, key, ops).await?;
+    for _ in 0..RESUBMIT_ATTEMPTS {
+        let (mut numbers, mut retry_ops, mut current_records) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for item in resubmittable_items(ops, counts, &submitted.outcomes) {
+            let mut recited = Vec::with_capacity(item.len());
             for op in &ops[item.clone()] {
                 // A user who has lost access gets the error when the caller repeats its lookup.
-                let Ok(op) = by_present_lists(connection, op, &mut present).await else { break };
-                renamed.push(op);
+                let Ok(op) = cite_current_records(connection, op, &mut current_records).await else { break };
+                recited.push(op);
             }
-            if renamed.len() == item.len() && fits(&again, &renamed) {
-                again.extend(renamed);
+            if recited.len() == item.len() && fits(&retry_ops, &recited) {
+                retry_ops.extend(recited);
                 numbers.extend(item);
             }
         }
-        if again.is_empty() {
+        if retry_ops.is_empty() {
             break;
         }
-        let Ok(next) = submit(by, key, &again).await else { break };
+        let Ok(next) = submit(signing, key, &retry_ops).await else { break };
         for (number, outcome) in numbers.into_iter().zip(next.outcomes) {
             submitted.outcomes[number] = outcome;
         }
@@ -367,36 +367,36 @@ async fn submit_by_present_lists(
 }
 
 /// The op ranges of the groups that were rejected for a changed access list, or because their parent directory was.
-fn late_items(ops: &[PlannedOp], counts: &[usize], outcomes: &[OpOutcome]) -> Vec<Range<usize>> {
-    let (mut late, mut at) = (Vec::new(), 0);
+fn resubmittable_items(ops: &[PlannedOp], counts: &[usize], outcomes: &[OpOutcome]) -> Vec<Range<usize>> {
+    let (mut stale, mut at) = (Vec::new(), 0);
     for count in counts {
         let item = at..at + count;
         at += count;
         let outcomes = &outcomes[item.clone()];
-        let is_late = outcomes.contains(&Err(Rejection::AccessChanged))
-            || !late.is_empty() && outcomes.contains(&Err(Rejection::NotFound));
+        let is_stale = outcomes.contains(&Err(Rejection::AccessChanged))
+            || !stale.is_empty() && outcomes.contains(&Err(Rejection::NotFound));
         // An op with its own request ID has a final outcome, and cannot be resubmitted.
-        let can_name = |op: &PlannedOp| op.request.is_none() && op.place().is_some();
-        if is_late && !outcomes.iter().any(Result::is_ok) && ops[item.clone()].iter().all(can_name)
+        let can_resubmit = |op: &PlannedOp| op.request.is_none() && op.target_inode().is_some();
+        if is_stale && !outcomes.iter().any(Result::is_ok) && ops[item.clone()].iter().all(can_resubmit)
         {
-            late.push(item);
+            stale.push(item);
         }
     }
-    late
+    stale
 }
 
 /// A copy of the op that cites the current access records of its target.
-async fn by_present_lists(
+async fn cite_current_records(
     connection: &Connection,
     op: &PlannedOp,
-    present: &mut BTreeMap<InodeId, Vec<LeafHash>>,
+    current_records: &mut BTreeMap<InodeId, Vec<LeafHash>>,
 ) -> Result<PlannedOp, ClientError> {
-    let Some(place) = op.place() else { return Ok(op.clone()) };
+    let Some(target) = op.target_inode() else { return Ok(op.clone()) };
     let record = |hash: &LeafHash| connection.verifier.record(hash);
-    let lists = match present.get(&place) {
+    let lists = match current_records.get(&target) {
         Some(lists) => lists.clone(),
         None => {
-            let mut vaults = connection.records_to_cite(place).await;
+            let mut vaults = connection.records_to_cite(target).await;
             // The file does not exist yet, but its vault does.
             if let (Err(ClientError::NotFound { .. }), Some(known)) =
                 (&vaults, op.vaults.iter().find_map(record))
@@ -409,9 +409,9 @@ async fn by_present_lists(
             }
         }
     };
-    present.insert(place, lists.clone());
+    current_records.insert(target, lists.clone());
     if let Op::Create { entry, .. } = &op.op {
-        present.insert(entry.leaf.inode, lists.clone());
+        current_records.insert(entry.leaf.inode, lists.clone());
     }
     // Keep citations without a known record: they refer to the user's own home.
     let home = op.vaults.iter().filter(|hash| record(hash).is_none()).copied();
@@ -421,9 +421,9 @@ async fn by_present_lists(
 
 /// Whether `more` fits in a bundle with `ops`.
 fn fits(ops: &[PlannedOp], more: &[PlannedOp]) -> bool {
-    let is_named = ops.iter().chain(more).any(|op| op.request.is_some());
+    let has_request_id = ops.iter().chain(more).any(|op| op.request.is_some());
     ops.is_empty()
-        || !is_named
+        || !has_request_id
             && ops.len() + more.len() <= BUNDLE_OPS_MAX
             && vaults(ops.iter().chain(more)).len() <= VAULTS_RELIED_MAX
 }
@@ -453,22 +453,22 @@ pub(crate) struct Submitted {
 
 /// Signs and submits one bundle. The request ID is kept when it is signed again, so the bundle is applied once.
 pub(crate) async fn submit(
-    by: &Signing<'_>,
+    signing: &Signing<'_>,
     key: &impl Signer,
     planned: &[PlannedOp],
 ) -> Result<Submitted, ClientError> {
     let request = planned.iter().find_map(|op| op.request).unwrap_or_else(request_id);
     let vaults: Vec<_> = vaults(planned).into_iter().collect();
     let (ops, mut payloads) = unpack(planned);
-    let (cluster, mut last) = (by.members.cluster(), None);
+    let (cluster, mut last) = (signing.members.cluster(), None);
     let settled = |response: &pb::SubmitResponse| {
         let outcomes: Outcomes = decode("outcomes", &response.outcomes)?;
         if outcomes.len() != ops.len() {
             let what = "the number of results does not match the number of operations";
             return Err(ClientError::tampered(what));
         }
-        let logged = Logged::new(response.revision, by.principal, request, &outcomes);
-        let settled = ops.iter().zip(outcomes).map(|(op, outcome)| settle(&cluster, op, outcome));
+        let logged = Logged::new(response.revision, signing.principal, request, &outcomes);
+        let settled = ops.iter().zip(outcomes).map(|(op, outcome)| resolve_replay(&cluster, op, outcome));
         Ok((settled.collect::<Vec<_>>(), logged))
     };
     let logged = |response: &pb::SubmitResponse| {
@@ -479,23 +479,23 @@ pub(crate) async fn submit(
         let header = Header {
             cluster,
             suite: SUITE,
-            principal: by.principal,
-            author: by.author,
+            principal: signing.principal,
+            author: signing.author,
             key: key.public_key(),
             vaults: vaults.clone(),
             request,
-            not_after: by.clock.not_after(),
+            not_after: signing.clock.not_after(),
             ops: 0,
             ops_root: TreeHash::default(),
         };
         let submission = Submission { bundle: header.sign(&ops, key), payloads };
         let message = pb::SubmitRequest { submission: encode(&submission).into() };
         payloads = submission.payloads;
-        let status = match by.members.submit(by.session, message, logged).await? {
+        let status = match signing.members.submit(signing.session, message, logged).await? {
             Ok(response) => {
                 let (outcomes, _) = settled(&response)?;
                 let pb::SubmitResponse { revision, position, .. } = response;
-                if let Some(log) = &by.members.changes {
+                if let Some(log) = &signing.members.changes {
                     let applied =
                         planned.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
                     applied
@@ -509,7 +509,7 @@ pub(crate) async fn submit(
         match bundle_rejection(&status) {
             // The estimate of log time was wrong. Correct it and retry.
             Some(BundleRejection::Expired(time)) => {
-                if !by.clock.note(time.unix_ms()) {
+                if !signing.clock.note(time.unix_ms()) {
                     let differs = clock::differs(Some(time.unix_ms()));
                     return Err(ClientError::Clock { differs });
                 }
@@ -520,11 +520,11 @@ pub(crate) async fn submit(
                 let outcomes = ops.iter().map(|_| Err(Rejection::AccessChanged)).collect();
                 return Ok(Submitted { outcomes, revision: 0, position: Bytes::new() });
             }
-            Some(rejection) => return Err(refused(rejection)),
+            Some(rejection) => return Err(rejection_error(rejection)),
             None => return Err(ClientError::of_status(&status)),
         }
     }
-    Err(refused(last.unwrap_or(BundleRejection::Signature)))
+    Err(rejection_error(last.unwrap_or(BundleRejection::Signature)))
 }
 
 fn unpack(planned: &[PlannedOp]) -> (Vec<Op>, Payloads) {
@@ -540,7 +540,7 @@ fn unpack(planned: &[PlannedOp]) -> (Vec<Op>, Payloads) {
 }
 
 /// Treats a conflict with the op's own leaf as success: an earlier attempt was applied, but its response was lost.
-fn settle(cluster: &ClusterId, op: &Op, outcome: OpOutcome) -> OpOutcome {
+fn resolve_replay(cluster: &ClusterId, op: &Op, outcome: OpOutcome) -> OpOutcome {
     if let Err(Rejection::Conflict { object, current: Some(current) }) = &outcome {
         let ours = op
             .changes()
@@ -553,7 +553,7 @@ fn settle(cluster: &ClusterId, op: &Op, outcome: OpOutcome) -> OpOutcome {
     outcome
 }
 
-fn refused(rejection: BundleRejection) -> ClientError {
+fn rejection_error(rejection: BundleRejection) -> ClientError {
     match rejection {
         BundleRejection::Session => ClientError::SessionExpired,
         BundleRejection::VaultChanged => {

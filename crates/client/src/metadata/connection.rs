@@ -10,9 +10,9 @@ use coffer_model::position::Position;
 use coffer_model::session::SignedCertificate;
 use parking_lot::{Mutex, RwLock};
 
-use crate::local::watermarks::Seen;
-use crate::metadata::known_keys::People;
-use crate::metadata::verify::{Descriptors, Members, Need, Vault, Verifier};
+use crate::local::watermarks::Watermarks;
+use crate::metadata::known_keys::KnownIdentities;
+use crate::metadata::verify::{Descriptors, Members, CheckPolicy, Vault, Verifier};
 use crate::transport::{Credentials, Transport};
 use crate::types::clock::LogClock;
 use crate::types::error::ClientError;
@@ -28,11 +28,11 @@ pub(crate) struct Connection {
     /// The user's decryption keys from before each key rotation.
     pub(crate) former_hpke: Vec<HpkeSecret>,
     pub(crate) clock: LogClock,
-    pub(crate) seen: Arc<Seen>,
+    pub(crate) seen: Arc<Watermarks>,
     pub(crate) verifier: Verifier,
-    pub(crate) people: People,
+    pub(crate) people: KnownIdentities,
     /// Serialises identity fetches.
-    pub(crate) proving: tokio::sync::Mutex<()>,
+    pub(crate) identity_fetch_lock: tokio::sync::Mutex<()>,
     /// The homes of the user's groups. Their keys decrypt what is shared with each group.
     pub(crate) groups: Mutex<BTreeMap<PrincipalId, Arc<Vault>>>,
 }
@@ -78,7 +78,7 @@ impl Connection {
     }
 
     /// Cross-checks the answers that a step relies on, or the write that it has made.
-    pub(crate) async fn confirm(&self, need: Need) -> Result<(), ClientError> {
+    pub(crate) async fn confirm(&self, need: CheckPolicy) -> Result<(), ClientError> {
         Box::pin(self.members.confirm(Some(&self.login().credentials), need)).await
     }
 }

@@ -68,12 +68,12 @@ impl Directory {
     }
 
     /// A placeholder for the inaccessible parent of a directly shared item.
-    pub(crate) fn out_of_reach(vault: &Arc<Vault>) -> Self {
+    pub(crate) fn inaccessible(vault: &Arc<Vault>) -> Self {
         Self::new(InodeId::from_bytes([0; 16]), DirectorySecret::generate(), vault)
     }
 
-    /// Whether this is the placeholder from [`Self::out_of_reach`].
-    pub(crate) fn is_out_of_reach(&self) -> bool {
+    /// Whether this is the placeholder from [`Self::inaccessible`].
+    pub(crate) fn is_inaccessible(&self) -> bool {
         self.inode == InodeId::from_bytes([0; 16])
     }
 
@@ -105,7 +105,7 @@ impl Directory {
     }
 
     /// Like [`Self::seal_name`], with the oldest known key, which remains available after a server rollback.
-    pub(crate) fn seal_name_lastingly(
+    pub(crate) fn seal_name_with_oldest_key(
         &self,
         cluster: &ClusterId,
         inode: InodeId,
@@ -183,21 +183,21 @@ fn unknown_key(generation: u32, latest: u32) -> ClientError {
     ClientError::tampered(format!("the key of generation {generation} is missing"))
 }
 
-fn another_kind() -> ClientError {
+fn key_kind_mismatch() -> ClientError {
     ClientError::tampered("a key's type does not match its entry")
 }
 
 fn directory_key(key: (u32, ChildSecret)) -> Result<(u32, DirectorySecret), ClientError> {
     match key {
         (generation, ChildSecret::Directory(secret)) => Ok((generation, secret)),
-        (_, ChildSecret::File(_)) => Err(another_kind()),
+        (_, ChildSecret::File(_)) => Err(key_kind_mismatch()),
     }
 }
 
 fn file_key(key: (u32, ChildSecret)) -> Result<(u32, FileKey), ClientError> {
     match key {
         (generation, ChildSecret::File(key)) => Ok((generation, key)),
-        (_, ChildSecret::Directory(_)) => Err(another_kind()),
+        (_, ChildSecret::Directory(_)) => Err(key_kind_mismatch()),
     }
 }
 
@@ -260,13 +260,13 @@ impl<'a> Keys<'a> {
 }
 
 /// An inode's decrypted keys, current and previous.
-pub(crate) struct Opened {
+pub(crate) struct DecryptedKeys {
     pub(crate) generation: u32,
     pub(crate) latest: ChildSecret,
     pub(crate) former: Vec<(u32, ChildSecret)>,
 }
 
-impl Opened {
+impl DecryptedKeys {
     /// All keys with their generations, latest first.
     pub(crate) fn all(&self) -> impl DoubleEndedIterator<Item = (u32, &ChildSecret)> {
         let former = self.former.iter().map(|(generation, secret)| (*generation, secret));
@@ -360,11 +360,11 @@ impl Found {
 pub(crate) fn keys_of(
     inode: InodeId,
     kind: Kind,
-    opened: Opened,
+    opened: DecryptedKeys,
     vault: &Arc<Vault>,
     is_exposed: bool,
 ) -> Result<Secret, ClientError> {
-    let Opened { generation, latest, former } = opened;
+    let DecryptedKeys { generation, latest, former } = opened;
     match (latest, kind) {
         (ChildSecret::Directory(secret), Kind::Directory) => {
             let former = former.into_iter().map(directory_key).collect::<Result<_, _>>()?;
@@ -376,7 +376,7 @@ pub(crate) fn keys_of(
             let former = former.into_iter().map(file_key).collect::<Result<_, _>>()?;
             Ok(Secret::File(Arc::new(FileKeys { generation, latest, former })))
         }
-        _ => Err(another_kind()),
+        _ => Err(key_kind_mismatch()),
     }
 }
 

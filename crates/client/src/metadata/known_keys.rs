@@ -17,9 +17,9 @@ use coffer_model::name::UserName;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
-use crate::local::state_dir::{Stamp, open_lock, read_if_there};
+use crate::local::state_dir::{Stamp, open_lock, read_if_exists};
 use crate::metadata::Metadata;
-use crate::metadata::verify::{Need, Principal};
+use crate::metadata::verify::{CheckPolicy, Principal};
 use crate::types::error::ClientError;
 
 const FORMAT: u8 = 1;
@@ -27,14 +27,14 @@ const FORMAT: u8 = 1;
 type Known = BTreeMap<UserName, (Option<PrincipalId>, PublicKey)>;
 
 /// Pinned identities, by name. All of a user's processes on one machine share them.
-pub(crate) struct People {
+pub(crate) struct KnownIdentities {
     path: Option<PathBuf>,
     own_name: UserName,
     known: Mutex<Known>,
     loaded: Mutex<Stamp>,
 }
 
-impl People {
+impl KnownIdentities {
     /// Loads the user's own identity and the pins from this machine and the keyring. Local pins take precedence: a new
     /// key is accepted here first, and reaches the keyring at the next login.
     pub(crate) fn load(
@@ -101,12 +101,12 @@ impl People {
     }
 
     /// Checks an identity against its pin, or pins it on first use.
-    pub(crate) fn meet(&self, met: &Principal) -> Result<(), ClientError> {
-        if self.current()?.get(&met.name) == Some(&(Some(met.id), met.identity)) {
+    pub(crate) fn meet(&self, found_principal: &Principal) -> Result<(), ClientError> {
+        if self.current()?.get(&found_principal.name) == Some(&(Some(found_principal.id), found_principal.identity)) {
             return Ok(());
         }
-        self.pin(&met.name, (met.id, met.identity), |principal, identity| {
-            met.has_identity(identity) && principal.is_none_or(|it| it == met.id)
+        self.pin(&found_principal.name, (found_principal.id, found_principal.identity), |principal, identity| {
+            found_principal.has_identity(identity) && principal.is_none_or(|it| it == found_principal.id)
         })
     }
 
@@ -149,7 +149,7 @@ fn lock(path: &Path) -> Result<std::fs::File, ClientError> {
 }
 
 fn read(path: &Path) -> Result<Vec<(UserName, PrincipalId, PublicKey)>, ClientError> {
-    let Some(bytes) = read_if_there(path)? else { return Ok(Vec::new()) };
+    let Some(bytes) = read_if_exists(path)? else { return Ok(Vec::new()) };
     let (format, people): (u8, _) = decode("list of people", &bytes).map_err(|error| {
         ClientError::local("read", path, std::io::Error::other(error.to_string()))
     })?;
@@ -165,32 +165,32 @@ impl Metadata {
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
         let _guard = self.connection().members.guard();
         let found = self.connection().principal_named(name).await?;
-        let met = found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
-        self.admit(met).await
+        let found_principal = found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
+        self.admit(found_principal).await
     }
 
     /// Like [`Self::meet`], by ID.
-    pub(crate) async fn meet_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
+    pub(crate) async fn pinned_principal_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
         let _guard = self.connection().members.guard();
         self.admit(self.principal_by_id(id).await?).await
     }
 
-    async fn admit(&self, met: Principal) -> Result<Principal, ClientError> {
-        self.pin(&met).await?;
+    async fn admit(&self, found_principal: Principal) -> Result<Principal, ClientError> {
+        self.pin(&found_principal).await?;
         // A group's creator signed its first members, and may already be pinned.
-        if let Some(founder) = self.connection().verifier.founder(met.id) {
+        if let Some(founder) = self.connection().verifier.founder(found_principal.id) {
             self.pin(&self.principal_by_id(founder).await?).await?;
         }
-        Ok(met)
+        Ok(found_principal)
     }
 
     /// Compares a key with the pinned one, or pins it after a cross-check. The caller has held a guard since the lookup.
-    async fn pin(&self, met: &Principal) -> Result<(), ClientError> {
-        if self.people().identity(&met.name).is_none() {
-            self.connection().confirm(Need::Warn).await?;
+    async fn pin(&self, found_principal: &Principal) -> Result<(), ClientError> {
+        if self.people().identity(&found_principal.name).is_none() {
+            self.connection().confirm(CheckPolicy::Warn).await?;
         }
-        self.people().meet(met)?;
-        self.connection().verifier.admit_principal(met)
+        self.people().meet(found_principal)?;
+        self.connection().verifier.admit_principal(found_principal)
     }
 
     /// The users and groups that a verified record names, in that order.

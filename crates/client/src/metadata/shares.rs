@@ -45,9 +45,9 @@ impl Shares {
         slot: &Mutex<Option<Cached>>,
         fetch: impl Future<Output = Result<ShareList, ClientError>>,
     ) -> Result<ShareList, ClientError> {
-        let (needed, asked) = (self.generation.load(Ordering::SeqCst), Instant::now());
+        let (needed, requested_at) = (self.generation.load(Ordering::SeqCst), Instant::now());
         let mut slot = slot.lock().await;
-        let is_fresh = |it: &&Cached| it.generation >= needed && asked < it.at + SHARES_AGE_MAX;
+        let is_fresh = |it: &&Cached| it.generation >= needed && requested_at < it.at + SHARES_AGE_MAX;
         if let Some(cached) = slot.as_ref().filter(is_fresh) {
             return Ok(cached.list.clone());
         }
@@ -108,12 +108,12 @@ impl Metadata {
             return Ok(false);
         }
         // It may have been shared or published just now.
-        self.forget_shares();
+        self.invalidate_shares();
         Ok(!covers(self.own_shares().await?) && covers(self.public_shares().await?))
     }
 
     /// Invalidates the cached lists.
-    pub(crate) fn forget_shares(&self) {
+    pub(crate) fn invalidate_shares(&self) {
         self.shares().generation.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -132,7 +132,7 @@ impl Metadata {
             failure = failure.or(list.failures.into_iter().next().map(|(_, error)| error));
             if is_public {
                 // It may have been shared just now.
-                self.forget_shares();
+                self.invalidate_shares();
             }
         }
         Err(failure.unwrap_or_else(|| ClientError::Denied {
@@ -179,7 +179,7 @@ impl Metadata {
         want: pb::Want,
     ) -> Result<Located, ClientError> {
         let (vault, inode) = (&root.vault, root.vault.inode());
-        let parent = Arc::new(Directory::out_of_reach(vault));
+        let parent = Arc::new(Directory::inaccessible(vault));
         let version = match self.at() {
             0 => 0,
             at => self

@@ -41,15 +41,15 @@ use parking_lot::Mutex;
 
 pub(crate) use self::checkpoints::Checkpoints;
 pub(crate) use self::endings::SignedPurge;
-pub(crate) use self::history::{Held, PERIODS_MAX, VERSIONS_PAGE};
+pub(crate) use self::history::{NamePeriod, PERIODS_MAX, VERSIONS_PAGE};
 use self::identity::Identity;
 pub(crate) use self::identity::user_record;
-pub(crate) use self::listing::{LIST_ATTEMPTS, ListStop, Listing, Position};
+pub(crate) use self::listing::{LIST_ATTEMPTS, ListError, Listing, Position};
 pub use self::members::CosignedCheckpoint;
-pub(crate) use self::members::{Descriptors, Members, Need, check_in_background};
+pub(crate) use self::members::{Descriptors, Members, CheckPolicy, check_in_background};
 pub(crate) use self::path::{Current, Traced};
 pub(crate) use self::principal::Principal;
-pub(crate) use self::query::{Questions, id_bytes};
+pub(crate) use self::query::{QueryBatcher, id_bytes};
 pub(crate) use self::record::KnownRecord;
 pub(crate) use self::retention::RetentionOp;
 pub(crate) use self::shares::{ShareList, SharedRoot};
@@ -59,14 +59,14 @@ pub(crate) use self::{proofs::Proven, query::object_query};
 use crate::types::error::ClientError;
 
 /// Cache size for verified bundle headers. Many ops share one.
-const HEADERS_REMEMBERED: usize = 8192;
+const HEADER_CACHE_SIZE: usize = 8192;
 /// Cache size for verified session certificates.
-const SESSIONS_REMEMBERED: usize = 4096;
+const SESSION_CACHE_SIZE: usize = 4096;
 
 /// Cache size for verified access records.
-const RECORDS_REMEMBERED: usize = 4096;
+const RECORD_CACHE_SIZE: usize = 4096;
 /// Cache size for pages of previous keys, of up to 1 MiB each.
-const KEY_PAGES_REMEMBERED: usize = 16;
+const KEY_PAGE_CACHE_SIZE: usize = 16;
 
 /// Verifies the records that one cluster's servers return, and caches the results.
 pub(crate) struct Verifier {
@@ -108,8 +108,8 @@ impl Verifier {
     pub(crate) fn new(cluster: ClusterId, own: PrincipalId, identities: Vec<PublicKey>) -> Self {
         Self {
             cluster,
-            headers: BoundedCache::new(HEADERS_REMEMBERED, None),
-            sessions: BoundedCache::new(SESSIONS_REMEMBERED, None),
+            headers: BoundedCache::new(HEADER_CACHE_SIZE, None),
+            sessions: BoundedCache::new(SESSION_CACHE_SIZE, None),
             identities: Mutex::new(BTreeMap::from([(
                 own,
                 identities.into_iter().map(Identity::of).collect(),
@@ -118,10 +118,10 @@ impl Verifier {
             owners: Mutex::default(),
             founders: Mutex::default(),
             own,
-            records: BoundedCache::new(RECORDS_REMEMBERED, None),
+            records: BoundedCache::new(RECORD_CACHE_SIZE, None),
             checkpoints: Checkpoints::at(None),
-            rotated_after_expiry: BoundedCache::new(RECORDS_REMEMBERED, None),
-            earlier_keys: BoundedCache::new(KEY_PAGES_REMEMBERED, None),
+            rotated_after_expiry: BoundedCache::new(RECORD_CACHE_SIZE, None),
+            earlier_keys: BoundedCache::new(KEY_PAGE_CACHE_SIZE, None),
         }
     }
 }

@@ -46,7 +46,7 @@ impl Audience {
     }
 
     /// Set difference: the readers that `other` does not include.
-    pub(crate) fn beyond(&self, other: &Self) -> Self {
+    pub(crate) fn difference(&self, other: &Self) -> Self {
         if other.0.contains(&EVERYBODY) { Self::default() } else { Self(&self.0 - &other.0) }
     }
 
@@ -55,8 +55,8 @@ impl Audience {
     }
 
     /// Set intersection: the readers that `other` also includes.
-    pub(crate) fn among(&self, other: &Self) -> Self {
-        Self(&self.0 - &self.beyond(other).0)
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
+        Self(&self.0 - &self.difference(other).0)
     }
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn record_access(effects: &mut Vec<AccessEffect>, effect: AccessEffec
 impl Session {
     /// Who can read the items in a vault.
     pub(crate) fn audience(&self, vault: &Vault) -> Audience {
-        self.listed_on(vault.counting())
+        self.listed_on(vault.effective_chain())
     }
 
     /// Who can read a restricted item that the user creates in a vault: the owner of a personal home always can.
@@ -96,48 +96,48 @@ impl Session {
         Audience(owner.into_iter().collect())
     }
 
-    /// Who can read an existing item once it is in a directory that `around` can read. It keeps its own list.
-    pub(crate) fn audience_in(&self, found: &Found, around: &Audience) -> Audience {
+    /// Who can read an existing item once it is in a directory that `parent_readers` can read. It keeps its own list.
+    pub(crate) fn audience_in(&self, found: &Found, parent_readers: &Audience) -> Audience {
         if !found.entry.is_vault_root() {
-            return around.clone();
+            return parent_readers.clone();
         }
-        let own = self.listed_on(found.vault.counting().take(1));
+        let own = self.listed_on(found.vault.effective_chain().take(1));
         let inherits = found.vault.shared().is_some_and(|list| !list.leaf.restricted);
-        if inherits { own.with(around) } else { own }
+        if inherits { own.with(parent_readers) } else { own }
     }
 
-    /// Whether an existing item gets more readers in a directory that `around` can read.
-    pub(crate) fn widens(&self, found: &Found, around: &Audience) -> bool {
-        !self.audience_in(found, around).beyond(&self.audience(&found.vault)).is_empty()
+    /// Whether an existing item gets more readers in a directory that `parent_readers` can read.
+    pub(crate) fn widens(&self, found: &Found, parent_readers: &Audience) -> bool {
+        !self.audience_in(found, parent_readers).difference(&self.audience(&found.vault)).is_empty()
     }
 
-    /// The effects of linking `source` at `path`, in a directory that `around` can read, and in place of `replaced`.
+    /// The effects of linking `source` at `path`, in a directory that `parent_readers` can read, and in place of `replaced`.
     pub(crate) async fn link_effects(
         &self,
         source: &Current,
         path: &RemotePath,
-        around: &Audience,
+        parent_readers: &Audience,
         replaced: Option<&Found>,
     ) -> Result<Vec<AccessEffect>, ClientError> {
         let moved =
             Found { vault: self.vault_with_list(&source.found).await?, ..source.found.clone() };
-        let after = self.audience_in(&moved, around);
+        let after = self.audience_in(&moved, parent_readers);
         let mut before = self.audience(&moved.vault);
         let mut shares = Vec::new();
         if source.live_in.is_none() {
             // Its own list, and those inside it, give no access while it is in the trash.
-            before = after.among(&before).among(&self.audience(&source.parent.vault));
+            before = after.intersection(&before).intersection(&self.audience(&source.parent.vault));
             shares = self.shares_in(&source.found, path).await?;
         }
-        let (mut lost, mut gained) = (before.beyond(&after), after.beyond(&before));
+        let (mut lost, mut gained) = (before.difference(&after), after.difference(&before));
         if let Some(replaced) = replaced {
             let before = self.audience(&*self.vault_with_list(replaced).await?);
-            lost = lost.with(&before.beyond(&after));
-            gained = gained.with(&after.beyond(&before));
+            lost = lost.with(&before.difference(&after));
+            gained = gained.with(&after.difference(&before));
         }
         let mut effects = Vec::from_iter(self.effect(path, &lost, &gained).await?);
         for (inner, share) in shares.iter().filter(|(inner, _)| inner != path) {
-            let gained = self.listed_on(share.vault.counting().take(1)).beyond(&after);
+            let gained = self.listed_on(share.vault.effective_chain().take(1)).difference(&after);
             effects.extend(self.effect(inner, &Audience::default(), &gained).await?);
         }
         Ok(effects)

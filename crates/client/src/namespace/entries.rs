@@ -96,7 +96,7 @@ pub(crate) async fn entries_in(
     let mut listing = Listing::of(Arc::clone(directory), attrs_and_head(), false, PAGE);
     let mut entries = Vec::new();
     while entries.len() < limit
-        && let Some(page) = listing.next_page_of_any(&session.metadata).await?
+        && let Some(page) = listing.next_page_restarting(&session.metadata).await?
     {
         for found in page.iter().take(limit - entries.len()) {
             entries.push(Entry::of(session, join(path, &found.name)?, found)?);
@@ -141,7 +141,7 @@ pub(crate) fn or_omit<T: Default>(
         }
         Err(error) if error.is_verification_failure() => session.metadata.skip(error)?,
         Err(error @ ClientError::Newer { .. }) => session.metadata.skip(error)?,
-        Err(error) if error.is_temporary() || error.is_hopeless() => return Err(error),
+        Err(error) if error.is_temporary() || error.is_fatal() => return Err(error),
         // It was removed or unshared during the listing.
         Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}
         // The error may contain a path, which a gateway must not log.

@@ -55,18 +55,18 @@ impl Session {
     ) -> Result<Page<Hit>, ClientError> {
         let mut search = match token {
             Some(token) => Search::resumed(below, token).ok_or(ClientError::WrongPageToken)?,
-            None => Search { levels: vec![Level::of(below.clone(), Mark::default())] },
+            None => Search { levels: vec![Level::of(below.clone(), Cursor::default())] },
         };
-        let (mut items, mut looked_at) = (Vec::new(), 0);
+        let (mut items, mut visited) = (Vec::new(), 0);
         loop {
-            let (is_full, is_over) = (items.len() >= limits.found, looked_at >= limits.looked_at);
+            let (is_full, is_over) = (items.len() >= limits.found, visited >= limits.looked_at);
             let next = (is_full || is_over).then(|| search.token());
             let Some(hit) = search.next(self).await? else { return Ok(Page { items, next: None }) };
             let is_hit = is_wanted(hit.entry.name.as_str());
             if is_over || is_full && is_hit {
                 return Ok(Page { items, next });
             }
-            looked_at += 1;
+            visited += 1;
             if is_hit {
                 items.push(hit);
             }
@@ -83,13 +83,13 @@ struct Search {
 struct Level {
     path: RemotePath,
     /// The cursor of the current page.
-    mark: Mark,
+    cursor: Cursor,
     names: Names,
     page: VecDeque<(NameTag, EntryInfo)>,
 }
 
 #[derive(Clone, Default, BorshSerialize, BorshDeserialize)]
-struct Mark {
+struct Cursor {
     /// The directory that the cursor belongs to. Another one may since have taken its path.
     directory: Option<InodeId>,
     page: Position,
@@ -129,7 +129,7 @@ impl Search {
                 let path = directory.join(entry.name.clone());
                 let path =
                     path.map_err(|why| ClientError::invalid_name(entry.name.as_str(), why))?;
-                self.levels.push(Level::of(path, Mark::default()));
+                self.levels.push(Level::of(path, Cursor::default()));
             }
             return Ok(Some(Hit { directory, entry }));
         }
@@ -138,40 +138,40 @@ impl Search {
     /// The continuation token. Like a listing's, it contains nothing that the user may not know.
     fn token(&self) -> String {
         let path = self.levels.last().map(|level| level.path.exact()).unwrap_or_default();
-        let marks: Vec<&Mark> = self.levels.iter().map(|level| &level.mark).collect();
-        hex::encode(encode(&(FIND_TOKEN, path, marks)))
+        let cursors: Vec<&Cursor> = self.levels.iter().map(|level| &level.cursor).collect();
+        hex::encode(encode(&(FIND_TOKEN, path, cursors)))
     }
 
     fn resumed(below: &RemotePath, token: &str) -> Option<Self> {
-        let (kind, path, marks): (u8, String, Vec<Mark>) =
+        let (kind, path, cursors): (u8, String, Vec<Cursor>) =
             decode("page token", &hex::decode(token).ok()?).ok()?;
         let path: RemotePath = path.parse().ok()?;
         let top = (below.home().is_none() && path.home().is_some()).then(|| below.clone());
-        let on_the_way = path.prefixes().filter(|prefix| below.contains(prefix));
-        let paths: Vec<RemotePath> = top.into_iter().chain(on_the_way).collect();
-        let is_token = kind == FIND_TOKEN && !paths.is_empty() && paths.len() == marks.len();
-        let levels = paths.into_iter().zip(marks).map(|(path, mark)| Level::of(path, mark));
+        let ancestors = path.prefixes().filter(|prefix| below.contains(prefix));
+        let paths: Vec<RemotePath> = top.into_iter().chain(ancestors).collect();
+        let is_token = kind == FIND_TOKEN && !paths.is_empty() && paths.len() == cursors.len();
+        let levels = paths.into_iter().zip(cursors).map(|(path, cursor)| Level::of(path, cursor));
         is_token.then(|| Self { levels: levels.collect() })
     }
 }
 
 impl Level {
-    fn of(path: RemotePath, mark: Mark) -> Self {
-        Self { path, mark, names: Names::Unopened, page: VecDeque::new() }
+    fn of(path: RemotePath, cursor: Cursor) -> Self {
+        Self { path, cursor, names: Names::Unopened, page: VecDeque::new() }
     }
 
     async fn next(&mut self, session: &Session) -> Result<Option<EntryInfo>, ClientError> {
         loop {
             if let Some((tag, entry)) = self.page.pop_front() {
-                self.mark.last = Some(tag);
+                self.cursor.last = Some(tag);
                 return Ok(Some(entry));
             }
             match &mut self.names {
                 Names::Unopened => self.open(session).await?,
                 Names::Nothing => return Ok(None),
                 Names::Pages(listing) => {
-                    self.mark.page = listing.position();
-                    let Some(page) = listing.next_page_of_any(&session.metadata).await? else {
+                    self.cursor.page = listing.position();
+                    let Some(page) = listing.next_page_restarting(&session.metadata).await? else {
                         return Ok(None);
                     };
                     for found in page {
@@ -185,24 +185,24 @@ impl Level {
     }
 
     /// Resets the cursor if it belongs to a different directory that had this path.
-    fn begin_anew_unless(&mut self, directory: Option<InodeId>) {
-        if self.mark.directory != directory {
-            self.mark = Mark { directory, ..Mark::default() };
+    fn reset_cursor_unless(&mut self, directory: Option<InodeId>) {
+        if self.cursor.directory != directory {
+            self.cursor = Cursor { directory, ..Cursor::default() };
         }
     }
 
     async fn open(&mut self, session: &Session) -> Result<(), ClientError> {
         let is_stored = self.path.home().is_some()
-            && !matches!(session.start(&self.path).await?, (Place::Way(_), _));
+            && !matches!(session.start(&self.path).await?, (Place::ShareAncestor(_), _));
         if is_stored {
             let directory = session.directory(&self.path).await?;
-            self.begin_anew_unless(Some(directory.inode));
+            self.reset_cursor_unless(Some(directory.inode));
             let mut listing = Listing::of(directory, attrs_and_head(), false, PAGE);
-            listing.resume(self.mark.clone().page, self.mark.last);
+            listing.resume(self.cursor.clone().page, self.cursor.last);
             self.names = Names::Pages(Box::new(listing));
             return Ok(());
         }
-        self.begin_anew_unless(None);
+        self.reset_cursor_unless(None);
         // Virtual directories (the list of homes, and the ancestors of shares) are small and not stored. Order them by
         // a hash, like name tags.
         let tagged = |entry: EntryInfo| {
@@ -211,7 +211,7 @@ impl Level {
         };
         let entries = session.list(&self.path, false).await?;
         let mut page: Vec<_> = entries.into_iter().map(tagged).collect();
-        page.retain(|(tag, _)| self.mark.last.is_none_or(|last| *tag > last));
+        page.retain(|(tag, _)| self.cursor.last.is_none_or(|last| *tag > last));
         page.sort_unstable_by_key(|(tag, _)| *tag);
         (self.page, self.names) = (page.into(), Names::Nothing);
         Ok(())

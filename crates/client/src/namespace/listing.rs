@@ -10,9 +10,9 @@ use coffer_model::id::NameTag;
 use coffer_proto::{PAGE_SIZE_MAX, QUERIES_PER_READ};
 
 use crate::metadata::inode::{Directory, Found, attrs_and_head};
-use crate::metadata::verify::{LIST_ATTEMPTS, ListStop, Listing};
+use crate::metadata::verify::{LIST_ATTEMPTS, ListError, Listing};
 use crate::session::Session;
-use crate::session::listings::{Listed, Names};
+use crate::session::listings::{CachedEntry, CachedListing};
 use crate::types::error::ClientError;
 use crate::types::stat::EntryInfo;
 
@@ -22,14 +22,14 @@ const LIST_PAGE: u32 = 500;
 const CHANGED_MAX: usize = QUERIES_PER_READ;
 
 /// Concatenates an entry's leaf hashes in the format of the server's digests.
-fn leaves_of(found: &Found) -> Bytes {
+fn leaf_hashes(found: &Found) -> Bytes {
     let attrs = found.attrs.as_ref().map(|attrs| attrs.hash);
     let head = found.head.as_ref().map(|head| head.hash);
     let hashes = [Some(found.hash), attrs, head].into_iter().flatten();
     hashes.flat_map(|hash| *hash.as_hash().as_bytes()).collect()
 }
 
-fn sorted(names: &Names) -> Vec<EntryInfo> {
+fn sorted(names: &CachedListing) -> Vec<EntryInfo> {
     let shown = names.values().filter(|listed| !listed.hidden);
     let mut entries: Vec<EntryInfo> = shown.map(|listed| listed.info.clone()).collect();
     entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
@@ -44,31 +44,31 @@ impl Session {
         deleted: bool,
     ) -> Result<Vec<EntryInfo>, ClientError> {
         if self.metadata.at() > 0 {
-            let names = self.list_anew(directory, false).await?;
+            let names = self.list_uncached(directory, false).await?;
             return Ok(sorted(&names));
         }
         let key = (directory.inode, deleted);
-        let again = match self.remembered_listings().get(&key) {
-            Some(known) => self.list_again(&directory, deleted, &known).await?,
+        let refreshed = match self.listing_cache().get(&key) {
+            Some(cached) => self.refresh_listing(&directory, deleted, &cached).await?,
             None => None,
         };
-        let names = match again {
+        let names = match refreshed {
             Some(names) => names,
-            None => Arc::new(self.list_anew(directory, deleted).await?),
+            None => Arc::new(self.list_uncached(directory, deleted).await?),
         };
         let entries = sorted(&names);
-        self.remembered_listings().keep(key, names);
+        self.listing_cache().keep(key, names);
         Ok(entries)
     }
 
-    async fn list_anew(
+    async fn list_uncached(
         &self,
         directory: Arc<Directory>,
         deleted: bool,
-    ) -> Result<Names, ClientError> {
-        let mut names = Names::new();
+    ) -> Result<CachedListing, ClientError> {
+        let mut names = CachedListing::new();
         let mut listing = Listing::of(directory, attrs_and_head(), deleted, LIST_PAGE);
-        listing.looks_ahead = true;
+        listing.prefetches = true;
         let mut attempt = 1;
         loop {
             match listing.next_page(&self.metadata).await {
@@ -78,48 +78,48 @@ impl Session {
                     }
                 }
                 Ok(None) => return Ok(names),
-                Err(ListStop::SnapshotGone) if attempt < LIST_ATTEMPTS => {
+                Err(ListError::SnapshotGone) if attempt < LIST_ATTEMPTS => {
                     attempt += 1;
                     names.clear();
-                    listing.begin_anew();
+                    listing.restart();
                 }
                 Err(stop) => return Err(stop.into()),
             }
         }
     }
 
-    fn listed(&self, found: &Found) -> Result<Listed, ClientError> {
+    fn listed(&self, found: &Found) -> Result<CachedEntry, ClientError> {
         let (name, deleted) = (found.name.clone(), !found.is_live());
         let info = EntryInfo { name, deleted, stat: self.metadata.describe(found)? };
         let version = found.head.as_ref().map_or(0, |head| head.leaf.version);
-        Ok(Listed { leaves: leaves_of(found), version, info, hidden: found.has_messages() })
+        Ok(CachedEntry { leaves: leaf_hashes(found), version, info, hidden: found.has_messages() })
     }
 
     /// Refreshes a cached listing by fetching only the changed entries. Returns `None` if a full listing is needed.
-    async fn list_again(
+    async fn refresh_listing(
         &self,
         directory: &Arc<Directory>,
         deleted: bool,
-        known: &Arc<Names>,
-    ) -> Result<Option<Arc<Names>>, ClientError> {
-        let (mut same, mut changed) = (Vec::with_capacity(known.len()), Vec::new());
+        cached: &Arc<CachedListing>,
+    ) -> Result<Option<Arc<CachedListing>>, ClientError> {
+        let (mut unchanged, mut changed) = (Vec::with_capacity(cached.len()), Vec::new());
         let directory = Arc::clone(directory);
         let mut listing =
             Listing::of(Arc::clone(&directory), attrs_and_head(), deleted, PAGE_SIZE_MAX);
-        (listing.looks_ahead, listing.digests) = (true, true);
+        (listing.prefetches, listing.digests) = (true, true);
         loop {
             let (digests, revision) = match listing.next_digests(&self.metadata).await {
                 Ok(Some(page)) => page,
                 Ok(None) => break,
-                Err(ListStop::SnapshotGone) => return Ok(None),
-                Err(ListStop::Failed(error)) => return Err(error),
+                Err(ListError::SnapshotGone) => return Ok(None),
+                Err(ListError::Failed(error)) => return Err(error),
             };
             let Some(digests) = digests else { return Ok(None) };
             for (tag, leaves) in digests {
-                match known.get(&tag).filter(|listed| listed.leaves == leaves) {
+                match cached.get(&tag).filter(|listed| listed.leaves == leaves) {
                     Some(listed) => {
-                        self.is_not_older(listed, revision)?;
-                        same.push((tag, listed));
+                        self.check_not_rolled_back(listed, revision)?;
+                        unchanged.push((tag, listed));
                     }
                     None if changed.len() == CHANGED_MAX => return Ok(None),
                     None => changed.push((tag, leaves)),
@@ -127,18 +127,18 @@ impl Session {
             }
         }
         // Pages are sorted, so there are no duplicate names.
-        if changed.is_empty() && same.len() == known.len() {
-            return Ok(Some(Arc::clone(known)));
+        if changed.is_empty() && unchanged.len() == cached.len() {
+            return Ok(Some(Arc::clone(cached)));
         }
         let fetched = self.fetch_all(&directory, &changed).await?;
         Ok(fetched.map(|fetched| {
-            let same = same.into_iter().map(|(tag, listed)| (tag, listed.clone()));
-            Arc::new(same.chain(fetched).collect())
+            let unchanged = unchanged.into_iter().map(|(tag, listed)| (tag, listed.clone()));
+            Arc::new(unchanged.chain(fetched).collect())
         }))
     }
 
     /// Rollback check: a cached version must not be older than one seen since.
-    fn is_not_older(&self, listed: &Listed, revision: u64) -> Result<(), ClientError> {
+    fn check_not_rolled_back(&self, listed: &CachedEntry, revision: u64) -> Result<(), ClientError> {
         match listed.info.stat.inode.filter(|_| listed.version > 0) {
             Some(inode) => self.connection().seen.check_head(inode, listed.version, revision),
             None => Ok(()),
@@ -151,7 +151,7 @@ impl Session {
         &self,
         directory: &Arc<Directory>,
         wanted: &[(NameTag, Bytes)],
-    ) -> Result<Option<Vec<(NameTag, Listed)>>, ClientError> {
+    ) -> Result<Option<Vec<(NameTag, CachedEntry)>>, ClientError> {
         let mut fetched = Vec::with_capacity(wanted.len());
         let tags: Vec<NameTag> = wanted.iter().map(|(tag, _)| *tag).collect();
         for ((tag, leaves), found) in

@@ -18,7 +18,7 @@ use crate::metadata::inode::{
     Directory, FIRST_KEY, Found, Keys, Located, Wrapped, attrs_and_head, nothing, open_attributes,
     plain_attrs, seal_attributes, seal_entry,
 };
-use crate::metadata::verify::{Current, ListStop, Listing, Position};
+use crate::metadata::verify::{Current, ListError, Listing, Position};
 use crate::namespace::effects::{AccessEffect, Effects};
 use crate::namespace::entries::entries_in;
 use crate::namespace::relink::Target;
@@ -40,12 +40,12 @@ impl Session {
     #[boxed]
     pub async fn stat(&self, path: &RemotePath) -> Result<Stat, ClientError> {
         match self.place(path, attrs_and_head()).await? {
-            Place::Top => Ok(top()),
-            Place::Way(_) => Ok(top()),
+            Place::Top => Ok(virtual_directory_stat()),
+            Place::ShareAncestor(_) => Ok(virtual_directory_stat()),
             Place::Home(root) => self.stat_root(&root).await,
             Place::Name(located) => {
                 let found = located.live(path)?;
-                self.save_marks_if_due().await?;
+                self.save_watermarks_if_due().await?;
                 self.metadata.describe(&found)
             }
         }
@@ -89,25 +89,25 @@ impl Session {
         if path.home().is_none() {
             return self.list_homes().await;
         }
-        if let (Place::Way(names), _) = self.start(path).await? {
-            return self.list_way(path, names).await;
+        if let (Place::ShareAncestor(names), _) = self.start(path).await? {
+            return self.list_share_ancestor(path, names).await;
         }
         let directory = self.directory(path).await?;
         let entries = match self.list_directory(directory, deleted).await {
             // The cached share keys have been rotated: reload them and retry.
             Err(ClientError::Conflict { .. }) => {
-                self.metadata.forget_shares();
+                self.metadata.invalidate_shares();
                 let directory = self.directory(path).await?;
                 self.list_directory(directory, deleted).await?
             }
             entries => entries?,
         };
-        self.save_marks_if_due().await?;
+        self.save_watermarks_if_due().await?;
         Ok(entries)
     }
 
     /// Returns one page of a directory, for stateless callers. All pages come from one snapshot; once it expires, the
-    /// call fails with [`ClientError::ListingGone`].
+    /// call fails with [`ClientError::ListingExpired`].
     #[boxed]
     pub async fn list_page(
         &self,
@@ -116,7 +116,7 @@ impl Session {
         page_size: u32,
         token: Option<&str>,
     ) -> Result<Page<EntryInfo>, ClientError> {
-        if path.home().is_none() || matches!(self.start(path).await?, (Place::Way(_), _)) {
+        if path.home().is_none() || matches!(self.start(path).await?, (Place::ShareAncestor(_), _)) {
             // These listings have a single page, so no token is valid.
             if token.is_some() {
                 return Err(ClientError::WrongPageToken);
@@ -134,8 +134,8 @@ impl Session {
         }
         let found = match listing.next_page(&self.metadata).await {
             Ok(page) => page.unwrap_or_default(),
-            Err(ListStop::SnapshotGone) => return Err(ClientError::ListingGone),
-            Err(ListStop::Failed(error)) => return Err(error),
+            Err(ListError::SnapshotGone) => return Err(ClientError::ListingExpired),
+            Err(ListError::Failed(error)) => return Err(error),
         };
         let mut items = Vec::with_capacity(found.len());
         for found in found.into_iter().filter(|found| !found.has_messages()) {
@@ -170,19 +170,19 @@ impl Session {
         let mut attempts = self.attempts(from.to_string());
         loop {
             let source = self.locate_to_link(from, guards.want(&guards.source)).await?;
-            let source = movable(source, from, guards)?;
+            let source = move_source(source, from, guards)?;
             let target = self.locate_to_link(to, guards.want(&guards.target)).await?;
             let effects = self.rename_effects(&source, &target, to, guards).await?;
             let current = target.current();
-            let mut ops = Vec::from_iter(guards.target.as_ref().and(current).and_then(required));
-            ops.extend(guards.source.as_ref().and_then(|_| required(&source.found)));
+            let mut ops = Vec::from_iter(guards.target.as_ref().and(current).and_then(head_guard));
+            ops.extend(guards.source.as_ref().and_then(|_| head_guard(&source.found)));
             self.begin_change();
             match self.link(&source, Target { path: to, located: &target }, ops).await? {
                 Ok(()) => {
                     let is_replaced = current.is_some_and(|found| found.kind() == Kind::File);
                     self.bursts().unlinked(&from.exact(), source.parent.inode, false);
                     self.bursts().unlinked(&to.exact(), target.parent.inode, is_replaced);
-                    return self.save_marks_if_due().await.map(|()| effects);
+                    return self.save_watermarks_if_due().await.map(|()| effects);
                 }
                 Err(
                     rejection @ (Rejection::NotEmpty
@@ -206,7 +206,7 @@ impl Session {
             return self.locate(from, nothing()).await?.live(from).map(|_| Effects::default());
         }
         check_paths(from, to)?;
-        let source = movable(self.locate(from, guards.want(&guards.source)).await?, from, guards)?;
+        let source = move_source(self.locate(from, guards.want(&guards.source)).await?, from, guards)?;
         let target = self.locate(to, guards.want(&guards.target)).await?;
         let access = self.rename_effects(&source, &target, to, guards).await?;
         self.check_writable(&source.parent.vault, from)?;
@@ -236,7 +236,7 @@ impl Session {
         to: &RemotePath,
         guards: &Guards,
     ) -> Result<Vec<AccessEffect>, ClientError> {
-        is_within_reach(&target.parent, to)?;
+        check_parent_access(&target.parent, to)?;
         check_etag(guards.target.as_deref(), target.current(), to)?;
         self.link_effects(source, to, &self.audience(&target.parent.vault), target.current()).await
     }
@@ -260,8 +260,8 @@ impl Session {
         ops: Vec<PlannedOp>,
     ) -> Result<OpOutcome, ClientError> {
         let outcomes = self.metadata.changes()?.apply_together(ops).await?;
-        let refused = outcomes.iter().find(|outcome| outcome.is_err()).cloned();
-        refused.or_else(|| outcomes.last().cloned()).ok_or(ClientError::Stopped)
+        let rejected = outcomes.iter().find(|outcome| outcome.is_err()).cloned();
+        rejected.or_else(|| outcomes.last().cloned()).ok_or(ClientError::Stopped)
     }
 
     /// Like [`Self::mkdir`], with an initial mode and mtime. An existing directory keeps its attributes.
@@ -295,7 +295,7 @@ impl Session {
             let attributes = if at == *path { attributes } else { new_directory_attributes() };
             self.make_directory(located, &at, true, attributes).await?;
         }
-        self.save_marks_if_due().await
+        self.save_watermarks_if_due().await
     }
 
     /// Creates a directory at a resolved location. An existing directory is an error unless `allow_existing` is set.
@@ -303,7 +303,7 @@ impl Session {
         &self,
         mut located: Located,
         path: &RemotePath,
-        existing_is_good: bool,
+        allow_existing: bool,
         (mode, mtime_ns): (u32, i64),
     ) -> Result<Arc<Directory>, ClientError> {
         let what = path.to_string();
@@ -313,10 +313,10 @@ impl Session {
             if let Some(found) = &located.found {
                 former = Some(found.hash);
                 match (found.is_live(), found.directory()) {
-                    (true, Some(directory)) if existing_is_good => {
+                    (true, Some(directory)) if allow_existing => {
                         return Ok(Arc::clone(directory));
                     }
-                    (true, None) if existing_is_good => {
+                    (true, None) if allow_existing => {
                         found.secret.keys()?;
                         return Err(ClientError::NotADirectory { what });
                     }
@@ -383,18 +383,18 @@ impl Session {
             let located = self.locate(path, want).await?;
             let parent = Arc::clone(&located.parent);
             let found = located.live(path)?;
-            is_within_reach(&parent, path)?;
+            check_parent_access(&parent, path)?;
             check(&found)?;
             check_etag(if_etag, Some(&found), path)?;
             let leaf = EntryLeaf { state: EntryState::Deleted, ..found.entry.clone() };
             let entry = Change { key: found.key, expected: Some(found.hash), leaf };
             let op = PlannedOp::within(&parent.vault, Op::Remove { entry, only_empty }, Vec::new());
-            let required = if_etag.and_then(|_| required(&found));
+            let head_guard = if_etag.and_then(|_| head_guard(&found));
             self.begin_change();
-            match self.apply_guarded(required.into_iter().chain([op]).collect()).await? {
+            match self.apply_guarded(head_guard.into_iter().chain([op]).collect()).await? {
                 Ok(_) => {
                     self.bursts().unlinked(&path.exact(), parent.inode, found.kind() == Kind::File);
-                    return self.save_marks_if_due().await;
+                    return self.save_watermarks_if_due().await;
                 }
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
@@ -410,19 +410,19 @@ impl Session {
         let own = self.stat_root(self.metadata.own_home()).await?;
         let mut homes =
             vec![EntryInfo { name: file_name(self.name())?, deleted: false, stat: own }];
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let roots = self.metadata.listed_roots().await?;
         let roots = roots.iter().filter(|root| !root.has_messages());
         let others: BTreeSet<&UserName> = roots.map(|root| &root.owner).collect();
         for owner in others {
-            homes.push(EntryInfo { name: file_name(owner)?, deleted: false, stat: top() });
+            homes.push(EntryInfo { name: file_name(owner)?, deleted: false, stat: virtual_directory_stat() });
         }
         homes.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(homes)
     }
 
     /// Lists the entries of another user's directory that lead to shares the user can access.
-    async fn list_way(
+    async fn list_share_ancestor(
         &self,
         path: &RemotePath,
         names: BTreeSet<FileName>,
@@ -433,7 +433,7 @@ impl Session {
             let below = below.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
             let stat = match self.stat(&below).await {
                 // Two shares have this path.
-                Err(ClientError::Denied { .. }) => top(),
+                Err(ClientError::Denied { .. }) => virtual_directory_stat(),
                 stat => stat?,
             };
             entries.push(EntryInfo { name, deleted: false, stat });
@@ -450,7 +450,7 @@ impl Session {
             directory: Some(Box::new(root.id(&self.connection().cluster))),
             mode: attrs.mode.bits(),
             mtime_ns: attrs.mtime_ns,
-            ..top()
+            ..virtual_directory_stat()
         })
     }
 }
@@ -492,7 +492,7 @@ pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(),
         let entry = Change { key: found.key, expected: Some(found.hash), leaf };
         let op = PlannedOp::within(&found.vault, Op::Undelete { entry }, Vec::new());
         match session.metadata.changes()?.apply(op).await? {
-            Ok(_) => return session.save_marks_if_due().await,
+            Ok(_) => return session.save_watermarks_if_due().await,
             Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
         }
     }
@@ -513,10 +513,10 @@ fn check_paths(from: &RemotePath, to: &RemotePath) -> Result<(), ClientError> {
 }
 
 /// Checks the source of a move.
-fn movable(located: Located, path: &RemotePath, guards: &Guards) -> Result<Current, ClientError> {
+fn move_source(located: Located, path: &RemotePath, guards: &Guards) -> Result<Current, ClientError> {
     let parent = Arc::clone(&located.parent);
     let found = located.live(path)?;
-    is_within_reach(&parent, path)?;
+    check_parent_access(&parent, path)?;
     check_etag(guards.source.as_deref(), Some(&found), path)?;
     let name = Some((found.key, found.entry.clone(), found.hash));
     Ok(Current { live_in: Some(vec![parent.inode]), parent, found, name })
@@ -530,8 +530,8 @@ impl Guards {
 }
 
 /// Rejects moving or removing a share root if the user has no access to its parent directory.
-pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
-    if parent.is_out_of_reach() {
+pub(crate) fn check_parent_access(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
+    if parent.is_inaccessible() {
         let what = format!("moving or removing {path} requires access to its parent directory");
         return Err(ClientError::Denied { what });
     }
@@ -553,7 +553,7 @@ pub(crate) fn check_etag(
 }
 
 /// Returns a guard op that fails if the file's head has changed. Directories need none: their entry hash is sufficient.
-pub(crate) fn required(found: &Found) -> Option<PlannedOp> {
+pub(crate) fn head_guard(found: &Found) -> Option<PlannedOp> {
     let head = found.head.as_ref()?.hash;
     let op = Op::Require { inode: found.inode(), head };
     Some(PlannedOp::within(&found.vault, op, Vec::new()))
@@ -589,7 +589,7 @@ impl ListToken {
 }
 
 /// The stat of the virtual directory `/`.
-fn top() -> Stat {
+fn virtual_directory_stat() -> Stat {
     Stat {
         inode: None,
         directory: None,

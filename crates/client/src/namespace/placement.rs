@@ -88,7 +88,7 @@ impl Session {
         let is_root = base == *path;
         let session = match self.base_of(path) {
             // The user cannot access the parent of an individually shared file, so it cannot be the base.
-            _ if directory.is_out_of_reach() => self.clone(),
+            _ if directory.is_inaccessible() => self.clone(),
             Some(own) if own.path == *path => self.clone(),
             _ => self.within_directory(&base, &directory),
         };
@@ -107,7 +107,7 @@ impl Session {
         vault: &Vault,
         path: &RemotePath,
     ) -> Result<(), ClientError> {
-        if vault.counting().any(|vault| self.may_write(vault)) {
+        if vault.effective_chain().any(|vault| self.may_write(vault)) {
             return Ok(());
         }
         Err(ClientError::Denied { what: path.to_string() })

@@ -19,10 +19,10 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 
 /// Maximum attempts to restore a displaced file while access to its directory keeps changing.
-const PUT_BACK_ATTEMPTS: u32 = 8;
+const RESTORE_ATTEMPTS: u32 = 8;
 
 /// Whether a link was applied, or why it was rejected.
-pub(crate) type Linked = Result<(), Rejection>;
+pub(crate) type LinkResult = Result<(), Rejection>;
 
 /// The destination of a link.
 #[derive(Clone, Copy)]
@@ -38,7 +38,7 @@ impl Session {
         source: &Current,
         target: Target<'_>,
         guards: Vec<PlannedOp>,
-    ) -> Result<Linked, ClientError> {
+    ) -> Result<LinkResult, ClientError> {
         let expected = target.located.found.as_ref().map(|found| found.hash);
         self.link_after(source, target, guards, expected).await
     }
@@ -50,7 +50,7 @@ impl Session {
         source: &Current,
         target: Target<'_>,
         mut guards: Vec<PlannedOp>,
-    ) -> Result<Linked, ClientError> {
+    ) -> Result<LinkResult, ClientError> {
         let Some(displaced) = target.located.current() else {
             let expected = target.located.found.as_ref().map(|found| found.hash);
             return self.link_restoring(source, target, guards, expected).await;
@@ -67,8 +67,8 @@ impl Session {
         if linked.as_ref().map_or_else(ClientError::is_verification_failure, Result::is_ok) {
             return linked;
         }
-        for _ in 0..PUT_BACK_ATTEMPTS {
-            self.metadata.forget_shares();
+        for _ in 0..RESTORE_ATTEMPTS {
+            self.metadata.invalidate_shares();
             let located = self.locate_to_link(target.path, nothing()).await?;
             if located.found.as_ref().is_none_or(|found| found.hash != removed) {
                 return linked;
@@ -93,7 +93,7 @@ impl Session {
         target: Target<'_>,
         guards: Vec<PlannedOp>,
         expected: Option<LeafHash>,
-    ) -> Result<Linked, ClientError> {
+    ) -> Result<LinkResult, ClientError> {
         match self.link_after(source, target, guards, expected).await? {
             Err(Rejection::KeysStale) if !source.found.is_exposed => {
                 let exposed = Current {
@@ -114,28 +114,28 @@ impl Session {
         target: Target<'_>,
         mut ops: Vec<PlannedOp>,
         expected: Option<LeafHash>,
-    ) -> Result<Linked, ClientError> {
+    ) -> Result<LinkResult, ClientError> {
         let (from, into) = (&source.parent.vault, &target.located.parent.vault);
-        let crosses = from.inode() != into.inode();
+        let crosses_vaults = from.inode() != into.inode();
         if target.located.parent.is_exposed {
             return Ok(Err(Rejection::Denied));
         }
         // Open nested shares first: the user may have access to them only through the vault that they are leaving.
-        let shares = if crosses || source.live_in.is_none() {
+        let shares = if crosses_vaults || source.live_in.is_none() {
             self.shares_in(&source.found, target.path).await?
         } else {
             Vec::new()
         };
         let mut reparented = Vec::new();
         for (_, share) in &shares {
-            if (crosses || share.vault.has_new_parent()) && self.metadata.is_in_place(share).await?
+            if (crosses_vaults || share.vault.has_new_parent()) && self.metadata.is_in_place(share).await?
             {
                 reparented.push(share);
             }
         }
         ops.push(self.link_op(source, target.located, expected)?);
         let applied = self.apply_guarded(ops).await;
-        if crosses {
+        if crosses_vaults {
             self.note_move();
         }
         if let Err(rejection) = applied? {
@@ -148,7 +148,7 @@ impl Session {
             deferred(self.place_rotated(path, nothing()).await)?;
         }
         if !shares.is_empty() {
-            self.metadata.forget_shares();
+            self.metadata.invalidate_shares();
         }
         Ok(Ok(()))
     }
@@ -163,7 +163,7 @@ impl Session {
             Vec::from_iter(found.entry.is_vault_root().then(|| (to.clone(), found.clone())));
         if found.directory().is_some() {
             let below = match self.metadata.shares_below(found.inode()).await {
-                Err(ClientError::OtherRelease) => Vec::new(),
+                Err(ClientError::ReleaseMismatch) => Vec::new(),
                 below => below?,
             };
             for share in below {
@@ -188,19 +188,19 @@ impl Session {
         expected: Option<LeafHash>,
     ) -> Result<PlannedOp, ClientError> {
         let (cluster, adopted_at) = (self.connection().cluster, self.connection().seen.revision());
-        let (Current { parent: was_in, found, .. }, Located { parent, name, .. }) =
+        let (Current { parent: old_parent, found, .. }, Located { parent, name, .. }) =
             (source, target);
         let inode = (found.inode(), found.kind());
         let seal =
             |wrapped: &Wrapped<'_>| seal_entry(&cluster, parent, name, inode, wrapped, adopted_at);
         // The root of a vault has its key in its access record.
         let is_root = found.entry.is_vault_root();
-        let rotates = found.is_exposed && !is_root || was_in.vault.inode() != parent.vault.inode();
+        let rotates = found.is_exposed && !is_root || old_parent.vault.inode() != parent.vault.inode();
         let mut former = None;
         let (leaf, sealed_name) = if is_root {
             seal(&Wrapped::VaultRoot)
         } else {
-            let (generation, secret) = child_secret(&cluster, was_in, &found.entry)?;
+            let (generation, secret) = child_secret(&cluster, old_parent, &found.entry)?;
             if rotates {
                 let (next, new) = (generation.saturating_add(1), secret.object_key().renewed());
                 let context = FormerContext { cluster, inode: found.inode(), generation: next };
@@ -223,7 +223,7 @@ impl Session {
             None => Op::Undelete { entry: to },
         };
         Ok(PlannedOp::within(&parent.vault, op, vec![sealed_name])
-            .and_within(&was_in.vault)
+            .and_within(&old_parent.vault)
             .linking(name))
     }
 }

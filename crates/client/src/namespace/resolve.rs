@@ -19,7 +19,7 @@ use crate::types::error::ClientError;
 use crate::util::boxed;
 
 /// Requests the attributes, the head and the first manifest page, which covers a small file.
-pub(crate) fn all_of_a_small_file() -> pb::Want {
+pub(crate) fn want_small_file() -> pb::Want {
     pb::Want { to_slot: SMALL_FILE_SLOTS, share_tickets: true, ..attrs_and_head() }
 }
 
@@ -33,7 +33,7 @@ pub(crate) enum Place {
     /// The root directory of a home or share.
     Home(Arc<Directory>),
     /// An inaccessible directory in another home above the user's shares, with the child names that lead to them.
-    Way(BTreeSet<FileName>),
+    ShareAncestor(BTreeSet<FileName>),
     /// A directory entry, which may not exist.
     Name(Box<Located>),
 }
@@ -43,7 +43,7 @@ impl Place {
     pub(crate) fn named(self, path: &RemotePath) -> Result<Located, ClientError> {
         match self {
             Self::Name(located) => Ok(*located),
-            Self::Top | Self::Home(_) | Self::Way(_) => {
+            Self::Top | Self::Home(_) | Self::ShareAncestor(_) => {
                 Err(ClientError::IsADirectory { what: path.to_string() })
             }
         }
@@ -57,7 +57,7 @@ impl Place {
                 let found = located.current().ok_or_else(|| ClientError::not_found(path))?;
                 Ok((found.secret.clone(), Arc::clone(&found.vault)))
             }
-            Self::Top | Self::Way(_) => {
+            Self::Top | Self::ShareAncestor(_) => {
                 Err(ClientError::Denied { what: format!("{path} is not shared with you") })
             }
         }
@@ -82,7 +82,7 @@ impl Session {
         match self.place_by_known_keys(path, want).await {
             // The cached share keys have been rotated: reload them and retry.
             Err(ClientError::Conflict { .. }) => {
-                self.metadata.forget_shares();
+                self.metadata.invalidate_shares();
                 self.place_by_known_keys(path, want).await
             }
             place => place,
@@ -136,7 +136,7 @@ impl Session {
                 what: "cannot write to `/`; use a path inside a home directory".to_owned(),
             }),
             Place::Home(root) => Ok(root),
-            Place::Way(_) => {
+            Place::ShareAncestor(_) => {
                 let what = format!("only part of {path} is shared with you");
                 Err(ClientError::Denied { what })
             }
@@ -166,7 +166,7 @@ impl Session {
         let mut at = root;
         // Each iteration resolves at least one component.
         loop {
-            let guess = self.guess(&at, &names[done..]);
+            let guess = self.predict(&at, &names[done..]);
             let complete = done + guess.tags.len() == names.len();
             let wanted = if complete { want } else { nothing() };
             let mut steps = self
@@ -180,19 +180,19 @@ impl Session {
                     return if last { Ok((at, None)) } else { Err(missing(path, done)) };
                 };
                 if last {
-                    self.remember(&found);
+                    self.cache_directory(&found);
                     return Ok((parent, Some(found)));
                 }
                 if !found.is_live() {
                     return Err(missing(path, done));
                 }
                 let next = found.directory().cloned();
-                self.remember(&found);
+                self.cache_directory(&found);
                 if matches!(found.secret, Secret::Closed) {
-                    let what = format!("{} is not shared with you", above(path, done));
+                    let what = format!("{} is not shared with you", path_prefix(path, done));
                     return Err(ClientError::Denied { what });
                 }
-                at = next.ok_or_else(|| ClientError::NotADirectory { what: above(path, done) })?;
+                at = next.ok_or_else(|| ClientError::NotADirectory { what: path_prefix(path, done) })?;
                 done += 1;
                 if guess.directories.get(number).is_some_and(|guessed| *guessed != at.inode) {
                     break;
@@ -202,13 +202,13 @@ impl Session {
     }
 
     /// Computes name tags as far as cached directory keys allow. Returns at least one.
-    fn guess(&self, from: &Arc<Directory>, names: &[FileName]) -> Guess {
-        let mut guess = Guess { tags: Vec::new(), directories: Vec::new() };
+    fn predict(&self, from: &Arc<Directory>, names: &[FileName]) -> PredictedPath {
+        let mut guess = PredictedPath { tags: Vec::new(), directories: Vec::new() };
         let mut at = Arc::clone(from);
         for name in names {
             let tag = at.secret.name_tag(name);
             guess.tags.push(tag);
-            let Some(next) = self.remembered(at.inode, tag) else { break };
+            let Some(next) = self.cached_directory(at.inode, tag) else { break };
             guess.directories.push(next.inode);
             at = next;
         }
@@ -217,21 +217,21 @@ impl Session {
 }
 
 /// Name tags, and the directories that the cache predicts for them.
-struct Guess {
+struct PredictedPath {
     tags: Vec<NameTag>,
     directories: Vec<coffer_model::id::InodeId>,
 }
 
 /// Formats the prefix of `path` up to and including component `last`.
-fn above(path: &RemotePath, last: usize) -> String {
-    let mut shown = format!("/{}", path.home().map_or("", |home| home.as_str()));
+fn path_prefix(path: &RemotePath, last: usize) -> String {
+    let mut text = format!("/{}", path.home().map_or("", |home| home.as_str()));
     for name in path.names().iter().take(last + 1) {
-        shown.push('/');
-        shown.push_str(name.as_str());
+        text.push('/');
+        text.push_str(name.as_str());
     }
-    shown
+    text
 }
 
 fn missing(path: &RemotePath, at: usize) -> ClientError {
-    ClientError::not_found(above(path, at))
+    ClientError::not_found(path_prefix(path, at))
 }

@@ -29,17 +29,17 @@ impl Session {
     #[boxed]
     pub async fn usage_of(&self, name: &UserName) -> Result<HomeUsage, ClientError> {
         let connection = self.connection();
-        let answer =
+        let response =
             find(&*connection.transport, Some(&connection.login().credentials), name).await?;
-        let (home, is_own) = (home_in(&answer)?, name == self.name());
+        let (home, is_own) = (home_in(&response)?, name == self.name());
         // Every home contains its root, so zero means that the figures were withheld. For the user's own home, only a
         // gateway that does not forward the session causes that.
-        if answer.used_inodes == 0 {
+        if response.used_inodes == 0 {
             let what = format!(
                 "the quota of {name} (you can view only your own quota and those of your groups)"
             );
             return Err(if is_own {
-                ClientError::OtherRelease
+                ClientError::ReleaseMismatch
             } else {
                 ClientError::Denied { what }
             });
@@ -49,10 +49,10 @@ impl Session {
         }
         Ok(HomeUsage {
             home,
-            used_bytes: answer.used_bytes,
-            quota_bytes: answer.quota_bytes,
-            used_inodes: answer.used_inodes,
-            used_rows: answer.used_rows,
+            used_bytes: response.used_bytes,
+            quota_bytes: response.quota_bytes,
+            used_inodes: response.used_inodes,
+            used_rows: response.used_rows,
         })
     }
 
@@ -76,9 +76,9 @@ pub(crate) async fn principal_of(
     transport: &dyn Transport,
     name: &UserName,
 ) -> Result<PrincipalId, ClientError> {
-    let answer = find(transport, None, name).await?;
+    let response = find(transport, None, name).await?;
     // Older servers omit this field.
-    PrincipalId::try_from(answer.principal.as_ref()).map_err(|_| ClientError::OtherRelease)
+    PrincipalId::try_from(response.principal.as_ref()).map_err(|_| ClientError::ReleaseMismatch)
 }
 
 /// Whether the server reports that a user's keys are in local custody. Not verified.
@@ -95,11 +95,11 @@ async fn find(
     name: &UserName,
 ) -> Result<pb::FindHomeResponse, ClientError> {
     let request = pb::FindHomeRequest { name: name.as_str().to_owned() };
-    let answer = transport.find_home(session, request).await;
-    answer.map_err(|status| ClientError::of_status(&status))
+    let response = transport.find_home(session, request).await;
+    response.map_err(|status| ClientError::of_status(&status))
 }
 
-fn home_in(answer: &pb::FindHomeResponse) -> Result<InodeId, ClientError> {
-    InodeId::try_from(answer.home.as_ref())
+fn home_in(response: &pb::FindHomeResponse) -> Result<InodeId, ClientError> {
+    InodeId::try_from(response.home.as_ref())
         .map_err(|_| ClientError::tampered("invalid home directory ID"))
 }

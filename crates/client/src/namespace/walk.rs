@@ -27,7 +27,7 @@ pub struct Visit {
 pub struct TreeWalk {
     session: Session,
     open: Vec<Level>,
-    deepest: usize,
+    max_depth: usize,
 }
 
 /// The unvisited entries of one directory, in reverse order.
@@ -42,10 +42,10 @@ impl Session {
     pub async fn walk_tree(
         &self,
         path: &RemotePath,
-        deepest: usize,
+        max_depth: usize,
     ) -> Result<(Visit, TreeWalk), ClientError> {
         let stat = self.stat(path).await?;
-        let mut walk = TreeWalk { session: self.clone(), open: Vec::new(), deepest };
+        let mut walk = TreeWalk { session: self.clone(), open: Vec::new(), max_depth };
         let first = Visit { path: path.clone(), depth: 0, last: true, stat, is_denied: false };
         walk.enter(&first).await?;
         Ok((first, walk))
@@ -80,7 +80,7 @@ impl TreeWalk {
     }
 
     async fn enter(&mut self, visit: &Visit) -> Result<(), ClientError> {
-        if visit.stat.kind == Kind::Directory && visit.depth < self.deepest {
+        if visit.stat.kind == Kind::Directory && visit.depth < self.max_depth {
             let mut rest = self.session.list(&visit.path, false).await?;
             rest.reverse();
             self.open.push(Level { path: visit.path.clone(), rest });

@@ -27,7 +27,7 @@ impl Session {
         let is_exposed = match &place {
             Place::Home(root) => root.is_exposed,
             Place::Name(it) => it.current().map_or(it.parent.is_exposed, |found| found.is_exposed),
-            Place::Top | Place::Way(_) => false,
+            Place::Top | Place::ShareAncestor(_) => false,
         };
         // The user may not rotate the key, and so may not write.
         if is_exposed { Err(ClientError::Denied { what: path.to_string() }) } else { Ok(place) }
@@ -66,7 +66,7 @@ impl Session {
             let is_due = match &place {
                 Place::Home(root) => self.needs_rotation(root, None),
                 Place::Name(located) => self.needs_rotation(&located.parent, located.current()),
-                Place::Top | Place::Way(_) => false,
+                Place::Top | Place::ShareAncestor(_) => false,
             };
             if !is_due {
                 return Ok(place);
@@ -98,8 +98,8 @@ impl Session {
     ) -> Result<(), ClientError> {
         match rejection {
             Rejection::Conflict { .. } | Rejection::ReceiptsExpired => {}
-            Rejection::AccessChanged | Rejection::KeysStale => self.metadata.forget_shares(),
-            Rejection::NotFound if attempts.allows_missing() => self.metadata.forget_shares(),
+            Rejection::AccessChanged | Rejection::KeysStale => self.metadata.invalidate_shares(),
+            Rejection::NotFound if attempts.allows_missing() => self.metadata.invalidate_shares(),
             rejection => return Err(ClientError::rejected(rejection, &path.to_string())),
         }
         attempts.next_attempt().await

@@ -27,7 +27,7 @@ impl Audience {
     pub(super) async fn of(session: &Session, path: &RemotePath) -> Result<Self, ClientError> {
         let (_, vault) = session.place(path, nothing()).await?.opened(path)?;
         let is_public = vault
-            .counting()
+            .effective_chain()
             .filter_map(Vault::shared)
             .any(|list| list.members.iter().any(Member::is_everybody));
         Ok(match (is_public, vault.is_restricted()) {

@@ -22,11 +22,11 @@ use crate::util::boxed;
 use crate::util::rate_limit::RateLimit;
 
 /// Upper bound on the encryption overhead of a chunk, in bytes.
-const SEALED_MORE: u64 = 256;
+const CHUNK_OVERHEAD_MAX: u64 = 256;
 
 /// The result of one replication round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lent {
+pub struct LendReport {
     /// Files with a complete local replica.
     pub files: u64,
     /// Files without one, for lack of space or because a chunk is unavailable.
@@ -45,10 +45,10 @@ pub struct LendOptions {
 }
 
 /// Whether a file fits into the cache.
-enum Room {
+enum Space {
     Enough,
     /// `has_some` is set if some of the file's chunks are already cached.
-    Lacking {
+    Insufficient {
         has_some: bool,
     },
 }
@@ -58,7 +58,7 @@ struct Round<'a> {
     cache: &'a Arc<ChunkCache>,
     restores: bool,
     limit: RateLimit,
-    lent: Lent,
+    lent: LendReport,
     /// The file versions seen in this round.
     current: HashSet<(InodeId, u64)>,
     /// Files whose current version is incomplete locally. Replicas of their previous versions are kept, as they may
@@ -74,8 +74,8 @@ impl Round<'_> {
         }
         let (Some(inode), version) = (stat.inode, stat.version) else { return Ok(false) };
         self.current.insert((inode, version));
-        let here = Arc::clone(self.cache);
-        Ok(!self.restores && blocking(move || Ok(here.has_file(inode, version))).await?)
+        let local_cache = Arc::clone(self.cache);
+        Ok(!self.restores && blocking(move || Ok(local_cache.has_file(inode, version))).await?)
     }
 }
 
@@ -87,12 +87,12 @@ impl Session {
         paths: &[RemotePath],
         cache: &Arc<ChunkCache>,
         options: &LendOptions,
-    ) -> Result<Lent, ClientError> {
+    ) -> Result<LendReport, ClientError> {
         let mut round = Round {
             cache,
             restores: options.restores,
             limit: RateLimit::new(options.bytes_per_second),
-            lent: Lent::default(),
+            lent: LendReport::default(),
             current: HashSet::new(),
             unfinished: HashSet::new(),
         };
@@ -126,7 +126,7 @@ impl Session {
                     Ok(false) => round.lent.missing += 1,
                     // The file was removed, or access was revoked.
                     Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}
-                    Err(error) if error.is_temporary() || error.is_hopeless() => return Err(error),
+                    Err(error) if error.is_temporary() || error.is_fatal() => return Err(error),
                     Err(error) => {
                         tracing::debug!(%error, "cannot replicate a file");
                         round.lent.missing += 1;
@@ -148,7 +148,7 @@ impl Session {
         round.current.insert((content.inode, content.head.version));
         let (home, cache) = (found.vault.inode(), round.cache);
         let (mut ids, mut from) = (Vec::new(), 0);
-        if let Room::Lacking { has_some } = self.room_for(&content, cache).await? {
+        if let Space::Insufficient { has_some } = self.check_space(&content, cache).await? {
             if !has_some {
                 round.unfinished.remove(&content.inode);
             }
@@ -158,16 +158,16 @@ impl Session {
             let (slots, to) = self.chunks_of(&content, from).await?;
             for (_, chunk) in slots {
                 ids.push(chunk.chunk);
-                let (here, id) = (Arc::clone(cache), chunk.chunk);
+                let (local_cache, id) = (Arc::clone(cache), chunk.chunk);
                 // Read the cached chunk only if it may have to be restored.
                 let restores = round.restores;
-                let own = blocking(move || {
+                let cached = blocking(move || {
                     Ok(match restores {
-                        true => here.get(&id),
-                        false => here.has(&id).then(Vec::new),
+                        true => local_cache.get(&id),
+                        false => local_cache.has(&id).then(Vec::new),
                     })
                 });
-                match own.await? {
+                match cached.await? {
                     Some(sealed) if restores => {
                         let sealed = SealedChunk::check(id, sealed);
                         let Ok(sealed) = sealed else { continue };
@@ -184,9 +184,9 @@ impl Session {
                         let Some(sealed) = self.fetch_sealed(&content, from, &chunk).await? else {
                             return Ok(false);
                         };
-                        let here = Arc::clone(cache);
+                        let local_cache = Arc::clone(cache);
                         blocking(move || {
-                            here.put(&id, sealed.bytes());
+                            local_cache.put(&id, sealed.bytes());
                             Ok(())
                         })
                         .await?;
@@ -195,42 +195,42 @@ impl Session {
             }
             from = to;
         }
-        let (here, inode, version) = (Arc::clone(cache), content.inode, content.head.version);
+        let (local_cache, inode, version) = (Arc::clone(cache), content.inode, content.head.version);
         // Inline content needs no replica.
-        let is_whole =
-            blocking(move || Ok(ids.is_empty() || here.finish(inode, version, &ids))).await?;
-        if is_whole {
+        let is_complete =
+            blocking(move || Ok(ids.is_empty() || local_cache.finish(inode, version, &ids))).await?;
+        if is_complete {
             round.unfinished.remove(&inode);
         }
-        Ok(is_whole)
+        Ok(is_complete)
     }
 
     /// Checks whether a file's missing chunks fit into the cache. A file that does not fit is not started.
-    async fn room_for(
+    async fn check_space(
         &self,
         content: &Content,
         cache: &Arc<ChunkCache>,
-    ) -> Result<Room, ClientError> {
-        if cache.fits(content.length.saturating_add(content.head.slots.saturating_mul(SEALED_MORE)))
+    ) -> Result<Space, ClientError> {
+        if cache.fits(content.length.saturating_add(content.head.slots.saturating_mul(CHUNK_OVERHEAD_MAX)))
         {
-            return Ok(Room::Enough);
+            return Ok(Space::Enough);
         }
         let (mut missing, mut all, mut from) = (0u64, 0u64, 0);
         while from < content.head.slots {
             let (slots, to) = self.chunks_of(content, from).await?;
             all += slots.iter().map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>();
-            let here = Arc::clone(cache);
+            let local_cache = Arc::clone(cache);
             let bytes = blocking(move || {
-                let others = slots.iter().filter(|(_, chunk)| !here.has(&chunk.chunk));
+                let others = slots.iter().filter(|(_, chunk)| !local_cache.has(&chunk.chunk));
                 Ok(others.map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>())
             });
             missing = missing.saturating_add(bytes.await?);
             from = to;
         }
         Ok(if cache.fits(missing) {
-            Room::Enough
+            Space::Enough
         } else {
-            Room::Lacking { has_some: missing < all }
+            Space::Insufficient { has_some: missing < all }
         })
     }
 
@@ -240,7 +240,7 @@ impl Session {
         slot: u64,
         chunk: &SlotChunk,
     ) -> Result<Option<SealedChunk<Vec<u8>>>, ClientError> {
-        let _room = self.chunks().reserve_download(u64::from(chunk.length)).await?;
+        let _permit = self.chunks().reserve_download(u64::from(chunk.length)).await?;
         self.chunks().download_limit.wait(chunk.length).await;
         let ticket = self.ticket_for(content, slot).await?;
         let fetched = self.chunks().fetch(&ticket, chunk.chunk, chunk.length).await?;

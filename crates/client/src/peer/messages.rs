@@ -34,14 +34,14 @@ use crate::util::boxed;
 const NAME: &[u8] = b"user.coffer.name";
 const BYTES: &[u8] = b"user.coffer.bytes";
 /// Messages retained per recipient.
-const KEPT: usize = 1000;
+const RETAINED_MAX: usize = 1000;
 /// Maximum messages, and bytes of message text, returned by one call.
-const GIVEN: usize = 1000;
-const GIVEN_BYTES: usize = 2 << 20;
+const RESULT_MESSAGES_MAX: usize = 1000;
+const RESULT_BYTES_MAX: usize = 2 << 20;
 /// Maximum entries scanned in one message directory. A well-behaved client stays far below this.
-const NAMES_MAX: usize = 8 * KEPT;
+const NAMES_MAX: usize = 8 * RETAINED_MAX;
 /// Maximum unknown senders for which one call checks whether the user shares something with them.
-const STRANGERS_MAX: usize = 32;
+const UNKNOWN_SENDERS_MAX: usize = 32;
 const PAGE: u32 = 500;
 
 /// A message to the user.
@@ -87,7 +87,7 @@ pub struct Inbox {
     /// Message counts of senders with whom the user has had no contact yet.
     pub unknown: BTreeMap<UserName, u64>,
     /// Whether the read marks were saved. If not, the messages are returned again.
-    pub is_noted: bool,
+    pub is_marked_read: bool,
     /// Whether the result was truncated. Unread messages continue in the next call; a request for all messages returns
     /// the latest.
     pub has_more: bool,
@@ -95,7 +95,7 @@ pub struct Inbox {
 
 /// Selects which messages to return.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum MessageFilter {
     /// Messages not yet read on any of the user's machines.
     New,
     /// Read and unread messages.
@@ -110,7 +110,7 @@ pub enum Wanted {
     FilesFrom(UserName),
 }
 
-impl Wanted {
+impl MessageFilter {
     /// Narrows the selection to one sender, if one is given.
     #[must_use]
     pub fn sent_by(self, sender: Option<UserName>) -> Self {
@@ -133,7 +133,7 @@ impl Wanted {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Marks {
+struct ReadMarks {
     #[serde(default)]
     read: BTreeMap<String, u64>,
     #[serde(default)]
@@ -155,19 +155,19 @@ fn number_of(name: &FileName) -> Option<u64> {
 impl Session {
     /// Returns the selected messages, and marks new ones as read.
     #[boxed]
-    pub async fn inbox(&self, wanted: &Wanted) -> Result<Inbox, ClientError> {
-        let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
-        let mut attempts = self.attempts(marks_at.to_string());
+    pub async fn inbox(&self, wanted: &MessageFilter) -> Result<Inbox, ClientError> {
+        let marks_path = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
+        let mut attempts = self.attempts(marks_path.to_string());
         loop {
-            let (mut marks, version) = read_marks(self, &marks_at).await?;
+            let (mut marks, version) = read_marks(self, &marks_path).await?;
             let mut inbox = gather(self, wanted, &mut marks).await?;
             if wanted.is_all() || wanted.is_files() || inbox.messages.is_empty() {
-                inbox.is_noted = true;
+                inbox.is_marked_read = true;
                 return Ok(inbox);
             }
             // Save the read marks before returning, so that two machines never show the same message.
-            match write_marks(self, &marks_at, &marks, version).await {
-                Ok(()) => inbox.is_noted = true,
+            match write_marks(self, &marks_path, &marks, version).await {
+                Ok(()) => inbox.is_marked_read = true,
                 Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
                     attempts.next_attempt().await?;
                     continue;
@@ -184,7 +184,7 @@ impl Session {
     /// The newest messages that the user has sent. [`Message::group`] is the recipient, whether a user or a group.
     #[boxed]
     pub async fn sent_messages(&self) -> Result<Inbox, ClientError> {
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let mut sent = Inbox::default();
         for root in self.metadata.shares_of(self.principal()).await? {
             let [_, _, to] = root.path.names() else { continue };
@@ -192,9 +192,9 @@ impl Session {
                 && root.owner == *self.name()
                 && let Ok(to) = to.as_str().parse()
             {
-                let found = messages_in(self, &root, Some(to), &Wanted::All, |_| true).await;
+                let found = messages_in(self, &root, Some(to), &MessageFilter::All, |_| true).await;
                 sent.messages.extend(or_omit(self, &root.path, found)?);
-                cut(&mut sent, true);
+                truncate_inbox(&mut sent, true);
             }
         }
         sent.messages.iter_mut().for_each(|message| message.is_read = true);
@@ -210,9 +210,9 @@ impl Session {
         number: u64,
     ) -> Result<(), ClientError> {
         // A mark beyond the last message would hide later ones.
-        let inbox = self.inbox(&Wanted::AllFrom(from.clone())).await?;
-        let is_meant = |it: &&Message| it.group.as_ref() == group && it.number <= number;
-        let last = inbox.messages.iter().rfind(is_meant);
+        let inbox = self.inbox(&MessageFilter::AllFrom(from.clone())).await?;
+        let is_covered = |it: &&Message| it.group.as_ref() == group && it.number <= number;
+        let last = inbox.messages.iter().rfind(is_covered);
         let last = last.ok_or_else(|| ClientError::not_found(format!("message {number}")))?;
         if last.is_read {
             return Ok(());
@@ -226,25 +226,25 @@ impl Session {
 
     /// Marks a file message as received.
     #[boxed]
-    pub async fn note_received(&self, message: &Message) -> Result<(), ClientError> {
+    pub async fn mark_received(&self, message: &Message) -> Result<(), ClientError> {
         let key = key_of(&message.from, message.group.as_ref());
         self.change_marks(|marks| {
             let received = marks.received.entry(key.clone()).or_default();
             received.insert(message.number);
-            while received.len() > KEPT {
+            while received.len() > RETAINED_MAX {
                 received.pop_first();
             }
         })
         .await
     }
 
-    async fn change_marks(&self, change: impl Fn(&mut Marks)) -> Result<(), ClientError> {
-        let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
-        let mut attempts = self.attempts(marks_at.to_string());
+    async fn change_marks(&self, change: impl Fn(&mut ReadMarks)) -> Result<(), ClientError> {
+        let marks_path = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
+        let mut attempts = self.attempts(marks_path.to_string());
         loop {
-            let (mut marks, version) = read_marks(self, &marks_at).await?;
+            let (mut marks, version) = read_marks(self, &marks_path).await?;
             change(&mut marks);
-            match write_marks(self, &marks_at, &marks, version).await {
+            match write_marks(self, &marks_path, &marks, version).await {
                 Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
                     attempts.next_attempt().await?;
                 }
@@ -259,10 +259,10 @@ fn key_of(from: &UserName, group: Option<&UserName>) -> String {
     group.map_or_else(|| from.to_string(), |group| format!("{from}/{group}"))
 }
 
-async fn read_marks(session: &Session, at: &RemotePath) -> Result<(Marks, u64), ClientError> {
+async fn read_marks(session: &Session, at: &RemotePath) -> Result<(ReadMarks, u64), ClientError> {
     let stat = match session.stat(at).await {
         Ok(stat) => stat,
-        Err(ClientError::NotFound { .. }) => return Ok((Marks::default(), 0)),
+        Err(ClientError::NotFound { .. }) => return Ok((ReadMarks::default(), 0)),
         Err(error) => return Err(error),
     };
     let bytes = session.read_range(at, Some(stat.version), 0, stat.length).await?;
@@ -272,7 +272,7 @@ async fn read_marks(session: &Session, at: &RemotePath) -> Result<(Marks, u64), 
 async fn write_marks(
     session: &Session,
     at: &RemotePath,
-    marks: &Marks,
+    marks: &ReadMarks,
     version: u64,
 ) -> Result<(), ClientError> {
     if version == 0
@@ -294,10 +294,10 @@ async fn write_marks(
 /// Collects messages from all message directories shared with the user, and updates `marks` for those returned.
 async fn gather(
     session: &Session,
-    wanted: &Wanted,
-    marks: &mut Marks,
+    wanted: &MessageFilter,
+    marks: &mut ReadMarks,
 ) -> Result<Inbox, ClientError> {
-    session.metadata.forget_shares();
+    session.metadata.invalidate_shares();
     let roots = session.metadata.listed_roots().await?;
     let mut inbox = Inbox::default();
     let own = parse_path(format!("/{}/{MESSAGES}/messages", session.name()))?;
@@ -306,7 +306,7 @@ async fn gather(
         Err(ClientError::NotFound { .. }) => Vec::new(),
         Err(error) => return Err(error),
     };
-    let mut strangers = 0;
+    let mut unknown_senders = 0;
     for root in roots.iter().filter(|root| root.has_messages()) {
         let [_, _, to] = root.path.names() else { continue };
         let Ok(to) = to.as_str().parse::<UserName>() else { continue };
@@ -319,11 +319,11 @@ async fn gather(
         let seen = marks.read.get(&key).copied().unwrap_or(0);
         let received = marks.received.get(&key);
         let is_wanted = |number: u64| match wanted {
-            Wanted::New | Wanted::From(_) => number > seen,
-            Wanted::Files | Wanted::FilesFrom(_) => {
+            MessageFilter::New | MessageFilter::From(_) => number > seen,
+            MessageFilter::Files | MessageFilter::FilesFrom(_) => {
                 received.is_none_or(|received| !received.contains(&number))
             }
-            Wanted::All | Wanted::AllFrom(_) => true,
+            MessageFilter::All | MessageFilter::AllFrom(_) => true,
         };
         let found = messages_in(session, root, group, wanted, is_wanted).await;
         let mut found = or_omit(session, &root.path, found)?;
@@ -334,14 +334,14 @@ async fn gather(
         let is_known = marks.read.contains_key(&key)
             || received.is_some()
             || written_to.iter().any(|name| name == root.owner.as_str())
-            || strangers < STRANGERS_MAX
+            || unknown_senders < UNKNOWN_SENDERS_MAX
                 && or_omit(session, &root.path, shares_with(session, root).await)?;
-        strangers += usize::from(!is_known);
+        unknown_senders += usize::from(!is_known);
         let is_asked_for = match wanted {
-            Wanted::From(from) | Wanted::AllFrom(from) | Wanted::FilesFrom(from) => {
+            MessageFilter::From(from) | MessageFilter::AllFrom(from) | MessageFilter::FilesFrom(from) => {
                 *from == root.owner
             }
-            Wanted::New | Wanted::All | Wanted::Files => is_known,
+            MessageFilter::New | MessageFilter::All | MessageFilter::Files => is_known,
         };
         if is_asked_for {
             inbox.messages.extend(found);
@@ -350,8 +350,8 @@ async fn gather(
             *inbox.unknown.entry(root.owner.clone()).or_default() += count;
         }
     }
-    cut(&mut inbox, wanted.is_all());
-    if matches!(wanted, Wanted::New | Wanted::From(_)) {
+    truncate_inbox(&mut inbox, wanted.is_all());
+    if matches!(wanted, MessageFilter::New | MessageFilter::From(_)) {
         for message in &inbox.messages {
             marks.read.insert(key_of(&message.from, message.group.as_ref()), message.number);
         }
@@ -360,22 +360,22 @@ async fn gather(
 }
 
 /// Truncates the inbox to the per-call limits, keeping the first or the latest messages, and sorts it.
-fn cut(inbox: &mut Inbox, latest: bool) {
-    let place = |message: &Message| (message.from.clone(), message.group.clone(), message.number);
+fn truncate_inbox(inbox: &mut Inbox, latest: bool) {
+    let sort_key = |message: &Message| (message.from.clone(), message.group.clone(), message.number);
     if latest {
         inbox.messages.sort_by_key(|message| std::cmp::Reverse(message.time_ns));
     } else {
-        inbox.messages.sort_by_cached_key(place);
+        inbox.messages.sort_by_cached_key(sort_key);
     }
     let mut bytes = 0;
     let mut fits = |message: &Message| {
         bytes += if let Incoming::Text(text) = &message.content { text.len() } else { 0 };
-        bytes <= GIVEN_BYTES
+        bytes <= RESULT_BYTES_MAX
     };
-    let count = inbox.messages.iter().take(GIVEN).take_while(|it| fits(it)).count();
+    let count = inbox.messages.iter().take(RESULT_MESSAGES_MAX).take_while(|it| fits(it)).count();
     inbox.has_more |= count < inbox.messages.len();
     inbox.messages.truncate(count);
-    inbox.messages.sort_by_cached_key(place);
+    inbox.messages.sort_by_cached_key(sort_key);
 }
 
 /// Whether the user shares anything with the owner of a message directory.
@@ -391,13 +391,13 @@ async fn messages_in(
     session: &Session,
     root: &SharedRoot,
     group: Option<UserName>,
-    wanted: &Wanted,
+    wanted: &MessageFilter,
     is_wanted: impl Fn(u64) -> bool,
 ) -> Result<Vec<Message>, ClientError> {
     let Secret::Directory(directory) = &root.secret else { return Ok(Vec::new()) };
     let mut listing = Listing::of(directory.clone(), attrs_and_head(), false, PAGE);
     let (mut chosen, mut names) = (BTreeMap::new(), 0);
-    while let Some(page) = listing.next_page_of_any(&session.metadata).await? {
+    while let Some(page) = listing.next_page_restarting(&session.metadata).await? {
         names += page.len();
         if names > NAMES_MAX {
             let what = format!("more than {NAMES_MAX} messages from one sender");
@@ -407,14 +407,14 @@ async fn messages_in(
             if let Some(number) = number_of(&found.name).filter(|number| is_wanted(*number)) {
                 chosen.insert(number, found);
             }
-            if chosen.len() > GIVEN {
+            if chosen.len() > RESULT_MESSAGES_MAX {
                 let _ = if wanted.is_all() { chosen.pop_first() } else { chosen.pop_last() };
             }
         }
     }
     let mut messages = Vec::new();
     for (number, found) in chosen {
-        let message = opened(session, root, &group, number, &found).map(Some);
+        let message = decode_message(session, root, &group, number, &found).map(Some);
         messages.extend(or_omit(session, &root.path, message)?);
     }
     let is_file = |message: &Message| matches!(message.content, Incoming::File { .. });
@@ -422,7 +422,7 @@ async fn messages_in(
     Ok(messages)
 }
 
-fn opened(
+fn decode_message(
     session: &Session,
     root: &SharedRoot,
     group: &Option<UserName>,

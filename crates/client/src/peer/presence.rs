@@ -11,7 +11,7 @@ use crate::util::boxed;
 
 impl Session {
     pub(crate) fn peers_transport(&self) -> Result<&dyn PeersTransport, ClientError> {
-        self.connection().transport.peers().ok_or(ClientError::OtherRelease)
+        self.connection().transport.peers().ok_or(ClientError::ReleaseMismatch)
     }
 
     /// Lists the online peers visible to the user. The flag is set if the list may be incomplete.
@@ -20,11 +20,11 @@ impl Session {
         let (mut peers, mut token) = (Vec::new(), String::new());
         loop {
             let request = pb::ListPeersRequest { page_size: 0, page_token: token };
-            let answer = self.peers_page(request).await?;
-            peers.extend(answer.peers);
-            token = answer.next_page_token;
+            let response = self.peers_page(request).await?;
+            peers.extend(response.peers);
+            token = response.next_page_token;
             if token.is_empty() {
-                return Ok((peers, answer.incomplete));
+                return Ok((peers, response.incomplete));
             }
         }
     }
@@ -36,9 +36,9 @@ impl Session {
         request: pb::ListPeersRequest,
     ) -> Result<pb::ListPeersResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer =
+        let response =
             transport.list_peers(Some(&self.connection().login().credentials), request).await;
-        answer.map_err(|status| ClientError::of_status(&status))
+        response.map_err(|status| ClientError::of_status(&status))
     }
 
     /// Streams presence changes and message notifications, or only the notifications.
@@ -57,9 +57,9 @@ impl Session {
         request: pb::HeartbeatRequest,
     ) -> Result<pb::HeartbeatResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer =
+        let response =
             transport.heartbeat(Some(&self.connection().login().credentials), request).await;
-        answer.map_err(|status| ClientError::of_status(&status))
+        response.map_err(|status| ClientError::of_status(&status))
     }
 
     /// Makes subsequent calls use new gateway connections. After a local address change, an old connection hangs
@@ -77,9 +77,9 @@ impl Session {
         request: pb::CheckSessionsRequest,
     ) -> Result<pb::CheckSessionsResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer =
+        let response =
             transport.check_sessions(Some(&self.connection().login().credentials), request).await;
-        answer.map_err(|status| ClientError::of_status(&status))
+        response.map_err(|status| ClientError::of_status(&status))
     }
 
     /// Finds the peers that hold, or are downloading, the given files.
@@ -89,9 +89,9 @@ impl Session {
         request: pb::FindSourcesRequest,
     ) -> Result<pb::FindSourcesResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer =
+        let response =
             transport.find_sources(Some(&self.connection().login().credentials), request).await;
-        answer.map_err(|status| ClientError::of_status(&status))
+        response.map_err(|status| ClientError::of_status(&status))
     }
 
     /// Whether the gateway is on loopback, in which case its peers are local too.
@@ -129,8 +129,8 @@ impl Session {
 
     /// The current gateway's address, and its TLS server name if that differs from the host.
     pub fn gateway(&self) -> (String, Option<String>) {
-        let told = self.connection().transport.peers().map(PeersTransport::gateway);
-        told.unwrap_or_default()
+        let gateway = self.connection().transport.peers().map(PeersTransport::gateway);
+        gateway.unwrap_or_default()
     }
 
     /// The cluster ID.

@@ -64,7 +64,7 @@ impl Session {
     /// Like [`Self::within`], for the parent of `path`. Has no effect for an individually shared file, whose parent is
     /// inaccessible.
     pub(crate) fn within_parent(&self, path: &RemotePath, parent: &Arc<Directory>) -> Self {
-        match path.split().filter(|_| !parent.is_out_of_reach()) {
+        match path.split().filter(|_| !parent.is_inaccessible()) {
             Some((above, _)) => self.within_directory(&above, parent),
             None => self.clone(),
         }

@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use crate::types::stat::EntryInfo;
 
 /// Maximum entries over all cached listings of a session.
-const REMEMBERED_NAMES_MAX: usize = 32 << 10;
+const CACHED_ENTRIES_MAX: usize = 32 << 10;
 
 /// A cached directory entry.
 #[derive(Clone)]
-pub(crate) struct Listed {
+pub(crate) struct CachedEntry {
     /// Concatenated leaf hashes, in the format of the server's digests.
     pub(crate) leaves: Bytes,
     /// The file's own version number; 0 for a directory.
@@ -25,30 +25,30 @@ pub(crate) struct Listed {
 }
 
 /// The cached entries of one directory.
-pub(crate) type Names = HashMap<NameTag, Listed>;
+pub(crate) type CachedListing = HashMap<NameTag, CachedEntry>;
 
 /// A session's cache of directory listings, with FIFO eviction.
 #[derive(Default)]
-pub(crate) struct Remembered(Mutex<Kept>);
+pub(crate) struct ListingCache(Mutex<CacheState>);
 
-impl Remembered {
-    pub(crate) fn get(&self, key: &Key) -> Option<Arc<Names>> {
+impl ListingCache {
+    pub(crate) fn get(&self, key: &Key) -> Option<Arc<CachedListing>> {
         self.0.lock().listings.get(key).cloned()
     }
 
-    pub(crate) fn keep(&self, key: Key, names: Arc<Names>) {
-        let mut kept = self.0.lock();
-        kept.forget(&key);
-        if names.len() > REMEMBERED_NAMES_MAX {
+    pub(crate) fn keep(&self, key: Key, names: Arc<CachedListing>) {
+        let mut cache = self.0.lock();
+        cache.forget(&key);
+        if names.len() > CACHED_ENTRIES_MAX {
             return;
         }
-        kept.names += names.len();
-        kept.listings.insert(key, names);
-        kept.order.push_back(key);
-        while kept.names > REMEMBERED_NAMES_MAX
-            && let Some(oldest) = kept.order.front().copied()
+        cache.names += names.len();
+        cache.listings.insert(key, names);
+        cache.order.push_back(key);
+        while cache.names > CACHED_ENTRIES_MAX
+            && let Some(oldest) = cache.order.front().copied()
         {
-            kept.forget(&oldest);
+            cache.forget(&oldest);
         }
     }
 }
@@ -57,13 +57,13 @@ impl Remembered {
 type Key = (InodeId, bool);
 
 #[derive(Default)]
-struct Kept {
-    listings: HashMap<Key, Arc<Names>>,
+struct CacheState {
+    listings: HashMap<Key, Arc<CachedListing>>,
     order: VecDeque<Key>,
     names: usize,
 }
 
-impl Kept {
+impl CacheState {
     fn forget(&mut self, key: &Key) {
         if let Some(names) = self.listings.remove(key) {
             self.names -= names.len();

@@ -18,7 +18,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A kind of failed verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Suspicion {
+pub enum FailureKind {
     /// A response was not what was signed or encrypted.
     Forged,
     /// A response was older than one seen before.
@@ -29,7 +29,7 @@ pub enum Suspicion {
     WrongChunk,
 }
 
-impl Suspicion {
+impl FailureKind {
     /// The kind of an error, if it is a failed verification.
     pub const fn of(error: &ClientError) -> Option<Self> {
         match error {
@@ -54,14 +54,14 @@ impl Suspicion {
 
 /// When each kind was last reported.
 #[derive(Default)]
-pub(super) struct Reported(Mutex<BTreeMap<Suspicion, Instant>>);
+pub(super) struct Reported(Mutex<BTreeMap<FailureKind, Instant>>);
 
 impl Reported {
-    fn is_due(&self, suspicion: Suspicion) -> bool {
+    fn is_due(&self, kind: FailureKind) -> bool {
         let mut last = self.0.lock();
-        let is_due = last.get(&suspicion).is_none_or(|last| last.elapsed() >= REPORT_EVERY);
+        let is_due = last.get(&kind).is_none_or(|last| last.elapsed() >= REPORT_EVERY);
         if is_due {
-            last.insert(suspicion, Instant::now());
+            last.insert(kind, Instant::now());
         }
         is_due
     }
@@ -70,9 +70,9 @@ impl Reported {
 impl Session {
     /// Reports a failed verification, which raises a finding. The report contains only its kind.
     #[boxed]
-    pub async fn report(&self, suspicion: Suspicion) {
-        if self.shared.reported.is_due(suspicion) {
-            let rule = suspicion.rule().to_owned();
+    pub async fn report(&self, kind: FailureKind) {
+        if self.shared.reported.is_due(kind) {
+            let rule = kind.rule().to_owned();
             self.send_report(pb::ReportFindingRequest { rule, ..Default::default() }).await;
         }
     }

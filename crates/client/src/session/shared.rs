@@ -19,8 +19,8 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Session;
-use crate::chunk::peers::Sources;
-use crate::chunk::transfer::Chunks;
+use crate::chunk::peers::PeerPool;
+use crate::chunk::transfer::ChunkTransfer;
 use crate::local::journal::Journal;
 use crate::local::signing_pin::SigningPin;
 use crate::local::state_dir::StateDir;
@@ -29,10 +29,10 @@ use crate::metadata::Metadata;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::connection::{Connection, Login};
 use crate::metadata::inode::{Directory, Found};
-use crate::metadata::known_keys::People;
+use crate::metadata::known_keys::KnownIdentities;
 use crate::metadata::verify::{Checkpoints, Members, Vault, Verifier, check_in_background};
 use crate::session::bursts::Bursts;
-use crate::session::listings::Remembered;
+use crate::session::listings::ListingCache;
 use crate::session::reports::Reported;
 use crate::session::state::SessionState;
 use crate::transport::{Credentials, Transport};
@@ -43,20 +43,20 @@ use crate::util::conflict::{ConflictQueues, ConflictRetry};
 /// Subdirectory of the user's state directory that holds chunks served to peers.
 pub(super) const PEER_FOLDER: &str = "peer";
 /// Capacity of the directory key cache.
-const DIRECTORIES_REMEMBERED: usize = 16 * 1024;
+const DIRECTORY_CACHE_CAPACITY: usize = 16 * 1024;
 
 /// State shared by all clones of a session.
 pub(super) struct Shared {
     /// Hash of the home's access record, which changes when the user's keys are replaced.
     home_list: LeafHash,
     directories: BoundedCache<(InodeId, NameTag), Arc<Directory>>,
-    chunks: Chunks,
-    listings: Remembered,
+    chunks: ChunkTransfer,
+    listings: ListingCache,
     conflicts: ConflictQueues,
     cores: Arc<Semaphore>,
     journal: Journal,
     rotating: tokio::sync::Mutex<()>,
-    sources: Arc<Sources>,
+    sources: Arc<PeerPool>,
     bursts: Bursts,
     /// When this session last moved something to another vault.
     moved: Mutex<Option<Instant>>,
@@ -112,7 +112,7 @@ impl Session {
         verifier.checkpoints =
             Checkpoints::at(user_dir.as_ref().map(|dir| dir.join("checkpoints")));
         let people = user_dir.as_ref().map(|dir| dir.join("people"));
-        let people = People::load(people, (&name, principal, identity), &secrets.pins)?;
+        let people = KnownIdentities::load(people, (&name, principal, identity), &secrets.pins)?;
 
         let members = Members::new(
             Arc::clone(&transport),
@@ -134,22 +134,22 @@ impl Session {
             seen,
             verifier,
             people,
-            proving: tokio::sync::Mutex::default(),
+            identity_fetch_lock: tokio::sync::Mutex::default(),
             groups: Mutex::default(),
         });
         let cores = available_parallelism().map_or(2, usize::from);
         let peer_dir = user_dir.as_ref().map(|dir| dir.join(PEER_FOLDER));
         let shared = Shared {
-            sources: Arc::new(Sources::new(&connection, peer_dir)),
-            chunks: Chunks::start(&connection),
-            listings: Remembered::default(),
+            sources: Arc::new(PeerPool::new(&connection, peer_dir)),
+            chunks: ChunkTransfer::start(&connection),
+            listings: ListingCache::default(),
             conflicts: ConflictQueues::default(),
             bursts: Bursts::default(),
             moved: Mutex::default(),
             reported: Reported::default(),
             _rounds: check_in_background(&connection),
             home_list: vault_hash,
-            directories: BoundedCache::new(DIRECTORIES_REMEMBERED, None),
+            directories: BoundedCache::new(DIRECTORY_CACHE_CAPACITY, None),
             cores: Arc::new(Semaphore::new(cores)),
             rotating: tokio::sync::Mutex::default(),
             journal: Journal::at(user_dir.map(|dir| dir.join("uploads"))),
@@ -195,15 +195,15 @@ impl Session {
         outcome.map(|_| ()).map_err(|rejection| ClientError::rejected(rejection, "the session"))
     }
 
-    pub(crate) async fn save_marks_if_due(&self) -> Result<(), ClientError> {
-        if self.connection().seen.is_due() { self.save_marks().await } else { Ok(()) }
+    pub(crate) async fn save_watermarks_if_due(&self) -> Result<(), ClientError> {
+        if self.connection().seen.is_due() { self.save_watermarks().await } else { Ok(()) }
     }
 
     pub(crate) fn connection(&self) -> &Arc<Connection> {
         self.metadata.connection()
     }
 
-    pub(crate) fn sources(&self) -> &Arc<Sources> {
+    pub(crate) fn sources(&self) -> &Arc<PeerPool> {
         &self.shared.sources
     }
 
@@ -232,11 +232,11 @@ impl Session {
         revision
     }
 
-    pub(crate) fn remembered_listings(&self) -> &Remembered {
+    pub(crate) fn listing_cache(&self) -> &ListingCache {
         &self.shared.listings
     }
 
-    pub(crate) fn chunks(&self) -> &Chunks {
+    pub(crate) fn chunks(&self) -> &ChunkTransfer {
         &self.shared.chunks
     }
 
@@ -270,7 +270,7 @@ impl Session {
     }
 
     /// Caches the keys of a live directory, or evicts those of a removed one.
-    pub(crate) fn remember(&self, found: &Found) {
+    pub(crate) fn cache_directory(&self, found: &Found) {
         if self.metadata.is_past() {
             return;
         }
@@ -281,7 +281,7 @@ impl Session {
         }
     }
 
-    pub(crate) fn remembered(&self, directory: InodeId, tag: NameTag) -> Option<Arc<Directory>> {
+    pub(crate) fn cached_directory(&self, directory: InodeId, tag: NameTag) -> Option<Arc<Directory>> {
         self.shared.directories.get(&(directory, tag))
     }
 }

@@ -189,10 +189,10 @@ impl SessionFile {
 
     /// Whether the file's nearest existing ancestor is on a memory file system.
     pub fn is_in_memory(&self) -> bool {
-        let there = self.path.ancestors().skip(1).find(|above| above.is_dir());
-        there
-            .and_then(|above| rustix::fs::statfs(above).ok())
-            .is_some_and(|found| matches!(found.f_type, TMPFS_MAGIC | RAMFS_MAGIC))
+        let existing = self.path.ancestors().skip(1).find(|ancestor| ancestor.is_dir());
+        existing
+            .and_then(|ancestor| rustix::fs::statfs(ancestor).ok())
+            .is_some_and(|info| matches!(info.f_type, TMPFS_MAGIC | RAMFS_MAGIC))
     }
 
     /// Creates the directory and checks that it is safe, so that a login can fail before it starts.
@@ -272,15 +272,15 @@ impl SessionFile {
             }
             Err(error) => return Err(ClientError::local("open", &self.path, error)),
         };
-        let found =
+        let info =
             file.metadata().map_err(|error| ClientError::local("stat", &self.path, error))?;
-        if !found.is_file() {
+        if !info.is_file() {
             return Err(unsafe_file("it is not a regular file"));
         }
-        if found.uid() != geteuid().as_raw() {
+        if info.uid() != geteuid().as_raw() {
             return Err(unsafe_file("it is owned by another user"));
         }
-        if found.permissions().mode() & 0o077 != 0 {
+        if info.permissions().mode() & 0o077 != 0 {
             return Err(unsafe_file("it is accessible to other users; set its mode to 0600"));
         }
         Ok(Some(file))
@@ -296,14 +296,14 @@ fn check_directory(dir: &Path) -> Result<(), ClientError> {
     let unsafe_dir =
         |why: &str| ClientError::UnsafeSessionFile { path: dir.to_owned(), why: why.to_owned() };
     let local = |error| ClientError::local("stat", dir, error);
-    let found = fs::symlink_metadata(dir).map_err(local)?;
-    if !found.is_dir() {
+    let info = fs::symlink_metadata(dir).map_err(local)?;
+    if !info.is_dir() {
         return Err(unsafe_dir("it is not a directory"));
     }
-    if found.uid() != geteuid().as_raw() {
+    if info.uid() != geteuid().as_raw() {
         return Err(unsafe_dir("it is owned by another user"));
     }
-    if found.permissions().mode() & 0o077 != 0 {
+    if info.permissions().mode() & 0o077 != 0 {
         return Err(unsafe_dir("it is accessible to other users; set its mode to 0700"));
     }
     let file_system = rustix::fs::statfs(dir).map_err(|error| local(error.into()))?;

@@ -6,7 +6,7 @@ use super::Session;
 use crate::local::state_dir::StateDir;
 use crate::local::{evidence, inventory, known_log, timeline, watermarks};
 use crate::session::state::SessionState;
-use crate::types::clock::own_ms;
+use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
@@ -57,9 +57,9 @@ impl Session {
             Ok(signs) => self.cross_check().await.map(|()| signs),
             failure => failure,
         };
-        self.save_marks().await?;
+        self.save_watermarks().await?;
         let log = members.known_log();
-        let pending_for_ms = own_ms().saturating_sub(log.pending_since_ms);
+        let pending_for_ms = wall_clock_ms().saturating_sub(log.pending_since_ms);
         Ok(VerificationStatus {
             signs,
             confirmed_revision: log.confirmed.map(|signed| signed.head.size),

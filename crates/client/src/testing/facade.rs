@@ -20,7 +20,7 @@ impl TestCluster {
     pub async fn register<const N: usize>(&self, name: &str) -> [Session; N] {
         let (user, mut sessions) = (self.0.register(name).await, Vec::new());
         for _ in 0..N {
-            sessions.push(self.0.login(&user, &StateDir::nowhere()).await);
+            sessions.push(self.0.login(&user, &StateDir::in_memory()).await);
         }
         sessions.try_into().ok().unwrap()
     }

@@ -42,11 +42,11 @@ pub(crate) struct KnownPeers {
 
 /// How a fake peer responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Manner {
+pub(crate) enum PeerBehaviour {
     /// Serves the requested chunks.
-    Gives,
+    Honest,
     /// Returns wrong bytes of the right length.
-    Lies,
+    Corrupt,
     /// Takes more than a second per chunk.
     Slow,
     /// Rejects most calls, as under a low upload limit.
@@ -56,9 +56,9 @@ pub(crate) enum Manner {
     /// Never responds.
     Stalls,
     /// Has no chunks.
-    Lacks,
+    Empty,
     /// Rejects every call.
-    Refuses,
+    Rejects,
     /// Shuts down after serving `after` chunks.
     Leaves { after: u64 },
 }
@@ -66,22 +66,22 @@ pub(crate) enum Manner {
 /// A peer that serves chunks on loopback.
 pub(crate) struct FakePeer {
     pub(crate) source: pb::Source,
-    given: Arc<AtomicU64>,
+    served: Arc<AtomicU64>,
     _serving: DropGuard,
 }
 
-struct Serving {
+struct FakeChunkService {
     /// The cluster's chunks at the time the peer started.
     chunks: BTreeMap<ChunkId, Bytes>,
-    manner: Manner,
+    behaviour: PeerBehaviour,
     limit: RateLimit,
     id: Hash,
-    given: Arc<AtomicU64>,
+    served: Arc<AtomicU64>,
     stop: CancellationToken,
 }
 
 impl FakePeer {
-    pub(crate) async fn start(cluster: &Arc<FakeCluster>, dir: &Path, manner: Manner) -> Self {
+    pub(crate) async fn start(cluster: &Arc<FakeCluster>, dir: &Path, behaviour: PeerBehaviour) -> Self {
         let files =
             peer_certificate_into(dir, &CertificateHash::from_hash(Hash::from_bytes([1; 32])))
                 .unwrap();
@@ -89,13 +89,13 @@ impl FakePeer {
         let id = Hash::of("coffer/v1/peer", &certificate);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (given, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
-        let service = Serving {
+        let (served, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
+        let service = FakeChunkService {
             chunks: cluster.state().chunks.clone(),
-            manner,
+            behaviour,
             limit: RateLimit::new(1),
             id,
-            given: Arc::clone(&given),
+            served: Arc::clone(&served),
             stop: stop.clone(),
         };
         let service = ChunkServiceServer::new(service)
@@ -106,17 +106,17 @@ impl FakePeer {
         );
         tokio::spawn(server.serve(listener, Routes::new(service), stop.clone()));
         let source = pb::Source { certificate: certificate.into(), addresses: vec![address] };
-        Self { source, given, _serving: stop.drop_guard() }
+        Self { source, served, _serving: stop.drop_guard() }
     }
 
     /// The number of chunks served.
-    pub(crate) fn given(&self) -> u64 {
-        self.given.load(Ordering::Relaxed)
+    pub(crate) fn served(&self) -> u64 {
+        self.served.load(Ordering::Relaxed)
     }
 }
 
 #[tonic::async_trait]
-impl ChunkService for Serving {
+impl ChunkService for FakeChunkService {
     async fn put_chunks(
         &self,
         _: Request<pb::PutChunksRequest>,
@@ -130,35 +130,35 @@ impl ChunkService for Serving {
     ) -> Result<Response<pb::GetChunksResponse>, Status> {
         let proof = request.metadata().get_bin(PROOF_HEADER).unwrap().to_bytes().unwrap();
         let (bytes, _): (Vec<u8>, Signature) = decode("proof", &proof).unwrap();
-        let shown: SessionProof = decode("proof", &bytes).unwrap();
-        assert_eq!(shown.audience.as_bytes(), self.id.as_bytes(), "the proof must be for this peer");
+        let session_proof: SessionProof = decode("proof", &bytes).unwrap();
+        assert_eq!(session_proof.audience.as_bytes(), self.id.as_bytes(), "the proof must be for this peer");
         let [chunk_id] = &request.get_ref().chunk_ids[..] else { panic!("one chunk in a call") };
         let id = ChunkId::try_from(&chunk_id[..]).unwrap();
         let chunk = self.chunks.get(&id).cloned().unwrap_or_default();
-        let data = match self.manner {
-            Manner::Overloaded if !self.limit.wait_at_most(1, Duration::ZERO).await => {
+        let data = match self.behaviour {
+            PeerBehaviour::Overloaded if !self.limit.wait_at_most(1, Duration::ZERO).await => {
                 return Err(Status::resource_exhausted("enough for now"));
             }
-            Manner::Pauses if self.limit.wait_at_most(3600, Duration::ZERO).await => {
+            PeerBehaviour::Pauses if self.limit.wait_at_most(3600, Duration::ZERO).await => {
                 return Err(status(Code::Unavailable, Reason::NoQuorum, "no member answers", &[]));
             }
-            Manner::Gives | Manner::Overloaded | Manner::Pauses => chunk,
-            Manner::Slow => {
+            PeerBehaviour::Honest | PeerBehaviour::Overloaded | PeerBehaviour::Pauses => chunk,
+            PeerBehaviour::Slow => {
                 tokio::time::sleep(Duration::from_millis(1200)).await;
                 chunk
             }
-            Manner::Lies => Bytes::from(vec![7; chunk.len()]),
-            Manner::Stalls => std::future::pending().await,
-            Manner::Lacks => Bytes::new(),
-            Manner::Refuses => return Err(Status::permission_denied("not for you")),
-            Manner::Leaves { after } if self.given.load(Ordering::Relaxed) >= after => {
+            PeerBehaviour::Corrupt => Bytes::from(vec![7; chunk.len()]),
+            PeerBehaviour::Stalls => std::future::pending().await,
+            PeerBehaviour::Empty => Bytes::new(),
+            PeerBehaviour::Rejects => return Err(Status::permission_denied("not for you")),
+            PeerBehaviour::Leaves { after } if self.served.load(Ordering::Relaxed) >= after => {
                 self.stop.cancel();
                 tokio::time::sleep(Duration::from_secs(60)).await;
                 Bytes::new()
             }
-            Manner::Leaves { .. } => chunk,
+            PeerBehaviour::Leaves { .. } => chunk,
         };
-        self.given.fetch_add(u64::from(!data.is_empty()), Ordering::Relaxed);
+        self.served.fetch_add(u64::from(!data.is_empty()), Ordering::Relaxed);
         let fetched = vec![pb::Fetched { chunk_id: chunk_id.clone(), data }];
         Ok(Response::new(pb::GetChunksResponse { fetched }))
     }
@@ -187,7 +187,7 @@ impl PeersTransport for FakeCluster {
 
 impl FakeCluster {
     pub(super) fn sources_now(&self, request: pb::FindSourcesRequest) -> pb::FindSourcesResponse {
-        self.called("find_sources");
+        self.count_call("find_sources");
         let tables = &self.state().tables;
         let known = self.known_peers.lock();
         let all: Vec<u32> = (0..).take(known.sources.len()).collect();

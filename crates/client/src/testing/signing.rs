@@ -33,7 +33,7 @@ type Gateway = Box<dyn FnMut(Method, pb::AskRequest, Forward<'_>) -> Relayed + S
 pub(super) struct Signing {
     gateway: Mutex<Option<Gateway>>,
     /// Member 1's forked state, and when the fork began.
-    apart: Mutex<Option<(MemoryTables, Instant)>>,
+    fork: Mutex<Option<(MemoryTables, Instant)>>,
     /// The hash of the honest answer, by the hash of the request.
     honest: Mutex<BTreeMap<Hash, Hash>>,
 }
@@ -48,8 +48,8 @@ impl FakeCluster {
     }
 
     /// Forks member 1 onto `tables`: it and the other members no longer see each other's writes. `None` ends the fork.
-    pub(crate) fn split_off(&self, tables: Option<MemoryTables>) {
-        *self.signing().apart.lock() = tables.map(|tables| (tables, Instant::now()));
+    pub(crate) fn fork_member(&self, tables: Option<MemoryTables>) {
+        *self.signing().fork.lock() = tables.map(|tables| (tables, Instant::now()));
     }
 
     /// Signs a changed statement with its member's key.
@@ -72,7 +72,7 @@ impl FakeCluster {
             let member = request.member.unwrap_or(1);
             let swap = || {
                 if let Some((tables, _)) =
-                    self.signing().apart.lock().as_mut().filter(|_| member == 1)
+                    self.signing().fork.lock().as_mut().filter(|_| member == 1)
                 {
                     std::mem::swap(tables, &mut self.state().tables);
                 }
@@ -99,26 +99,26 @@ impl FakeCluster {
         let (mut revision, mut logged) = (None, None);
         let drafted = match request.method {
             Method::Read => {
-                let response = self.read_now(session.unwrap(), decode_message(message).unwrap());
+                let response = self.handle_read(session.unwrap(), decode_message(message).unwrap());
                 self.draft(request, response, (member == 1).then_some(&self.on_read))
             }
             Method::List => {
-                let response = self.list_now(session.unwrap(), decode_message(message).unwrap());
+                let response = self.handle_list(session.unwrap(), decode_message(message).unwrap());
                 revision = response.as_ref().ok().map(|page| page.revision);
                 self.draft(request, response, (member == 1).then_some(&self.on_list))
             }
             Method::ListVersions => {
                 let response =
-                    self.versions_now(session.unwrap(), &decode_message(message).unwrap());
+                    self.handle_list_versions(session.unwrap(), &decode_message(message).unwrap());
                 self.draft(request, response, None)
             }
             Method::Submit => {
-                let response = self.submit_now(&decode_message(message).unwrap());
+                let response = self.handle_submit(&decode_message(message).unwrap());
                 logged = response.as_ref().ok().and_then(|it| self.logged(it.revision));
                 self.draft(request, response, None)
             }
             Method::Check => {
-                self.called("check");
+                self.count_call("check");
                 let Check { claims } = decode("check", &message).unwrap();
                 let verdicts: Vec<_> =
                     claims.iter().map(|claim| self.verdict(member, claim)).collect();
@@ -184,7 +184,7 @@ impl FakeCluster {
                 }
             }
             Subject::Read { request, .. } => {
-                let since = self.signing().apart.lock().as_ref().map(|(_, since)| *since);
+                let since = self.signing().fork.lock().as_ref().map(|(_, since)| *since);
                 let superseded = since.filter(|_| size < self.size()).map(|since| since.elapsed());
                 Verdict::Read {
                     root: self.head_at(size).root,

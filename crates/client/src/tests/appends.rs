@@ -18,7 +18,7 @@ async fn write(
 
 /// Writes at, inside and beyond the end of inline, small and large files. All other bytes must be unchanged.
 #[tokio::test]
-async fn a_long_stream_is_written_into_a_file_at_any_offset() {
+async fn long_stream_writes_at_any_offset() {
     let world = World::new().await;
     let long = noise(LONG, 1);
     for (old, offset) in [
@@ -43,9 +43,9 @@ async fn a_long_stream_is_written_into_a_file_at_any_offset() {
 /// After losing a race with another append, a local file is re-encrypted and appended after it. A long stream cannot be
 /// re-read, so it fails with a conflict and changes nothing.
 #[tokio::test]
-async fn who_loses_a_race_with_a_long_stream_is_told() {
+async fn racing_stream_append_returns_conflict() {
     let world = World::new().await;
-    let other = world.again("other").await;
+    let other = world.new_session("other").await;
     let local = world.dir.path().join("local");
     fs::write(&local, noise(LONG, 1)).unwrap();
     let options = WriteOptions::standard();

@@ -31,8 +31,8 @@ fn is_tampered<T>(result: Result<T, ClientError>) -> bool {
 }
 
 /// The steps of all path walks in a response.
-fn steps(answer: &mut pb::ReadResponse) -> Vec<&mut pb::Entry> {
-    let walks = answer.answers.iter_mut().filter_map(|answer| match answer.answer.as_mut() {
+fn steps(response: &mut pb::ReadResponse) -> Vec<&mut pb::Entry> {
+    let walks = response.answers.iter_mut().filter_map(|response| match response.answer.as_mut() {
         Some(Answer::Walk(walk)) => Some(walk.steps.iter_mut()),
         _ => None,
     });
@@ -43,17 +43,17 @@ fn steps(answer: &mut pb::ReadResponse) -> Vec<&mut pb::Entry> {
 async fn read_with(
     world: &World,
     from: &str,
-    mut lie: impl FnMut(&mut pb::ReadResponse) + Send + 'static,
+    mut tamper: impl FnMut(&mut pb::ReadResponse) + Send + 'static,
 ) -> Result<Vec<u8>, ClientError> {
-    let fresh = world.again("fresh").await;
-    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
-        if !steps(answer).is_empty() {
-            lie(answer);
+    let fresh = world.new_session("fresh").await;
+    *world.cluster.on_read.lock() = Some(Box::new(move |response| {
+        if !steps(response).is_empty() {
+            tamper(response);
         }
     }));
-    let answer = read(&fresh, from).await;
+    let response = read(&fresh, from).await;
     *world.cluster.on_read.lock() = None;
-    answer
+    response
 }
 
 /// A cluster with two files, and the lookup response for each.
@@ -61,40 +61,40 @@ async fn two_files() -> (World, pb::ReadResponse, pb::ReadResponse) {
     let world = World::new().await;
     world.put("/ada/one", &noise(100, 1)).await;
     world.put("/ada/two", &noise(100, 2)).await;
-    let one = answer_for(&world, "/ada/one").await;
-    let two = answer_for(&world, "/ada/two").await;
+    let one = lookup_response(&world, "/ada/one").await;
+    let two = lookup_response(&world, "/ada/two").await;
     (world, one, two)
 }
 
-async fn answer_for(world: &World, name: &str) -> pb::ReadResponse {
-    let kept = Arc::new(parking_lot::Mutex::new(None));
-    let keep = Arc::clone(&kept);
-    read_with(world, name, move |answer| *keep.lock() = Some(answer.clone())).await.unwrap();
-    let answer = kept.lock().take();
-    answer.unwrap()
+async fn lookup_response(world: &World, name: &str) -> pb::ReadResponse {
+    let recorded = Arc::new(parking_lot::Mutex::new(None));
+    let recorder = Arc::clone(&recorded);
+    read_with(world, name, move |response| *recorder.lock() = Some(response.clone())).await.unwrap();
+    let response = recorded.lock().take();
+    response.unwrap()
 }
 
 #[tokio::test]
-async fn without_a_lie_all_is_well() {
+async fn untampered_read_succeeds() {
     let (world, _, _) = two_files().await;
     assert!(read_with(&world, "/ada/one", |_| {}).await.unwrap() == noise(100, 1));
 }
 
 #[tokio::test]
-async fn another_files_proof_is_refused() {
+async fn rejects_proof_of_other_file() {
     let (world, _, two) = two_files().await;
     // Substitute the whole response for the other file.
     let whole = two.clone();
     assert!(is_tampered(
-        read_with(&world, "/ada/one", move |answer| *answer = whole.clone()).await
+        read_with(&world, "/ada/one", move |response| *response = whole.clone()).await
     ));
     // Substitute only the other file's head, attributes or entry.
     for part in 0..3 {
         let two = two.clone();
-        let lie = move |answer: &mut pb::ReadResponse| {
+        let tamper = move |response: &mut pb::ReadResponse| {
             let mut two = two.clone();
-            let offset = answer.proofs.as_ref().unwrap().headers.len();
-            let mine = answer.proofs.as_mut().unwrap();
+            let offset = response.proofs.as_ref().unwrap().headers.len();
+            let mine = response.proofs.as_mut().unwrap();
             let theirs = two.proofs.take().unwrap();
             let ops = u32::try_from(mine.ops.len()).unwrap();
             mine.headers.extend(theirs.headers);
@@ -106,19 +106,19 @@ async fn another_files_proof_is_refused() {
             let moved = |leaf: Option<pb::ProvenLeaf>| {
                 leaf.map(|leaf| pb::ProvenLeaf { op: leaf.op + ops, ..leaf })
             };
-            let entry = steps(answer).remove(0);
+            let entry = steps(response).remove(0);
             match part {
                 0 => entry.head = moved(other.head),
                 1 => entry.attrs = moved(other.attrs),
                 _ => entry.entry = moved(other.entry),
             }
         };
-        assert!(is_tampered(read_with(&world, "/ada/one", lie).await), "{part}");
+        assert!(is_tampered(read_with(&world, "/ada/one", tamper).await), "{part}");
     }
 }
 
 /// Whether the verifier accepts a proof for `object`.
-fn is_proof_of(session: &Session, object: &Object, (proven, leaf): &Shown) -> bool {
+fn is_proof_of(session: &Session, object: &Object, (proven, leaf): &Proof) -> bool {
     let (verifier, vault) = (&session.connection().verifier, &session.metadata.own_home().vault);
     match object {
         Object::Entry(key) => verifier.entry(proven, leaf, *key, vault).is_ok(),
@@ -132,10 +132,10 @@ fn is_proof_of(session: &Session, object: &Object, (proven, leaf): &Shown) -> bo
     }
 }
 
-type Shown = (Arc<Proven>, pb::ProvenLeaf);
+type Proof = (Arc<Proven>, pb::ProvenLeaf);
 
 /// Creates two files, and returns all objects of the home with their proofs.
-async fn shown(session: &Session) -> Vec<(Object, Shown)> {
+async fn objects_with_proofs(session: &Session) -> Vec<(Object, Proof)> {
     let home = session.metadata.own_home().inode;
     let mut objects = vec![
         Object::Vault(home),
@@ -148,40 +148,40 @@ async fn shown(session: &Session) -> Vec<(Object, Shown)> {
         let inode = found.entry.inode;
         objects.extend([Object::Entry(found.key), Object::Attrs(inode), Object::Head(inode)]);
     }
-    let mut shown = Vec::new();
+    let mut objects_with_proofs = Vec::new();
     for object in objects {
         let reading = session.connection().read(vec![object_query(&object)]).await.unwrap();
         let (proven, leaf) = reading.into_object().unwrap();
-        shown.push((object, (proven, leaf.unwrap())));
+        objects_with_proofs.push((object, (proven, leaf.unwrap())));
     }
-    shown
+    objects_with_proofs
 }
 
 /// Checks each object of a home against the validly signed proofs of all objects, including another user's. Only its
 /// own may pass.
 #[tokio::test]
-async fn a_true_proof_proves_nothing_else() {
+async fn proof_is_bound_to_its_object() {
     let world = World::new().await;
     let eve = world.cluster.register("eve").await;
     let eve = world.cluster.login(&eve, &StateDir::at(world.dir.path().join("eve"))).await;
-    let mine = shown(&world.session).await;
-    let theirs = shown(&eve).await;
-    for (asked, _) in &mine {
+    let mine = objects_with_proofs(&world.session).await;
+    let theirs = objects_with_proofs(&eve).await;
+    for (requested, _) in &mine {
         for (object, proof) in mine.iter().chain(&theirs) {
-            let accepted = is_proof_of(&world.session, asked, proof);
-            assert_eq!(accepted, object == asked, "{object:?} for {asked:?}");
+            let accepted = is_proof_of(&world.session, requested, proof);
+            assert_eq!(accepted, object == requested, "{object:?} for {requested:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_swapped_payload_is_refused() {
+async fn rejects_swapped_payload() {
     let (world, _, mut two) = two_files().await;
     let other = steps(&mut two).remove(0).clone();
     for part in 0..3 {
         let other = other.clone();
-        let lie = move |answer: &mut pb::ReadResponse| {
-            let entry = steps(answer).remove(0);
+        let tamper = move |response: &mut pb::ReadResponse| {
+            let entry = steps(response).remove(0);
             let (mine, theirs) = match part {
                 0 => (entry.head.as_mut(), &other.head),
                 1 => (entry.attrs.as_mut(), &other.attrs),
@@ -190,12 +190,12 @@ async fn a_swapped_payload_is_refused() {
             mine.unwrap().payload = theirs.as_ref().unwrap().payload.clone();
         };
         // Forged attributes are rejected even though reading does not need them.
-        assert!(is_tampered(read_with(&world, "/ada/one", lie).await), "{part}");
+        assert!(is_tampered(read_with(&world, "/ada/one", tamper).await), "{part}");
     }
 }
 
 #[tokio::test]
-async fn every_flipped_bit_of_a_proof_is_refused() {
+async fn rejects_bit_flips_in_proof() {
     let (world, one, _) = two_files().await;
     let proofs = one.proofs.unwrap();
     let targets: Vec<usize> = vec![
@@ -206,8 +206,8 @@ async fn every_flipped_bit_of_a_proof_is_refused() {
     ];
     for (field, length) in targets.into_iter().enumerate() {
         for at in (0..length).step_by(7) {
-            let lie = move |answer: &mut pb::ReadResponse| {
-                let proofs = answer.proofs.as_mut().unwrap();
+            let tamper = move |response: &mut pb::ReadResponse| {
+                let proofs = response.proofs.as_mut().unwrap();
                 let bytes = match field {
                     0 => &mut proofs.headers[0].header,
                     1 => &mut proofs.headers[0].signature,
@@ -218,64 +218,64 @@ async fn every_flipped_bit_of_a_proof_is_refused() {
                 changed[at] ^= 1;
                 *bytes = changed.into();
             };
-            assert!(is_tampered(read_with(&world, "/ada/one", lie).await), "{field} {at}");
+            assert!(is_tampered(read_with(&world, "/ada/one", tamper).await), "{field} {at}");
         }
     }
 }
 
 #[tokio::test]
-async fn proofs_of_odd_shape_are_refused() {
+async fn rejects_malformed_proofs() {
     let (world, _, _) = two_files().await;
-    let lies: [fn(&mut pb::ReadResponse); 7] = [
-        |answer| answer.proofs = None,
-        |answer| answer.proofs.as_mut().unwrap().headers.clear(),
-        |answer| answer.proofs.as_mut().unwrap().ops[0].header = 99,
-        |answer| answer.proofs.as_mut().unwrap().ops[0].index = 70_000,
-        |answer| answer.proofs.as_mut().unwrap().ops[0].path = Bytes::from_static(b"short"),
-        |answer| answer.answers.clear(),
-        |answer| steps(answer)[0].entry = None,
+    let tamperings: [fn(&mut pb::ReadResponse); 7] = [
+        |response| response.proofs = None,
+        |response| response.proofs.as_mut().unwrap().headers.clear(),
+        |response| response.proofs.as_mut().unwrap().ops[0].header = 99,
+        |response| response.proofs.as_mut().unwrap().ops[0].index = 70_000,
+        |response| response.proofs.as_mut().unwrap().ops[0].path = Bytes::from_static(b"short"),
+        |response| response.answers.clear(),
+        |response| steps(response)[0].entry = None,
     ];
-    for (number, lie) in lies.into_iter().enumerate() {
-        assert!(is_tampered(read_with(&world, "/ada/one", lie).await), "{number}");
+    for (number, tamper) in tamperings.into_iter().enumerate() {
+        assert!(is_tampered(read_with(&world, "/ada/one", tamper).await), "{number}");
     }
 }
 
 #[tokio::test]
-async fn an_entry_is_not_shown_unless_somebody_with_a_role_signed_it() {
+async fn rejects_entry_signed_without_role() {
     let (world, _, _) = two_files().await;
     // Another user of the cluster signs a valid entry in their own home.
     let eve = world.cluster.register("eve").await;
     let theirs = world.cluster.login(&eve, &StateDir::at(world.dir.path().join("eve"))).await;
     put(&theirs, "/eve/one", b"evil", &PutOptions::standard()).await.unwrap();
-    let mut kept = None;
+    let mut recorded = None;
     let (send, receive) = std::sync::mpsc::channel();
-    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
-        if !steps(answer).is_empty() {
-            send.send(answer.clone()).unwrap();
+    *world.cluster.on_read.lock() = Some(Box::new(move |response| {
+        if !steps(response).is_empty() {
+            send.send(response.clone()).unwrap();
         }
     }));
     read(&theirs, "/eve/one").await.unwrap();
     *world.cluster.on_read.lock() = None;
-    kept.replace(receive.recv().unwrap());
-    let evil = kept.unwrap();
-    let lie = move |answer: &mut pb::ReadResponse| *answer = evil.clone();
-    assert!(is_tampered(read_with(&world, "/ada/one", lie).await));
+    recorded.replace(receive.recv().unwrap());
+    let evil = recorded.unwrap();
+    let tamper = move |response: &mut pb::ReadResponse| *response = evil.clone();
+    assert!(is_tampered(read_with(&world, "/ada/one", tamper).await));
 }
 
 #[tokio::test]
-async fn a_session_that_the_user_did_not_open_is_refused() {
+async fn rejects_substituted_session_certificate() {
     let (world, _, _) = two_files().await;
     // Return another session's certificate in place of the writer's.
-    let other = world.again("other").await;
+    let other = world.new_session("other").await;
     put(&other, "/ada/three", b"x", &PutOptions::standard()).await.unwrap();
-    let reader = world.again("reader").await;
+    let reader = world.new_session("reader").await;
     let mut first = None;
-    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
-        let sessions = answer.answers.iter().any(|it| matches!(it.answer, Some(Answer::Object(_))));
+    *world.cluster.on_read.lock() = Some(Box::new(move |response| {
+        let sessions = response.answers.iter().any(|it| matches!(it.answer, Some(Answer::Object(_))));
         if sessions {
             match &first {
-                None => first = Some(answer.clone()),
-                Some(first) => *answer = first.clone(),
+                None => first = Some(response.clone()),
+                Some(first) => *response = first.clone(),
             }
         }
     }));
@@ -287,13 +287,13 @@ async fn a_session_that_the_user_did_not_open_is_refused() {
 
 /// Proves S7 of docs/semantics.md.
 #[tokio::test]
-async fn older_answers_are_refused() {
+async fn rejects_replayed_responses() {
     let world = World::new().await;
     world.put("/ada/one", b"old").await;
     let session = &world.session;
     let (send, receive) = std::sync::mpsc::channel();
-    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
-        send.send(answer.clone()).unwrap();
+    *world.cluster.on_read.lock() = Some(Box::new(move |response| {
+        send.send(response.clone()).unwrap();
     }));
     read(session, "/ada/one").await.unwrap();
     let old = receive.recv().unwrap();
@@ -303,62 +303,62 @@ async fn older_answers_are_refused() {
 
     // Replay the old response, whose revision is lower than one already seen.
     let replay = old.clone();
-    *world.cluster.on_read.lock() = Some(Box::new(move |answer| *answer = replay.clone()));
-    let refused = world.get("/ada/one").await;
-    assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
+    *world.cluster.on_read.lock() = Some(Box::new(move |response| *response = replay.clone()));
+    let rejected = world.get("/ada/one").await;
+    assert!(matches!(rejected, Err(ClientError::RolledBack { .. })), "{rejected:?}");
     // Replay it with a forged revision. The version is still older than one already seen.
     let mut replay = old;
     replay.revision = u64::from(u32::MAX);
     replay.position = Bytes::new();
-    *world.cluster.on_read.lock() = Some(Box::new(move |answer| *answer = replay.clone()));
-    let refused = world.get("/ada/one").await;
-    assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
+    *world.cluster.on_read.lock() = Some(Box::new(move |response| *response = replay.clone()));
+    let rejected = world.get("/ada/one").await;
+    assert!(matches!(rejected, Err(ClientError::RolledBack { .. })), "{rejected:?}");
     *world.cluster.on_read.lock() = None;
 }
 
 /// Proves S7 of docs/semantics.md.
 #[tokio::test]
-async fn what_was_seen_is_remembered_by_the_next_process() {
+async fn watermarks_persist_across_processes() {
     let world = World::new().await;
     world.put("/ada/one", b"x").await;
-    world.session.save_marks().await.unwrap();
-    let next = world.again("state").await;
-    *world.cluster.on_read.lock() = Some(Box::new(|answer| answer.revision = 1));
-    let refused = read(&next, "/ada/one").await;
-    assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
+    world.session.save_watermarks().await.unwrap();
+    let next = world.new_session("state").await;
+    *world.cluster.on_read.lock() = Some(Box::new(|response| response.revision = 1));
+    let rejected = read(&next, "/ada/one").await;
+    assert!(matches!(rejected, Err(ClientError::RolledBack { .. })), "{rejected:?}");
 }
 
 #[tokio::test]
-async fn listings_that_were_touched_are_refused() {
+async fn rejects_tampered_listings() {
     let world = World::new().await;
     for number in 0..5 {
         world.put(&format!("/ada/{number}"), b"x").await;
     }
-    let lies: [fn(&mut pb::ListResponse); 5] = [
-        |answer| answer.entries.swap(0, 1),
-        |answer| {
-            let first = answer.entries[0].clone();
-            answer.entries.insert(1, first);
+    let tamperings: [fn(&mut pb::ListResponse); 5] = [
+        |response| response.entries.swap(0, 1),
+        |response| {
+            let first = response.entries[0].clone();
+            response.entries.insert(1, first);
         },
-        |answer| {
-            let payload = answer.entries[0].entry.as_ref().unwrap().payload.clone();
-            answer.entries[1].entry.as_mut().unwrap().payload = payload;
+        |response| {
+            let payload = response.entries[0].entry.as_ref().unwrap().payload.clone();
+            response.entries[1].entry.as_mut().unwrap().payload = payload;
         },
-        |answer| answer.entries[2].head = answer.entries[3].head.clone(),
-        |answer| answer.revision = 0,
+        |response| response.entries[2].head = response.entries[3].head.clone(),
+        |response| response.revision = 0,
     ];
-    for (number, lie) in lies.into_iter().enumerate() {
-        *world.cluster.on_list.lock() = Some(Box::new(lie));
-        let refused = world.session.list(&path("/ada"), false).await;
+    for (number, tamper) in tamperings.into_iter().enumerate() {
+        *world.cluster.on_list.lock() = Some(Box::new(tamper));
+        let rejected = world.session.list(&path("/ada"), false).await;
         let typed =
-            matches!(refused, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
-        assert!(typed, "{number}: {refused:?}");
+            matches!(rejected, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
+        assert!(typed, "{number}: {rejected:?}");
     }
 }
 
 /// Proves S7 of docs/semantics.md.
 #[tokio::test]
-async fn a_listing_of_what_is_known_does_not_go_back() {
+async fn cached_listing_detects_rollback() {
     let world = World::new().await;
     for number in 0..3 {
         world.put(&format!("/ada/{number}"), b"x").await;
@@ -366,33 +366,33 @@ async fn a_listing_of_what_is_known_does_not_go_back() {
     let home = path("/ada");
     let first = world.session.list(&home, false).await.unwrap();
     // Record the honest digests for a later replay.
-    let kept = Arc::new(Mutex::new(None));
-    let keep = Arc::clone(&kept);
+    let recorded = Arc::new(Mutex::new(None));
+    let recorder = Arc::clone(&recorded);
     *world.cluster.on_list.lock() =
-        Some(Box::new(move |answer| *keep.lock() = Some(answer.digests.clone())));
+        Some(Box::new(move |response| *recorder.lock() = Some(response.digests.clone())));
     assert_eq!(world.session.list(&home, false).await.unwrap(), first);
-    let former = kept.lock().take().unwrap();
+    let former = recorded.lock().take().unwrap();
     assert_eq!(former.len(), 3);
 
     *world.cluster.on_list.lock() = None;
     world.put("/ada/1", b"a later version").await;
     type Lie = Box<dyn Fn(&mut pb::ListResponse) + Send>;
-    let lies: [Lie; 4] = [
-        Box::new(move |answer| answer.digests = former.clone()),
-        Box::new(|answer| answer.digests.swap(0, 1)),
-        Box::new(|answer| answer.digests[0].tag = Bytes::from_static(b"short")),
-        Box::new(|answer| answer.revision = 0),
+    let tamperings: [Lie; 4] = [
+        Box::new(move |response| response.digests = former.clone()),
+        Box::new(|response| response.digests.swap(0, 1)),
+        Box::new(|response| response.digests[0].tag = Bytes::from_static(b"short")),
+        Box::new(|response| response.revision = 0),
     ];
-    for (number, lie) in lies.into_iter().enumerate() {
-        *world.cluster.on_list.lock() = Some(Box::new(lie));
-        let refused = world.session.list(&home, false).await;
+    for (number, tamper) in tamperings.into_iter().enumerate() {
+        *world.cluster.on_list.lock() = Some(Box::new(tamper));
+        let rejected = world.session.list(&home, false).await;
         let typed =
-            matches!(refused, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
-        assert!(typed, "{number}: {refused:?}");
+            matches!(rejected, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
+        assert!(typed, "{number}: {rejected:?}");
     }
     // Forged digests make the client fetch the entry, notice the mismatch and list everything again.
-    *world.cluster.on_list.lock() = Some(Box::new(|answer| {
-        if let Some(digest) = answer.digests.first_mut() {
+    *world.cluster.on_list.lock() = Some(Box::new(|response| {
+        if let Some(digest) = response.digests.first_mut() {
             digest.leaves = vec![7; 96].into();
         }
     }));
@@ -403,25 +403,25 @@ async fn a_listing_of_what_is_known_does_not_go_back() {
 
 /// Proves S10 of docs/semantics.md.
 #[tokio::test]
-async fn chunks_that_were_touched_release_no_byte() {
+async fn tampered_chunks_yield_no_plaintext() {
     let world = World::new().await;
     world.put("/ada/one", &noise(3 * MIB, 1)).await;
     world.put("/ada/two", &noise(3 * MIB, 2)).await;
-    let lies: [fn(&mut pb::GetChunksResponse); 4] = [
+    let tamperings: [fn(&mut pb::GetChunksResponse); 4] = [
         // Chunks are batched in any order, so each one in an answer is altered.
-        |answer| {
-            for chunk in &mut answer.fetched {
+        |response| {
+            for chunk in &mut response.fetched {
                 let mut data = chunk.data.to_vec();
                 data[MIB / 2] ^= 1;
                 chunk.data = data.into();
             }
         },
-        |answer| answer.fetched.iter_mut().for_each(|chunk| chunk.data.truncate(1000)),
-        |answer| answer.fetched.iter_mut().for_each(|chunk| chunk.data = "something else".into()),
-        |answer| answer.fetched.clear(),
+        |response| response.fetched.iter_mut().for_each(|chunk| chunk.data.truncate(1000)),
+        |response| response.fetched.iter_mut().for_each(|chunk| chunk.data = "something else".into()),
+        |response| response.fetched.clear(),
     ];
-    for (number, lie) in lies.into_iter().enumerate() {
-        *world.cluster.on_get.lock() = Some(Box::new(lie));
+    for (number, tamper) in tamperings.into_iter().enumerate() {
+        *world.cluster.on_get.lock() = Some(Box::new(tamper));
         let mut reader = world.session.open(&path("/ada/one"), None).await.unwrap();
         assert!(is_tampered(reader.next().await), "{number}");
     }
@@ -429,18 +429,18 @@ async fn chunks_that_were_touched_release_no_byte() {
 
 /// One corrupt response must not fail a read: the client retries and gets the right chunk.
 #[tokio::test]
-async fn a_chunk_that_was_touched_is_asked_for_once_more() {
+async fn corrupt_chunk_is_fetched_again() {
     let world = World::new().await;
     let content = noise(3 * MIB, 1);
     world.put("/ada/one", &content).await;
-    let mut lies = 1;
-    let lie = move |answer: &mut pb::GetChunksResponse| {
-        if lies > 0 {
-            lies -= 1;
-            answer.fetched[0].data = Bytes::from_static(b"something else");
+    let mut tamperings = 1;
+    let tamper = move |response: &mut pb::GetChunksResponse| {
+        if tamperings > 0 {
+            tamperings -= 1;
+            response.fetched[0].data = Bytes::from_static(b"something else");
         }
     };
-    *world.cluster.on_get.lock() = Some(Box::new(lie));
+    *world.cluster.on_get.lock() = Some(Box::new(tamper));
     let mut reader = world.session.open(&path("/ada/one"), None).await.unwrap();
     let mut read = Vec::new();
     while let Some(piece) = reader.next().await.unwrap() {
@@ -451,21 +451,21 @@ async fn a_chunk_that_was_touched_is_asked_for_once_more() {
 }
 
 #[tokio::test]
-async fn manifest_pages_that_were_touched_are_refused() {
+async fn rejects_tampered_manifest_pages() {
     let world = World::new().await;
     world.put("/ada/one", &noise(3 * MIB, 1)).await;
     world.put("/ada/two", &noise(3 * MIB, 2)).await;
-    let mut two = answer_for(&world, "/ada/two").await;
+    let mut two = lookup_response(&world, "/ada/two").await;
     let other = steps(&mut two).remove(0).pages.clone();
-    let swap = move |answer: &mut pb::ReadResponse| steps(answer).remove(0).pages = other.clone();
+    let swap = move |response: &mut pb::ReadResponse| steps(response).remove(0).pages = other.clone();
     assert!(is_tampered(read_with(&world, "/ada/one", swap).await));
-    let drop_all = |answer: &mut pb::ReadResponse| steps(answer).remove(0).pages.clear();
+    let drop_all = |response: &mut pb::ReadResponse| steps(response).remove(0).pages.clear();
     assert!(is_tampered(read_with(&world, "/ada/one", drop_all).await));
 }
 
 /// Proves S18 of docs/semantics.md.
 #[tokio::test]
-async fn nothing_is_committed_without_two_good_receipts() {
+async fn commit_requires_two_valid_receipts() {
     let world = World::new().await;
     let cluster = Arc::clone(&world.cluster);
     let stranger = IdentityKey::generate();
@@ -476,7 +476,7 @@ async fn nothing_is_committed_without_two_good_receipts() {
     });
     type Lie = Box<dyn Fn(&mut Vec<Bytes>) + Send>;
     let cluster = Arc::clone(&world.cluster);
-    let lies: Vec<(Lie, bool)> = vec![
+    let tamperings: Vec<(Lie, bool)> = vec![
         (Box::new(|receipts: &mut Vec<Bytes>| receipts.clear()), false),
         (Box::new(|receipts: &mut Vec<Bytes>| receipts.truncate(1)), false),
         // The same node twice: with one receipt, and with two different ones.
@@ -516,45 +516,45 @@ async fn nothing_is_committed_without_two_good_receipts() {
             true,
         ),
     ];
-    for (number, (lie, forged)) in lies.into_iter().enumerate() {
-        *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
-            answer.stored.iter_mut().for_each(|it| lie(&mut it.receipts))
+    for (number, (tamper, forged)) in tamperings.into_iter().enumerate() {
+        *world.cluster.on_put.lock() = Some(Box::new(move |response| {
+            response.stored.iter_mut().for_each(|it| lie(&mut it.receipts))
         }));
-        let refused = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
-        let typed = match refused {
+        let rejected = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
+        let typed = match rejected {
             Err(ClientError::Tampered { .. }) => forged,
             Err(ClientError::NotDurable { .. }) => !forged,
-            _ => panic!("{number}: {refused:?}"),
+            _ => panic!("{number}: {rejected:?}"),
         };
         assert!(typed, "{number}");
     }
     // Valid receipts for a different chunk.
     let mut first = None;
-    *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
-        for stored in &mut answer.stored {
+    *world.cluster.on_put.lock() = Some(Box::new(move |response| {
+        for stored in &mut response.stored {
             stored.receipts = first.get_or_insert(stored.receipts.clone()).clone();
         }
     }));
     world.put("/ada/other", &noise(10_000, 2)).await;
-    let refused = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
-    assert!(is_tampered(refused));
+    let rejected = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
+    assert!(is_tampered(rejected));
     *world.cluster.on_put.lock() = None;
     world.put("/ada/file", &noise(10_000, 1)).await;
 }
 
 #[tokio::test]
-async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
+async fn session_file_requires_private_tmpfs() {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     let world = World::new().await;
     let state_dir = StateDir::at(world.dir.path().join("kept"));
     let state = world.cluster.login_state(&world.user, &state_dir).await;
-    let refused = |result: Result<(), ClientError>| {
+    let rejected = |result: Result<(), ClientError>| {
         matches!(result, Err(ClientError::UnsafeSessionFile { .. }))
     };
     // A file on disk is rejected.
     let disk = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    assert!(refused(SessionFile::at(disk.path().join("session")).save(&state)));
+    assert!(rejected(SessionFile::at(disk.path().join("session")).save(&state)));
     assert!(!disk.path().join("session").exists());
 
     // A private file in memory is accepted.
@@ -577,7 +577,7 @@ async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
     std::fs::set_permissions(file.path(), mode(0o600)).unwrap();
     let dir = file.path().parent().unwrap();
     std::fs::set_permissions(dir, mode(0o755)).unwrap();
-    assert!(cannot_load() && refused(file.save(&state)));
+    assert!(cannot_load() && rejected(file.save(&state)));
     std::fs::set_permissions(dir, mode(0o700)).unwrap();
     let aside = dir.join("aside");
     std::fs::rename(file.path(), &aside).unwrap();
@@ -597,15 +597,15 @@ async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
 /// A gateway rejects a bundle, claiming that log time is a year ahead. The client must report a clock error instead of
 /// signing a bundle that could be submitted much later.
 #[tokio::test]
-async fn nothing_is_signed_for_a_time_that_has_not_come() {
+async fn never_signs_for_future_log_time() {
     let world = World::new().await;
     world.put("/ada/file", &noise(100, 1)).await;
     let year = Duration::from_secs(365 * 86_400);
     let ahead = (SystemTime::now() + year).duration_since(UNIX_EPOCH).unwrap();
     let time = LogTime::from_unix_ms(u64::try_from(ahead.as_millis()).unwrap());
-    let facts = [("rejection", hex::encode(encode(&BundleRejection::Expired(time))))];
+    let metadata = [("rejection", hex::encode(encode(&BundleRejection::Expired(time))))];
     *world.cluster.on_submit.lock() = Some(Box::new(move || {
-        Some(status(Code::FailedPrecondition, Reason::BundleRejected, "too late", &facts))
+        Some(status(Code::FailedPrecondition, Reason::BundleRejected, "too late", &metadata))
     }));
     let before = world.cluster.calls("submit");
     let removed = world.session.remove(&path("/ada/file"), false).await;
@@ -617,14 +617,14 @@ async fn nothing_is_signed_for_a_time_that_has_not_come() {
 
 /// Another file that references a chunk before its owner commits must not block the upload.
 #[tokio::test]
-async fn a_chunk_that_was_claimed_before_is_sealed_anew() {
+async fn claimed_chunk_is_reencrypted() {
     let world = World::new().await;
     let (cluster, mut claimed) = (Arc::clone(&world.cluster), 0);
-    *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
-        for stored in answer.stored.iter().take(2_usize.saturating_sub(claimed)) {
+    *world.cluster.on_put.lock() = Some(Box::new(move |response| {
+        for stored in response.stored.iter().take(2_usize.saturating_sub(claimed)) {
             cluster.claim(ChunkId::try_from(stored.chunk_id.as_ref()).unwrap());
         }
-        claimed += answer.stored.len();
+        claimed += response.stored.len();
     }));
     let options = PutOptions::standard();
     world.session.put_bytes(&noise(3 * MIB, 1), &path("/ada/file"), &options).await.unwrap();
@@ -636,24 +636,24 @@ async fn a_chunk_that_was_claimed_before_is_sealed_anew() {
 /// A gateway forges the highest possible revision, in a read and in a listing, with and without the member's signature
 /// attached. Later honest responses must still be accepted.
 #[tokio::test]
-async fn a_revision_that_no_member_signed_shuts_nobody_out() {
+async fn forged_revision_does_not_poison_watermark() {
     let world = World::new().await;
     world.session.mkdir(&path("/ada/dir"), false).await.unwrap();
     world.put("/ada/dir/file", &noise(100, 1)).await;
     for is_signed in [true, false] {
-        *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
-            answer.revision = u64::MAX;
+        *world.cluster.on_read.lock() = Some(Box::new(move |response| {
+            response.revision = u64::MAX;
             if !is_signed {
-                answer.position = Bytes::new();
+                response.position = Bytes::new();
             }
         }));
-        let answer = world.get("/ada/dir/file").await;
-        assert_eq!(answer.is_ok(), !is_signed, "{answer:?}");
+        let response = world.get("/ada/dir/file").await;
+        assert_eq!(response.is_ok(), !is_signed, "{response:?}");
         *world.cluster.on_read.lock() = None;
-        *world.cluster.on_list.lock() = Some(Box::new(move |answer| {
-            answer.revision = u64::MAX;
+        *world.cluster.on_list.lock() = Some(Box::new(move |response| {
+            response.revision = u64::MAX;
             if !is_signed {
-                answer.position = Bytes::new();
+                response.position = Bytes::new();
             }
         }));
         let listed = world.session.list(&path("/ada/dir"), false).await;
@@ -662,38 +662,38 @@ async fn a_revision_that_no_member_signed_shuts_nobody_out() {
 
         assert!(world.get("/ada/dir/file").await.unwrap() == noise(100, 1));
         world.session.list(&path("/ada/dir"), false).await.unwrap();
-        let again = world.again("state").await;
+        let again = world.new_session("state").await;
         assert!(read(&again, "/ada/dir/file").await.unwrap() == noise(100, 1));
     }
     // Rollback detection still works.
-    *world.cluster.on_read.lock() = Some(Box::new(|answer| answer.revision = 1));
-    let refused = world.get("/ada/dir/file").await;
-    assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
+    *world.cluster.on_read.lock() = Some(Box::new(|response| response.revision = 1));
+    let rejected = world.get("/ada/dir/file").await;
+    assert!(matches!(rejected, Err(ClientError::RolledBack { .. })), "{rejected:?}");
 }
 
 /// Storage nodes reject a number of tickets. Expired tickets, as from a member with a wrong clock, are retried with a
 /// delay; other rejections fail quickly.
 #[tokio::test(start_paused = true)]
-async fn tickets_of_a_wrong_clock_are_waited_out() {
-    for (reason, refused, calls, is_stored) in [
+async fn expired_tickets_are_retried_with_delay() {
+    for (reason, rejected, calls, is_stored) in [
         (Reason::TicketExpired, 8, 9, true),
         (Reason::TicketExpired, u32::MAX, 12, false),
         (Reason::TicketForged, 2, 3, true),
         (Reason::TicketForged, u32::MAX, 3, false),
     ] {
         let world = World::new().await;
-        let made = Arc::new(Mutex::new(0));
-        let count = Arc::clone(&made);
+        let attempts = Arc::new(Mutex::new(0));
+        let count = Arc::clone(&attempts);
         *world.cluster.before_put.lock() = Some(Box::new(move || {
-            let mut made = count.lock();
-            *made += 1;
-            let refusal = status(Code::PermissionDenied, reason, "refused", &[]);
-            (*made <= refused).then_some(refusal)
+            let mut attempts = count.lock();
+            *attempts += 1;
+            let rejection = status(Code::PermissionDenied, reason, "refused", &[]);
+            (*attempts <= rejected).then_some(rejection)
         }));
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let put = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
-        assert_eq!((put.is_ok(), *made.lock()), (is_stored, calls), "{reason:?}: {put:?}");
+        assert_eq!((put.is_ok(), *attempts.lock()), (is_stored, calls), "{reason:?}: {put:?}");
         let waits = reason == Reason::TicketExpired;
-        assert_eq!(began.elapsed() > Duration::from_secs(2), waits, "{reason:?}");
+        assert_eq!(started.elapsed() > Duration::from_secs(2), waits, "{reason:?}");
     }
 }

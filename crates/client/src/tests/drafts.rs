@@ -31,9 +31,9 @@ async fn generations(session: &Session, of: &str) -> Vec<u32> {
 async fn random_edits_match_a_vector() {
     let world = World::new().await;
     for seed in 0..24 {
-        let dice = noise(4000, seed);
-        let mut dice = dice.chunks(4).map(|it| u32::from_le_bytes(it.try_into().unwrap()) as usize);
-        let mut below = |bound: usize| dice.next().unwrap() % bound;
+        let random = noise(4000, seed);
+        let mut random = random.chunks(4).map(|it| u32::from_le_bytes(it.try_into().unwrap()) as usize);
+        let mut below = |bound: usize| random.next().unwrap() % bound;
         // Sizes near the inline limit, and for small and large slots.
         let size = [9000, 300_000, 3 * MIB + 5][usize::from(seed) % 3];
         let (name, mut model) = (format!("/ada/{seed}"), noise(size * usize::from(seed % 2), seed));
@@ -73,7 +73,7 @@ async fn random_edits_match_a_vector() {
 }
 
 #[tokio::test]
-async fn a_new_file_with_its_attributes_is_one_op_and_one_version() {
+async fn new_file_commits_in_one_op() {
     let world = World::new().await;
     let before = world.cluster.calls("submit");
     let mut draft = written(&world.session, "/ada/file", 0, &noise(9000, 1)).await;
@@ -98,7 +98,7 @@ async fn a_new_file_with_its_attributes_is_one_op_and_one_version() {
 }
 
 #[tokio::test]
-async fn what_a_large_draft_has_dropped_can_be_read_and_rewritten() {
+async fn evicted_slots_can_be_read_and_rewritten() {
     let world = World::new().await;
     let mut model = noise(40 * MIB, 1);
     let mut draft = written(&world.session, "/ada/large", 0, &model).await;
@@ -125,9 +125,9 @@ async fn small_edits_store_small_chunks() {
 
 /// Proves S70 of docs/semantics.md.
 #[tokio::test]
-async fn the_last_commit_wins_whole() {
+async fn last_commit_wins_without_merging() {
     let world = World::new().await;
-    let (other, original) = (world.again("other").await, noise(3 * MIB, 1));
+    let (other, original) = (world.new_session("other").await, noise(3 * MIB, 1));
     world.put("/ada/file", &original).await;
     let mut first = written(&world.session, "/ada/file", 0, b"first").await;
     let mut second = written(&other, "/ada/file", 2 * MIB, b"second").await;
@@ -153,9 +153,9 @@ async fn the_last_commit_wins_whole() {
 
 /// Proves S71 of docs/semantics.md.
 #[tokio::test]
-async fn a_commit_follows_its_file_and_never_overwrites_a_successor() {
+async fn commit_follows_renames_and_preserves_successor() {
     let world = World::new().await;
-    let (session, other) = (&world.session, world.again("other").await);
+    let (session, other) = (&world.session, world.new_session("other").await);
     session.mkdir(&path("/ada/old"), false).await.unwrap();
     world.put("/ada/old/log", b"one ").await;
     let mut log = written(session, "/ada/old/log", 4, b"two").await;
@@ -186,7 +186,7 @@ async fn a_commit_follows_its_file_and_never_overwrites_a_successor() {
 }
 
 #[tokio::test]
-async fn changes_are_encrypted_under_the_keys_that_are_current_at_the_commit() {
+async fn commit_encrypts_with_current_keys() {
     let people = People::new().await;
     let (ada, bob, cy) = (&people.world.session, people.join("bob").await, people.join("cy").await);
     ada.mkdir(&path("/ada/team"), false).await.unwrap();
@@ -235,9 +235,9 @@ async fn changes_are_encrypted_under_the_keys_that_are_current_at_the_commit() {
 }
 
 #[tokio::test]
-async fn only_a_writer_stays_on_its_own_version() {
+async fn only_writer_stays_pinned_to_its_version() {
     let world = World::new().await;
-    let other = world.again("other").await;
+    let other = world.new_session("other").await;
     let mut writer = written(&world.session, "/ada/file", 0, b"head").await;
     writer.commit().await.unwrap();
     write(&other, "/ada/file", b"something else").await.unwrap();
@@ -255,7 +255,7 @@ async fn only_a_writer_stays_on_its_own_version() {
 }
 
 #[tokio::test]
-async fn a_failed_commit_can_be_repeated() {
+async fn failed_commit_can_be_retried() {
     let world = World::new().await;
     let mut draft = written(&world.session, "/ada/file", 0, &noise(2 * MIB, 1)).await;
     for hook in [&world.cluster.before_put, &world.cluster.on_submit] {
@@ -270,7 +270,7 @@ async fn a_failed_commit_can_be_repeated() {
 }
 
 #[tokio::test]
-async fn a_session_continues_under_a_new_login_of_the_same_user_only() {
+async fn continue_as_requires_same_user() {
     let world = World::new().await;
     let dir = StateDir::at(world.dir.path().join("later"));
     let mut draft = written(&world.session, "/ada/file", 0, &noise(9000, 1)).await;
@@ -285,7 +285,7 @@ async fn a_session_continues_under_a_new_login_of_the_same_user_only() {
 
 /// Proves S69 of docs/semantics.md.
 #[tokio::test]
-async fn an_upload_stores_only_changed_and_lost_chunks() {
+async fn upload_stores_only_changed_and_lost_chunks() {
     let people = People::new().await;
     let (world, ada) = (&people.world, &people.world.session);
     let mut content = noise(4 * MIB + 9, 1);

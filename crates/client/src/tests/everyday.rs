@@ -9,14 +9,14 @@ use crate::types::options::PutTreeOptions;
 /// A tree with decomposed (NFD) names uploads and syncs back without duplicates. Two local files with the same
 /// normalised name are reported as a failure.
 #[tokio::test]
-async fn names_as_macos_writes_them() {
+async fn nfd_names_sync_without_duplicates() {
     let world = World::new().await;
     let local = world.dir.path().join("local");
     let (decomposed, composed) = ("Cafe\u{301}", "Café");
     fs::create_dir_all(local.join(decomposed)).unwrap();
     fs::write(local.join(decomposed).join("u\u{308}"), "1").unwrap();
     let remote = path("/ada/t");
-    let (session, silent) = (&world.session, Arc::new(Silent));
+    let (session, silent) = (&world.session, Arc::new(NoProgress));
     let put = async || {
         let options = PutTreeOptions::standard();
         session.put_tree(&local, &remote, &options, silent.clone()).await.unwrap()
@@ -25,7 +25,7 @@ async fn names_as_macos_writes_them() {
     for spelled in [format!("/ada/t/{decomposed}/u\u{308}"), format!("/ada/t//{composed}/ü")] {
         assert!(read(session, &spelled).await.unwrap() == b"1", "{spelled}");
     }
-    put_2(session, &format!("/ada/t/{composed}/ü")).await;
+    put_second_version(session, &format!("/ada/t/{composed}/ü")).await;
     let report = session.sync_to_local(&remote, &local, &APPLY, silent.clone()).await.unwrap();
     assert_eq!((report.added, report.changed, report.failed), (0, 1, 0));
     assert_eq!(fs::read(local.join(decomposed).join("u\u{308}")).unwrap(), b"2");
@@ -37,13 +37,13 @@ async fn names_as_macos_writes_them() {
     assert!(read(session, "/ada/t/Café/ü").await.unwrap() == b"another");
 }
 
-async fn put_2(session: &Session, to: &str) {
+async fn put_second_version(session: &Session, to: &str) {
     put(session, to, b"2", &PutOptions::standard()).await.unwrap();
 }
 
 /// An interrupted download does not fetch its finished chunks again, and its partial file is never uploaded.
 #[tokio::test]
-async fn a_download_goes_on_where_it_was() {
+async fn interrupted_download_resumes() {
     let world = World::new().await;
     // A slot beyond the read-ahead is requested only after an earlier one has been written.
     // More are written than can be in flight at the failure, since those may be counted afterwards.
@@ -55,7 +55,7 @@ async fn a_download_goes_on_where_it_was() {
     let from = path("/ada/film");
     let get = async || {
         let options = GetOptions::standard();
-        world.session.get_file(&from, &dir.join("film"), &options, &Silent).await
+        world.session.get_file(&from, &dir.join("film"), &options, &NoProgress).await
     };
     let cluster = Arc::clone(&world.cluster);
     *world.cluster.before_get.lock() = Some(Box::new(move || {
@@ -63,7 +63,7 @@ async fn a_download_goes_on_where_it_was() {
     }));
     get().await.unwrap_err();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "a part is kept");
-    let silent = Arc::new(Silent);
+    let silent = Arc::new(NoProgress);
     let options = PutTreeOptions::standard();
     let report = world.session.put_tree(&dir, &path("/ada/down"), &options, silent).await.unwrap();
     assert_eq!(report.files, 0, "the partial download is not uploaded");
@@ -77,11 +77,11 @@ async fn a_download_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn files_that_say_they_are_empty_and_extended_attributes_are_kept() {
+async fn procfs_files_and_xattrs_round_trip() {
     let world = World::new().await;
     let options = PutOptions::standard();
     let version = Path::new("/proc/version");
-    world.session.put_file(version, &path("/ada/v"), &options, &Silent).await.unwrap();
+    world.session.put_file(version, &path("/ada/v"), &options, &NoProgress).await.unwrap();
     assert!(world.get("/ada/v").await.unwrap() == fs::read(version).unwrap());
 
     let (from, to) = (world.dir.path().join("from"), world.dir.path().join("to"));
@@ -89,8 +89,8 @@ async fn files_that_say_they_are_empty_and_extended_attributes_are_kept() {
     let mut attributes = coffer_crypto::content::Xattrs::default();
     attributes.insert(b"user.tag", b"blue").unwrap();
     xattrs::write(&fs::File::open(&from).unwrap(), &from, &attributes);
-    world.session.put_file(&from, &path("/ada/x"), &options, &Silent).await.unwrap();
-    world.session.get_file(&path("/ada/x"), &to, &GetOptions::standard(), &Silent).await.unwrap();
+    world.session.put_file(&from, &path("/ada/x"), &options, &NoProgress).await.unwrap();
+    world.session.get_file(&path("/ada/x"), &to, &GetOptions::standard(), &NoProgress).await.unwrap();
     let kept = xattrs::read(&fs::File::open(&to).unwrap(), &to);
     assert_eq!(kept.get(b"user.tag"), Some(&b"blue"[..]));
 }

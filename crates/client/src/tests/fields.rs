@@ -17,7 +17,7 @@ pub(super) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::alter::{Alteration, How, Scenario};
+use self::alter::{Alteration, Mutation, Scenario};
 use self::exceptions::EXCEPTIONS;
 use self::fixture::Fixture;
 use self::operations::{FAMILIES, Family, operation};
@@ -28,11 +28,11 @@ const LOOKUPS: [&str; 7] = ["shared", "vaults", "user", "record", "object", "pat
 
 /// The deduplication key of an alteration: only one alteration per key is run.
 fn key(it: &Alteration<'_>, lookups: &[&str]) -> Option<String> {
-    let (path, field, how) = (it.site.path.as_str(), it.site.name(), it.how);
+    let (path, field, how) = (it.site.path.as_str(), it.site.name(), it.mutation);
     // These fields select the encryption key, so they are altered in every operation.
     if matches!(
         (field, how),
-        ("Entry.vault", How::Foreign | How::Stale) | ("SharedVault.vault", How::Stale)
+        ("Entry.vault", Mutation::Foreign | Mutation::Stale) | ("SharedVault.vault", Mutation::Stale)
     ) && it.is_present()
     {
         return Some(format!("{} {field} {how:?}", it.scenario.operation.name));
@@ -59,13 +59,13 @@ async fn check(fixture: &Fixture, family: &Family) {
     for (number, scenario) in scenarios.iter().enumerate() {
         let mut seen = BTreeSet::new();
         for it in scenario.alterations() {
-            let alike = (&it.site.path, it.how, it.is_present());
+            let alike = (&it.site.path, it.mutation, it.is_present());
             if seen.contains(&alike) || !it.applies() {
                 continue;
             }
             seen.insert(alike);
             let key = match spread.as_str() {
-                "all" => Some(format!("{number} {} {:?}", it.site.path, it.how)),
+                "all" => Some(format!("{number} {} {:?}", it.site.path, it.mutation)),
                 _ => key(&it, family.lookups),
             };
             let Some(key) = key else { continue };
@@ -86,7 +86,7 @@ async fn check(fixture: &Fixture, family: &Family) {
                 let Scenario { operation, actor, .. } = it.scenario;
                 failures.push(format!(
                     "{effect:?} | {:?} {} | {} by {} | {run:?}",
-                    it.how, it.site.path, operation.name, actor.user
+                    it.mutation, it.site.path, operation.name, actor.user
                 ));
             }
             break;

@@ -34,7 +34,7 @@ pub(super) async fn members(by: &Session, group: &str) -> Vec<(String, bool)> {
 /// A folder shared with a group is accessible to exactly its current members, as they join and are removed.
 /// Proves S63 of docs/semantics.md.
 #[tokio::test]
-async fn a_group_works_on_a_folder() {
+async fn folder_access_follows_group_membership() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -82,7 +82,7 @@ async fn a_group_works_on_a_folder() {
 /// Members write in the group's home, and its admins control the membership.
 /// Proves S63, S64 of docs/semantics.md.
 #[tokio::test]
-async fn a_group_has_a_home() {
+async fn group_home_is_shared_by_members() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -123,7 +123,7 @@ async fn a_group_has_a_home() {
 
 /// Invalid group operations fail with specific errors. Groups cannot be nested.
 #[tokio::test]
-async fn groups_contain_users() {
+async fn invalid_group_operations_are_rejected() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -136,7 +136,7 @@ async fn groups_contain_users() {
     ));
     assert!(matches!(add(ada, "bob", "ada", false).await, Err(ClientError::NotFound { .. })));
     assert!(matches!(remove(ada, "team", "bob").await, Err(ClientError::NotFound { .. })));
-    let change = AccessChange::Give { user: user("bob"), role: Role::Reader, until: None };
+    let change = AccessChange::Grant { user: user("bob"), role: Role::Reader, until: None };
     assert!(matches!(
         ada.change_access(&path("/team"), &change).await,
         Err(ClientError::Invalid { .. })
@@ -149,7 +149,7 @@ async fn groups_contain_users() {
 
 /// A guest writes concurrently in the homes of two users who do not know each other. Both can verify the writes.
 #[tokio::test]
-async fn one_writes_for_two_who_do_not_know_each_other() {
+async fn guest_writes_concurrently_in_unrelated_homes() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -168,7 +168,7 @@ async fn one_writes_for_two_who_do_not_know_each_other() {
 
 /// A member's files stay readable after their directory is shared separately or moved into another share.
 #[tokio::test]
-async fn what_members_wrote_outlasts_the_list() {
+async fn member_writes_survive_resharing() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -179,21 +179,21 @@ async fn what_members_wrote_outlasts_the_list() {
     }
     people.give(ada, "/ada/plans", "team", Role::Writer).await;
     people.give(ada, "/ada/other", "carol", Role::Reader).await;
-    for place in ["/ada/plans/sub/f", "/ada/plans/moved/f"] {
-        write(&bob, place, b"by bob").await.unwrap();
+    for file in ["/ada/plans/sub/f", "/ada/plans/moved/f"] {
+        write(&bob, file, b"by bob").await.unwrap();
     }
     people.give(ada, "/ada/plans/sub", "carol", Role::Reader).await;
     ada.rename(&path("/ada/plans/moved"), &path("/ada/other/moved")).await.unwrap();
-    for place in ["/ada/plans/sub/f", "/ada/other/moved/f"] {
-        for who in [ada, &carol] {
-            assert!(read(who, place).await.unwrap() == b"by bob", "{place} for {}", who.name());
+    for file in ["/ada/plans/sub/f", "/ada/other/moved/f"] {
+        for reader in [ada, &carol] {
+            assert!(read(reader, file).await.unwrap() == b"by bob", "{file} for {}", reader.name());
         }
     }
 }
 
 /// A user in many groups can write wherever one of them can.
 #[tokio::test]
-async fn one_of_many_groups_is_enough() {
+async fn any_group_can_grant_write_access() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -213,7 +213,7 @@ async fn one_of_many_groups_is_enough() {
 /// The owner can read a shared file that a member writes after another member's removal. Members can rename, remove and
 /// restore a nested share in the group's home.
 #[tokio::test]
-async fn owners_and_members_go_on() {
+async fn access_continues_after_member_removal() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -245,13 +245,13 @@ async fn owners_and_members_go_on() {
     write(&carol, "/team/pay/f", b"1").await.unwrap();
     ada.change_access(&path("/team/pay"), &AccessChange::Restrict(true)).await.unwrap();
     assert!(read(&carol, "/team/pay/f").await.is_err());
-    let told = ada.access(&path("/team/pay")).await.unwrap();
-    assert_eq!(told.iter().map(|grant| grant.user.as_str()).collect::<Vec<_>>(), ["ada"]);
+    let reported = ada.access(&path("/team/pay")).await.unwrap();
+    assert_eq!(reported.iter().map(|grant| grant.user.as_str()).collect::<Vec<_>>(), ["ada"]);
     people.give(ada, "/team/pay", "team", Role::Reader).await;
     assert!(read(&carol, "/team/pay/f").await.unwrap() == b"1");
 
     // Access through a group is reported too.
     let shared = ada.shared_with(&user("carol")).await.unwrap();
-    let told: Vec<String> = shared.iter().map(|item| item.path.to_string()).collect();
-    assert!(told.contains(&"/ada/f".to_owned()) && told.contains(&"/team".to_owned()), "{told:?}");
+    let reported: Vec<String> = shared.iter().map(|item| item.path.to_string()).collect();
+    assert!(reported.contains(&"/ada/f".to_owned()) && reported.contains(&"/team".to_owned()), "{reported:?}");
 }

@@ -7,10 +7,10 @@ use super::sharing::{People, names, write};
 use super::*;
 use crate::namespace::acl::groups::GroupChange;
 use crate::namespace::acl::sharing::AccessChange;
-use crate::peer::messages::{Outgoing, Wanted};
+use crate::peer::messages::{Outgoing, MessageFilter};
 
 #[tokio::test]
-async fn a_directory_is_delivered_whole_or_not_at_all() {
+async fn directory_delivery_is_atomic() {
     let people = People::new().await;
     let (World { session: ada, cluster, dir, .. }, bob) = (&people.world, people.join("bob").await);
     let (local, content) = (dir.path().join("v1.0"), noise(9000, 1));
@@ -19,27 +19,27 @@ async fn a_directory_is_delivered_whole_or_not_at_all() {
     fs::write(local.join("small"), "x").unwrap();
     let reject = || Some(tonic::Status::invalid_argument("rejected"));
     *cluster.before_put.lock() = Some(Box::new(reject));
-    ada.send_directory(bob.name(), &local, Arc::new(Silent)).await.unwrap_err();
+    ada.send_directory(bob.name(), &local, Arc::new(NoProgress)).await.unwrap_err();
     assert!(names(ada, "/ada/.coffer/messages/bob").await.is_empty());
     *cluster.before_put.lock() = None;
-    ada.send_directory(bob.name(), &local, Arc::new(Silent)).await.unwrap();
+    ada.send_directory(bob.name(), &local, Arc::new(NoProgress)).await.unwrap();
 
-    assert_eq!(bob.inbox(&Wanted::Files).await.unwrap().unknown[ada.name()], 1);
-    let inbox = bob.inbox(&Wanted::FilesFrom(ada.name().clone())).await.unwrap();
+    assert_eq!(bob.inbox(&MessageFilter::Files).await.unwrap().unknown[ada.name()], 1);
+    let inbox = bob.inbox(&MessageFilter::FilesFrom(ada.name().clone())).await.unwrap();
     assert_eq!(texts(&inbox), ["v1.0: 9001"]);
-    let receive = || bob.receive(&inbox.messages[0], dir.path(), Arc::new(Silent));
+    let receive = || bob.receive(&inbox.messages[0], dir.path(), Arc::new(NoProgress));
     *cluster.before_get.lock() = Some(Box::new(reject));
     receive().await.unwrap_err();
     *cluster.before_get.lock() = None;
     receive().await.unwrap();
     assert!(fs::read(dir.path().join("v1.0 (2)/sub/large")).unwrap() == content);
 
-    ada.send(bob.name(), Outgoing::Local(&local.join("small")), &Silent).await.unwrap();
-    assert_eq!(texts(&bob.inbox(&Wanted::Files).await.unwrap()), ["small: 1"], "Ada is known now");
+    ada.send(bob.name(), Outgoing::Local(&local.join("small")), &NoProgress).await.unwrap();
+    assert_eq!(texts(&bob.inbox(&MessageFilter::Files).await.unwrap()), ["small: 1"], "Ada is known now");
 }
 
 #[tokio::test]
-async fn a_repeated_name_is_numbered_before_its_extension() {
+async fn duplicate_name_is_numbered_before_extension() {
     let people = People::new().await;
     let (World { session: ada, dir, .. }, bob) = (&people.world, people.join("bob").await);
     let (long, shortened) = ("é".repeat(125) + ".pdf", "é".repeat(123) + " (2).pdf");
@@ -51,26 +51,26 @@ async fn a_repeated_name_is_numbered_before_its_extension() {
     ] {
         let stored = format!("/ada/{name}");
         write(ada, &stored, b"x").await.unwrap();
-        ada.send(bob.name(), Outgoing::Stored(&path(&stored)), &Silent).await.unwrap();
-        let inbox = bob.inbox(&Wanted::FilesFrom(ada.name().clone())).await.unwrap();
-        let receive = || bob.receive(&inbox.messages[0], dir.path(), Arc::new(Silent));
+        ada.send(bob.name(), Outgoing::Stored(&path(&stored)), &NoProgress).await.unwrap();
+        let inbox = bob.inbox(&MessageFilter::FilesFrom(ada.name().clone())).await.unwrap();
+        let receive = || bob.receive(&inbox.messages[0], dir.path(), Arc::new(NoProgress));
         receive().await.unwrap();
         assert_eq!(receive().await.unwrap(), dir.path().join(second));
     }
 }
 
 #[tokio::test]
-async fn a_message_must_be_signed_by_its_sender() {
+async fn message_requires_sender_signature() {
     let people = People::new().await;
     let (ada, bob, eve) =
         (&people.world.session, people.join("bob").await, people.join("eve").await);
-    ada.send(bob.name(), Outgoing::Text("genuine"), &Silent).await.unwrap();
-    let number = ada.send(bob.name(), Outgoing::Text("overwritten"), &Silent).await.unwrap();
+    ada.send(bob.name(), Outgoing::Text("genuine"), &NoProgress).await.unwrap();
+    let number = ada.send(bob.name(), Outgoing::Text("overwritten"), &NoProgress).await.unwrap();
     people.give(ada, "/ada/.coffer/messages/bob", "eve", Role::Writer).await;
     for number in [number, number + 1] {
         write(&eve, &format!("/ada/.coffer/messages/bob/{number}"), b"forged").await.unwrap();
     }
-    let wanted = Wanted::From(ada.name().clone());
+    let wanted = MessageFilter::From(ada.name().clone());
     assert!(bob.inbox(&wanted).await.unwrap_err().is_verification_failure());
     let bob = bob.tolerant();
     assert_eq!(texts(&bob.inbox(&wanted).await.unwrap()), ["genuine"]);
@@ -88,19 +88,19 @@ async fn messages_arrive_after_a_revocation() {
         ada.change_group(&team, &GroupChange::Add { user, is_admin: false }).await.unwrap();
     }
     for to in [bob.name(), &team] {
-        ada.send(to, Outgoing::Text("before"), &Silent).await.unwrap();
+        ada.send(to, Outgoing::Text("before"), &NoProgress).await.unwrap();
     }
     people.take(ada, "/ada/.coffer/messages/bob", "bob").await;
     ada.change_group(&team, &GroupChange::Remove { user: eve.name().clone() }).await.unwrap();
     ada.mkdir(&path("/team/d"), false).await.unwrap();
     write(ada, "/team/d/f", b"x").await.unwrap();
     for to in [bob.name(), &team] {
-        ada.send(to, Outgoing::StoredTree(&path("/team/d")), &Silent).await.unwrap();
+        ada.send(to, Outgoing::StoredTree(&path("/team/d")), &NoProgress).await.unwrap();
     }
-    let wanted = Wanted::AllFrom(ada.name().clone());
+    let wanted = MessageFilter::AllFrom(ada.name().clone());
     let inbox = bob.inbox(&wanted).await.unwrap();
     assert_eq!(texts(&inbox), ["before", "d: 1", "before", "d: 1"]);
-    let local = bob.receive(&inbox.messages[3], people.world.dir.path(), Arc::new(Silent)).await;
+    let local = bob.receive(&inbox.messages[3], people.world.dir.path(), Arc::new(NoProgress)).await;
     assert_eq!(fs::read(local.unwrap().join("f")).unwrap(), b"x");
     assert_eq!(eve.inbox(&wanted).await.unwrap().messages, []);
 }
@@ -124,9 +124,9 @@ async fn restricted_content_is_previewed_and_then_delivered() {
         ("/ada/p/open", &[], "open"),
     ] {
         assert_eq!(Vec::from_iter(ada.restricted_content(&path(item)).await.unwrap()), restricted);
-        ada.send(bob.name(), Outgoing::StoredTree(&path(item)), &Silent).await.unwrap();
-        let inbox = bob.inbox(&Wanted::FilesFrom(ada.name().clone())).await.unwrap();
-        bob.receive(inbox.messages.last().unwrap(), dir.path(), Arc::new(Silent)).await.unwrap();
+        ada.send(bob.name(), Outgoing::StoredTree(&path(item)), &NoProgress).await.unwrap();
+        let inbox = bob.inbox(&MessageFilter::FilesFrom(ada.name().clone())).await.unwrap();
+        bob.receive(inbox.messages.last().unwrap(), dir.path(), Arc::new(NoProgress)).await.unwrap();
         assert_eq!(fs::read(dir.path().join(received)).unwrap(), b"x");
     }
 }

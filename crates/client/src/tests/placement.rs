@@ -10,16 +10,16 @@ use super::sharing::{People, is_denied, names, write};
 use super::*;
 use crate::DirectoryId;
 use crate::{
-    AccessChange, AccessEffect, CopyOptions, Effects, Guards, Moment, SetBack, SetBackMode, Which,
+    AccessChange, AccessEffect, CopyOptions, Effects, Guards, Moment, RollbackReport, RollbackMode, VersionSelector,
 };
 
-struct Office {
+struct Fixture {
     people: People,
     ada: Session,
     bob: Session,
 }
 
-impl Office {
+impl Fixture {
     async fn new() -> Self {
         let people = People::new().await;
         let (ada, bob) = (people.world.session.clone(), people.join("bob").await);
@@ -50,9 +50,9 @@ impl Office {
         self.ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().revision().unwrap()
     }
 
-    async fn roll_back(&self, to: u64, mode: SetBackMode) -> SetBack {
+    async fn roll_back(&self, to: u64, mode: RollbackMode) -> RollbackReport {
         let (root, moment) = (path("/ada/p"), Moment::Revision(to));
-        self.ada.restore_tree(&root, moment, mode, Arc::new(Silent)).await.unwrap()
+        self.ada.restore_tree(&root, moment, mode, Arc::new(NoProgress)).await.unwrap()
     }
 
     /// The versions of a path that Bob can read, oldest first.
@@ -75,7 +75,7 @@ async fn copy(session: &Session, from: &str, to: &str) -> Effects {
     let (from, to) = (path(from), path(to));
     let run = async |dry_run| {
         let options = CopyOptions { recursive: true, guards: Guards::none(), dry_run };
-        session.copy_with(&from, &to, &options, &Silent).await.unwrap()
+        session.copy_with(&from, &to, &options, &NoProgress).await.unwrap()
     };
     let before = session.stat(&to).await.ok();
     let planned = run(true).await;
@@ -89,12 +89,12 @@ fn gain(at: &str, who: &str) -> AccessEffect {
 }
 
 #[tokio::test]
-async fn a_base_directory_is_followed_and_never_created_again() {
-    let office = Office::new().await;
-    let Office { people, ada, .. } = &office;
-    let inside = ada.within(&path("/ada/p/hr"), office.id_of("/ada/p/hr").await);
-    office.rename("/ada/p/hr", "/ada/p/people").await;
-    office.mkdir("/ada/p/hr").await;
+async fn base_directory_is_followed_but_never_recreated() {
+    let fixture = Fixture::new().await;
+    let Fixture { people, ada, .. } = &fixture;
+    let inside = ada.within(&path("/ada/p/hr"), fixture.id_of("/ada/p/hr").await);
+    fixture.rename("/ada/p/hr", "/ada/p/people").await;
+    fixture.mkdir("/ada/p/hr").await;
     // The next write rotates keys at the new path.
     let cy = people.join("cy").await;
     people.give(ada, "/ada/p/people", "cy", Role::Reader).await;
@@ -107,13 +107,13 @@ async fn a_base_directory_is_followed_and_never_created_again() {
     assert_eq!(names(ada, "/ada/p/people").await, ["a", "g", "pay"]);
     assert!(is_denied(&read(&cy, "/ada/p/people/g").await));
 
-    office.mkdir("/ada/tree").await;
-    office.remove("/ada/p/people").await;
+    fixture.mkdir("/ada/tree").await;
+    fixture.remove("/ada/p/people").await;
     for result in [
         inside.mkdir(&path("/ada/p/hr"), true).await,
         inside.mkdir(&path("/ada/p/hr/c/d"), true).await,
         write(&inside, "/ada/p/hr/h", b"lost").await,
-        inside.copy(&path("/ada/tree"), &path("/ada/p/hr/c/d"), true, &Silent).await,
+        inside.copy(&path("/ada/tree"), &path("/ada/p/hr/c/d"), true, &NoProgress).await,
     ] {
         assert!(matches!(result, Err(ClientError::NotFound { .. })), "{result:?}");
     }
@@ -121,10 +121,10 @@ async fn a_base_directory_is_followed_and_never_created_again() {
 }
 
 #[tokio::test]
-async fn an_upload_goes_to_no_successor_of_its_destination() {
+async fn upload_never_targets_replaced_destination() {
     for (restricted, to) in [("/ada/p/hr", "/ada/p/hr/new"), ("/ada/p/f", "/ada/p/f")] {
-        let office = Office::new().await;
-        let Office { people, ada, bob } = &office;
+        let fixture = Fixture::new().await;
+        let Fixture { people, ada, bob } = &fixture;
         write(ada, "/ada/p/f", b"first").await.unwrap();
         restrict(ada, "/ada/p/f").await;
         let _cy = people.join("cy").await;
@@ -139,10 +139,10 @@ async fn an_upload_goes_to_no_successor_of_its_destination() {
         let meanwhile = async {
             has_started.await.unwrap();
             if restricted == to {
-                office.remove(restricted).await;
+                fixture.remove(restricted).await;
             } else {
-                office.rename(restricted, "/ada/p/people").await;
-                office.mkdir(restricted).await;
+                fixture.rename(restricted, "/ada/p/people").await;
+                fixture.mkdir(restricted).await;
                 // This makes the upload resolve its path again.
                 people.take(ada, "/ada/p/people", "cy").await;
             }
@@ -158,10 +158,10 @@ async fn an_upload_goes_to_no_successor_of_its_destination() {
 
 /// Proves S82 of docs/semantics.md.
 #[tokio::test]
-async fn a_copy_stays_restricted_or_names_who_gains() {
-    let office = Office::new().await;
-    let Office { people, ada, bob } = &office;
-    office.mkdir("/ada/p/d/inner").await;
+async fn copy_stays_restricted_or_reports_new_readers() {
+    let fixture = Fixture::new().await;
+    let Fixture { people, ada, bob } = &fixture;
+    fixture.mkdir("/ada/p/d/inner").await;
     for file in ["/ada/p/d/open", "/ada/p/d/own", "/ada/p/d/inner/f"] {
         write(ada, file, b"content").await.unwrap();
     }
@@ -200,31 +200,31 @@ async fn a_copy_stays_restricted_or_names_who_gains() {
 
 #[tokio::test]
 async fn small_files_are_copied_in_few_revisions() {
-    let office = Office::new().await;
+    let fixture = Fixture::new().await;
     let options = PutOptions::standard();
     let files = Vec::from_iter((0..100).map(|number| path(&format!("/ada/p/hr/{number}"))));
-    let puts = files.iter().map(|file| office.ada.put_bytes(b"x", file, &options));
+    let puts = files.iter().map(|file| fixture.ada.put_bytes(b"x", file, &options));
     futures_util::future::try_join_all(puts).await.unwrap();
-    let before = office.revision().await;
-    copy(&office.ada, "/ada/p/hr", "/ada/copy").await;
-    assert_eq!(names(&office.ada, "/ada/copy").await.len(), 101);
-    assert!(office.revision().await - before < 25);
+    let before = fixture.revision().await;
+    copy(&fixture.ada, "/ada/p/hr", "/ada/copy").await;
+    assert_eq!(names(&fixture.ada, "/ada/copy").await.len(), 101);
+    assert!(fixture.revision().await - before < 25);
 }
 
 /// Proves S82 of docs/semantics.md.
 #[tokio::test]
-async fn a_restore_chooses_no_folder_with_more_readers() {
-    let office = Office::new().await;
-    let Office { ada, bob, .. } = &office;
-    office.mkdir("/ada/p/hr/2026").await;
+async fn restore_never_picks_folder_with_more_readers() {
+    let fixture = Fixture::new().await;
+    let Fixture { ada, bob, .. } = &fixture;
+    fixture.mkdir("/ada/p/hr/2026").await;
     for file in ["/ada/p/hr/2026/bonus", "/ada/p/hr/staff"] {
         write(ada, file, b"secret").await.unwrap();
     }
-    office.remove("/ada/p/hr").await;
+    fixture.remove("/ada/p/hr").await;
     let restore = async |from: &str, to: &str| {
         let (from, to) = (path(from), path(to));
-        let planned = ada.preview_restore(&from, Which::Last, &to, None).await;
-        let done = ada.restore_if(&from, Which::Last, &to, None).await;
+        let planned = ada.preview_restore(&from, VersionSelector::Last, &to, None).await;
+        let done = ada.restore_if(&from, VersionSelector::Last, &to, None).await;
         assert_eq!(planned.is_ok(), done.is_ok());
         done
     };
@@ -233,8 +233,8 @@ async fn a_restore_chooses_no_folder_with_more_readers() {
     restore("/ada/p/hr/staff", "/ada/p/hr/staff").await.unwrap();
     assert!(is_denied(&bob.list(&path("/ada/p/hr"), false).await));
 
-    office.rename("/ada/p/hr", "/ada/p/people").await;
-    office.mkdir("/ada/p/hr").await;
+    fixture.rename("/ada/p/hr", "/ada/p/people").await;
+    fixture.mkdir("/ada/p/hr").await;
     let rejected = restore("/ada/p/hr/pay", "/ada/p/hr/pay").await;
     assert!(matches!(rejected, Err(ClientError::InvalidArgument { field: "to", .. })));
     assert!(names(bob, "/ada/p/hr").await.is_empty());
@@ -247,20 +247,20 @@ async fn a_restore_chooses_no_folder_with_more_readers() {
 }
 
 #[tokio::test]
-async fn a_restore_reveals_no_later_version_and_keeps_a_files_restriction() {
-    let office = Office::new().await;
-    let Office { ada, bob, .. } = &office;
+async fn restore_hides_later_versions_and_keeps_restriction() {
+    let fixture = Fixture::new().await;
+    let Fixture { ada, bob, .. } = &fixture;
     write(ada, "/ada/p/f", b"draft").await.unwrap();
-    office.rename("/ada/p/f", "/ada/p/hr/f").await;
+    fixture.rename("/ada/p/f", "/ada/p/hr/f").await;
     write(ada, "/ada/p/hr/f", b"secret").await.unwrap();
-    office.remove("/ada/p/hr/f").await;
+    fixture.remove("/ada/p/hr/f").await;
     ada.undelete(&path("/ada/p/f")).await.unwrap();
     assert_eq!(read(bob, "/ada/p/f").await.unwrap(), b"draft");
-    assert!(!office.bobs_versions("/ada/p/f").await.contains(&"secret".to_owned()));
+    assert!(!fixture.bobs_versions("/ada/p/f").await.contains(&"secret".to_owned()));
 
     write(ada, "/ada/p/own", b"secret").await.unwrap();
     restrict(ada, "/ada/p/own").await;
-    office.rename("/ada/p/own", "/ada/p/renamed").await;
+    fixture.rename("/ada/p/own", "/ada/p/renamed").await;
     ada.undelete(&path("/ada/p/own")).await.unwrap();
     assert_eq!(read(ada, "/ada/p/own").await.unwrap(), b"secret");
     assert!(is_denied(&read(bob, "/ada/p/own").await));
@@ -269,26 +269,26 @@ async fn a_restore_reveals_no_later_version_and_keeps_a_files_restriction() {
 /// Snapshots the cluster before each write of the rollback. Bob must find no secret in any snapshot.
 /// Proves S82 of docs/semantics.md.
 #[tokio::test]
-async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
+async fn rollback_never_exposes_restricted_writes() {
     for is_deleted in [false, true] {
-        let office = Office::new().await;
-        let Office { people, ada, bob } = &office;
-        office.mkdir("/ada/p/d").await;
+        let fixture = Fixture::new().await;
+        let Fixture { people, ada, bob } = &fixture;
+        fixture.mkdir("/ada/p/d").await;
         for file in ["/ada/p/f", "/ada/p/d/f", "/ada/p/d/g"] {
             write(ada, file, b"old").await.unwrap();
         }
-        let then = office.revision().await;
-        office.rename("/ada/p/f", "/ada/p/hr/f").await;
-        office.rename("/ada/p/d", "/ada/p/hr/d").await;
-        office.rename("/ada/p/hr/pay", "/ada/p/hr/d/pay").await;
-        office.rename("/ada/p/hr/d/g", "/ada/p/hr/d/h").await;
+        let then = fixture.revision().await;
+        fixture.rename("/ada/p/f", "/ada/p/hr/f").await;
+        fixture.rename("/ada/p/d", "/ada/p/hr/d").await;
+        fixture.rename("/ada/p/hr/pay", "/ada/p/hr/d/pay").await;
+        fixture.rename("/ada/p/hr/d/g", "/ada/p/hr/d/h").await;
         for file in ["/ada/p/hr/f", "/ada/p/hr/d/f", "/ada/p/hr/d/h", "/ada/p/hr/d/new"] {
             write(ada, file, b"secret").await.unwrap();
         }
         if is_deleted {
-            office.remove("/ada/p/hr").await;
+            fixture.remove("/ada/p/hr").await;
         }
-        let planned = office.roll_back(then, SetBackMode::Preview).await;
+        let planned = fixture.roll_back(then, RollbackMode::Preview).await;
         assert!(
             ["/ada/p/f", "/ada/p/d"].iter().all(|at| planned.access.contains(&gain(at, "bob")))
         );
@@ -301,7 +301,7 @@ async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
             kept.lock().push(servers.snapshot());
             None
         }));
-        let done = office.roll_back(then, SetBackMode::Apply).await;
+        let done = fixture.roll_back(then, RollbackMode::Apply).await;
         *cluster.on_submit.lock() = None;
         assert!(done.failures.is_empty(), "{:?}", done.failures);
         assert_eq!(names(ada, "/ada/p/hr").await, ["pay"]);
@@ -312,7 +312,7 @@ async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
         for state in states {
             cluster.restore(&state);
             for name in ["f", "d/f", "d/g", "d/h", "d/new", "d/pay"] {
-                let versions = office.bobs_versions(&format!("/ada/p/{name}")).await;
+                let versions = fixture.bobs_versions(&format!("/ada/p/{name}")).await;
                 assert!(versions.iter().all(|it| it == "old"), "{name}: {versions:?}");
             }
         }
@@ -322,74 +322,74 @@ async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
 
 /// The file is reverted in the home, which only its owner can read. Each write in turn is made to fail.
 #[tokio::test]
-async fn an_interrupted_rollback_finds_what_it_has_set_aside() {
+async fn interrupted_rollback_finds_parked_items() {
     for writes in 0..3 {
-        let office = Office::new().await;
-        let Office { people, ada, bob } = &office;
+        let fixture = Fixture::new().await;
+        let Fixture { people, ada, bob } = &fixture;
         write(ada, "/ada/p/f", b"old").await.unwrap();
-        let then = office.revision().await;
-        office.mkdir("/ada/p/legal").await;
+        let then = fixture.revision().await;
+        fixture.mkdir("/ada/p/legal").await;
         restrict(ada, "/ada/p/legal").await;
-        office.rename("/ada/p/f", "/ada/p/legal/f").await;
+        fixture.rename("/ada/p/f", "/ada/p/legal/f").await;
         write(ada, "/ada/p/legal/f", b"secret").await.unwrap();
-        office.remove("/ada/p/legal").await;
+        fixture.remove("/ada/p/legal").await;
         let (cluster, mut seen) = (&people.world.cluster, 0);
         *cluster.on_submit.lock() = Some(Box::new(move || {
             seen += 1;
             (seen > writes).then(|| tonic::Status::invalid_argument("interrupted"))
         }));
         let (root, moment) = (path("/ada/p"), Moment::Revision(then));
-        let first = ada.restore_tree(&root, moment, SetBackMode::Apply, Arc::new(Silent)).await;
+        let first = ada.restore_tree(&root, moment, RollbackMode::Apply, Arc::new(NoProgress)).await;
         assert!(!first.is_ok_and(|report| report.failed == 0));
         assert_eq!(names(bob, "/ada/p").await, ["hr"]);
         *cluster.on_submit.lock() = None;
-        assert_eq!(office.roll_back(then, SetBackMode::Apply).await.failed, 0);
-        assert_eq!(office.bobs_versions("/ada/p/f").await, ["old"]);
+        assert_eq!(fixture.roll_back(then, RollbackMode::Apply).await.failed, 0);
+        assert_eq!(fixture.bobs_versions("/ada/p/f").await, ["old"]);
         assert_eq!(names(ada, "/ada").await, ["p"]);
     }
 }
 
 /// In a group's home, no folder outside the restricted one is private enough to revert the file in.
 #[tokio::test]
-async fn a_rollback_leaves_what_it_cannot_revert_unseen() {
-    let office = Office::new().await;
-    let Office { ada, bob, .. } = &office;
+async fn rollback_skips_items_it_cannot_revert_privately() {
+    let fixture = Fixture::new().await;
+    let Fixture { ada, bob, .. } = &fixture;
     ada.create_group(&user("team"), None).await.unwrap();
     add(ada, "team", "bob", false).await.unwrap();
     write(ada, "/team/f", b"old").await.unwrap();
-    let (home, then) = (path("/team"), Moment::Revision(office.revision().await));
-    let roll_back = || ada.restore_tree(&home, then, SetBackMode::Apply, Arc::new(Silent));
-    office.mkdir("/team/legal").await;
+    let (home, then) = (path("/team"), Moment::Revision(fixture.revision().await));
+    let roll_back = || ada.restore_tree(&home, then, RollbackMode::Apply, Arc::new(NoProgress));
+    fixture.mkdir("/team/legal").await;
     restrict(ada, "/team/legal").await;
-    office.rename("/team/f", "/team/legal/f").await;
+    fixture.rename("/team/f", "/team/legal/f").await;
     write(ada, "/team/legal/f", b"secret").await.unwrap();
-    office.remove("/team/legal").await;
+    fixture.remove("/team/legal").await;
     assert_eq!(roll_back().await.unwrap().failed, 1);
     assert!(names(bob, "/team").await.is_empty());
     ada.undelete(&path("/team/legal")).await.unwrap();
     assert_eq!(roll_back().await.unwrap().failed, 0);
-    assert_eq!(office.bobs_versions("/team/f").await, ["old"]);
+    assert_eq!(fixture.bobs_versions("/team/f").await, ["old"]);
 }
 
 #[tokio::test]
 async fn undoing_a_rollback_keeps_later_work() {
-    let office = Office::new().await;
-    let Office { people, ada, bob } = &office;
+    let fixture = Fixture::new().await;
+    let Fixture { people, ada, bob } = &fixture;
     people.give(ada, "/ada/p", "bob", Role::Writer).await;
-    office.mkdir("/ada/p/used/deep").await;
-    office.mkdir("/ada/p/unused").await;
-    let then = office.revision().await;
-    office.remove("/ada/p/used").await;
-    office.remove("/ada/p/unused").await;
+    fixture.mkdir("/ada/p/used/deep").await;
+    fixture.mkdir("/ada/p/unused").await;
+    let then = fixture.revision().await;
+    fixture.remove("/ada/p/used").await;
+    fixture.remove("/ada/p/unused").await;
     write(ada, "/ada/p/later", b"later").await.unwrap();
-    let done = office.roll_back(then, SetBackMode::Apply).await;
+    let done = fixture.roll_back(then, RollbackMode::Apply).await;
     assert_eq!(done.removed, [path("/ada/p/later")]);
     write(bob, "/ada/p/new", b"new").await.unwrap();
     write(bob, "/ada/p/used/deep/new", b"new").await.unwrap();
 
     let after = done.revision_after;
-    for mode in [SetBackMode::PreviewUntil(after), SetBackMode::ApplyPreviewed(after)] {
-        let undo = office.roll_back(done.revision, mode).await;
+    for mode in [RollbackMode::PreviewUntil(after), RollbackMode::ApplyPreviewed(after)] {
+        let undo = fixture.roll_back(done.revision, mode).await;
         assert_eq!((undo.removed, undo.failed), (vec![path("/ada/p/unused")], 1));
     }
     assert_eq!(names(ada, "/ada/p").await, ["hr", "later", "new", "used"]);
@@ -397,18 +397,18 @@ async fn undoing_a_rollback_keeps_later_work() {
 }
 
 #[tokio::test]
-async fn a_directory_with_the_inode_of_the_base_but_another_key_receives_nothing() {
-    let office = Office::new().await;
-    let inode = office.id_of("/ada/p").await.inode;
-    let id = DirectoryId { inode, ..office.id_of("/ada/p/hr").await };
-    let inside = office.ada.within(&path("/ada/p/hr"), id.to_string().parse().unwrap());
+async fn base_rejects_same_inode_with_other_key() {
+    let fixture = Fixture::new().await;
+    let inode = fixture.id_of("/ada/p").await.inode;
+    let id = DirectoryId { inode, ..fixture.id_of("/ada/p/hr").await };
+    let inside = fixture.ada.within(&path("/ada/p/hr"), id.to_string().parse().unwrap());
     assert!(write(&inside, "/ada/p/hr/new", b"secret").await.is_err());
-    assert_eq!(names(&office.bob, "/ada/p").await, ["hr"]);
+    assert_eq!(names(&fixture.bob, "/ada/p").await, ["hr"]);
 }
 
 #[tokio::test]
-async fn a_base_does_not_return_to_a_key_that_it_has_seen_rotated() {
-    let Office { ada, .. } = &Office::new().await;
+async fn base_rejects_key_after_seeing_rotation() {
+    let Fixture { ada, .. } = &Fixture::new().await;
     let (hr, cluster) = (path("/ada/p/hr"), ada.connection().cluster);
     let before = ada.directory(&hr).await.unwrap();
     let inside = ada.within_directory(&hr, &before);

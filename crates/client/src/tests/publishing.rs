@@ -18,7 +18,7 @@ async fn publish(
     from: &str,
     options: &PublishOptions,
 ) -> Result<RemotePath, ClientError> {
-    session.publish(&path(from), options, &Silent).await
+    session.publish(&path(from), options, &NoProgress).await
 }
 
 /// Creates files and their parents.
@@ -30,7 +30,7 @@ async fn create(session: &Session, files: &[&str]) {
 }
 
 #[tokio::test]
-async fn republishing_copies_only_changes_and_keeps_description_and_downloads() {
+async fn republishing_copies_only_changes() {
     for (item, file) in [("d", "d/f"), ("f", "f")] {
         let people = People::new().await;
         let (World { session: ada, cluster, .. }, bob) = (&people.world, people.join("bob").await);
@@ -63,7 +63,7 @@ async fn republishing_copies_only_changes_and_keeps_description_and_downloads() 
 }
 
 #[tokio::test]
-async fn a_failed_update_removes_nothing() {
+async fn failed_update_removes_nothing() {
     let World { session: ada, cluster, .. } = &World::new().await;
     create(ada, &["/ada/d/a/inner", "/ada/d/b", "/ada/d/old"]).await;
     publish(ada, "/ada/d", &COPY).await.unwrap();
@@ -87,7 +87,7 @@ async fn a_failed_update_removes_nothing() {
 }
 
 #[tokio::test]
-async fn another_item_of_the_same_name_is_replaced_only_on_request() {
+async fn name_clash_requires_replace_option() {
     for (first, second) in [
         (Some(COPY), "/ada/b/t"),
         (Some(MOVE), "/ada/b/t"),
@@ -183,7 +183,7 @@ async fn search_looks_inside_folders_and_reports_damage() {
 }
 
 #[tokio::test]
-async fn moving_keeps_a_source_that_changes_during_the_copy() {
+async fn move_keeps_concurrently_changed_source() {
     let World { session: ada, cluster, .. } = &World::new().await;
     create(ada, &["/ada/d/a"]).await;
     publish(ada, "/ada/d", &COPY).await.unwrap();
@@ -201,7 +201,7 @@ async fn moving_keeps_a_source_that_changes_during_the_copy() {
 }
 
 #[tokio::test]
-async fn a_publication_can_be_copied_at_once() {
+async fn new_publication_is_readable_immediately() {
     let people = People::new().await;
     let (ada, bob) = (&people.world.session, people.join("bob").await);
     create(ada, &["/ada/f"]).await;
@@ -213,7 +213,7 @@ async fn a_publication_can_be_copied_at_once() {
 }
 
 #[tokio::test]
-async fn the_preview_names_new_and_restricted_content() {
+async fn preview_lists_new_and_restricted_content() {
     let people = People::new().await;
     let (ada, bob) = (&people.world.session, people.join("bob").await);
     create(ada, &["/ada/public/private", "/ada/album/a", "/ada/p/hr/pay", "/ada/p/hr/tax"]).await;

@@ -19,7 +19,7 @@ use crate::metadata::verify::id_bytes;
 
 /// Who may receive an answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum For {
+enum Allowed {
     /// Users with read access.
     Readers,
     /// The owner of the home.
@@ -29,7 +29,7 @@ enum For {
 }
 
 /// The IDs to query: a directory, a file in it, and the file's entry.
-struct Known {
+struct QueryTargets {
     home: InodeId,
     directory: InodeId,
     file: InodeId,
@@ -38,95 +38,95 @@ struct Known {
     owner: Bytes,
 }
 
-fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
-    let (directory, file) = (id_bytes(known.directory), id_bytes(known.file));
-    let tag = Bytes::copy_from_slice(known.name.tag.as_bytes());
+fn query_table(targets: &QueryTargets) -> Vec<(&'static str, Allowed, Vec<Query>)> {
+    let (directory, file) = (id_bytes(targets.directory), id_bytes(targets.file));
+    let tag = Bytes::copy_from_slice(targets.name.tag.as_bytes());
     let objects = [
-        Object::Entry(known.name),
-        Object::Head(known.file),
-        Object::Attrs(known.file),
-        Object::Attrs(known.directory),
+        Object::Entry(targets.name),
+        Object::Head(targets.file),
+        Object::Attrs(targets.file),
+        Object::Attrs(targets.directory),
     ];
     let object = |object: &Object| Query::Object(pb::ObjectQuery { object: encode(object).into() });
     let want = Some(pb::Want { attrs: true, head: true, to_slot: 1, ..Default::default() });
     let (tags, at) = (vec![tag.clone()], 0);
     let user =
-        pb::UserQuery { without_keys: true, principal: known.owner.clone(), name: String::new() };
+        pb::UserQuery { without_keys: true, principal: targets.owner.clone(), name: String::new() };
     let walk = Query::Walk(pb::WalkQuery { directory: directory.clone(), tags, want, at });
     let content = pb::ContentQuery { inode: file.clone(), version: 1, from_slot: 0, to_slot: 1 };
     let holdings = pb::HoldingsQuery { directory: directory.clone(), tag, before: None, limit: 0 };
     let trash =
         pb::TrashQuery { directory: directory.clone(), after: None, limit: 0, replaced: true };
     vec![
-        ("walk", For::Readers, vec![walk]),
-        ("object", For::Readers, objects.iter().map(object).collect()),
+        ("walk", Allowed::Readers, vec![walk]),
+        ("object", Allowed::Readers, objects.iter().map(object).collect()),
         (
             "retention",
-            For::Owner,
+            Allowed::Owner,
             vec![Query::Retention(pb::RetentionQuery {
-                home: id_bytes(known.home),
+                home: id_bytes(targets.home),
                 after: Bytes::new(),
             })],
         ),
         (
             "history_size",
-            For::Owner,
+            Allowed::Owner,
             vec![Query::HistorySize(pb::HistorySizeQuery {
                 directory: directory.clone(),
                 ..Default::default()
             })],
         ),
-        ("content", For::Readers, vec![Query::Content(content)]),
-        ("moment", For::All, vec![Query::Moment(pb::MomentQuery { time_ms: u64::MAX })]),
-        ("holdings", For::Readers, vec![Query::Holdings(holdings)]),
-        ("trash", For::Readers, vec![Query::Trash(trash)]),
+        ("content", Allowed::Readers, vec![Query::Content(content)]),
+        ("moment", Allowed::All, vec![Query::Moment(pb::MomentQuery { time_ms: u64::MAX })]),
+        ("holdings", Allowed::Readers, vec![Query::Holdings(holdings)]),
+        ("trash", Allowed::Readers, vec![Query::Trash(trash)]),
         // Only the caller's own requests are found.
         (
             "request",
-            For::All,
+            Allowed::All,
             vec![Query::Request(pb::RequestQuery { request: vec![7; 16].into() })],
         ),
         (
             "whereabouts",
-            For::Readers,
+            Allowed::Readers,
             vec![Query::Whereabouts(pb::WhereaboutsQuery { inode: file.clone() })],
         ),
-        ("path", For::Readers, vec![Query::Path(pb::PathQuery { inode: file.clone() })]),
+        ("path", Allowed::Readers, vec![Query::Path(pb::PathQuery { inode: file.clone() })]),
         (
             "endings",
-            For::Readers,
+            Allowed::Readers,
             vec![Query::Endings(pb::EndingsQuery {
                 entries: vec![pb::KnownEntry {
                     directory: directory.clone(),
-                    leaf: known.record.clone(),
+                    leaf: targets.record.clone(),
                 }],
                 from: 0,
             })],
         ),
         (
             "vaults_below",
-            For::Readers,
+            Allowed::Readers,
             vec![Query::VaultsBelow(pb::VaultsBelowQuery { directory })],
         ),
         (
             "earlier_keys",
-            For::Readers,
+            Allowed::Readers,
             vec![Query::EarlierKeys(pb::EarlierKeysQuery { inode: file.clone(), before: 2 })],
         ),
         (
             "vaults",
-            For::Readers,
+            Allowed::Readers,
             vec![Query::Vaults(pb::VaultsQuery { without_keys: true, inode: file })],
         ),
         // Tested below: the answer is filtered to what the caller may see.
-        ("shared", For::All, vec![Query::Shared(pb::SharedQuery::default())]),
+        ("shared", Allowed::All, vec![Query::Shared(pb::SharedQuery::default())]),
         // A caller who knows the hash has already seen a change signed under it.
         (
             "record",
-            For::All,
-            vec![Query::Record(pb::RecordQuery { hash: known.record.clone(), earlier: 0 })],
+            Allowed::All,
+            vec![Query::Record(pb::RecordQuery { hash: targets.record.clone(), earlier: 0 })],
         ),
-        ("user", For::All, vec![Query::User(user)]),
+        ("user", Allowed::All, vec![Query::User(user)]),
     ]
 }
 
@@ -138,7 +138,7 @@ fn kinds() -> BTreeSet<String> {
     query.field.iter().map(|field| field.name().to_owned()).collect()
 }
 
-impl Known {
+impl QueryTargets {
     async fn of(session: &Session, directory: &str, file: &str) -> Self {
         let at = session.directory(&path(directory)).await.unwrap();
         let found = session.locate(&path(&format!("{directory}/{file}")), attrs_and_head()).await;
@@ -168,7 +168,7 @@ fn is_empty(answer: &Answer) -> bool {
 }
 
 #[tokio::test]
-async fn only_readers_are_told_of_a_file() {
+async fn queries_require_read_access() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (reader, removed, stranger) =
@@ -181,22 +181,22 @@ async fn only_readers_are_told_of_a_file() {
         people.give(ada, "/ada/team", name, Role::Reader).await;
     }
     people.take(ada, "/ada/team", "remy").await;
-    let team = Known::of(ada, "/ada/team", "f").await;
-    let private = Known::of(ada, "/ada/private", "f").await;
+    let team = QueryTargets::of(ada, "/ada/team", "f").await;
+    let private = QueryTargets::of(ada, "/ada/private", "f").await;
     let named: BTreeSet<String> =
-        questions(&team).iter().map(|(kind, ..)| (*kind).to_owned()).collect();
+        query_table(&team).iter().map(|(kind, ..)| (*kind).to_owned()).collect();
     assert_eq!(named, kinds(), "every query needs a row");
 
     let callers =
         [("owner", ada), ("reader", &reader), ("removed", &removed), ("stranger", &stranger)];
-    for (place, known) in [("team", &team), ("private", &private)] {
+    for (folder, targets) in [("team", &team), ("private", &private)] {
         for (who, caller) in callers {
-            let may_read = who == "owner" || who == "reader" && place == "team";
-            for (kind, told, queries) in questions(known) {
+            let may_read = who == "owner" || who == "reader" && folder == "team";
+            for (kind, allowed, queries) in query_table(targets) {
                 for query in queries {
                     let answer = caller.connection().ask(vec![query]).await;
-                    let what = format!("{kind} of {place} by the {who}");
-                    if told == For::All || who == "owner" || told == For::Readers && may_read {
+                    let what = format!("{kind} of {folder} by the {who}");
+                    if allowed == Allowed::All || who == "owner" || allowed == Allowed::Readers && may_read {
                         let answer = answer.unwrap_or_else(|error| panic!("{what}: {error}"));
                         assert!(kind == "trash" || !is_empty(&answer.answers[0]), "{what}");
                     } else {
@@ -207,10 +207,10 @@ async fn only_readers_are_told_of_a_file() {
             let connection = caller.connection();
             let login = connection.login();
             let (transport, session) = (&connection.transport, &login.credentials);
-            let directory = id_bytes(known.directory);
+            let directory = id_bytes(targets.directory);
             let list = pb::ListRequest { directory: directory.clone(), ..Default::default() };
             let versions =
-                pb::ListVersionsRequest { inode: id_bytes(known.file), ..Default::default() };
+                pb::ListVersionsRequest { inode: id_bytes(targets.file), ..Default::default() };
             let ticket = pb::IssueWriteTicketRequest { inode: directory, bytes: 1 };
             let answers = [
                 ("List", may_read, transport.list(Some(session), list).await.err()),
@@ -225,20 +225,20 @@ async fn only_readers_are_told_of_a_file() {
                     transport.issue_write_ticket(Some(session), ticket).await.err(),
                 ),
             ];
-            for (call, may, refused) in answers {
-                let code = refused.as_ref().map(tonic::Status::code);
+            for (call, may, failure) in answers {
+                let code = failure.as_ref().map(tonic::Status::code);
                 let expected = (!may).then_some(Code::PermissionDenied);
-                assert_eq!(code, expected, "{call} of {place} by the {who}: {refused:?}");
+                assert_eq!(code, expected, "{call} of {folder} by the {who}: {failure:?}");
             }
         }
     }
 
     // A user's shares are listed only to that user and to their admins.
     let of = |session: &Session| Bytes::copy_from_slice(session.principal().as_bytes());
-    for (who, whom, expected) in
+    for (who, subject, expected) in
         [(ada, of(&reader), 1), (&reader, of(ada), 0), (&stranger, of(&reader), 0)]
     {
-        let query = pb::SharedQuery { principal: whom, ..Default::default() };
+        let query = pb::SharedQuery { principal: subject, ..Default::default() };
         let answer = who.connection().ask(vec![Query::Shared(query)]).await.unwrap();
         let Answer::Shared(shared) = &answer.answers[0] else { panic!() };
         assert_eq!(shared.shared.len(), expected);

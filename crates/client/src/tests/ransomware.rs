@@ -7,7 +7,7 @@ use super::sharing::{People, write};
 use super::syncs::MIRROR;
 use super::*;
 use crate::file::ransomware::looks_encrypted;
-use crate::{GroupChange, Moment, RansomwareWarning, SetBackMode};
+use crate::{GroupChange, Moment, RansomwareWarning, RollbackMode};
 
 const FILES: u8 = 24;
 
@@ -43,7 +43,7 @@ async fn undo(
     assert_eq!((warning.files, &warning.directories[..]), (FILES.into(), &[folder.to_owned()][..]));
     let moment = Moment::Revision(warning.revision);
     session
-        .restore_tree(&path(folder), moment, SetBackMode::Apply, Arc::new(Silent))
+        .restore_tree(&path(folder), moment, RollbackMode::Apply, Arc::new(NoProgress))
         .await
         .unwrap();
     assert_eq!(session.list(&path(folder), false).await.unwrap().len(), usize::from(FILES));
@@ -57,7 +57,7 @@ fn reported(world: &World) -> Vec<(String, u32)> {
 }
 
 #[test]
-fn only_random_data_of_no_known_type_looks_encrypted() {
+fn only_untyped_random_data_looks_encrypted() {
     for seed in 0..=255 {
         assert!(looks_encrypted(&noise(128 + 40 * usize::from(seed), seed)), "{seed}");
     }
@@ -68,7 +68,7 @@ fn only_random_data_of_no_known_type_looks_encrypted() {
 }
 
 #[tokio::test]
-async fn a_guest_who_overwrites_a_renamed_share_is_noticed_and_undone_after_revocation() {
+async fn guest_overwrites_are_detected_and_undone() {
     let people = People::new().await;
     let (ada, bob) = (&people.world.session, people.join("bob").await);
     fill(ada, "/ada/draft", text).await;
@@ -94,7 +94,7 @@ async fn a_guest_who_overwrites_a_renamed_share_is_noticed_and_undone_after_revo
 }
 
 #[tokio::test]
-async fn a_sync_of_locked_copies_into_a_group_home_is_noticed() {
+async fn sync_of_locked_copies_is_detected() {
     let people = People::new().await;
     let (ada, bob) = (&people.world.session, people.join("bob").await);
     let team = "team".parse().unwrap();
@@ -106,14 +106,14 @@ async fn a_sync_of_locked_copies_into_a_group_home_is_noticed() {
     for number in 0..FILES {
         fs::write(local.path().join(format!("{number}.locked")), random(number)).unwrap();
     }
-    bob.sync_to_remote(local.path(), &path("/team/photos"), &MIRROR, Arc::new(Silent))
+    bob.sync_to_remote(local.path(), &path("/team/photos"), &MIRROR, Arc::new(NoProgress))
         .await
         .unwrap();
     undo(&bob, &bob.ransomware_warning().await.unwrap(), "/team/photos", photo).await;
 }
 
 #[tokio::test]
-async fn files_of_the_same_burst_that_are_replaced_by_renames_are_noticed() {
+async fn replacement_by_rename_is_detected() {
     let world = World::new().await;
     let session = &world.session;
     fill(session, "/ada/docs", text).await;
@@ -132,7 +132,7 @@ async fn ordinary_work_with_random_data_is_not_reported() {
     let world = World::new().await;
     fill(&world.session, "/ada/vault", random).await;
     fill(&world.session, "/ada/docs", text).await;
-    let session = world.again("later").await;
+    let session = world.new_session("later").await;
     // Encrypted files are updated, and old documents are deleted elsewhere.
     fill(&session, "/ada/vault", |number| noise(3000, number + 100)).await;
     assert_eq!(session.ransomware_warning().await, None);
@@ -150,7 +150,7 @@ async fn ordinary_work_with_random_data_is_not_reported() {
 }
 
 #[tokio::test]
-async fn a_wrong_chunk_is_reported_once_a_minute() {
+async fn corrupt_chunk_reports_are_rate_limited() {
     let world = World::new().await;
     world.put("/ada/file", &noise(3 * MIB, 1)).await;
     *world.cluster.on_get.lock() = Some(Box::new(|response| {

@@ -10,7 +10,7 @@ use crate::namespace::acl::groups::GroupChange;
 /// keeps all access, others follow automatically, and his old session is rejected.
 /// Proves S65 of docs/semantics.md.
 #[tokio::test]
-async fn new_keys_keep_what_was_shared() {
+async fn user_key_rotation_keeps_shares() {
     let people = People::new().await;
     let (ada, cluster) = (&people.world.session, &people.world.cluster);
     let dir = tempfile::tempdir().unwrap();
@@ -67,7 +67,7 @@ async fn new_keys_keep_what_was_shared() {
 
 /// A new machine verifies access lists that name a user before and after their key rotation.
 #[tokio::test]
-async fn lists_from_before_and_after_stand_side_by_side() {
+async fn lists_verify_across_user_key_rotation() {
     let people = People::new().await;
     let cluster = &people.world.cluster;
     let dir = tempfile::tempdir().unwrap();

@@ -6,12 +6,12 @@ use coffer_model::retention::{HOLD_MS, PurgeParts};
 
 use super::*;
 use crate::testing::TestUser;
-use crate::{GroupChange, HistoryBytes, Moment, SetBackMode, Which};
+use crate::{GroupChange, HistoryBytes, Moment, RollbackMode, VersionSelector};
 
 const ALL: PurgeParts = PurgeParts::selected(true, true);
 
 async fn login(cluster: &Arc<FakeCluster>, user: &TestUser) -> Session {
-    cluster.login(user, &StateDir::nowhere()).await
+    cluster.login(user, &StateDir::in_memory()).await
 }
 
 async fn put(session: &Session, to: &str, content: &[u8]) {
@@ -24,7 +24,7 @@ async fn size(session: &Session, of: &str) -> HistoryBytes {
 
 /// Proves S73 of docs/semantics.md.
 #[tokio::test]
-async fn a_purge_frees_what_it_announced_and_a_purged_time_is_never_shown_as_another() {
+async fn purge_frees_announced_bytes_and_reports_gaps() {
     let cluster = FakeCluster::start();
     let user = cluster.register("ada").await;
     let ada = login(&cluster, &user).await;
@@ -54,7 +54,7 @@ async fn a_purge_frees_what_it_announced_and_a_purged_time_is_never_shown_as_ano
     assert_eq!(listed.iter().map(|it| it.version).collect::<Vec<_>>(), [2]);
     assert!(matches!(ada.restore_version(&file, 1).await, Err(ClientError::NotFound { .. })));
     assert!(matches!(
-        ada.restore(&file, Which::Revision(then), &file).await,
+        ada.restore(&file, VersionSelector::Revision(then), &file).await,
         Err(ClientError::Purged)
     ));
     assert!(matches!(ada.undelete(&path("/ada/docs/moved")).await, Err(ClientError::Purged)));
@@ -64,7 +64,7 @@ async fn a_purge_frees_what_it_announced_and_a_purged_time_is_never_shown_as_ano
     assert!(matches!(past.skipped()[..], [ClientError::Purged]));
     let (home, moment) = (path("/ada"), Moment::Revision(then));
     let report =
-        ada.restore_tree(&home, moment, SetBackMode::Apply, Arc::new(Silent)).await.unwrap();
+        ada.restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress)).await.unwrap();
     assert!(
         report.deleted == 0 && matches!(report.failures[0].1, ClientError::Purged),
         "{report:?}"
@@ -73,7 +73,7 @@ async fn a_purge_frees_what_it_announced_and_a_purged_time_is_never_shown_as_ano
 }
 
 #[tokio::test]
-async fn a_groups_members_see_a_purge_and_any_admin_cancels_it_after_a_rename() {
+async fn group_admin_cancels_purge_after_rename() {
     let cluster = FakeCluster::start();
     let users = [
         cluster.register("ada").await,
@@ -118,7 +118,7 @@ async fn a_groups_members_see_a_purge_and_any_admin_cancels_it_after_a_rename() 
 }
 
 #[tokio::test]
-async fn a_rollback_keeps_a_file_whose_predecessor_was_purged() {
+async fn rollback_keeps_file_with_purged_predecessor() {
     let cluster = FakeCluster::start();
     let user = cluster.register("ada").await;
     let (ada, home, file) = (login(&cluster, &user).await, path("/ada"), path("/ada/file"));
@@ -137,7 +137,7 @@ async fn a_rollback_keeps_a_file_whose_predecessor_was_purged() {
     // The directory is reported as incomplete, and the file as kept.
     for (moment, failed_and_deleted) in [(with_first, (2, 0)), (empty, (0, 1))] {
         let report =
-            ada.restore_tree(&home, moment, SetBackMode::Apply, Arc::new(Silent)).await.unwrap();
+            ada.restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress)).await.unwrap();
         assert_eq!((report.failed, report.deleted), failed_and_deleted);
     }
 }

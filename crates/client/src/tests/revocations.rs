@@ -11,7 +11,7 @@ use super::groups::{add, members, remove, user};
 use super::sharing::{People, is_denied, names, write};
 use super::*;
 use crate::testing::START_MS;
-use crate::{AccessChange, GroupChange, Moment, PutTreeOptions, SetBackMode};
+use crate::{AccessChange, GroupChange, Moment, PutTreeOptions, RollbackMode};
 
 /// The group `team`, with the admins Ada and Bob and the member Cy.
 async fn team() -> (People, Session, Session, Session) {
@@ -35,7 +35,7 @@ async fn restrict(session: &Session, of: &str) {
 }
 
 #[tokio::test]
-async fn a_stream_survives_a_revocation_in_flight() {
+async fn stream_survives_concurrent_revocation() {
     let (_people, ada, bob, _cy) = team().await;
     // A new file, then a new version of it.
     for seed in [1, 2] {
@@ -55,7 +55,7 @@ async fn a_stream_survives_a_revocation_in_flight() {
 }
 
 #[tokio::test]
-async fn a_tree_is_stored_while_members_come_and_go() {
+async fn tree_upload_survives_membership_churn() {
     let (people, ada, bob, _cy) = team().await;
     let local = people.world.dir.path().join("tree");
     for number in 0..40 {
@@ -71,7 +71,7 @@ async fn a_tree_is_stored_while_members_come_and_go() {
     };
     let (remote, options) = (path("/team/t"), PutTreeOptions::standard());
     let (report, ()) =
-        tokio::join!(bob.put_tree(&local, &remote, &options, Arc::new(Silent)), churn);
+        tokio::join!(bob.put_tree(&local, &remote, &options, Arc::new(NoProgress)), churn);
     let report = report.unwrap();
     assert_eq!(report.files, 40, "{:?}", report.failures);
     assert!(report.failures.is_empty(), "{:?}", report.failures);
@@ -79,7 +79,7 @@ async fn a_tree_is_stored_while_members_come_and_go() {
 
 /// Nothing is encrypted with an exposed key, not even in an attempt that the servers would reject.
 #[tokio::test]
-async fn keys_are_rotated_before_the_first_attempt_at_any_depth() {
+async fn keys_rotate_before_first_attempt() {
     let (people, ada, _bob, _cy) = team().await;
     let (directory, cluster) = (format!("/team{}", "/d".repeat(40)), &people.world.cluster);
     let file = format!("{directory}/f");
@@ -118,7 +118,7 @@ async fn rotate_keys_replaces_every_key_below_a_path() {
 }
 
 #[tokio::test]
-async fn a_member_leaves_and_the_next_write_rotates_the_key() {
+async fn write_after_member_leaves_rotates_key() {
     let (_people, ada, bob, cy) = team().await;
     write(&cy, "/team/f", b"1").await.unwrap();
     assert!(is_denied(&remove(&cy, "team", "bob").await));
@@ -132,7 +132,7 @@ async fn a_member_leaves_and_the_next_write_rotates_the_key() {
 }
 
 #[tokio::test]
-async fn a_group_admin_revokes_access_to_a_folder_that_she_cannot_read() {
+async fn group_admin_revokes_without_read_access() {
     let (people, ada, bob, cy) = team().await;
     let dan = people.join("dan").await;
     bob.mkdir(&path("/team/hr/inner"), true).await.unwrap();
@@ -151,18 +151,18 @@ async fn a_group_admin_revokes_access_to_a_folder_that_she_cannot_read() {
         ada.change_group(&user("team"), &GroupChange::Remove { user: user("bob") }).await.unwrap();
     assert_eq!(remaining.into_iter().map(|item| item.path).collect::<Vec<_>>(), [path("/team/hr")]);
     let taken =
-        ada.change_access(&path("/team/hr"), &AccessChange::Take { user: user("bob") }).await;
+        ada.change_access(&path("/team/hr"), &AccessChange::Revoke { user: user("bob") }).await;
     assert!(taken.unwrap().is_orphaned);
     for session in [&ada, &bob] {
         assert!(is_denied(&read(session, "/team/hr/inner/pay").await));
     }
     assert_eq!(read(&dan, "/team/hr/inner/pay").await.unwrap(), b"1");
 
-    let herself = AccessChange::Give { user: user("ada"), role: Role::Admin, until: None };
+    let herself = AccessChange::Grant { user: user("ada"), role: Role::Admin, until: None };
     assert!(is_denied(&ada.change_access(&path("/team/hr"), &herself).await));
     let tomorrow = Some(LogTime::from_unix_ms(START_MS + 86_400_000));
     for (role, until) in [(Role::Reader, None), (Role::Admin, tomorrow)] {
-        let less = AccessChange::Give { user: user("bob"), role, until };
+        let less = AccessChange::Grant { user: user("bob"), role, until };
         assert!(is_denied(&ada.change_access(&path("/team/hr"), &less).await));
     }
     people.give(&ada, "/team/hr", "bob", Role::Admin).await;
@@ -172,7 +172,7 @@ async fn a_group_admin_revokes_access_to_a_folder_that_she_cannot_read() {
 
 /// A group stays usable with more records and keys than fit in one response, and its history is verified only once.
 #[tokio::test]
-async fn a_long_group_history_is_verified_once() {
+async fn long_group_history_is_verified_once() {
     let (people, ada, _bob, _cy) = team().await;
     let cluster = &people.world.cluster;
     let dan = cluster.register("dan").await;
@@ -189,13 +189,13 @@ async fn a_long_group_history_is_verified_once() {
         let before = cluster.calls("read");
         assert_eq!(read(&dan, "/team/f").await.unwrap(), b"1");
         reads.push(cluster.calls("read") - before);
-        dan.save_marks().await.unwrap();
+        dan.save_watermarks().await.unwrap();
     }
     assert!(reads[0] <= 20 && reads[1] <= 10, "{reads:?}");
 }
 
 #[tokio::test]
-async fn a_restore_that_cannot_finish_removes_nothing() {
+async fn incomplete_restore_removes_nothing() {
     let (people, ada, bob, _cy) = team().await;
     ada.mkdir(&path("/ada/p"), false).await.unwrap();
     write(&ada, "/ada/p/a", b"1").await.unwrap();
@@ -208,14 +208,14 @@ async fn a_restore_that_cannot_finish_removes_nothing() {
     *people.world.cluster.on_submit.lock() = Some(Box::new(move || failure.take()));
     for (failed, left) in [(2, "a.locked"), (0, "a")] {
         let report =
-            ada.restore_tree(&path("/ada/p"), then, SetBackMode::Apply, Arc::new(Silent)).await;
+            ada.restore_tree(&path("/ada/p"), then, RollbackMode::Apply, Arc::new(NoProgress)).await;
         assert_eq!(report.unwrap().failed, failed);
         assert_eq!(names(&ada, "/ada/p").await, [left]);
     }
 }
 
 #[tokio::test]
-async fn an_update_keeps_what_it_does_not_set() {
+async fn access_update_keeps_unset_fields() {
     let (people, ada, _bob, _cy) = team().await;
     let (file, until) = (path("/ada/f"), Some(LogTime::from_unix_ms(START_MS + KEEP_MS)));
     write(&ada, "/ada/f", b"1").await.unwrap();
@@ -247,11 +247,11 @@ async fn epoch(session: &Session, of: &str) -> u32 {
 }
 
 #[tokio::test]
-async fn a_gateway_cannot_undo_an_expiry_by_reporting_an_earlier_time() {
+async fn backdated_log_time_cannot_undo_expiry() {
     let (people, ada, _bob, _cy) = team().await;
     ada.mkdir(&path("/ada/p"), false).await.unwrap();
     let until = Some(LogTime::from_unix_ms(START_MS + 3_600_000));
-    let give = AccessChange::Give { user: user("bob"), role: Role::Reader, until };
+    let give = AccessChange::Grant { user: user("bob"), role: Role::Reader, until };
     ada.change_access(&path("/ada/p"), &give).await.unwrap();
     let before = epoch(&ada, "/ada/p").await;
     people.world.cluster.tick(START_MS + 7_200_000);
@@ -261,7 +261,7 @@ async fn a_gateway_cannot_undo_an_expiry_by_reporting_an_earlier_time() {
 }
 
 #[tokio::test]
-async fn removing_a_member_rotates_what_the_admin_shares_with_the_group() {
+async fn member_removal_rotates_admins_shares() {
     for is_honest in [true, false] {
         let (people, ada, bob, _cy) = team().await;
         ada.mkdir(&path("/ada/p"), false).await.unwrap();

@@ -16,7 +16,7 @@ async fn search(
     (found, looked_at): (usize, usize),
     mut between: impl AsyncFnMut(),
 ) -> (BTreeMap<String, u32>, usize) {
-    let (mut all, mut parts, mut token) = (BTreeMap::new(), 0, None::<String>);
+    let (mut all, mut pages, mut token) = (BTreeMap::new(), 0, None::<String>);
     loop {
         let limits = FindLimits { found, looked_at };
         let wanted = |name: &str| name.contains('x');
@@ -26,11 +26,11 @@ async fn search(
         for hit in page.items {
             *all.entry(hit.directory.join(hit.entry.name).unwrap().exact()).or_default() += 1;
         }
-        parts += 1;
-        assert!(parts < 1_000, "the search does not terminate");
+        pages += 1;
+        assert!(pages < 1_000, "the search does not terminate");
         token = page.next;
         if token.is_none() {
-            return (all, parts);
+            return (all, pages);
         }
         between().await;
     }
@@ -39,7 +39,7 @@ async fn search(
 /// Each name is found once for any page limits, even if listing snapshots expire. Listings have two names per page, so
 /// that search pages end at every kind of position.
 #[tokio::test]
-async fn a_search_in_parts_finds_each_name_once() {
+async fn paged_search_finds_each_name_once() {
     let world = World::new().await;
     let mut expected = BTreeMap::new();
     for directory in ["/ada", "/ada/x1", "/ada/x1/x2", "/ada/other", "/ada/empty"] {
@@ -55,13 +55,13 @@ async fn a_search_in_parts_finds_each_name_once() {
     expected.extend(["/ada/x1", "/ada/x1/x2"].map(|path| (path.to_owned(), 1)));
     *world.cluster.page_max.lock() = 2;
     for limits in [(1, 100), (100, 1), (3, 4), (22, 44)] {
-        for is_forgotten in [false, true] {
+        for snapshot_expires in [false, true] {
             let between = async || {
-                world.cluster.snapshots_lost.store(is_forgotten.into(), Ordering::Relaxed);
+                world.cluster.snapshots_lost.store(snapshot_expires.into(), Ordering::Relaxed);
             };
-            let (found, parts) = search(&world.session, "/ada", limits, between).await;
-            assert_eq!(found, expected, "{limits:?}, {is_forgotten}");
-            assert_eq!(parts == 1, limits.1 == 44, "one page is enough only if everything fits");
+            let (found, pages) = search(&world.session, "/ada", limits, between).await;
+            assert_eq!(found, expected, "{limits:?}, {snapshot_expires}");
+            assert_eq!(pages == 1, limits.1 == 44, "one page is enough only if everything fits");
             world.cluster.snapshots_lost.store(0, Ordering::Relaxed);
         }
     }
@@ -70,7 +70,7 @@ async fn a_search_in_parts_finds_each_name_once() {
 /// Entries that exist throughout are found despite concurrent changes, including removal of the directory being
 /// searched.
 #[tokio::test]
-async fn a_search_goes_on_while_names_come_and_go() {
+async fn search_survives_concurrent_changes() {
     let world = World::new().await;
     for directory in ["/ada/a", "/ada/b"] {
         world.session.mkdir(&path(directory), false).await.unwrap();
@@ -95,7 +95,7 @@ async fn a_search_goes_on_while_names_come_and_go() {
 
 /// A directory that replaces another during the search is searched from its start.
 #[tokio::test]
-async fn a_directory_that_takes_the_place_of_another_is_searched_whole() {
+async fn replaced_directory_is_searched_from_start() {
     let world = World::new().await;
     for (directory, names) in [("/ada/a", 5), ("/ada/b", 20)] {
         world.session.mkdir(&path(directory), false).await.unwrap();
@@ -104,9 +104,9 @@ async fn a_directory_that_takes_the_place_of_another_is_searched_whole() {
         }
     }
     *world.cluster.page_max.lock() = 2;
-    let mut is_there = false;
+    let mut is_replaced = false;
     let (found, _) = search(&world.session, "/ada/a", (3, 100), async || {
-        if !std::mem::replace(&mut is_there, true) {
+        if !std::mem::replace(&mut is_replaced, true) {
             world.session.remove(&path("/ada/a"), true).await.unwrap();
             let (from, to) = (path("/ada/b"), path("/ada/a"));
             world.session.rename(&from, &to).await.unwrap();
@@ -121,7 +121,7 @@ async fn a_directory_that_takes_the_place_of_another_is_searched_whole() {
 
 /// A search from `/` covers everything the user can see, and a token is valid only for its own search.
 #[tokio::test]
-async fn a_search_from_the_top_sees_what_is_shared() {
+async fn root_search_includes_shares() {
     let people = People::new().await;
     let bob = people.join("bob").await;
     let ada = &people.world.session;
@@ -139,27 +139,27 @@ async fn a_search_from_the_top_sees_what_is_shared() {
     let first = bob.find_page(&path("/ada/shared"), &|_| true, limits, None).await.unwrap();
     let token = first.next.unwrap();
     for (below, token) in [("/bob", token.as_str()), ("/ada/shared", "rubbish"), ("/", &token)] {
-        let refused = bob.find_page(&path(below), &|_| true, limits, Some(token)).await;
-        assert!(matches!(refused, Err(ClientError::WrongPageToken)), "{below}: {refused:?}");
+        let rejected = bob.find_page(&path(below), &|_| true, limits, Some(token)).await;
+        assert!(matches!(rejected, Err(ClientError::WrongPageToken)), "{below}: {rejected:?}");
     }
-    let refused = bob.list_page(&path("/"), false, 10, Some("rubbish")).await;
-    assert!(matches!(refused, Err(ClientError::WrongPageToken)), "{refused:?}");
+    let rejected = bob.list_page(&path("/"), false, 10, Some("rubbish")).await;
+    assert!(matches!(rejected, Err(ClientError::WrongPageToken)), "{rejected:?}");
 }
 
 /// After a snapshot expires, the search lists only the remaining names.
 #[tokio::test]
-async fn a_forgotten_listing_goes_on_behind_the_last_name() {
+async fn expired_listing_resumes_after_last_name() {
     let world = World::new().await;
     for number in 0..40 {
         world.put(&format!("/ada/x-{number}"), b"").await;
     }
     *world.cluster.page_max.lock() = 2;
     let before = world.cluster.calls("list");
-    let (found, parts) = search(&world.session, "/ada", (100, 10), async || {
+    let (found, pages) = search(&world.session, "/ada", (100, 10), async || {
         world.cluster.snapshots_lost.store(1, Ordering::Relaxed);
     })
     .await;
-    assert_eq!((found.len(), parts), (40, 4));
+    assert_eq!((found.len(), pages), (40, 4));
     let calls = world.cluster.calls("list") - before;
     assert!(calls < 40, "{calls} pages were asked for where 20 hold all");
 }

@@ -13,7 +13,7 @@ fn effect(of: &str, lost: &[&str], gained: &[&str]) -> Vec<AccessEffect> {
 }
 
 #[tokio::test]
-async fn moves_and_restores_name_who_loses_and_gains_access() {
+async fn moves_and_restores_report_access_changes() {
     let people = People::new().await;
     let (ada, _bob, _cy) =
         (&people.world.session, people.join("bob").await, people.join("cy").await);
@@ -42,7 +42,7 @@ async fn moves_and_restores_name_who_loses_and_gains_access() {
 }
 
 #[tokio::test]
-async fn sharing_the_old_name_of_a_share_warns_of_the_clash() {
+async fn sharing_reused_path_reports_clash() {
     let people = People::new().await;
     let (ada, bob) = (&people.world.session, people.join("bob").await);
     let (now, archive) = (path("/ada/now"), path("/ada/archive"));

@@ -19,11 +19,11 @@ impl People {
     }
 
     pub(super) async fn join(&self, name: &str) -> Session {
-        self.join_twice(name).await.0
+        self.join_on_two_machines(name).await.0
     }
 
     /// Registers a user and logs in on two machines.
-    pub(super) async fn join_twice(&self, name: &str) -> (Session, Session) {
+    pub(super) async fn join_on_two_machines(&self, name: &str) -> (Session, Session) {
         let user = self.world.cluster.register(name).await;
         let login = async |machine: String| {
             self.world.cluster.login(&user, &StateDir::at(self.dir.path().join(machine))).await
@@ -33,12 +33,12 @@ impl People {
 
     pub(super) async fn give(&self, by: &Session, of: &str, to: &str, role: Role) {
         let user = to.parse().unwrap();
-        let change = AccessChange::Give { user, role, until: None };
+        let change = AccessChange::Grant { user, role, until: None };
         by.change_access(&path(of), &change).await.unwrap();
     }
 
     pub(super) async fn take(&self, by: &Session, of: &str, from: &str) {
-        let change = AccessChange::Take { user: from.parse().unwrap() };
+        let change = AccessChange::Revoke { user: from.parse().unwrap() };
         by.change_access(&path(of), &change).await.unwrap();
     }
 }
@@ -52,14 +52,14 @@ pub(super) async fn names(session: &Session, of: &str) -> Vec<String> {
     names.into_iter().map(|entry| entry.name.to_string()).collect()
 }
 
-pub(super) fn is_denied<T>(answer: &Result<T, ClientError>) -> bool {
-    matches!(answer, Err(ClientError::Denied { .. }))
+pub(super) fn is_denied<T>(result: &Result<T, ClientError>) -> bool {
+    matches!(result, Err(ClientError::Denied { .. }))
 }
 
 /// Two users work in one folder and see each other's changes, while a third sees nothing.
 /// Proves S56, S58, S62 of docs/semantics.md.
 #[tokio::test]
-async fn two_people_work_on_one_folder() {
+async fn two_users_share_folder() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -98,13 +98,13 @@ async fn two_people_work_on_one_folder() {
     ada.rename(&path("/ada/work/plans"), &path("/ada/ideas")).await.unwrap();
     assert!(read(&bob, "/ada/work/plans/a").await.unwrap() == long[1..]);
     people.give(ada, "/ada/ideas", "bob", Role::Writer).await;
-    bob.metadata.forget_shares();
+    bob.metadata.invalidate_shares();
     assert!(read(&bob, "/ada/ideas/a").await.unwrap() == long[1..]);
 }
 
 /// Proves S56 of docs/semantics.md.
 #[tokio::test]
-async fn a_reader_reads() {
+async fn reader_cannot_modify() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -123,7 +123,7 @@ async fn a_reader_reads() {
     assert!(is_denied(&bob.set_mode(&f, 0o600).await));
     let user = "carol".parse().unwrap();
     people.join("carol").await;
-    let change = AccessChange::Give { user, role: Role::Reader, until: None };
+    let change = AccessChange::Grant { user, role: Role::Reader, until: None };
     assert!(is_denied(&bob.change_access(&path("/ada/d"), &change).await));
     assert!(read(ada, "/ada/d/f").await.unwrap() == b"1");
 }
@@ -132,7 +132,7 @@ async fn a_reader_reads() {
 /// ciphertext.
 /// Proves S59 of docs/semantics.md.
 #[tokio::test]
-async fn who_was_removed_opens_nothing_new() {
+async fn revoked_user_cannot_decrypt_new_data() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -143,7 +143,7 @@ async fn who_was_removed_opens_nothing_new() {
     let f = path("/ada/d/sub/f");
     let known = bob.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
     people.take(ada, "/ada/d", "bob").await;
-    bob.metadata.forget_shares();
+    bob.metadata.invalidate_shares();
     assert!(is_denied(&read(&bob, "/ada/d/sub/f").await));
     assert!(is_denied(&write(&bob, "/ada/d/sub/f", b"mine").await));
 
@@ -169,14 +169,14 @@ async fn who_was_removed_opens_nothing_new() {
     assert_eq!(carol.versions(&f).await.unwrap().len(), 2);
     assert!(carol.read_range(&f, Some(1), 0, 9).await.unwrap() == b"old");
     people.give(ada, "/ada/d", "bob", Role::Reader).await;
-    bob.metadata.forget_shares();
+    bob.metadata.invalidate_shares();
     assert!(read(&bob, "/ada/d/sub/f").await.unwrap() == b"new");
 }
 
 /// A single file can be shared without revealing the rest of its directory.
 /// Proves S56, S58, S62 of docs/semantics.md.
 #[tokio::test]
-async fn a_single_file_is_shared() {
+async fn single_file_share_hides_siblings() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -206,7 +206,7 @@ async fn a_single_file_is_shared() {
 /// A restricted folder is open only to its own list, and `access` reports who has access and why.
 /// Proves S57 of docs/semantics.md.
 #[tokio::test]
-async fn a_restricted_folder_keeps_others_out() {
+async fn restricted_folder_denies_inherited_access() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -246,7 +246,7 @@ async fn a_restricted_folder_keeps_others_out() {
 /// An item that moves to another share gets that share's readers.
 /// Proves S62 of docs/semantics.md.
 #[tokio::test]
-async fn a_move_between_shares_changes_who_reads() {
+async fn move_between_shares_changes_readers() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (bob, carol) = (people.join("bob").await, people.join("carol").await);
@@ -270,13 +270,13 @@ async fn a_move_between_shares_changes_who_reads() {
     write(ada, "/ada/d/f", b"by ada").await.unwrap();
     assert_eq!(ada.versions(&path("/ada/d/f")).await.unwrap().len(), 4);
     people.give(ada, "/ada/d", "carol", Role::Reader).await;
-    carol.metadata.forget_shares();
+    carol.metadata.invalidate_shares();
     assert!(read(&carol, "/ada/d/f").await.unwrap() == b"by ada");
 }
 
 /// Proves S60 of docs/semantics.md.
 #[tokio::test]
-async fn access_ends_at_its_time() {
+async fn access_expires() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -285,7 +285,7 @@ async fn access_ends_at_its_time() {
     let start = crate::testing::START_MS;
     let until = Some(coffer_model::time::LogTime::from_unix_ms(start + 3_600_000));
     let give =
-        |until| AccessChange::Give { user: "bob".parse().unwrap(), role: Role::Reader, until };
+        |until| AccessChange::Grant { user: "bob".parse().unwrap(), role: Role::Reader, until };
     ada.change_access(&path("/ada/d"), &give(until)).await.unwrap();
     assert!(read(&bob, "/ada/d/f").await.unwrap() == b"1");
     assert_eq!(bob.shared().await.unwrap()[0].until, until);
@@ -299,12 +299,12 @@ async fn access_ends_at_its_time() {
 
 /// Invalid access changes fail with specific errors and change nothing.
 #[tokio::test]
-async fn mistakes_are_named() {
+async fn invalid_access_changes_are_rejected() {
     let people = People::new().await;
     let ada = &people.world.session;
     people.join("bob").await;
     write(ada, "/ada/f", b"1").await.unwrap();
-    let give = |user: &str| AccessChange::Give {
+    let give = |user: &str| AccessChange::Grant {
         user: user.parse().unwrap(),
         role: Role::Reader,
         until: None,
@@ -314,7 +314,7 @@ async fn mistakes_are_named() {
     assert!(missing.to_string().contains("the user nobody does not exist"), "{missing}");
     let own = ada.change_access(&f, &give("ada")).await.unwrap_err();
     assert!(own.to_string().contains("already belongs to ada"), "{own}");
-    let none = AccessChange::Take { user: "bob".parse().unwrap() };
+    let none = AccessChange::Revoke { user: "bob".parse().unwrap() };
     assert!(matches!(ada.change_access(&f, &none).await, Err(ClientError::NotFound { .. })));
     let home = ada.change_access(&path("/ada"), &give("bob")).await.unwrap_err();
     assert!(home.to_string().contains("share a directory in it"), "{home}");
@@ -323,7 +323,7 @@ async fn mistakes_are_named() {
 
 /// With one share nested in another, users on either list keep their access as others are added and revoked.
 #[tokio::test]
-async fn a_shared_directory_lies_in_another() {
+async fn nested_shares_grant_access_independently() {
     let people = People::new().await;
     let ada = &people.world.session;
     let (inner, outer, late) =
@@ -339,7 +339,7 @@ async fn a_shared_directory_lies_in_another() {
     write(&outer, "/ada/w/in/f", b"3").await.unwrap();
     people.give(ada, "/ada/w", "lou", Role::Writer).await;
     people.take(ada, "/ada/w", "olga").await;
-    outer.metadata.forget_shares();
+    outer.metadata.invalidate_shares();
     assert!(is_denied(&read(&outer, "/ada/w/in/f").await));
     assert!(read(&late, "/ada/w/in/f").await.unwrap() == b"3");
     write(&inner, "/ada/w/in/f", b"4").await.unwrap();
@@ -351,10 +351,10 @@ async fn a_shared_directory_lies_in_another() {
 /// An admin who changes an access list keeps access on all their machines.
 /// Proves S56 of docs/semantics.md.
 #[tokio::test]
-async fn an_admin_changes_the_list() {
+async fn admin_keeps_access_after_list_change() {
     let people = People::new().await;
     let ada = &people.world.session;
-    let ((carol, elsewhere), dan) = (people.join_twice("carol").await, people.join("dan").await);
+    let ((carol, elsewhere), dan) = (people.join_on_two_machines("carol").await, people.join("dan").await);
     ada.mkdir(&path("/ada/m"), true).await.unwrap();
     write(ada, "/ada/m/f", b"1").await.unwrap();
     people.give(ada, "/ada/m", "carol", Role::Admin).await;
@@ -377,7 +377,7 @@ async fn an_admin_changes_the_list() {
 
 /// A user who is denied a restricted directory can still read everything around it.
 #[tokio::test]
-async fn a_restricted_directory_is_closed_and_nothing_else() {
+async fn restriction_does_not_affect_siblings() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -390,8 +390,8 @@ async fn a_restricted_directory_is_closed_and_nothing_else() {
         ada.change_access(&path(closed), &AccessChange::Restrict(true)).await.unwrap();
     }
     for closed in ["/ada/w/secret/f", "/ada/w/secret/deep", "/ada/w/file"] {
-        let answer = read(&bob, closed).await;
-        assert!(is_denied(&answer), "{closed}: {answer:?}");
+        let result = read(&bob, closed).await;
+        assert!(is_denied(&result), "{closed}: {result:?}");
     }
     assert!(read(&bob, "/ada/w/open").await.unwrap() == b"1");
     assert_eq!(names(&bob, "/ada/w").await, ["file", "open", "secret"]);
@@ -405,17 +405,17 @@ async fn a_restricted_directory_is_closed_and_nothing_else() {
     assert_eq!(seen, ["/ada/w/file", "/ada/w/open", "/ada/w/secret"]);
     let fetched = people.dir.path().join("fetched");
     let options = crate::GetOptions::standard();
-    let report = bob.get_tree(&path("/ada/w"), &fetched, &options, Arc::new(Silent)).await.unwrap();
+    let report = bob.get_tree(&path("/ada/w"), &fetched, &options, Arc::new(NoProgress)).await.unwrap();
     assert_eq!((report.files, report.failed), (1, 2), "{:?}", report.failures);
     assert!(!fetched.join("secret").exists());
-    let copied = bob.copy(&path("/ada/w"), &path("/bob/w"), true, &Silent).await;
+    let copied = bob.copy(&path("/ada/w"), &path("/bob/w"), true, &NoProgress).await;
     assert!(is_denied(&copied));
     assert_eq!(names(&bob, "/bob/w").await, ["open"]);
 }
 
 /// Granting and revoking access during a tree upload fails none of its files.
 #[tokio::test]
-async fn a_tree_is_put_while_its_list_changes() {
+async fn tree_upload_survives_access_changes() {
     let people = People::new().await;
     let ada = &people.world.session;
     let writer = people.join("wim").await;
@@ -434,7 +434,7 @@ async fn a_tree_is_put_while_its_list_changes() {
     for (by, to) in [(ada, "/ada/up/own"), (&writer, "/ada/up/wim")] {
         let to = path(to);
         let options = crate::PutTreeOptions::standard();
-        let put = by.put_tree(tree.path(), &to, &options, Arc::new(Silent));
+        let put = by.put_tree(tree.path(), &to, &options, Arc::new(NoProgress));
         let change = async {
             for name in others {
                 people.give(ada, "/ada/up", name, Role::Reader).await;
@@ -451,7 +451,7 @@ async fn a_tree_is_put_while_its_list_changes() {
 
 /// Ops in the user's own home and in a just-revoked share go in one bundle. Only the op in the share fails.
 #[tokio::test]
-async fn a_lost_share_takes_no_other_change_along() {
+async fn revoked_share_fails_only_its_own_ops() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -463,7 +463,7 @@ async fn a_lost_share_takes_no_other_change_along() {
     let mut pending = Vec::new();
     for (directory, name) in [(&own, "a"), (&own, "b"), (&shared, "c"), (&own, "d")] {
         let (_, op) = bob.new_directory(directory, &name.parse().unwrap(), None, 0o755, 0);
-        pending.push(bob.metadata.changes().unwrap().hand_in(op).await.unwrap());
+        pending.push(bob.metadata.changes().unwrap().enqueue(op).await.unwrap());
     }
     let mut applied = Vec::new();
     for pending in pending {
@@ -477,7 +477,7 @@ async fn a_lost_share_takes_no_other_change_along() {
 /// A share inside a restricted directory stays accessible to a guest of the outer directory. `sync` skips what it
 /// cannot open in both directions, and continues.
 #[tokio::test]
-async fn a_restricted_directory_hides_no_share_in_it() {
+async fn share_inside_restricted_directory_stays_accessible() {
     let people = People::new().await;
     let ada = &people.world.session;
     let bob = people.join("bob").await;
@@ -488,7 +488,7 @@ async fn a_restricted_directory_hides_no_share_in_it() {
     people.give(ada, "/ada/h", "bob", Role::Writer).await;
     ada.change_access(&path("/ada/h/i"), &AccessChange::Restrict(true)).await.unwrap();
     people.give(ada, "/ada/h/i/f", "bob", Role::Writer).await;
-    bob.metadata.forget_shares();
+    bob.metadata.invalidate_shares();
     assert!(read(&bob, "/ada/h/i/f").await.unwrap() == b"/ada/h/i/f");
     write(&bob, "/ada/h/i/f", b"by bob").await.unwrap();
     assert!(read(ada, "/ada/h/i/f").await.unwrap() == b"by bob");
@@ -497,7 +497,7 @@ async fn a_restricted_directory_hides_no_share_in_it() {
     let local = tempfile::tempdir().unwrap();
     let options = syncs::APPLY;
     let from = (path("/ada/h"), local.path().join("h"));
-    let silent: Arc<dyn crate::Progress> = Arc::new(crate::Silent);
+    let silent: Arc<dyn crate::Progress> = Arc::new(crate::NoProgress);
     let report = bob.sync_to_local(&from.0, &from.1, &options, Arc::clone(&silent)).await.unwrap();
     assert_eq!((report.skipped, report.failed), (1, 0), "{report:?}");
     assert!(from.1.join("f").exists());

@@ -30,18 +30,18 @@ fn statement(reply: &pb::AskResponse) -> Statement {
 }
 
 fn give() -> AccessChange {
-    AccessChange::Give { user: "bob".parse().unwrap(), role: Role::Reader, until: None }
+    AccessChange::Grant { user: "bob".parse().unwrap(), role: Role::Reader, until: None }
 }
 
 fn take() -> AccessChange {
-    AccessChange::Take { user: "bob".parse().unwrap() }
+    AccessChange::Revoke { user: "bob".parse().unwrap() }
 }
 
 /// A signing cluster in which Ada has the confirmed file `/ada/docs/file`, and a session of Bob.
 async fn world() -> (World, Session) {
     let world = World::signing().await;
     let bob = world.cluster.register("bob").await;
-    let bob = world.cluster.login(&bob, &StateDir::nowhere()).await;
+    let bob = world.cluster.login(&bob, &StateDir::in_memory()).await;
     world.session.mkdir(&path("/ada/docs"), false).await.unwrap();
     world.put("/ada/docs/file", b"one").await;
     world.session.cross_check().await.unwrap();
@@ -74,7 +74,7 @@ fn suspects<T: std::fmt::Debug>(result: Result<T, ClientError>) -> BTreeSet<u64>
 
 /// Proves S75 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
-async fn a_gateway_cannot_alter_replay_or_invent_an_answer() {
+async fn gateway_cannot_forge_or_replay_answers() {
     type Attack = fn(pb::AskRequest, Forward<'_>, &pb::AskResponse) -> Relayed;
     let attacks: [(&str, Attack); 9] = [
         ("replay", |_, _, earlier| Ok(earlier.clone())),
@@ -132,14 +132,14 @@ async fn a_gateway_cannot_alter_replay_or_invent_an_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_statement_of_an_unknown_member_or_timeline_is_not_accepted() {
+async fn rejects_unknown_member_or_timeline() {
     let (world, _) = world().await;
     let changes: [fn(&mut SignedStatement); 2] = [
         |it| it.statement.member = coffer_model::id::MemberId::from_u64(9),
         |it| it.statement.head.timeline = 1,
     ];
     for change in changes {
-        let (cluster, session) = (Arc::downgrade(&world.cluster), world.again("other").await);
+        let (cluster, session) = (Arc::downgrade(&world.cluster), world.new_session("other").await);
         world.cluster.set_gateway(move |method, request, forward| {
             let reply = forward(request)?;
             let mut signed: SignedStatement = decode("statement", &reply.statement).unwrap();
@@ -159,7 +159,7 @@ async fn a_statement_of_an_unknown_member_or_timeline_is_not_accepted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_process_also_insists_on_signatures() {
+async fn signing_requirement_persists_across_processes() {
     let (world, _) = world().await;
     let dir = StateDir::at(world.dir.path().join("state"));
     let state = world.cluster.login_state(&world.user, &dir).await;
@@ -170,36 +170,36 @@ async fn the_next_process_also_insists_on_signatures() {
 
 /// Proves S76 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
-async fn a_write_that_a_member_acknowledges_and_drops_is_reported_until_it_is_dismissed() {
+async fn dropped_write_is_reported_until_dismissed() {
     let (world, _) = world().await;
-    world.cluster.split_off(Some(world.cluster.snapshot()));
+    world.cluster.fork_member(Some(world.cluster.snapshot()));
     world.put("/ada/docs/file", b"two").await;
     assert!(suspects(world.session.cross_check().await).contains(&1));
-    world.session.save_marks().await.unwrap();
+    world.session.save_watermarks().await.unwrap();
 
-    world.cluster.split_off(None);
-    let next = world.again("state").await;
+    world.cluster.fork_member(None);
+    let next = world.new_session("state").await;
     assert!(matches!(next.cross_check().await, Err(ClientError::Contradicted { .. })));
     let dir = StateDir::at(world.dir.path().join("state"));
-    let login = world.cluster.login_state(&world.user, &StateDir::nowhere()).await;
+    let login = world.cluster.login_state(&world.user, &StateDir::in_memory()).await;
     forget_verified_state(&dir, &login, false).unwrap();
-    let next = world.again("state").await;
+    let next = world.new_session("state").await;
     assert_eq!(read(&next, "/ada/docs/file").await.unwrap(), b"one");
     next.cross_check().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_unshare_fails() {
+async fn dropped_unshare_fails() {
     let (world, bob) = world().await;
     world.session.change_access(&path("/ada/docs"), &give()).await.unwrap();
-    world.cluster.split_off(Some(world.cluster.snapshot()));
+    world.cluster.fork_member(Some(world.cluster.snapshot()));
     assert!(suspects(world.session.change_access(&path("/ada/docs"), &take()).await).contains(&1));
-    world.cluster.split_off(None);
+    world.cluster.fork_member(None);
     assert!(read(&bob, "/ada/docs/file").await.is_ok(), "the revocation was dropped");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_under_a_genuine_head_must_be_in_the_log() {
+async fn acknowledged_write_must_be_in_log() {
     let (world, _) = world().await;
     let (cluster, before) = (Arc::downgrade(&world.cluster), world.cluster.snapshot());
     world.cluster.set_gateway(move |method, request, forward| {
@@ -223,7 +223,7 @@ async fn a_write_under_a_genuine_head_must_be_in_the_log() {
 
 /// Proves S76 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
-async fn a_member_that_hides_a_file_is_named_and_then_avoided() {
+async fn member_hiding_file_is_identified_and_avoided() {
     let (world, _) = world().await;
     hide_files(&world);
     assert!(world.session.list(&path("/ada/docs"), false).await.unwrap().is_empty());
@@ -246,7 +246,7 @@ async fn a_member_that_hides_a_file_is_named_and_then_avoided() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_stays_open_checks_in_the_background() {
+async fn open_session_cross_checks_in_background() {
     let (world, _) = world().await;
     hide_files(&world);
     assert!(matches!(world.get("/ada/docs/file").await, Err(ClientError::NotFound { .. })));
@@ -256,7 +256,7 @@ async fn a_session_that_stays_open_checks_in_the_background() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_contradicts_a_true_answer_is_the_only_suspect() {
+async fn false_accuser_is_only_suspect() {
     let (world, _) = world().await;
     let cluster = Arc::downgrade(&world.cluster);
     world.cluster.set_gateway(move |method, request, forward| {
@@ -287,13 +287,13 @@ async fn a_member_that_contradicts_a_true_answer_is_the_only_suspect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_true_answer_from_the_past_is_contradicted_and_no_key_is_encrypted_by_it() {
+async fn stale_answer_blocks_key_grant() {
     let (world, _) = world().await;
     let docs = path("/ada/docs");
     world.session.change_access(&docs, &give()).await.unwrap();
     world.cluster.register("eve").await;
-    let other = world.again("other").await;
-    world.cluster.split_off(Some(world.cluster.snapshot()));
+    let other = world.new_session("other").await;
+    world.cluster.fork_member(Some(world.cluster.snapshot()));
     world.cluster.set_gateway(through_member_2);
     other.change_access(&docs, &take()).await.unwrap();
     tokio::time::advance(Duration::from_secs(60)).await;
@@ -301,7 +301,7 @@ async fn a_true_answer_from_the_past_is_contradicted_and_no_key_is_encrypted_by_
     world.cluster.set_gateway(honest);
     let submitted = world.cluster.calls("submit");
     let to_eve =
-        AccessChange::Give { user: "eve".parse().unwrap(), role: Role::Reader, until: None };
+        AccessChange::Grant { user: "eve".parse().unwrap(), role: Role::Reader, until: None };
     let result = world.session.change_access(&docs, &to_eve).await;
     assert!(matches!(result, Err(ClientError::Contradicted { .. })), "{result:?}");
     assert_eq!(world.cluster.calls("submit"), submitted);
@@ -309,7 +309,7 @@ async fn a_true_answer_from_the_past_is_contradicted_and_no_key_is_encrypted_by_
 
 /// Proves S77 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
-async fn members_that_are_all_set_back_are_rejected_even_after_their_log_has_grown() {
+async fn cluster_rollback_is_detected_after_log_grows() {
     let (world, bob) = world().await;
     let before = world.cluster.snapshot();
     world.put("/ada/docs/new", b"new").await;
@@ -323,21 +323,21 @@ async fn members_that_are_all_set_back_are_rejected_even_after_their_log_has_gro
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_that_one_member_invents_does_not_lock_the_client_out() {
+async fn forged_log_head_does_not_block_client() {
     let (world, _) = world().await;
     let before = world.cluster.snapshot();
     (1..50).for_each(|ms| world.cluster.tick(START_MS + ms));
-    world.cluster.split_off(Some(world.cluster.snapshot()));
+    world.cluster.fork_member(Some(world.cluster.snapshot()));
     world.cluster.restore(&before);
     world.get("/ada/docs/file").await.unwrap();
     assert!(suspects(world.session.cross_check().await).contains(&1));
-    world.cluster.split_off(None);
+    world.cluster.fork_member(None);
     assert_eq!(world.get("/ada/docs/file").await.unwrap(), b"one");
     world.session.cross_check().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_second_member_grants_stop_and_revocations_and_writes_continue() {
+async fn only_grants_require_second_member() {
     let routed_back = |_, request: pb::AskRequest, forward: Forward<'_>| {
         forward(pb::AskRequest { member: Some(1), ..request })
     };
@@ -359,12 +359,12 @@ async fn without_a_second_member_grants_stop_and_revocations_and_writes_continue
 }
 
 #[tokio::test(start_paused = true)]
-async fn sync_deletes_a_local_file_only_if_two_members_say_that_it_is_gone() {
+async fn local_deletion_requires_two_members() {
     let (world, _) = world().await;
     let (docs, local) = (path("/ada/docs"), world.dir.path().join("local"));
     world.put("/ada/docs/stays", b"stays").await;
     let mirror = SyncOptions { apply: true, delete: true, ..SyncOptions::standard() };
-    let pull = || world.session.sync_to_local(&docs, &local, &mirror, Arc::new(Silent));
+    let pull = || world.session.sync_to_local(&docs, &local, &mirror, Arc::new(NoProgress));
     pull().await.unwrap();
     world.session.cross_check().await.unwrap();
 
@@ -392,7 +392,7 @@ async fn sync_deletes_a_local_file_only_if_two_members_say_that_it_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_receipts_of_a_removed_node_count_for_a_minute() {
+async fn removed_node_receipts_expire_after_one_minute() {
     let (world, _) = world().await;
     let descriptors = world.session.connection().descriptors();
     let mut next = Descriptor::clone(&descriptors.get());
@@ -406,7 +406,7 @@ async fn the_receipts_of_a_removed_node_count_for_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_answer_of_a_former_member_counts_only_once_a_current_one_confirms_it() {
+async fn removed_member_answers_need_confirmation() {
     let (world, _) = world().await;
     let descriptors = world.session.connection().descriptors();
     let mut next = Descriptor::clone(&descriptors.get());
@@ -425,7 +425,7 @@ async fn the_answer_of_a_former_member_counts_only_once_a_current_one_confirms_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_machine_that_has_seen_signatures_cannot_be_made_to_do_without() {
+async fn rejects_downgrade_to_unsigned_answers() {
     let (world, _) = world().await;
     world.cluster.set_gateway(|_, _, _| Err(Status::unimplemented("Ask")));
     let dir = StateDir::at(world.dir.path().join("state"));

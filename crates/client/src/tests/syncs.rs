@@ -11,16 +11,16 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::sharing::{People, names};
-use super::trees::{plant, shape};
+use super::trees::{create_sample_tree, tree_state};
 use super::{World, noise, path};
 use crate::namespace::acl::sharing::AccessChange;
 use crate::session::Session;
 use crate::tree::sync::removals::REMOVALS_MAX;
-use crate::tree::sync::{Emptied, SyncReport};
+use crate::tree::sync::{EmptiedDirectory, SyncReport};
 use crate::types::error::ClientError;
 use crate::types::filter::{Selection, TRASH};
 use crate::types::options::{GetOptions, PutTreeOptions, SyncOptions};
-use crate::types::progress::{Difference, Progress, Silent, Step};
+use crate::types::progress::{Difference, Progress, NoProgress, Step};
 
 mod access;
 mod disks;
@@ -76,14 +76,14 @@ impl Trees {
 
     async fn up(&self, options: &SyncOptions) -> SyncReport {
         self.ada
-            .sync_to_remote(&self.local, &path("/ada/t"), options, Arc::new(Silent))
+            .sync_to_remote(&self.local, &path("/ada/t"), options, Arc::new(NoProgress))
             .await
             .unwrap()
     }
 
     async fn down(&self, options: &SyncOptions) -> SyncReport {
         self.ada
-            .sync_to_local(&path("/ada/t"), &self.local, options, Arc::new(Silent))
+            .sync_to_local(&path("/ada/t"), &self.local, options, Arc::new(NoProgress))
             .await
             .unwrap()
     }
@@ -91,7 +91,7 @@ impl Trees {
 
 fn mirror_without(patterns: &[&str]) -> SyncOptions {
     let patterns: Vec<_> = patterns.iter().map(ToString::to_string).collect();
-    SyncOptions { selection: Selection::without(&patterns, false).unwrap(), ..MIRROR }
+    SyncOptions { selection: Selection::excluding(&patterns, false).unwrap(), ..MIRROR }
 }
 
 /// Checks how many entries were added, changed and deleted, and how many failed.
@@ -102,9 +102,9 @@ fn assert_numbers(report: &SyncReport, expected: [u64; 4]) {
 
 /// Records the reported differences.
 #[derive(Default)]
-struct Told(Mutex<Vec<String>>);
+struct DifferenceLog(Mutex<Vec<String>>);
 
-impl Progress for Told {
+impl Progress for DifferenceLog {
     fn differs(&self, difference: &Difference) {
         let text = match difference.step {
             Step::Add => format!("+ {}", difference.path),
@@ -115,11 +115,11 @@ impl Progress for Told {
     }
 }
 
-impl Told {
+impl DifferenceLog {
     fn sorted(&self) -> Vec<String> {
-        let mut told = std::mem::take(&mut *self.0.lock());
-        told.sort();
-        told
+        let mut differences = std::mem::take(&mut *self.0.lock());
+        differences.sort();
+        differences
     }
 }
 
@@ -143,8 +143,8 @@ async fn assert_same(world: &World, local: &Path) {
     let copy = world.dir.path().join("compared");
     let options = GetOptions::standard();
     let remote = path("/ada/t");
-    world.session.get_tree(&remote, &copy, &options, Arc::new(Silent)).await.unwrap();
-    assert_eq!(shape(&copy), shape(local));
+    world.session.get_tree(&remote, &copy, &options, Arc::new(NoProgress)).await.unwrap();
+    assert_eq!(tree_state(&copy), tree_state(local));
     fs::remove_dir_all(&copy).unwrap();
 }
 
@@ -189,28 +189,28 @@ const DIFFERENCES: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn a_remote_tree_becomes_like_the_local_one() {
+async fn sync_to_remote_mirrors_local_tree() {
     let world = World::new().await;
     let (session, local, remote) = (&world.session, world.dir.path().join("local"), path("/ada/t"));
-    plant(&local);
-    let told = Arc::new(Told::default());
+    create_sample_tree(&local);
+    let differences = Arc::new(DifferenceLog::default());
     let sync = async |options: SyncOptions| {
-        session.sync_to_remote(&local, &remote, &options, told.clone()).await.unwrap()
+        session.sync_to_remote(&local, &remote, &options, differences.clone()).await.unwrap()
     };
 
     // The preview changes nothing, and matches what is applied.
     let planned = sync(PLAN).await;
     assert_eq!(numbers(&planned), [161, 0, 0, 0], "{:?}", planned.failures);
-    let plan = told.sorted();
+    let plan = differences.sorted();
     let missing = session.stat(&remote).await;
     assert!(matches!(missing, Err(ClientError::NotFound { .. })));
     let done = sync(APPLY).await;
     assert_eq!((numbers(&done), done.bytes), (numbers(&planned), planned.bytes));
-    assert_eq!(told.sorted(), plan);
+    assert_eq!(differences.sorted(), plan);
     assert_same(&world, &local).await;
     for options in [PLAN, MIRROR, SyncOptions { compare_content: true, ..MIRROR }] {
         let again = sync(options).await;
-        assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", told.sorted());
+        assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
     }
 
     // Without `delete`, extra entries stay, and entries of another kind are reported as failures.
@@ -220,11 +220,11 @@ async fn a_remote_tree_becomes_like_the_local_one() {
     assert_eq!(kept.failed, 2, "{:?}", kept.failures);
     assert!(kept.failures.iter().all(|(_, error)| matches!(error, ClientError::Exists { .. })));
     session.stat(&path("/ada/t/deep/3")).await.unwrap();
-    told.sorted();
+    differences.sorted();
     assert_eq!(numbers(&sync(MIRROR).await)[3], 0);
-    assert!(told.sorted().contains(&"- only".to_owned()));
+    assert!(differences.sorted().contains(&"- only".to_owned()));
     assert_same(&world, &local).await;
-    assert_eq!(numbers(&sync(MIRROR).await), [0; 4], "{:?}", told.sorted());
+    assert_eq!(numbers(&sync(MIRROR).await), [0; 4], "{:?}", differences.sorted());
     // Deleted entries can be restored.
     session.undelete(&path("/ada/t/only")).await.unwrap();
     session.stat(&path("/ada/t/only/there")).await.unwrap();
@@ -233,74 +233,74 @@ async fn a_remote_tree_becomes_like_the_local_one() {
 }
 
 #[tokio::test]
-async fn a_local_tree_becomes_like_the_remote_one() {
+async fn sync_to_local_mirrors_remote_tree() {
     let world = World::new().await;
     let (session, source) = (&world.session, world.dir.path().join("source"));
     let (local, remote) = (world.dir.path().join("local"), path("/ada/t"));
-    plant(&source);
+    create_sample_tree(&source);
     let options = PutTreeOptions::standard();
-    session.put_tree(&source, &remote, &options, Arc::new(Silent)).await.unwrap();
-    let told = Arc::new(Told::default());
+    session.put_tree(&source, &remote, &options, Arc::new(NoProgress)).await.unwrap();
+    let differences = Arc::new(DifferenceLog::default());
     let sync = async |options: SyncOptions| {
-        session.sync_to_local(&remote, &local, &options, told.clone()).await.unwrap()
+        session.sync_to_local(&remote, &local, &options, differences.clone()).await.unwrap()
     };
 
     let planned = sync(PLAN).await;
     assert_eq!(numbers(&planned), [161, 0, 0, 0], "{:?}", planned.failures);
-    let plan = told.sorted();
+    let plan = differences.sorted();
     assert!(!local.exists());
     let done = sync(APPLY).await;
     assert_eq!((numbers(&done), done.bytes), (numbers(&planned), planned.bytes));
-    assert_eq!(told.sorted(), plan);
-    assert_eq!(shape(&local), shape(&source));
+    assert_eq!(differences.sorted(), plan);
+    assert_eq!(tree_state(&local), tree_state(&source));
     for options in [PLAN, MIRROR, SyncOptions { compare_content: true, ..MIRROR }] {
         let again = sync(options).await;
-        assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", told.sorted());
+        assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
     }
 
     // Change the remote tree in every way, leaving the local one behind.
     change(&source);
     let mirror = MIRROR;
-    session.sync_to_remote(&source, &remote, &mirror, Arc::new(Silent)).await.unwrap();
+    session.sync_to_remote(&source, &remote, &mirror, Arc::new(NoProgress)).await.unwrap();
     let outside = world.dir.path().join("outside");
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("file"), b"mine").unwrap();
     let kept = sync(APPLY).await;
     assert_eq!(kept.failed, 2, "{:?}", kept.failures);
     assert!(local.join("deep/er/and/medium").exists());
-    told.sorted();
+    differences.sorted();
     symlink(&outside, local.join("way out")).unwrap();
     let planned = sync(SyncOptions { delete: true, ..PLAN }).await;
-    let plan = told.sorted();
+    let plan = differences.sorted();
     assert!(plan.contains(&"- way out".to_owned()), "{plan:?}");
     assert!(local.join("way out").exists() && local.join("deep/3").exists());
     assert_eq!(numbers(&sync(MIRROR).await), numbers(&planned));
-    assert_eq!(told.sorted(), plan);
-    assert_eq!(shape(&local), shape(&source));
+    assert_eq!(differences.sorted(), plan);
+    assert_eq!(tree_state(&local), tree_state(&source));
     assert!(fs::read(outside.join("file")).unwrap() == b"mine", "a link is not followed");
-    assert_eq!(numbers(&sync(MIRROR).await), [0; 4], "{:?}", told.sorted());
+    assert_eq!(numbers(&sync(MIRROR).await), [0; 4], "{:?}", differences.sorted());
 }
 
 #[tokio::test]
-async fn every_difference_is_told_in_both_directions() {
+async fn both_directions_report_same_differences() {
     let world = World::new().await;
     let (session, old) = (&world.session, world.dir.path().join("old"));
     let (new, remote) = (world.dir.path().join("new"), path("/ada/t"));
-    plant(&old);
-    session.sync_to_remote(&old, &remote, &APPLY, Arc::new(Silent)).await.unwrap();
-    session.sync_to_local(&remote, &new, &APPLY, Arc::new(Silent)).await.unwrap();
+    create_sample_tree(&old);
+    session.sync_to_remote(&old, &remote, &APPLY, Arc::new(NoProgress)).await.unwrap();
+    session.sync_to_local(&remote, &new, &APPLY, Arc::new(NoProgress)).await.unwrap();
     change(&new);
-    let told = Arc::new(Told::default());
+    let differences = Arc::new(DifferenceLog::default());
     let planned = SyncOptions { delete: true, ..PLAN };
-    session.sync_to_remote(&new, &remote, &planned, told.clone()).await.unwrap();
-    assert_eq!(told.sorted(), DIFFERENCES);
-    session.sync_to_remote(&new, &remote, &MIRROR, Arc::new(Silent)).await.unwrap();
-    session.sync_to_local(&remote, &old, &planned, told.clone()).await.unwrap();
-    assert_eq!(told.sorted(), DIFFERENCES);
+    session.sync_to_remote(&new, &remote, &planned, differences.clone()).await.unwrap();
+    assert_eq!(differences.sorted(), DIFFERENCES);
+    session.sync_to_remote(&new, &remote, &MIRROR, Arc::new(NoProgress)).await.unwrap();
+    session.sync_to_local(&remote, &old, &planned, differences.clone()).await.unwrap();
+    assert_eq!(differences.sorted(), DIFFERENCES);
 }
 
 #[tokio::test]
-async fn content_is_compared_where_asked_for() {
+async fn compares_content_on_request() {
     let world = World::new().await;
     let (session, local) = (&world.session, world.dir.path().join("local"));
     let remote = path("/ada/t");
@@ -308,7 +308,7 @@ async fn content_is_compared_where_asked_for() {
     for name in ["sly", "touched"] {
         fs::write(local.join(name), noise(50_000, 1)).unwrap();
     }
-    session.sync_to_remote(&local, &remote, &APPLY, Arc::new(Silent)).await.unwrap();
+    session.sync_to_remote(&local, &remote, &APPLY, Arc::new(NoProgress)).await.unwrap();
     // One file has new content with its old mtime, and the other a new mtime with its old content.
     let time = fs::metadata(local.join("sly")).unwrap().modified().unwrap();
     fs::write(local.join("sly"), noise(50_000, 2)).unwrap();
@@ -316,72 +316,72 @@ async fn content_is_compared_where_asked_for() {
     file.set_modified(time).unwrap();
     let file = fs::File::options().write(true).open(local.join("touched")).unwrap();
     file.set_modified(time + std::time::Duration::from_secs(5)).unwrap();
-    let told = Arc::new(Told::default());
-    session.sync_to_remote(&local, &remote, &PLAN, told.clone()).await.unwrap();
-    assert_eq!(told.sorted(), ["~ touched (time)"]);
+    let differences = Arc::new(DifferenceLog::default());
+    session.sync_to_remote(&local, &remote, &PLAN, differences.clone()).await.unwrap();
+    assert_eq!(differences.sorted(), ["~ touched (time)"]);
     let options = SyncOptions { compare_content: true, ..APPLY };
     let before = world.cluster.chunk_count();
-    session.sync_to_remote(&local, &remote, &options, told.clone()).await.unwrap();
-    assert_eq!(told.sorted(), ["~ sly (content)", "~ touched (time)"]);
+    session.sync_to_remote(&local, &remote, &options, differences.clone()).await.unwrap();
+    assert_eq!(differences.sorted(), ["~ sly (content)", "~ touched (time)"]);
     assert_eq!(world.cluster.chunk_count(), before + 1, "only one was sent");
     assert!(world.get("/ada/t/sly").await.unwrap() == noise(50_000, 2));
-    let again = session.sync_to_remote(&local, &remote, &options, told).await.unwrap();
+    let again = session.sync_to_remote(&local, &remote, &options, differences).await.unwrap();
     assert_eq!(numbers(&again), [0; 4]);
 }
 
 #[tokio::test]
-async fn names_that_a_server_hides_cost_no_files() {
+async fn files_hidden_by_server_stay_in_trash() {
     let world = World::new().await;
     let (session, source) = (&world.session, world.dir.path().join("source"));
     let (local, home) = (world.dir.path().join("local"), path("/ada"));
-    plant(&source);
-    session.sync_to_remote(&source, &home, &APPLY, Arc::new(Silent)).await.unwrap();
-    session.sync_to_local(&home, &local, &APPLY, Arc::new(Silent)).await.unwrap();
-    let before = shape(&local);
+    create_sample_tree(&source);
+    session.sync_to_remote(&source, &home, &APPLY, Arc::new(NoProgress)).await.unwrap();
+    session.sync_to_local(&home, &local, &APPLY, Arc::new(NoProgress)).await.unwrap();
+    let before = tree_state(&local);
 
     // A gateway claims that the home is empty, and that no name exists.
-    *world.cluster.on_list.lock() = Some(Box::new(|answer| {
-        answer.entries.clear();
-        answer.digests.clear();
+    *world.cluster.on_list.lock() = Some(Box::new(|response| {
+        response.entries.clear();
+        response.digests.clear();
     }));
-    *world.cluster.on_read.lock() = Some(Box::new(|answer| {
-        for answer in &mut answer.answers {
-            if let Some(Answer::Walk(walk)) = &mut answer.answer {
+    *world.cluster.on_read.lock() = Some(Box::new(|response| {
+        for response in &mut response.answers {
+            if let Some(Answer::Walk(walk)) = &mut response.answer {
                 walk.steps.clear();
             }
         }
     }));
     let plan = SyncOptions { delete: true, ..PLAN };
-    let planned = session.sync_to_local(&home, &local, &plan, Arc::new(Silent)).await.unwrap();
+    let planned = session.sync_to_local(&home, &local, &plan, Arc::new(NoProgress)).await.unwrap();
     let names = u64::try_from(fs::read_dir(&local).unwrap().count()).unwrap();
-    let everything = Emptied { path: ".".to_owned(), deleted: names, names };
+    let everything = EmptiedDirectory { path: ".".to_owned(), deleted: names, names };
     assert_eq!((planned.emptied, planned.trash), (vec![everything], None));
-    let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(Silent)).await.unwrap();
+    let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     assert_eq!(numbers(&done), [0, 0, names, 0], "{:?}", done.failures);
-    assert_eq!(shape(&done.trash.unwrap()), before);
+    assert_eq!(tree_state(&done.trash.unwrap()), before);
     *world.cluster.on_list.lock() = None;
     *world.cluster.on_read.lock() = None;
 
     // Neither a sync nor a put treats the trash as user files.
-    let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(Silent)).await.unwrap();
+    let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     assert_eq!((done.deleted, done.trash), (0, None));
-    let again = session.sync_to_remote(&local, &home, &MIRROR, Arc::new(Silent)).await.unwrap();
+    let again = session.sync_to_remote(&local, &home, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     assert_eq!(numbers(&again), [0; 4]);
     let options = PutTreeOptions::standard();
-    session.put_tree(&local, &path("/ada/copy"), &options, Arc::new(Silent)).await.unwrap();
+    session.put_tree(&local, &path("/ada/copy"), &options, Arc::new(NoProgress)).await.unwrap();
     let trash = session.stat(&path("/ada/copy/.coffer-trash")).await;
     assert!(matches!(trash, Err(ClientError::NotFound { .. })));
 }
 
 #[tokio::test]
-async fn a_trash_that_cannot_be_cleared_keeps_nobody_from_the_files() {
+async fn broken_trash_does_not_block_downloads() {
     let world = World::new().await;
     world.put("/ada/file", b"content").await;
     let local = world.dir.path().join("local");
     fs::create_dir(&local).unwrap();
     fs::write(local.join(".coffer-trash"), b"no directory").unwrap();
     let home = path("/ada");
-    let synced = world.session.sync_to_local(&home, &local, &APPLY, Arc::new(Silent)).await;
+    let synced = world.session.sync_to_local(&home, &local, &APPLY, Arc::new(NoProgress)).await;
     let report = synced.unwrap();
     assert_eq!((report.added, report.failed), (1, 1), "{:?}", report.failures);
     assert_eq!(fs::read(local.join("file")).unwrap(), b"content");
@@ -421,7 +421,7 @@ const REPLACEMENTS: [(&[&str], &[&str]); 4] = [
 
 /// Proves S29 of docs/semantics.md.
 #[tokio::test]
-async fn nothing_is_removed_before_its_replacement_is_stored() {
+async fn removals_wait_for_replacements() {
     for (before, after) in REPLACEMENTS {
         let world = World::new().await;
         let (session, remote) = (&world.session, path("/ada/t"));
@@ -433,10 +433,10 @@ async fn nothing_is_removed_before_its_replacement_is_stored() {
             fs::hard_link(old.join(kept), new.join(kept)).unwrap();
         }
         let upload = async |from: &Path| {
-            session.sync_to_remote(from, &remote, &MIRROR, Arc::new(Silent)).await.unwrap()
+            session.sync_to_remote(from, &remote, &MIRROR, Arc::new(NoProgress)).await.unwrap()
         };
         let download = async |to: &Path| {
-            session.sync_to_local(&remote, to, &MIRROR, Arc::new(Silent)).await.unwrap()
+            session.sync_to_local(&remote, to, &MIRROR, Arc::new(NoProgress)).await.unwrap()
         };
         upload(&old).await;
         let names_before = names(session, "/ada/t/a").await;
@@ -460,12 +460,12 @@ async fn nothing_is_removed_before_its_replacement_is_stored() {
         assert_eq!(fs::read_dir(old.join("a")).unwrap().count(), names_before.len());
         *world.cluster.before_get.lock() = None;
         assert_eq!(files(&download(&old).await.trash.unwrap()).len(), 1);
-        assert_eq!(shape(&old), shape(&new));
+        assert_eq!(tree_state(&old), tree_state(&new));
     }
 }
 
 #[tokio::test]
-async fn removals_beyond_the_memory_limit_are_applied_and_counted_once() {
+async fn removals_beyond_memory_limit_count_once() {
     let world = World::new().await;
     let (session, remote) = (&world.session, path("/ada/t"));
     let (source, copy) = (world.dir.path().join("source"), world.dir.path().join("copy"));
@@ -473,8 +473,8 @@ async fn removals_beyond_the_memory_limit_are_applied_and_counted_once() {
     let extra = || (0..=REMOVALS_MAX).map(|number| source.join(format!("a/{number}")));
     extra().for_each(|file| fs::write(file, b"").unwrap());
     let sync = async |options: SyncOptions| {
-        let up = session.sync_to_remote(&source, &remote, &options, Arc::new(Silent)).await;
-        let down = session.sync_to_local(&remote, &copy, &options, Arc::new(Silent)).await;
+        let up = session.sync_to_remote(&source, &remote, &options, Arc::new(NoProgress)).await;
+        let down = session.sync_to_local(&remote, &copy, &options, Arc::new(NoProgress)).await;
         [up.unwrap(), down.unwrap()]
             .map(|it| (it.deleted, it.unchanged, it.emptied.len(), it.failed))
     };
@@ -483,11 +483,11 @@ async fn removals_beyond_the_memory_limit_are_applied_and_counted_once() {
     let expected = (u64::try_from(extra().count()).unwrap(), 1, 1, 0);
     assert_eq!(sync(SyncOptions { delete: true, ..PLAN }).await[0], expected);
     assert_eq!(sync(MIRROR).await, [expected; 2]);
-    assert_eq!(shape(&copy), shape(&source));
+    assert_eq!(tree_state(&copy), tree_state(&source));
 }
 
 #[tokio::test]
-async fn a_file_that_is_renamed_while_an_earlier_directory_uploads_is_stored() {
+async fn file_renamed_during_sync_is_uploaded() {
     struct SlowUpload(PathBuf);
     impl Progress for SlowUpload {
         fn differs(&self, difference: &Difference) {
@@ -500,7 +500,7 @@ async fn a_file_that_is_renamed_while_an_earlier_directory_uploads_is_stored() {
     let (world, remote) = (People::new().await.world, path("/ada/t"));
     let (ada, local) = (&world.session, world.dir.path().join("local"));
     write_files(&local, &["a/x", "b/x"]);
-    ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(Silent)).await.unwrap();
+    ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     write_files(&local, &["a/new"]);
     ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(SlowUpload(local.clone())))
         .await
@@ -509,24 +509,24 @@ async fn a_file_that_is_renamed_while_an_earlier_directory_uploads_is_stored() {
 }
 
 #[tokio::test]
-async fn a_sync_rotates_keys_that_a_revoked_user_knows() {
+async fn sync_rotates_exposed_keys() {
     let people = People::new().await;
     let (world, remote) = (&people.world, path("/ada/t"));
     let (ada, local) = (&world.session, world.dir.path().join("local"));
     people.join("bob").await;
     write_files(&local, &["a/removed", "a/replaced"]);
-    ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(Silent)).await.unwrap();
+    ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     people.give(ada, "/ada/t", "bob", Role::Reader).await;
     people.take(ada, "/ada/t", "bob").await;
     fs::remove_dir_all(local.join("a")).unwrap();
     write_files(&local, &["a/new/deep/file", "a/replaced/file"]);
-    let report = ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(Silent)).await.unwrap();
+    let report = ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     assert_eq!((report.deleted, report.failed), (2, 0), "{report:?}");
     assert_same(world, &local).await;
 }
 
 #[tokio::test]
-async fn the_name_of_a_removed_restricted_folder_is_free() {
+async fn removed_restricted_name_can_be_reused() {
     let people = People::new().await;
     let (ada, bob) = (&people.world.session, people.join("bob").await);
     let (local, closed) = (people.world.dir.path().join("local"), path("/ada/t/closed"));
@@ -536,7 +536,7 @@ async fn the_name_of_a_removed_restricted_folder_is_free() {
     ada.remove(&closed, true).await.unwrap();
     write_files(&local, &["closed/file"]);
     let report =
-        bob.sync_to_remote(&local, &path("/ada/t"), &APPLY, Arc::new(Silent)).await.unwrap();
+        bob.sync_to_remote(&local, &path("/ada/t"), &APPLY, Arc::new(NoProgress)).await.unwrap();
     assert_eq!((report.added, report.failed), (2, 0), "{report:?}");
     assert_eq!(names(ada, "/ada/t/closed").await, ["file"]);
 }

@@ -9,19 +9,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{MIB, World, noise, path};
-use crate::local::arrival::{Arrival, Destination};
+use crate::local::arrival::{StagedEntry, Destination};
 use crate::local::dir::LocalDir;
 use crate::local::disk::{DiskProfile, simulated};
-use crate::local::unfinished::Unfinished;
+use crate::local::unfinished::PartialDownload;
 use crate::metadata::inode::plain_attrs;
 use crate::types::error::ClientError;
 use crate::types::filter::TRASH;
 use crate::types::options::{GetOptions, PutOptions, PutTreeOptions};
-use crate::types::progress::{Progress, Silent, TreeReport};
+use crate::types::progress::{Progress, NoProgress, TreeReport};
 
 /// The comparable state of a local tree: path, kind and mode, mtime and content. Excludes the sync trash.
-pub(super) fn shape(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
-    let mut shape = Vec::new();
+pub(super) fn tree_state(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
+    let mut entries = Vec::new();
     let mut open = vec![root.to_owned()];
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(&dir).unwrap() {
@@ -39,15 +39,15 @@ pub(super) fn shape(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
                 blake3::hash(&fs::read(&path).unwrap()).as_bytes().to_vec()
             };
             let path = path.strip_prefix(root).unwrap().to_owned();
-            shape.push((path, found.mode(), found.mtime(), content));
+            entries.push((path, found.mode(), found.mtime(), content));
         }
     }
-    shape.sort();
-    shape
+    entries.sort();
+    entries
 }
 
 /// Creates a tree with every kind of entry.
-pub(super) fn plant(root: &Path) {
+pub(super) fn create_sample_tree(root: &Path) {
     fs::create_dir_all(root.join("empty")).unwrap();
     fs::create_dir_all(root.join("deep/er/and/deeper")).unwrap();
     for number in 0..150 {
@@ -75,12 +75,12 @@ fn assert_clean(report: &TreeReport) {
 }
 
 #[tokio::test]
-async fn a_tree_comes_back_as_it_was() {
+async fn tree_round_trips() {
     let world = World::new().await;
     let (local, copy) = (world.dir.path().join("local"), world.dir.path().join("copy"));
-    plant(&local);
+    create_sample_tree(&local);
     let remote = path("/ada/backups/one");
-    let silent = Arc::new(Silent);
+    let silent = Arc::new(NoProgress);
     let options = PutTreeOptions::standard();
     let before = world.cluster.calls("submit");
     let put = world.session.put_tree(&local, &remote, &options, silent.clone()).await.unwrap();
@@ -90,12 +90,12 @@ async fn a_tree_comes_back_as_it_was() {
     assert!(bundles < 60, "{bundles} bundles");
 
     let options = GetOptions::standard();
-    let reader = world.again("reader").await;
+    let reader = world.new_session("reader").await;
     let got = reader.get_tree(&remote, &copy, &options, silent.clone()).await.unwrap();
     assert_clean(&got);
     assert_eq!((got.files, got.directories, got.symlinks), (153, 5, 2));
     assert_eq!(got.bytes, put.bytes);
-    assert_eq!(shape(&copy), shape(&local));
+    assert_eq!(tree_state(&copy), tree_state(&local));
 
     // A second download fetches what is missing, and overwrites only on request.
     fs::write(copy.join("deep/1"), b"changed").unwrap();
@@ -105,7 +105,7 @@ async fn a_tree_comes_back_as_it_was() {
     assert!(matches!(again.failures[0].1, ClientError::Exists { .. }));
     let options = GetOptions { overwrite: true, ..options };
     assert_clean(&reader.get_tree(&remote, &copy, &options, silent.clone()).await.unwrap());
-    assert_eq!(shape(&copy), shape(&local));
+    assert_eq!(tree_state(&copy), tree_state(&local));
 
     // A second upload sends only the changed file.
     fs::write(local.join("deep/1"), b"changed").unwrap();
@@ -116,7 +116,7 @@ async fn a_tree_comes_back_as_it_was() {
 }
 
 #[tokio::test]
-async fn names_that_cannot_be_are_reported_and_the_rest_goes_on() {
+async fn invalid_names_are_reported_and_skipped() {
     let world = World::new().await;
     let local = world.dir.path().join("local");
     fs::create_dir(&local).unwrap();
@@ -136,11 +136,11 @@ async fn names_that_cannot_be_are_reported_and_the_rest_goes_on() {
     let options = PutTreeOptions::standard();
     let report = world
         .session
-        .put_tree(&local, &path("/ada/tree"), &options, Arc::new(Silent))
+        .put_tree(&local, &path("/ada/tree"), &options, Arc::new(NoProgress))
         .await
         .unwrap();
     assert_eq!((report.files, report.failed), (2, 1), "{:?}", report.failures);
-    assert_eq!((report.directories, report.passed_over), (1, 1));
+    assert_eq!((report.directories, report.special_files), (1, 1));
     let invalid =
         |(_, error): &&(String, ClientError)| matches!(error, ClientError::InvalidName { .. });
     assert_eq!(report.failures.iter().filter(invalid).count(), 1);
@@ -162,7 +162,7 @@ async fn links_below_the_target_are_not_followed() {
     symlink(outside.join("file"), copy.join("file")).unwrap();
     let options = GetOptions { overwrite: true, ..GetOptions::standard() };
     let got =
-        world.session.get_tree(&path("/ada/t"), &copy, &options, Arc::new(Silent)).await.unwrap();
+        world.session.get_tree(&path("/ada/t"), &copy, &options, Arc::new(NoProgress)).await.unwrap();
     // The directory fails. The file replaces the symlink, not its target.
     assert_eq!((got.files, got.failed), (1, 1), "{:?}", got.failures);
     assert!(fs::read(copy.join("file")).unwrap() == b"theirs");
@@ -174,7 +174,7 @@ async fn links_below_the_target_are_not_followed() {
     world.session.mkdir(&path("/ada/u"), false).await.unwrap();
     world.session.symlink(&path("/ada/u/a"), outside.as_os_str().as_bytes()).await.unwrap();
     let two = world.dir.path().join("two");
-    let dir = Arc::new(Silent);
+    let dir = Arc::new(NoProgress);
     world.session.get_tree(&path("/ada/u"), &two, &options, dir.clone()).await.unwrap();
     world.session.remove(&path("/ada/u/a"), false).await.unwrap();
     world.session.mkdir(&path("/ada/u/a"), false).await.unwrap();
@@ -185,20 +185,20 @@ async fn links_below_the_target_are_not_followed() {
 }
 
 #[test]
-fn what_is_given_up_leaves_nothing_behind() {
+fn abandoned_download_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let open = Arc::new(LocalDir::open(dir.path()).unwrap());
-    let file = Unfinished::create(Arc::clone(&open)).unwrap();
+    let file = PartialDownload::create(Arc::clone(&open)).unwrap();
     file.write_at(5, b"x").unwrap();
     drop(file);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 
     fs::write(dir.path().join("there"), b"old").unwrap();
     let publish = |compared| {
-        let file = Arc::new(Unfinished::create(Arc::clone(&open)).unwrap());
+        let file = Arc::new(PartialDownload::create(Arc::clone(&open)).unwrap());
         file.write_at(0, b"new").unwrap();
         let destination = Destination { dir: Arc::clone(&open), name: "there".into(), compared };
-        Arrival::file(destination, file, 3, &plain_attrs(0o6755, -1))?.publish()
+        StagedEntry::file(destination, file, 3, &plain_attrs(0o6755, -1))?.publish()
     };
     assert!(matches!(publish(None), Err(ClientError::Exists { .. })));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -210,21 +210,21 @@ fn what_is_given_up_leaves_nothing_behind() {
 
 /// Proves S10 of docs/semantics.md.
 #[tokio::test]
-async fn one_file_is_fetched_whole_or_not_at_all() {
+async fn file_download_is_atomic() {
     let world = World::new().await;
     world.put("/ada/file", &noise(2 * MIB, 1)).await;
     let local = world.dir.path().join("got");
     let options = GetOptions::standard();
     let file = path("/ada/file");
-    world.session.get_file(&file, &local, &options, &Silent).await.unwrap();
+    world.session.get_file(&file, &local, &options, &NoProgress).await.unwrap();
     assert!(fs::read(&local).unwrap() == noise(2 * MIB, 1));
-    let refused = world.session.get_file(&file, &local, &options, &Silent).await;
-    assert!(matches!(refused, Err(ClientError::Exists { .. })));
+    let rejected = world.session.get_file(&file, &local, &options, &NoProgress).await;
+    assert!(matches!(rejected, Err(ClientError::Exists { .. })));
 
     world.put("/ada/file", &noise(3 * MIB, 2)).await;
     world.cluster.lose_chunks(|_| true);
     let options = GetOptions { overwrite: true, ..options };
-    let failed = world.session.get_file(&file, &local, &options, &Silent).await;
+    let failed = world.session.get_file(&file, &local, &options, &NoProgress).await;
     assert!(matches!(failed, Err(ClientError::DataMissing { .. })), "{failed:?}");
     assert!(fs::read(&local).unwrap() == noise(2 * MIB, 1));
     let names: Vec<_> =
@@ -236,7 +236,7 @@ async fn one_file_is_fetched_whole_or_not_at_all() {
 /// are reported, and directories are not merged.
 /// Proves S10 of docs/semantics.md.
 #[tokio::test]
-async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
+async fn case_collisions_are_reported() {
     let world = World::new().await;
     for name in ["Readme", "README", "readme", "stra\u{df}e", "STRASSE", "\u{c4}", "\u{e4}", "b"] {
         world.put(&format!("/ada/{name}"), name.as_bytes()).await;
@@ -251,7 +251,7 @@ async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
         let copy = tempfile::tempdir().unwrap();
         simulated::mount(copy.path(), DiskProfile { folds_case, ..DiskProfile::POSIX });
         let options = GetOptions { overwrite, ..GetOptions::standard() };
-        let silent = Arc::new(Silent);
+        let silent = Arc::new(NoProgress);
         let home = path("/ada");
         let report = world.session.get_tree(&home, copy.path(), &options, silent).await.unwrap();
         assert_eq!((report.files, report.failed), (got, failed), "{:?}", report.failures);
@@ -271,9 +271,9 @@ async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
 }
 
 /// Runs a callback after a file is opened and before it is read.
-struct Meddler<F>(F);
+struct BeforeRead<F>(F);
 
-impl<F: Fn() + Send + Sync> Progress for Meddler<F> {
+impl<F: Fn() + Send + Sync> Progress for BeforeRead<F> {
     fn found(&self, _files: u64, _bytes: u64) {
         (self.0)();
     }
@@ -283,17 +283,17 @@ impl<F: Fn() + Send + Sync> Progress for Meddler<F> {
 /// fail.
 /// Proves S4 of docs/semantics.md.
 #[tokio::test]
-async fn a_file_is_meddled_with_while_it_is_put() {
+async fn file_modified_during_upload_stays_consistent() {
     let world = World::new().await;
     let local = world.dir.path().join("file");
     let other = world.dir.path().join("other");
     for (name, length) in [("small", 1000), ("large", 3 * MIB)] {
         let (old, new) = (noise(length, 1), noise(length, 2));
         let target = path(&format!("/ada/{name}"));
-        let try_put = async |meddle: &(dyn Fn() + Send + Sync)| {
+        let try_put = async |modify: &(dyn Fn() + Send + Sync)| {
             fs::write(&local, &old).unwrap();
             let options = PutOptions::standard();
-            world.session.put_file(&local, &target, &options, &Meddler(meddle)).await
+            world.session.put_file(&local, &target, &options, &BeforeRead(modify)).await
         };
         // Replaced: the open file is still read to its end.
         let replace = || {
@@ -311,8 +311,8 @@ async fn a_file_is_meddled_with_while_it_is_put() {
         assert!(world.get(target.to_string().as_str()).await.unwrap() == old);
         // Truncated: the upload fails and creates no version.
         let cut = || fs::write(&local, &old[..length / 2]).unwrap();
-        let refused = try_put(&cut).await.unwrap_err();
-        assert!(matches!(refused, ClientError::SourceChanged { .. }), "{refused:?}");
+        let rejected = try_put(&cut).await.unwrap_err();
+        assert!(matches!(rejected, ClientError::SourceChanged { .. }), "{rejected:?}");
         assert_eq!(try_put(&|| ()).await.unwrap().version, 4);
     }
 }
@@ -321,7 +321,7 @@ async fn a_file_is_meddled_with_while_it_is_put() {
 /// or after a remote copy. A read-only folder can be downloaded again. Modes are checked before each file and at the
 /// end.
 #[tokio::test]
-async fn a_private_folder_stays_private() {
+async fn private_folder_stays_private() {
     let world = World::new().await;
     let (local, copy) = (world.dir.path().join("local"), world.dir.path().join("copy"));
     fs::create_dir_all(local.join("below")).unwrap();
@@ -333,32 +333,32 @@ async fn a_private_folder_stays_private() {
     };
     set_mode(local.join("below"), 0o500);
     set_mode(local.clone(), 0o700);
-    let (remote, silent) = (path("/ada/one"), Arc::new(Silent));
+    let (remote, silent) = (path("/ada/one"), Arc::new(NoProgress));
     let options = PutTreeOptions::standard();
     assert_clean(&world.session.put_tree(&local, &remote, &options, silent).await.unwrap());
     let other = path("/ada/other");
-    world.session.copy(&remote, &other, true, &Silent).await.unwrap();
+    world.session.copy(&remote, &other, true, &NoProgress).await.unwrap();
 
     let mode = |path: &Path| fs::metadata(path).map_or(0, |found| found.mode() & 0o777);
-    for (remote, is_there) in [(&remote, false), (&remote, true), (&other, false)] {
-        if is_there {
+    for (remote, exists) in [(&remote, false), (&remote, true), (&other, false)] {
+        if exists {
             fs::create_dir_all(copy.join("below")).unwrap();
             set_mode(copy.join("below"), 0o755);
             set_mode(copy.clone(), 0o755);
         }
         for _ in 0..2 {
-            let (root, looked) = (copy.clone(), Arc::new(AtomicU64::new(0)));
-            let counted = Arc::clone(&looked);
-            let look = move || {
+            let (root, checks) = (copy.clone(), Arc::new(AtomicU64::new(0)));
+            let counted = Arc::clone(&checks);
+            let check_mode = move || {
                 assert_eq!(mode(&root), 0o700, "{root:?} is open to others");
                 counted.fetch_add(1, Ordering::Relaxed);
             };
             let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-            let got = world.session.get_tree(remote, &copy, &options, Arc::new(Meddler(look)));
+            let got = world.session.get_tree(remote, &copy, &options, Arc::new(BeforeRead(check_mode)));
             assert_clean(&got.await.unwrap());
-            assert_eq!(looked.load(Ordering::Relaxed), 2);
+            assert_eq!(checks.load(Ordering::Relaxed), 2);
             assert_eq!((mode(&copy), mode(&copy.join("below"))), (0o700, 0o500));
-            assert_eq!(shape(&copy), shape(&local));
+            assert_eq!(tree_state(&copy), tree_state(&local));
         }
         set_mode(copy.join("below"), 0o700);
         fs::remove_dir_all(&copy).unwrap();

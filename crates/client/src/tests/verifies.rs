@@ -7,18 +7,18 @@ use coffer_model::retention::{DAY_MS, HOLD_MS, PurgeParts};
 use tonic::Status;
 
 use super::*;
-use crate::{AccessChange, Fate, GroupChange};
+use crate::{AccessChange, EntryStatus, GroupChange};
 
 /// The changes since the last run, as `PATH STATUS`.
 async fn changes(session: &Session, of: &str) -> Vec<String> {
     let report = session.verify(&path(of)).await.unwrap();
     assert!(report.is_confirmed_by_all && report.members == 3, "{report:?}");
-    let name = |fate: &Fate| match fate {
-        Fate::Ended(gone) => format!("{:?}", gone.how),
+    let name = |status: &EntryStatus| match status {
+        EntryStatus::Ended(gone) => format!("{:?}", gone.how),
         other => format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
     };
     let mut rows: Vec<_> =
-        report.changes.iter().map(|(path, fate)| format!("{path} {}", name(fate))).collect();
+        report.changes.iter().map(|(path, status)| format!("{path} {}", name(status))).collect();
     rows.sort();
     rows
 }
@@ -36,9 +36,9 @@ async fn world() -> World {
 
 /// Proves S78 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
-async fn what_users_remove_move_purge_or_let_expire_is_explained() {
+async fn user_removals_and_purges_are_explained() {
     let world = world().await;
-    let other = world.again("other").await;
+    let other = world.new_session("other").await;
     other.rotate_keys(&path("/ada/docs")).await.unwrap();
     other.remove(&path("/ada/docs/a"), false).await.unwrap();
     other.rename(&path("/ada/docs/b"), &path("/ada/docs/moved")).await.unwrap();
@@ -50,31 +50,31 @@ async fn what_users_remove_move_purge_or_let_expire_is_explained() {
     other.request_purge(&world.user.unlock(), &path("/ada/docs"), trash).await.unwrap();
     world.cluster.pass(HOLD_MS);
     world.cluster.remove_history();
-    let session = world.again("state").await;
+    let session = world.new_session("state").await;
     assert_eq!(changes(&session, "/ada").await, ["/ada/docs/sub Purged"]);
 
     session.remove(&path("/ada/docs/c"), false).await.unwrap();
     world.cluster.pass(RETENTION_MS + DAY_MS);
     world.cluster.remove_history();
-    assert_eq!(changes(&world.again("state").await, "/ada").await, ["/ada/docs/c Expired"]);
+    assert_eq!(changes(&world.new_session("state").await, "/ada").await, ["/ada/docs/c Expired"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purge_of_versions_explains_a_file_that_was_saved_by_rename() {
+async fn version_purge_explains_replaced_file() {
     let world = world().await;
-    let (other, file) = (world.again("other").await, path("/ada/docs/a"));
+    let (other, file) = (world.new_session("other").await, path("/ada/docs/a"));
     other.rename(&path("/ada/docs/b"), &file).await.unwrap();
     let versions = PurgeParts::selected(false, true);
     other.request_purge(&world.user.unlock(), &file, versions).await.unwrap();
     world.cluster.pass(HOLD_MS);
     world.cluster.remove_history();
-    let session = world.again("state").await;
+    let session = world.new_session("state").await;
     assert_eq!(changes(&session, "/ada").await, ["/ada/docs/a Purged", "/ada/docs/b Moved"]);
 }
 
 /// Proves S78 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
-async fn what_all_members_remove_from_their_tables_is_missing() {
+async fn entry_dropped_by_all_members_is_missing() {
     let world = world().await;
     let docs = world.session.directory(&path("/ada/docs")).await.unwrap();
     let tag = docs.secret.name_tag(&"a".parse().unwrap());
@@ -91,22 +91,22 @@ async fn what_all_members_remove_from_their_tables_is_missing() {
     tables.write(removals);
     world.cluster.restore(&tables);
     for _ in 0..2 {
-        assert_eq!(changes(&world.again("state").await, "/ada").await, ["/ada/docs/a Missing"]);
+        assert_eq!(changes(&world.new_session("state").await, "/ada").await, ["/ada/docs/a Missing"]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_that_is_purged_before_the_known_retention_period_is_reported() {
+async fn early_purge_is_reported() {
     let world = world().await;
     world.session.remove(&path("/ada/docs/a"), false).await.unwrap();
     world.cluster.order(Decision::Retention { ms: DAY_MS });
     world.cluster.pass(2 * DAY_MS);
     world.cluster.remove_history();
-    assert_eq!(changes(&world.again("state").await, "/ada").await, ["/ada/docs/a PurgedEarly"]);
+    assert_eq!(changes(&world.new_session("state").await, "/ada").await, ["/ada/docs/a PurgedEarly"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_inventory_alone_reveals_an_older_version() {
+async fn inventory_alone_detects_rollback() {
     let world = world().await;
     let before = world.cluster.snapshot();
     world.session.rotate_keys(&path("/ada/docs")).await.unwrap();
@@ -116,7 +116,7 @@ async fn the_inventory_alone_reveals_an_older_version() {
     world.cluster.restore(&before);
     let dir = StateDir::at(world.dir.path().join("state"));
     drop(world.session);
-    let login = world.cluster.login_state(&world.user, &StateDir::nowhere()).await;
+    let login = world.cluster.login_state(&world.user, &StateDir::in_memory()).await;
     crate::forget_verified_state(&dir, &login, true).unwrap();
     let session = world.cluster.login(&world.user, &dir).await;
     assert_eq!(
@@ -126,16 +126,16 @@ async fn the_inventory_alone_reveals_an_older_version() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_member_cannot_hide_a_file_from_a_new_machine_and_a_silent_one_makes_the_result_incomplete()
+async fn verify_detects_hiding_or_unreachable_member()
  {
     let world = world().await;
-    let new = world.again("new").await;
+    let new = world.new_session("new").await;
     world.cluster.set_gateway(|_, request, forward| {
         if request.member == Some(3) { Err(Status::unavailable("down")) } else { forward(request) }
     });
     assert!(!new.verify(&path("/ada")).await.unwrap().is_confirmed_by_all);
     signed::hide_files(&world);
-    let hidden = world.again("newer").await.verify(&path("/ada")).await;
+    let hidden = world.new_session("newer").await.verify(&path("/ada")).await;
     assert!(matches!(hidden, Err(ClientError::Contradicted { .. })), "{hidden:?}");
 }
 
@@ -145,7 +145,7 @@ async fn guests_and_group_members_verify_what_they_can_read() {
     let (ada, bob) = (&world.session, world.cluster.register("bob").await);
     let (name, team) = (bob.name.clone(), "team".parse().unwrap());
     let bob = world.cluster.login(&bob, &StateDir::at(world.dir.path().join("bob"))).await;
-    let give = AccessChange::Give { user: name.clone(), role: Role::Reader, until: None };
+    let give = AccessChange::Grant { user: name.clone(), role: Role::Reader, until: None };
     ada.change_access(&path("/ada/docs"), &give).await.unwrap();
     ada.create_group(&team, None).await.unwrap();
     ada.change_group(&team, &GroupChange::Add { user: name.clone(), is_admin: false })
@@ -157,6 +157,6 @@ async fn guests_and_group_members_verify_what_they_can_read() {
     ada.remove(&path("/team/plan"), false).await.unwrap();
     ada.remove(&path("/ada/docs/sub/d"), false).await.unwrap();
     assert_eq!(changes(&bob, "/").await, ["/ada/docs/sub/d Removed", "/team/plan Removed"]);
-    ada.change_access(&path("/ada/docs"), &AccessChange::Take { user: name }).await.unwrap();
+    ada.change_access(&path("/ada/docs"), &AccessChange::Revoke { user: name }).await.unwrap();
     assert!(changes(&bob, "/").await.is_empty());
 }

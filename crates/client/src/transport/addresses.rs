@@ -7,19 +7,19 @@ use tokio::net::lookup_host;
 
 /// Returns the address to dial for a node that `gateway` advertises at `advertised` (`host:port`), or `None` if it is
 /// not allowed.
-pub(super) async fn allowed(gateway: &str, named: &str) -> Option<String> {
+pub(super) async fn allowed(gateway: &str, advertised: &str) -> Option<String> {
     let gateway: Vec<SocketAddr> = lookup_host(gateway).await.ok()?.collect();
     if !gateway.iter().all(|address| is_public(address.ip())) {
         // A gateway with a private address may advertise private nodes.
-        return Some(named.to_owned());
+        return Some(advertised.to_owned());
     }
     // Return the checked IP address instead of the name, to prevent DNS rebinding.
-    let mut addresses = lookup_host(named).await.ok()?;
+    let mut addresses = lookup_host(advertised).await.ok()?;
     addresses.find(|address| is_public(address.ip())).map(|address| address.to_string())
 }
 
 /// Whether an address is loopback, private or carrier-grade NAT.
-pub fn own_network(address: IpAddr) -> bool {
+pub fn is_private_network(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
             let [first, second, ..] = address.octets();
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_of_ones_own_are_told_from_the_internet() {
+    fn classifies_public_addresses() {
         for (address, expected) in [
             ("203.0.113.7", true),
             ("100.128.0.1", true),
@@ -92,7 +92,7 @@ mod tests {
 
     /// Advertised peer addresses must not lead to the internet, a cloud metadata service or a multicast group.
     #[test]
-    fn peers_are_in_networks_of_ones_own() {
+    fn classifies_private_addresses() {
         for (address, expected) in [
             ("192.168.1.1", true),
             ("10.1.2.3", true),
@@ -109,25 +109,25 @@ mod tests {
             ("ff02::1", false),
             ("2001:db8::1", false),
         ] {
-            assert_eq!(own_network(address.parse().unwrap()), expected, "{address}");
+            assert_eq!(is_private_network(address.parse().unwrap()), expected, "{address}");
         }
     }
 
     /// Uses IP literals, so the test makes no DNS lookup and no connection.
     #[tokio::test]
-    async fn a_gateway_on_the_internet_names_no_private_address() {
-        let (outside, inside) = ("203.0.113.7:7443", "192.168.1.4:7443");
-        for (gateway, named, expected) in [
-            (outside, "203.0.113.8:7444", Some("203.0.113.8:7444")),
-            (outside, "127.0.0.1:22", None),
-            (outside, "169.254.169.254:80", None),
-            (outside, "[fd00::1]:7444", None),
-            (outside, "rubbish", None),
-            (inside, "192.168.1.5:7444", Some("192.168.1.5:7444")),
-            (inside, "203.0.113.8:7444", Some("203.0.113.8:7444")),
+    async fn public_gateway_cannot_advertise_private_addresses() {
+        let (public, private) = ("203.0.113.7:7443", "192.168.1.4:7443");
+        for (gateway, advertised, expected) in [
+            (public, "203.0.113.8:7444", Some("203.0.113.8:7444")),
+            (public, "127.0.0.1:22", None),
+            (public, "169.254.169.254:80", None),
+            (public, "[fd00::1]:7444", None),
+            (public, "rubbish", None),
+            (private, "192.168.1.5:7444", Some("192.168.1.5:7444")),
+            (private, "203.0.113.8:7444", Some("203.0.113.8:7444")),
             ("127.0.0.1:1", "127.0.0.1:2", Some("127.0.0.1:2")),
         ] {
-            assert_eq!(allowed(gateway, named).await.as_deref(), expected, "{gateway} {named}");
+            assert_eq!(allowed(gateway, advertised).await.as_deref(), expected, "{gateway} {advertised}");
         }
     }
 }

@@ -14,11 +14,11 @@ use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
 use futures_util::future::BoxFuture;
 
-use crate::transport::direct::{Direct, Patience, Tried};
+use crate::transport::direct::{Direct, WaitPolicy, DirectOutcome};
 use crate::transport::gateway::GatewayTransport;
 use crate::transport::pinning::Pinned;
-use crate::transport::repeat::{CHUNK_TIMEOUT, Repeats};
-use crate::transport::{Answer, Credentials, PeersTransport, Reach, Traffic, Transport, Ways};
+use crate::transport::retry::{CHUNK_TIMEOUT, RetryPolicy};
+use crate::transport::{Answer, Credentials, PeersTransport, Reach, Traffic, Transport, RouteStats};
 
 /// The route for chunk traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct ClusterTransport {
     gateway: Arc<GatewayTransport>,
     direct: Arc<Direct>,
     route: ChunkRoute,
-    repeats: Repeats,
+    retry: RetryPolicy,
     counts: Counts,
 }
 
@@ -63,7 +63,7 @@ pub struct ClusterTransport {
 struct Counts {
     direct: Count,
     gateway: Count,
-    fallen_back: AtomicU64,
+    fallbacks: AtomicU64,
 }
 
 #[derive(Default)]
@@ -98,57 +98,57 @@ impl ClusterTransport {
         let authorities = pinned.authorities.clone();
         let direct = Direct::new(Arc::clone(&gateway), pinned.cluster, authorities, followed);
         let direct = Arc::new(direct);
-        Self { gateway, direct, route, repeats: Repeats::default(), counts: Counts::default() }
+        Self { gateway, direct, route, retry: RetryPolicy::default(), counts: Counts::default() }
     }
 
     /// Makes a chunk call over the configured route. `bytes` returns the payload size for the traffic counters.
-    async fn by<T, D, G>(
+    async fn route_call<T, D, G>(
         &self,
         direct: impl Fn() -> D,
         gateway: impl FnOnce() -> G,
         bytes: impl Fn(&T) -> usize,
     ) -> Result<T, tonic::Status>
     where
-        D: Future<Output = Tried<T>>,
+        D: Future<Output = DirectOutcome<T>>,
         G: Future<Output = Result<T, tonic::Status>>,
     {
         if self.route == ChunkRoute::Direct {
             let only = || async {
                 match direct().await {
-                    Tried::Done(answer) => Ok(answer),
-                    Tried::Failed(failure) => Err(failure),
-                    Tried::OutOfReach => Err(Direct::out_of_reach()),
+                    DirectOutcome::Done(response) => Ok(response),
+                    DirectOutcome::Failed(failure) => Err(failure),
+                    DirectOutcome::Unreachable => Err(Direct::unreachable_status()),
                 }
             };
-            let answer = self.repeats.within(CHUNK_TIMEOUT, only).await?;
-            self.counts.direct.add(bytes(&answer));
-            return Ok(answer);
+            let response = self.retry.call_with_timeout(CHUNK_TIMEOUT, only).await?;
+            self.counts.direct.add(bytes(&response));
+            return Ok(response);
         }
         // On a slow link, one copy to a gateway is better than three to the nodes.
         if self.route == ChunkRoute::Auto && !self.gateway.servers.is_slow() {
             match direct().await {
-                Tried::Done(answer) => {
-                    self.counts.direct.add(bytes(&answer));
-                    return Ok(answer);
+                DirectOutcome::Done(response) => {
+                    self.counts.direct.add(bytes(&response));
+                    return Ok(response);
                 }
-                Tried::Failed(failure) => {
+                DirectOutcome::Failed(failure) => {
                     tracing::debug!(code = ?failure.code(), "direct call failed; falling back to the gateway");
-                    self.counts.fallen_back.fetch_add(1, Ordering::Relaxed);
+                    self.counts.fallbacks.fetch_add(1, Ordering::Relaxed);
                 }
-                Tried::OutOfReach => {}
+                DirectOutcome::Unreachable => {}
             }
         }
-        let answer = gateway().await?;
-        self.counts.gateway.add(bytes(&answer));
-        Ok(answer)
+        let response = gateway().await?;
+        self.counts.gateway.add(bytes(&response));
+        Ok(response)
     }
 
-    fn patience(&self) -> Patience {
-        if self.route == ChunkRoute::Direct { Patience::UntilKnown } else { Patience::Short }
+    fn wait_policy(&self) -> WaitPolicy {
+        if self.route == ChunkRoute::Direct { WaitPolicy::UntilKnown } else { WaitPolicy::Short }
     }
 }
 
-fn all_bytes(chunks: &[Bytes]) -> usize {
+fn total_bytes(chunks: &[Bytes]) -> usize {
     chunks.iter().map(Bytes::len).sum()
 }
 
@@ -176,12 +176,12 @@ impl Transport for ClusterTransport {
         ids: &'a [ChunkId],
         request: pb::PutChunksRequest,
     ) -> Answer<'a, pb::PutChunksResponse> {
-        let bytes = all_bytes(&request.chunks);
+        let bytes = total_bytes(&request.chunks);
         Box::pin(async move {
-            let patience = self.patience();
-            let direct = || self.direct.put(session, ids, &request, patience);
+            let wait = self.wait_policy();
+            let direct = || self.direct.put(session, ids, &request, wait);
             let gateway = || self.gateway.put_chunks(session, ids, request.clone());
-            self.by(direct, gateway, |_| bytes).await
+            self.route_call(direct, gateway, |_| bytes).await
         })
     }
 
@@ -191,13 +191,13 @@ impl Transport for ClusterTransport {
         request: pb::GetChunksRequest,
     ) -> Answer<'a, pb::GetChunksResponse> {
         Box::pin(async move {
-            let patience = self.patience();
-            let direct = || self.direct.get(session, &request, patience);
+            let wait = self.wait_policy();
+            let direct = || self.direct.get(session, &request, wait);
             let gateway = || self.gateway.get_chunks(session, request.clone());
-            let bytes = |answer: &pb::GetChunksResponse| {
-                answer.fetched.iter().map(|fetched| fetched.data.len()).sum()
+            let bytes = |response: &pb::GetChunksResponse| {
+                response.fetched.iter().map(|fetched| fetched.data.len()).sum()
             };
-            self.by(direct, gateway, bytes).await
+            self.route_call(direct, gateway, bytes).await
         })
     }
 
@@ -207,10 +207,10 @@ impl Transport for ClusterTransport {
         request: pb::RenewReceiptsRequest,
     ) -> Answer<'a, pb::RenewReceiptsResponse> {
         Box::pin(async move {
-            let patience = self.patience();
-            let direct = || self.direct.renew(session, &request, patience);
+            let wait = self.wait_policy();
+            let direct = || self.direct.renew(session, &request, wait);
             let gateway = || self.gateway.renew_receipts(session, request.clone());
-            self.by(direct, gateway, |_| 0).await
+            self.route_call(direct, gateway, |_| 0).await
         })
     }
 
@@ -230,11 +230,11 @@ impl Transport for ClusterTransport {
         Box::pin(self.direct.settle())
     }
 
-    fn ways(&self) -> Ways {
-        Ways {
+    fn ways(&self) -> RouteStats {
+        RouteStats {
             direct: self.counts.direct.traffic(),
             gateway: self.counts.gateway.traffic(),
-            fallen_back: self.counts.fallen_back.load(Ordering::Relaxed),
+            fallbacks: self.counts.fallbacks.load(Ordering::Relaxed),
             peers: Traffic::default(),
         }
     }
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_have_names() {
+    fn parses_route_names() {
         for (text, path) in [
             ("auto", ChunkRoute::Auto),
             ("gateway", ChunkRoute::Gateway),

@@ -39,9 +39,9 @@ use crate::transport::{Credentials, Reach, Transport, addresses};
 /// Maximum time a call waits for node discovery before it uses the gateway.
 const WAIT_MAX: Duration = Duration::from_millis(150);
 /// Timeout of one discovery round.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of an explicit reachability check.
-const REACH_MAX: Duration = Duration::from_secs(2);
+const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for connecting to one node, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeouts until a node's response starts, and for a whole call. On a slower link, one copy to a gateway is better
@@ -49,11 +49,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Discovery interval while all nodes are reachable.
-const FRESH_FOR: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Initial discovery interval while some nodes are unreachable. It doubles after each miss.
-const AGAIN_AFTER: Duration = Duration::from_secs(15);
+const REDISCOVER_AFTER: Duration = Duration::from_secs(15);
 /// Discovery interval while some nodes are unreachable and there is no gateway fallback.
-const AGAIN_AT_ONCE: Duration = Duration::from_secs(1);
+const REDISCOVER_WITHOUT_FALLBACK: Duration = Duration::from_secs(1);
 /// Maximum doublings of the discovery backoff.
 const DOUBLINGS_MAX: u32 = 5;
 /// Maximum nodes to keep connections to.
@@ -69,7 +69,7 @@ const ROLE: &str = "storage";
 
 /// How long a call waits for node discovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum WaitPolicy {
     /// Briefly, because it can fall back to the gateway.
     Short,
     /// Until discovery finishes, because there is no fallback.
@@ -77,42 +77,42 @@ pub(super) enum Patience {
 }
 
 /// The outcome of a direct call.
-pub(super) enum Tried<T> {
+pub(super) enum DirectOutcome<T> {
     Done(T),
     Failed(Status),
     /// Not attempted, because the required nodes are unreachable.
-    OutOfReach,
+    Unreachable,
 }
 
 /// The result of the latest node discovery.
-struct Found {
+struct Discovered {
     view: View,
     /// The address of each connected node, so that the next round can reuse its connections.
     addresses: BTreeMap<NodeId, String>,
     /// Nodes that the metadata members report as unreachable.
-    silent: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
     /// Number of nodes that accept client connections, whether reached or not.
     open: usize,
 }
 
-impl Found {
+impl Discovered {
     fn is_usable(&self, node: NodeId) -> bool {
         self.view.node(node).is_some_and(|node| !node.is_broken())
     }
 
     /// Whether a direct put reaches every replica that a gateway could. Without a gateway fallback, the durability
     /// quorum is enough.
-    fn can_put(&self, ids: &[ChunkId], patience: Patience) -> bool {
+    fn can_put(&self, ids: &[ChunkId], policy: WaitPolicy) -> bool {
         ids.iter().all(|id| {
             let (mut usable, mut missed) = (0, 0);
             for node in self.view.places(id) {
                 if self.is_usable(node) {
                     usable += 1;
-                } else if !self.silent.contains(&node) {
+                } else if !self.unreachable.contains(&node) {
                     missed += 1;
                 }
             }
-            (missed == 0 || patience == Patience::UntilKnown) && usable >= REPLICAS_DURABLE
+            (missed == 0 || policy == WaitPolicy::UntilKnown) && usable >= REPLICAS_DURABLE
         })
     }
 
@@ -121,17 +121,17 @@ impl Found {
         ids.iter().all(|id| self.view.places(id).any(|node| self.is_usable(node)))
     }
 
-    fn is_whole(&self) -> bool {
+    fn all_reachable(&self) -> bool {
         self.view.nodes().filter(|node| !node.is_broken()).count() == self.open
     }
 }
 
 struct State {
     followed: Followed,
-    found: Option<Arc<Found>>,
-    looking: bool,
+    discovered: Option<Arc<Discovered>>,
+    is_discovering: bool,
     /// When the latest discovery round started.
-    looked: Option<Instant>,
+    last_discovery: Option<Instant>,
     /// Consecutive rounds that missed a node.
     misses: u32,
 }
@@ -145,9 +145,9 @@ pub(super) struct Direct {
     tasks: Shutdown,
     state: Mutex<State>,
     /// Number of completed discovery rounds.
-    looks: watch::Sender<u64>,
+    rounds: watch::Sender<u64>,
     /// Set once a node has returned a corrupt chunk. Chunks are then verified here, where another replica can be tried.
-    doubts: AtomicBool,
+    saw_corrupt_chunk: AtomicBool,
 }
 
 impl Direct {
@@ -157,20 +157,20 @@ impl Direct {
         authorities: Vec<Vec<u8>>,
         followed: Followed,
     ) -> Self {
-        let state = State { followed, found: None, looking: false, looked: None, misses: 0 };
+        let state = State { followed, discovered: None, is_discovering: false, last_discovery: None, misses: 0 };
         Self {
             gateway,
             cluster,
             authorities,
             tasks: Shutdown::new(),
             state: Mutex::new(state),
-            looks: watch::Sender::new(0),
-            doubts: AtomicBool::new(false),
+            rounds: watch::Sender::new(0),
+            saw_corrupt_chunk: AtomicBool::new(false),
         }
     }
 
     /// The error for unreachable nodes when there is no gateway fallback.
-    pub(super) fn out_of_reach() -> Status {
+    pub(super) fn unreachable_status() -> Status {
         let message = "the storage nodes are unreachable from this machine or do not accept client connections; use \
              --route gateway";
         status(Code::Unavailable, Reason::TooFewNodes, message, &[])
@@ -181,18 +181,18 @@ impl Direct {
         session: &Credentials,
         ids: &[ChunkId],
         request: &pb::PutChunksRequest,
-        patience: Patience,
-    ) -> Tried<pb::PutChunksResponse> {
-        let found = self.found(patience).await;
-        let Some(found) = found.filter(|found| found.can_put(ids, patience)) else {
-            return Tried::OutOfReach;
+        policy: WaitPolicy,
+    ) -> DirectOutcome<pb::PutChunksResponse> {
+        let discovered = self.discovered(policy).await;
+        let Some(discovered) = discovered.filter(|discovered| discovered.can_put(ids, policy)) else {
+            return DirectOutcome::Unreachable;
         };
         let chunks: Vec<(ChunkId, Bytes)> =
             ids.iter().copied().zip(request.chunks.iter().cloned()).collect();
         let proof = proof_of(session);
-        let spread = Spread { view: &found.view, proof: &proof };
+        let spread = Spread { view: &discovered.view, proof: &proof };
         let put = spread.put(&request.ticket, &chunks, &self.tasks, Arc::new(()));
-        let stored = self.outcome(self.in_time(put).await);
+        let stored = self.outcome(self.with_timeout(put).await);
         stored.map(|stored| pb::PutChunksResponse { stored })
     }
 
@@ -200,68 +200,68 @@ impl Direct {
         self: &Arc<Self>,
         session: &Credentials,
         request: &pb::GetChunksRequest,
-        patience: Patience,
-    ) -> Tried<pb::GetChunksResponse> {
-        let found = self.found(patience).await;
-        let (Some(found), Some(ids)) = (found, parsed(&request.chunk_ids)) else {
-            return Tried::OutOfReach;
+        policy: WaitPolicy,
+    ) -> DirectOutcome<pb::GetChunksResponse> {
+        let discovered = self.discovered(policy).await;
+        let (Some(discovered), Some(ids)) = (discovered, parse_ids(&request.chunk_ids)) else {
+            return DirectOutcome::Unreachable;
         };
-        if !found.can_get(&ids) {
-            return Tried::OutOfReach;
+        if !discovered.can_get(&ids) {
+            return DirectOutcome::Unreachable;
         }
-        let doubts = self.doubts.load(Ordering::Relaxed);
-        let check = if doubts { Check::Here } else { Check::ByCaller };
+        let must_verify = self.saw_corrupt_chunk.load(Ordering::Relaxed);
+        let check = if must_verify { Check::Here } else { Check::ByCaller };
         let proof = proof_of(session);
-        let spread = Spread { view: &found.view, proof: &proof };
+        let spread = Spread { view: &discovered.view, proof: &proof };
         let get = spread.get(&request.ticket, &ids, check);
-        let data = match self.outcome(self.in_time(get).await) {
-            Tried::Done(data) => data,
-            Tried::Failed(failure) => return Tried::Failed(failure),
-            Tried::OutOfReach => return Tried::OutOfReach,
+        let data = match self.outcome(self.with_timeout(get).await) {
+            DirectOutcome::Done(data) => data,
+            DirectOutcome::Failed(failure) => return DirectOutcome::Failed(failure),
+            DirectOutcome::Unreachable => return DirectOutcome::Unreachable,
         };
         if data.iter().any(Bytes::is_empty) {
             // A newer layout may have moved the chunk.
-            self.look_again();
+            self.rediscover();
         }
         // Let the gateway try. Without a fallback, the chunk counts as missing.
-        if patience == Patience::Short && data.iter().any(Bytes::is_empty) {
+        if policy == WaitPolicy::Short && data.iter().any(Bytes::is_empty) {
             let message = "no reachable storage node has the chunk";
             let missing = status(Code::Unavailable, Reason::TooFewNodes, message, &[]);
-            return Tried::Failed(missing);
+            return DirectOutcome::Failed(missing);
         }
         let fetched = request.chunk_ids.iter().cloned().zip(data);
         let fetched = fetched.map(|(chunk_id, data)| pb::Fetched { chunk_id, data }).collect();
-        Tried::Done(pb::GetChunksResponse { fetched })
+        DirectOutcome::Done(pb::GetChunksResponse { fetched })
     }
 
     pub(super) async fn renew(
         self: &Arc<Self>,
         session: &Credentials,
         request: &pb::RenewReceiptsRequest,
-        patience: Patience,
-    ) -> Tried<pb::RenewReceiptsResponse> {
-        let found = self.found(patience).await;
-        let (Some(found), Some(ids)) = (found, parsed(&request.chunk_ids)) else {
-            return Tried::OutOfReach;
+        policy: WaitPolicy,
+    ) -> DirectOutcome<pb::RenewReceiptsResponse> {
+        let discovered = self.discovered(policy).await;
+        let (Some(discovered), Some(ids)) = (discovered, parse_ids(&request.chunk_ids)) else {
+            return DirectOutcome::Unreachable;
         };
-        if !found.can_put(&ids, patience) {
-            return Tried::OutOfReach;
+        if !discovered.can_put(&ids, policy) {
+            return DirectOutcome::Unreachable;
         }
         let proof = proof_of(session);
-        let spread = Spread { view: &found.view, proof: &proof };
+        let spread = Spread { view: &discovered.view, proof: &proof };
         let renew = spread.renew(&request.ticket, &ids, &self.tasks, Arc::new(()));
-        match self.outcome(self.in_time(renew).await) {
+        match self.outcome(self.with_timeout(renew).await) {
             // A gateway may reach the nodes that did not respond.
-            Tried::Done(answer) if patience == Patience::Short && !answer.unknown.is_empty() => {
+            DirectOutcome::Done(response) if policy == WaitPolicy::Short && !response.unknown.is_empty() => {
                 let message = "too few storage nodes confirmed that they hold the chunks";
-                Tried::Failed(status(Code::Unavailable, Reason::TooFewNodes, message, &[]))
+                DirectOutcome::Failed(status(Code::Unavailable, Reason::TooFewNodes, message, &[]))
             }
             renewed => renewed,
         }
     }
 
     pub(super) fn doubt(&self) {
-        if !self.doubts.swap(true, Ordering::Relaxed) {
+        if !self.saw_corrupt_chunk.swap(true, Ordering::Relaxed) {
             tracing::warn!("storage node returned a corrupt chunk; trying other nodes");
         }
     }
@@ -275,20 +275,20 @@ impl Direct {
 
     /// Runs discovery if it is due, and reports how many nodes were reached.
     pub(super) async fn reach(self: &Arc<Self>) -> Option<Reach> {
-        let found = timeout(REACH_MAX, self.found(Patience::UntilKnown)).await.ok()??;
-        let reached = found.view.nodes().filter(|node| !node.is_broken()).count();
-        Some(Reach { open: found.open, reached })
+        let discovered = timeout(REACHABILITY_TIMEOUT, self.discovered(WaitPolicy::UntilKnown)).await.ok()??;
+        let reached = discovered.view.nodes().filter(|node| !node.is_broken()).count();
+        Some(Reach { open: discovered.open, reached })
     }
 
     /// Applies [`CALL_TIMEOUT`]. A timeout suspends the whole direct route for a while, because the slow node is
     /// unknown.
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| {
             let mut state = self.state.lock();
-            (state.found, state.looked) = (None, Some(Instant::now()));
+            (state.discovered, state.last_discovery) = (None, Some(Instant::now()));
             state.misses = state.misses.saturating_add(1);
             let slow = Status::deadline_exceeded("the storage nodes timed out");
             Err(Failure::Refused(Box::new(slow)))
@@ -296,95 +296,95 @@ impl Direct {
     }
 
     /// Converts a call's result. A layout change triggers discovery immediately.
-    fn outcome<T>(self: &Arc<Self>, answer: Result<T, Failure>) -> Tried<T> {
-        match answer {
-            Ok(answer) => Tried::Done(answer),
-            Err(Failure::Refused(refusal)) => Tried::Failed(*refusal),
+    fn outcome<T>(self: &Arc<Self>, response: Result<T, Failure>) -> DirectOutcome<T> {
+        match response {
+            Ok(response) => DirectOutcome::Done(response),
+            Err(Failure::Refused(rejection)) => DirectOutcome::Failed(*rejection),
             Err(Failure::Moved) => {
-                self.look_again();
+                self.rediscover();
                 let message = "the storage layout has changed";
-                Tried::Failed(status(Code::Unavailable, Reason::LayoutChanged, message, &[]))
+                DirectOutcome::Failed(status(Code::Unavailable, Reason::LayoutChanged, message, &[]))
             }
         }
     }
 
     /// Returns the latest discovery result. If there is none, waits as long as the policy allows.
-    async fn found(self: &Arc<Self>, patience: Patience) -> Option<Arc<Found>> {
-        self.look_if_due(patience);
-        let (known, looked) = {
+    async fn discovered(self: &Arc<Self>, policy: WaitPolicy) -> Option<Arc<Discovered>> {
+        self.discover_if_due(policy);
+        let (known, started) = {
             let state = self.state.lock();
-            (state.found.clone(), state.looked)
+            (state.discovered.clone(), state.last_discovery)
         };
-        let mut looks = self.looks.subscribe();
-        if known.is_some() || *looks.borrow() > 0 && patience == Patience::Short {
+        let mut rounds = self.rounds.subscribe();
+        if known.is_some() || *rounds.borrow() > 0 && policy == WaitPolicy::Short {
             return known;
         }
-        let wait = match patience {
-            Patience::Short => WAIT_MAX.saturating_sub(looked.map_or(WAIT_MAX, |it| it.elapsed())),
-            Patience::UntilKnown => LOOK_TIMEOUT,
+        let wait = match policy {
+            WaitPolicy::Short => WAIT_MAX.saturating_sub(started.map_or(WAIT_MAX, |it| it.elapsed())),
+            WaitPolicy::UntilKnown => DISCOVERY_TIMEOUT,
         };
-        let seen = *looks.borrow_and_update();
-        if self.state.lock().looking {
+        let seen = *rounds.borrow_and_update();
+        if self.state.lock().is_discovering {
             // After a timeout, continue with whatever is known.
-            let _ = timeout(wait, looks.wait_for(|count| *count > seen)).await;
+            let _ = timeout(wait, rounds.wait_for(|count| *count > seen)).await;
         }
-        self.state.lock().found.clone()
+        self.state.lock().discovered.clone()
     }
 
     /// Starts a discovery round, ignoring the backoff.
-    fn look_again(self: &Arc<Self>) {
-        self.state.lock().looked = None;
-        self.look_if_due(Patience::Short);
+    fn rediscover(self: &Arc<Self>) {
+        self.state.lock().last_discovery = None;
+        self.discover_if_due(WaitPolicy::Short);
     }
 
     /// Starts a discovery round if one is due.
-    fn look_if_due(self: &Arc<Self>, patience: Patience) {
+    fn discover_if_due(self: &Arc<Self>, policy: WaitPolicy) {
         let mut state = self.state.lock();
-        let pause = match &state.found {
-            Some(found) if found.is_whole() => FRESH_FOR,
-            _ if patience == Patience::UntilKnown => AGAIN_AT_ONCE,
-            _ => AGAIN_AFTER * (1 << state.misses.min(DOUBLINGS_MAX)),
+        let pause = match &state.discovered {
+            Some(discovered) if discovered.all_reachable() => REFRESH_INTERVAL,
+            _ if policy == WaitPolicy::UntilKnown => REDISCOVER_WITHOUT_FALLBACK,
+            _ => REDISCOVER_AFTER * (1 << state.misses.min(DOUBLINGS_MAX)),
         };
-        if state.looking || state.looked.is_some_and(|looked| looked.elapsed() < pause) {
+        if state.is_discovering || state.last_discovery.is_some_and(|attempt| attempt.elapsed() < pause) {
             return;
         }
-        (state.looking, state.looked) = (true, Some(Instant::now()));
-        let (followed, former) = (state.followed.clone(), state.found.clone());
+        (state.is_discovering, state.last_discovery) = (true, Some(Instant::now()));
+        let (followed, former) = (state.followed.clone(), state.discovered.clone());
         drop(state);
         let direct = Arc::clone(self);
         tokio::spawn(async move {
-            let looked = timeout(LOOK_TIMEOUT, direct.look(followed, former.as_deref())).await;
-            direct.learn(looked.unwrap_or_else(|_| Err("timed out".to_owned())), former);
+            let attempt = timeout(DISCOVERY_TIMEOUT, direct.discover(followed, former.as_deref())).await;
+            direct.store_discovery(attempt.unwrap_or_else(|_| Err("timed out".to_owned())), former);
         });
     }
 
     /// Stores the result of a discovery round.
-    fn learn(&self, looked: Result<(Followed, Option<Found>), String>, former: Option<Arc<Found>>) {
+    fn store_discovery(&self, result: Result<(Followed, Option<Discovered>), String>, former: Option<Arc<Discovered>>) {
         let mut state = self.state.lock();
-        state.looking = false;
-        let was_broken = former.is_some_and(|former| !former.is_whole());
-        match looked {
-            Ok((followed, found)) => {
+        state.is_discovering = false;
+        let was_broken = former.is_some_and(|former| !former.all_reachable());
+        match result {
+            Ok((followed, discovered)) => {
                 state.followed = followed;
-                state.found = found.map(Arc::new);
+                state.discovered = discovered.map(Arc::new);
             }
             Err(error) => tracing::debug!(error, "storage node discovery failed"),
         }
-        let is_whole = state.found.as_ref().is_some_and(|found| found.is_whole());
-        state.misses = if is_whole && !was_broken { 0 } else { state.misses.saturating_add(1) };
+        let all_reachable = state.discovered.as_ref().is_some_and(|discovered| discovered.all_reachable());
+        state.misses = if all_reachable && !was_broken { 0 } else { state.misses.saturating_add(1) };
         drop(state);
-        self.looks.send_modify(|count| *count += 1);
+        self.rounds.send_modify(|count| *count += 1);
     }
 
     /// Fetches the layout and node addresses from the gateway, and connects. Yields `None` if no node accepts clients.
-    async fn look(
+    async fn discover(
         &self,
         mut followed: Followed,
-        former: Option<&Found>,
-    ) -> Result<(Followed, Option<Found>), String> {
-        let told = self.gateway.get_status(None, pb::GetStatusRequest {}).await;
-        let told = told.map_err(|error| one_line(error.message()).into_owned())?;
-        if told.nodes.iter().all(|node| node.client_address.is_empty()) {
+        former: Option<&Discovered>,
+    ) -> Result<(Followed, Option<Discovered>), String> {
+        let cluster_status = self.gateway.get_status(None, pb::GetStatusRequest {}).await;
+        let cluster_status = cluster_status.map_err(|error| one_line(error.message()).into_owned())?;
+        if cluster_status.nodes.iter().all(|node| node.client_address.is_empty()) {
             return Ok((followed, None));
         }
         let known_number = followed.descriptor.number;
@@ -403,27 +403,27 @@ impl Direct {
             authorities.map(|der| CertificateDer::from(der.clone())).collect();
         let tls = client_config_without_certificate(&authorities).map_err(|error| text(&error))?;
         let tls = Arc::new(tls);
-        let mut silent = BTreeSet::new();
+        let mut unreachable = BTreeSet::new();
         // One address per node, so that a gateway cannot make the client dial arbitrarily many.
         let mut open = BTreeMap::new();
-        for node in told.nodes.into_iter().take(NODES_MAX) {
+        for node in cluster_status.nodes.into_iter().take(NODES_MAX) {
             let Ok(id) = node.id.parse::<NodeId>() else { continue };
             if followed.descriptor.node_key(id).is_none() {
                 continue;
             }
             if !node.reachable {
-                silent.insert(id);
+                unreachable.insert(id);
             } else if !node.client_address.is_empty() {
                 open.insert(id, node.client_address);
             }
         }
         let (count, gateway) = (open.len(), self.gateway.address());
         let reached = open.into_iter().map(async |(id, address)| {
-            let kept = former
+            let reusable = former
                 .filter(|former| former.addresses.get(&id) == Some(&address))
                 .and_then(|former| former.view.node(id))
                 .filter(|node| !node.is_broken());
-            let node = match kept {
+            let node = match reusable {
                 Some(node) => node.clone(),
                 None => {
                     let Some(at) = addresses::allowed(gateway, &address).await else {
@@ -439,16 +439,16 @@ impl Direct {
         let addresses = reached.iter().map(|(node, address)| (node.id, address.clone())).collect();
         tracing::debug!(open = count, reached = reached.len(), "discovered storage nodes");
         let view = View::new(layout, formers, reached.into_iter().map(|(node, _)| node));
-        Ok((followed, Some(Found { view, addresses, silent, open: count })))
+        Ok((followed, Some(Discovered { view, addresses, unreachable, open: count })))
     }
 }
 
-impl<T> Tried<T> {
-    fn map<R>(self, change: impl FnOnce(T) -> R) -> Tried<R> {
+impl<T> DirectOutcome<T> {
+    fn map<R>(self, change: impl FnOnce(T) -> R) -> DirectOutcome<R> {
         match self {
-            Self::Done(answer) => Tried::Done(change(answer)),
-            Self::Failed(failure) => Tried::Failed(failure),
-            Self::OutOfReach => Tried::OutOfReach,
+            Self::Done(response) => DirectOutcome::Done(change(response)),
+            Self::Failed(failure) => DirectOutcome::Failed(failure),
+            Self::Unreachable => DirectOutcome::Unreachable,
         }
     }
 }
@@ -490,7 +490,7 @@ fn proof_of(session: &Credentials) -> BinaryMetadataValue {
     MetadataValue::from_bytes(&session.proof())
 }
 
-fn parsed(ids: &[Bytes]) -> Option<Vec<ChunkId>> {
+fn parse_ids(ids: &[Bytes]) -> Option<Vec<ChunkId>> {
     ids.iter().map(|id| ChunkId::try_from(id.as_ref()).ok()).collect()
 }
 
@@ -506,7 +506,7 @@ mod tests {
     }
 
     /// A layout that assigns all partitions to nodes 1, 2 and 3, with connections to those in `reached`.
-    fn found(reached: &[u8], silent: &[u8]) -> Found {
+    fn discovered(reached: &[u8], unreachable: &[u8]) -> Discovered {
         let table = (0..3u16 << 10).map(|at| at % 3).collect();
         let nodes = (1..=3).map(node_id).collect();
         let layout = Layout::new(1, 10, 3, nodes, table).unwrap();
@@ -514,36 +514,36 @@ mod tests {
         let nodes = reached.iter().map(|number| {
             let options = ChannelOptions::standard();
             let channel = connect_lazy("127.0.0.1:1", "127.0.0.1", tls.clone(), &options).unwrap();
-            let room = Arc::new(Semaphore::new(1));
-            Node::new(node_id(*number), Connections::new(channel, []), room, true)
+            let in_flight = Arc::new(Semaphore::new(1));
+            Node::new(node_id(*number), Connections::new(channel, []), in_flight, true)
         });
-        let silent: BTreeSet<NodeId> = silent.iter().copied().map(node_id).collect();
-        let open = 3 - silent.len();
-        Found {
+        let unreachable: BTreeSet<NodeId> = unreachable.iter().copied().map(node_id).collect();
+        let open = 3 - unreachable.len();
+        Discovered {
             view: View::new(layout, Vec::new(), nodes),
             addresses: BTreeMap::new(),
-            silent,
+            unreachable,
             open,
         }
     }
 
     #[tokio::test]
-    async fn what_is_within_reach_decides_what_goes_directly() {
+    async fn direct_route_depends_on_reachable_nodes() {
         let ids = [ChunkId::from_bytes([7; 32]), ChunkId::from_bytes([200; 32])];
-        let check = |found: &Found, put: bool, forced: bool, get: bool, what: &str| {
-            assert_eq!(found.can_put(&ids, Patience::Short), put, "{what}");
-            assert_eq!(found.can_put(&ids, Patience::UntilKnown), forced, "{what}");
-            assert_eq!(found.can_get(&ids), get, "{what}");
+        let check = |discovered: &Discovered, put: bool, forced: bool, get: bool, what: &str| {
+            assert_eq!(discovered.can_put(&ids, WaitPolicy::Short), put, "{what}");
+            assert_eq!(discovered.can_put(&ids, WaitPolicy::UntilKnown), forced, "{what}");
+            assert_eq!(discovered.can_get(&ids), get, "{what}");
         };
-        let all = found(&[1, 2, 3], &[]);
+        let all = discovered(&[1, 2, 3], &[]);
         check(&all, true, true, true, "all of them");
-        assert!(all.is_whole());
-        check(&found(&[1, 2], &[]), false, true, true, "one that only a gateway reaches");
-        check(&found(&[1, 2], &[3]), true, true, true, "one node is down");
-        check(&found(&[1], &[2, 3]), false, false, true, "too few for two copies");
-        check(&found(&[], &[]), false, false, false, "none");
+        assert!(all.all_reachable());
+        check(&discovered(&[1, 2], &[]), false, true, true, "one that only a gateway reaches");
+        check(&discovered(&[1, 2], &[3]), true, true, true, "one node is down");
+        check(&discovered(&[1], &[2, 3]), false, false, true, "too few for two copies");
+        check(&discovered(&[], &[]), false, false, false, "none");
         all.view.node(node_id(2)).unwrap().note_broken();
         check(&all, false, true, true, "one node failed a call");
-        assert!(!all.is_whole());
+        assert!(!all.all_reachable());
     }
 }

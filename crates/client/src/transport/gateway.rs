@@ -25,11 +25,11 @@ use rustls::pki_types::CertificateDer;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::transport::repeat::{CALL_TIMEOUT, CHUNK_TIMEOUT, Repeats};
+use crate::transport::retry::{CALL_TIMEOUT, CHUNK_TIMEOUT, RetryPolicy};
 use crate::transport::servers::{
-    Connections, Servers, is_of_another_time, server_time, wrong_clock,
+    Connections, Servers, is_clock_skew, server_time, wrong_clock,
 };
-use crate::transport::unreached::{self, DISTRUSTED_MIN, TELL_AFTER};
+use crate::transport::diagnostics::{self, UNTRUSTED_ATTEMPTS_MIN, FIRST_NOTICE_AFTER};
 use crate::transport::{Answer, Credentials, PeersTransport, Transport, is_single_attempt};
 use crate::types::error::ClientError;
 
@@ -41,7 +41,7 @@ pub struct GatewayTransport {
     pub(super) servers: Servers,
     /// Round-robin counter for the chunk connections.
     next: AtomicUsize,
-    repeats: Repeats,
+    retry: RetryPolicy,
 }
 
 impl GatewayTransport {
@@ -53,26 +53,26 @@ impl GatewayTransport {
         server_name: &str,
         authorities: &[Vec<u8>],
     ) -> Result<Self, ClientError> {
-        let refused = |why: String| ClientError::Connect { server: server.to_owned(), why };
+        let connect_error = |why: String| ClientError::Connect { server: server.to_owned(), why };
         let authorities: Vec<CertificateDer<'static>> =
             authorities.iter().map(|der| CertificateDer::from(der.clone())).collect();
         let tls = client_config_without_certificate(&authorities)
-            .map_err(|error| refused(error.to_string()))?;
+            .map_err(|error| connect_error(error.to_string()))?;
         if server.split(',').count() > SERVERS_MAX {
-            return Err(refused(format!("too many servers; the limit is {SERVERS_MAX}")));
+            return Err(connect_error(format!("too many servers; the limit is {SERVERS_MAX}")));
         }
         let servers = Servers::new(server, server_name, Arc::new(tls));
-        let servers = servers.map_err(|error| refused(error.to_string()))?;
-        Ok(Self { servers, next: AtomicUsize::new(0), repeats: Repeats::default() })
+        let servers = servers.map_err(|error| connect_error(error.to_string()))?;
+        Ok(Self { servers, next: AtomicUsize::new(0), retry: RetryPolicy::default() })
     }
 
     /// Creates a transport that accepts any server certificate. Use it only to fetch data that is itself signed.
-    pub(crate) fn to_anybody(server: &str) -> Result<Self, ClientError> {
-        let refused = |why: String| ClientError::Connect { server: server.to_owned(), why };
-        let tls = client_config_for_anybody().map_err(|error| refused(error.to_string()))?;
+    pub(crate) fn insecure(server: &str) -> Result<Self, ClientError> {
+        let connect_error = |why: String| ClientError::Connect { server: server.to_owned(), why };
+        let tls = client_config_for_anybody().map_err(|error| connect_error(error.to_string()))?;
         let servers = Servers::new(server, "", Arc::new(tls));
-        let servers = servers.map_err(|error| refused(error.to_string()))?;
-        Ok(Self { servers, next: AtomicUsize::new(0), repeats: Repeats::default() })
+        let servers = servers.map_err(|error| connect_error(error.to_string()))?;
+        Ok(Self { servers, next: AtomicUsize::new(0), retry: RetryPolicy::default() })
     }
 
     /// The current gateway's address and TLS server name.
@@ -103,68 +103,68 @@ impl GatewayTransport {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let (asked, of_time) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let (began, distrusted) = (Instant::now(), &AtomicUsize::new(0));
+        let (last_server, skew_failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let (started, untrusted_count) = (Instant::now(), &AtomicUsize::new(0));
         let attempt = || {
             let (number, connections) = self.servers.current();
-            asked.store(number, Ordering::Relaxed);
-            let answer = send(&connections, with_proof(session, message.clone()));
+            last_server.store(number, Ordering::Relaxed);
+            let response = send(&connections, with_proof(session, message.clone()));
             async move {
-                let answer = self
+                let response = self
                     .servers
-                    .attempt(&connections, timeout, answer)
+                    .attempt(&connections, timeout, response)
                     .await
                     .map(Response::into_inner);
-                answer.map_err(|failure| self.final_if_distrusted(number, distrusted, failure))
+                response.map_err(|failure| self.permanent_if_untrusted(number, untrusted_count, failure))
             }
         };
-        let asks_another = |failure: &Status| {
-            let number = asked.load(Ordering::Relaxed);
-            if began.elapsed() > TELL_AFTER {
-                unreached::tell(self.servers.address(number), failure);
+        let fail_over = |failure: &Status| {
+            let number = last_server.load(Ordering::Relaxed);
+            if started.elapsed() > FIRST_NOTICE_AFTER {
+                diagnostics::notify_waiting(self.servers.address(number), failure);
             }
             self.servers.failed(number, failure);
-            is_of_another_time(failure)
-                && of_time.fetch_add(1, Ordering::Relaxed) + 1 < self.servers.clocks_asked()
+            is_clock_skew(failure)
+                && skew_failures.fetch_add(1, Ordering::Relaxed) + 1 < self.servers.skew_attempts_max()
         };
-        match self.repeats.among(timeout, attempt, asks_another).await {
-            Err(refusal) if is_of_another_time(&refusal) => {
-                let address = self.servers.address(asked.load(Ordering::Relaxed));
-                Err(self.whose_clock(address, refusal).await)
+        match self.retry.call_with_failover(timeout, attempt, fail_over).await {
+            Err(rejection) if is_clock_skew(&rejection) => {
+                let address = self.servers.address(last_server.load(Ordering::Relaxed));
+                Err(self.diagnose_clock_skew(address, rejection).await)
             }
-            answer => answer.map_err(|failure| {
-                unreached::named(self.servers.address(asked.load(Ordering::Relaxed)), failure)
+            response => response.map_err(|failure| {
+                diagnostics::with_address(self.servers.address(last_server.load(Ordering::Relaxed)), failure)
             }),
         }
     }
 
     /// Makes a failure permanent once enough consecutive attempts, at least one per server, have failed certificate
     /// verification.
-    fn final_if_distrusted(
+    fn permanent_if_untrusted(
         &self,
         number: usize,
-        so_often: &AtomicUsize,
+        untrusted_count: &AtomicUsize,
         failure: Status,
     ) -> Status {
-        let Some(distrust) = unreached::distrusted(self.servers.address(number), &failure) else {
-            so_often.store(0, Ordering::Relaxed);
+        let Some(untrusted) = diagnostics::untrusted_error(self.servers.address(number), &failure) else {
+            untrusted_count.store(0, Ordering::Relaxed);
             return failure;
         };
-        let attempts = so_often.fetch_add(1, Ordering::Relaxed) + 1;
-        if attempts < DISTRUSTED_MIN.max(self.servers.count()) { failure } else { distrust }
+        let attempts = untrusted_count.fetch_add(1, Ordering::Relaxed) + 1;
+        if attempts < UNTRUSTED_ATTEMPTS_MIN.max(self.servers.count()) { failure } else { untrusted }
     }
 
     /// After every gateway has rejected the proof's time, compares with the cluster's log time to report which clock is
     /// wrong.
-    async fn whose_clock(&self, address: &str, refusal: Status) -> Status {
+    async fn diagnose_clock_skew(&self, address: &str, rejection: Status) -> Status {
         let cluster =
             tokio::time::timeout(CALL_TIMEOUT, self.get_status(None, pb::GetStatusRequest {}))
                 .await;
-        let (Ok(Ok(cluster)), Some(server)) = (cluster, server_time(&refusal)) else {
-            return refusal;
+        let (Ok(Ok(cluster)), Some(server)) = (cluster, server_time(&rejection)) else {
+            return rejection;
         };
         let own = coffer_service::clock::now_ms();
-        wrong_clock(address, server, own, cluster.log_time_ms).unwrap_or(refusal)
+        wrong_clock(address, server, own, cluster.log_time_ms).unwrap_or(rejection)
     }
 }
 
@@ -217,7 +217,7 @@ macro_rules! call_gateway {
             request: pb::$request,
         ) -> Answer<'a, pb::$response> {
             if Retry::$retry == Retry::OtherGateway {
-                self.servers.leave(self.servers.current().0);
+                self.servers.switch_from(self.servers.current().0);
             }
             Box::pin(self.call(
                 session,
@@ -251,8 +251,8 @@ impl Transport for GatewayTransport {
         }
         Box::pin(async move {
             let (number, connections) = self.servers.current();
-            let answer = contained(send(&connections, with_proof(session, request))).await;
-            answer
+            let response = contained(send(&connections, with_proof(session, request))).await;
+            response
                 .map(Response::into_inner)
                 .inspect_err(|failure| self.servers.failed(number, failure))
         })
@@ -260,7 +260,7 @@ impl Transport for GatewayTransport {
 
     fn change_gateway(&self) {
         self.servers.reconnect();
-        self.servers.leave(self.servers.current().0);
+        self.servers.switch_from(self.servers.current().0);
     }
 
     fn peers(&self) -> Option<&dyn PeersTransport> {

@@ -10,7 +10,7 @@ use futures_util::stream::BoxStream;
 use tonic::Status;
 
 use crate::transport::gateway::GatewayTransport;
-use crate::transport::repeat::CALL_TIMEOUT;
+use crate::transport::retry::CALL_TIMEOUT;
 use crate::transport::servers::Connections;
 use crate::transport::{Answer, Credentials, Transport};
 

@@ -20,7 +20,7 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::grpc::channel::host_of;
 use coffer_service::tls::{TlsError, read_certificates};
 
-use crate::local::state_dir::{make_parent, read_if_there};
+use crate::local::state_dir::{make_parent, read_if_exists};
 use crate::transport::{ChunkRoute, ClusterTransport, GatewayTransport, Transport};
 use crate::types::error::ClientError;
 use crate::util::boxed;
@@ -112,13 +112,13 @@ impl Pinned {
     /// Connects to the cluster at `endpoint`. Pins it in `state_dir` on first contact, and otherwise checks it against
     /// the pin.
     #[boxed]
-    pub async fn meet(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
+    pub async fn connect_and_pin(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
         let path = pin_path(state_dir, &endpoint.server);
         let known = match &path {
-            Some(path) => read_if_there(path)?.map(|bytes| parse(path, &bytes)).transpose()?,
+            Some(path) => read_if_exists(path)?.map(|bytes| parse(path, &bytes)).transpose()?,
             None => None,
         };
-        let refused = |why: String| ClientError::Connect { server: endpoint.server.clone(), why };
+        let connect_error = |why: String| ClientError::Connect { server: endpoint.server.clone(), why };
         let server_name = match &endpoint.server_name {
             Some(name) => name.clone(),
             None if endpoint.server.contains(',') => String::new(),
@@ -136,7 +136,7 @@ impl Pinned {
             (Authority::Cluster { authorities, .. }, _) => authorities.clone(),
             (Authority::Pinned, Some(known)) => known.authorities.clone(),
             (Authority::Pinned, None) => {
-                return Err(refused(
+                return Err(connect_error(
                     "unknown server; pass the cluster's CA certificate with --ca (ask your administrator for \
                      `ca.pem`)"
                         .to_owned(),
@@ -151,20 +151,20 @@ impl Pinned {
         // Ignore a pin of a different cluster at this address.
         let known = known.filter(|known| Some(known.cluster) == pinned);
         let mut successors = known.map(|known| known.successors).unwrap_or_default();
-        let answer = get_descriptor(&transport, 0).await?;
-        let descriptor: SignedDescriptor = decode("cluster descriptor", &answer.descriptor)?;
+        let response = get_descriptor(&transport, 0).await?;
+        let descriptor: SignedDescriptor = decode("cluster descriptor", &response.descriptor)?;
         let (cluster, first) = descriptor.verify_first(pinned)?;
         let latest = first.follow(&cluster, &successors)?;
-        let (latest, more) = later(&transport, &cluster, latest).await?;
+        let (latest, more) = fetch_successors(&transport, &cluster, latest).await?;
         successors.extend(more);
         // Also trust the cluster's own CA, so that later connections need no PEM file.
         if !authorities.contains(&latest.authority) {
             authorities.push(latest.authority);
         }
         let server = endpoint.server.clone();
-        let met = Self { cluster, server, server_name, authorities, descriptor, successors };
-        met.save(state_dir)?;
-        Ok(met)
+        let new_pin = Self { cluster, server, server_name, authorities, descriptor, successors };
+        new_pin.save(state_dir)?;
+        Ok(new_pin)
     }
 
     /// Replaces the pin of this address.
@@ -184,8 +184,8 @@ pub fn known_clusters(state_dir: &StateDir) -> Vec<Pinned> {
         .flatten()
         .filter_map(|entry| {
             let path = entry.ok()?.path();
-            let changed = path.metadata().and_then(|about| about.modified()).ok()?;
-            let pinned = parse(&path, &read_if_there(&path).ok()??).ok()?;
+            let changed = path.metadata().and_then(|metadata| metadata.modified()).ok()?;
+            let pinned = parse(&path, &read_if_exists(&path).ok()??).ok()?;
             Some((changed, pinned))
         })
         .collect();
@@ -201,17 +201,17 @@ pub fn is_user_of(state_dir: &StateDir, cluster: &ClusterId, name: &UserName) ->
 /// Fetches the CA certificate of a cluster that is not pinned yet from an untrusted address, and verifies it against
 /// the cluster ID. The caller must still authenticate the server with it before sending anything.
 #[boxed]
-pub async fn authority_of(cluster: &ClusterId, at: &str) -> Result<Vec<u8>, ClientError> {
-    let transport = GatewayTransport::to_anybody(at)?;
-    let answer = get_descriptor(&transport, 0).await?;
-    let descriptor: SignedDescriptor = decode("cluster descriptor", &answer.descriptor)?;
+pub async fn fetch_authority(cluster: &ClusterId, at: &str) -> Result<Vec<u8>, ClientError> {
+    let transport = GatewayTransport::insecure(at)?;
+    let response = get_descriptor(&transport, 0).await?;
+    let descriptor: SignedDescriptor = decode("cluster descriptor", &response.descriptor)?;
     let (_, first) = descriptor.verify_first(Some(*cluster))?;
-    let (latest, _) = later(&transport, cluster, first).await?;
+    let (latest, _) = fetch_successors(&transport, cluster, first).await?;
     Ok(latest.authority)
 }
 
 /// Fetches and verifies the descriptors after `known`. Returns the latest and the signed chain that leads to it.
-pub(crate) async fn later(
+pub(crate) async fn fetch_successors(
     transport: &dyn Transport,
     cluster: &ClusterId,
     known: Descriptor,
@@ -219,12 +219,12 @@ pub(crate) async fn later(
     let (mut latest, mut signed) = (known, Vec::new());
     for _ in 0..DESCRIPTOR_CALLS_MAX {
         let before = latest.number;
-        let answer = get_descriptor(transport, before).await?;
-        latest = latest.follow(cluster, &answer.successors)?;
+        let response = get_descriptor(transport, before).await?;
+        latest = latest.follow(cluster, &response.successors)?;
         if latest.number == before {
             break;
         }
-        signed.extend(answer.successors.into_iter().map(Vec::from));
+        signed.extend(response.successors.into_iter().map(Vec::from));
     }
     Ok((latest, signed))
 }
@@ -233,8 +233,8 @@ async fn get_descriptor(
     transport: &dyn Transport,
     known_number: u64,
 ) -> Result<pb::GetDescriptorResponse, ClientError> {
-    let answer = transport.get_descriptor(None, pb::GetDescriptorRequest { known_number }).await;
-    answer.map_err(|status| ClientError::of_status(&status))
+    let response = transport.get_descriptor(None, pb::GetDescriptorRequest { known_number }).await;
+    response.map_err(|status| ClientError::of_status(&status))
 }
 
 fn pin_path(state_dir: &StateDir, server: &str) -> Option<PathBuf> {
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pin_of_format_1_is_still_the_same_cluster() {
+    fn reads_format_1_pin() {
         let descriptor = SignedDescriptor { bytes: vec![1, 2, 3], signatures: Vec::new() };
         let cluster = ClusterId::from_bytes([7; 32]);
         // Format 1 has all fields except the successors.
@@ -276,8 +276,8 @@ mod tests {
         assert_eq!(pinned.cluster, cluster);
         assert_eq!((pinned.server.as_str(), pinned.authorities.len()), ("a:1", 1));
         assert!(pinned.successors.is_empty());
-        let again = encode(&(FORMAT, &pinned));
-        assert_eq!(parse(std::path::Path::new("pin"), &again).unwrap(), pinned);
-        assert!(parse(std::path::Path::new("pin"), &again[1..]).is_err());
+        let rewritten = encode(&(FORMAT, &pinned));
+        assert_eq!(parse(std::path::Path::new("pin"), &rewritten).unwrap(), pinned);
+        assert!(parse(std::path::Path::new("pin"), &rewritten[1..]).is_err());
     }
 }

@@ -19,12 +19,12 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use crate::transport::repeat::timed_out;
+use crate::transport::retry::timed_out;
 
 /// Connections for chunk traffic. TLS on one connection is limited to one core.
 const CHUNK_CONNECTIONS: usize = 2;
 /// Minimum connections to try before reporting clock skew, as one address may lead to several gateways.
-const CLOCKS_ASKED_MIN: usize = 4;
+const SKEW_ATTEMPTS_MIN: usize = 4;
 const MINUTE_MS: u64 = 60_000;
 /// A call that takes this long is close to the timeouts of ordinary connections.
 const SLOW_CALL: Duration = Duration::from_secs(7);
@@ -87,8 +87,8 @@ impl Connections {
 
 impl Server {
     fn reconnect(&self, tls: &Arc<ClientConfig>) {
-        if let Ok(anew) = Connections::to(&self.address, &self.name, tls) {
-            *self.connections.write() = anew;
+        if let Ok(fresh) = Connections::to(&self.address, &self.name, tls) {
+            *self.connections.write() = fresh;
         }
     }
 }
@@ -129,25 +129,25 @@ impl Servers {
     pub(super) async fn attempt<R>(
         &self,
         connections: &Connections,
-        patience: Duration,
+        limit: Duration,
         call: impl Future<Output = Result<R, Status>>,
     ) -> Result<R, Status> {
         let note_slow = || *self.slow_call.lock() = Some(Instant::now());
         let Some(progress) = &connections.progress else {
             let start = Instant::now();
-            let answer = timeout(patience, call).await.unwrap_or_else(|_| Err(timed_out()));
+            let result = timeout(limit, call).await.unwrap_or_else(|_| Err(timed_out()));
             // A failure with a reason code came from the gateway, and says nothing about the link.
             if start.elapsed() > SLOW_CALL
-                && answer.as_ref().is_err_and(|it| reason_of(it).is_none())
+                && result.as_ref().is_err_and(|it| reason_of(it).is_none())
             {
                 note_slow();
             }
-            return answer;
+            return result;
         };
-        let mut call = pin!(progress.timeout(patience, call));
+        let mut call = pin!(progress.timeout(limit, call));
         loop {
             match timeout(SLOW_CALL, &mut call).await {
-                Ok(Some(answer)) => return answer,
+                Ok(Some(result)) => return result,
                 Ok(None) => {
                     // Without pings, nothing else replaces a dead connection.
                     self.reconnect();
@@ -173,8 +173,8 @@ impl Servers {
     }
 
     /// How many clock skew rejections a call receives before it gives up.
-    pub(super) fn clocks_asked(&self) -> usize {
-        self.servers.len().max(CLOCKS_ASKED_MIN)
+    pub(super) fn skew_attempts_max(&self) -> usize {
+        self.servers.len().max(SKEW_ATTEMPTS_MIN)
     }
 
     /// Makes subsequent calls use new connections. Calls in flight keep theirs.
@@ -184,18 +184,18 @@ impl Servers {
 
     /// Records a failure, and fails over if another server may succeed.
     pub(super) fn failed(&self, number: usize, failure: &Status) {
-        let is_of_time = is_of_another_time(failure);
-        if is_of_time {
+        let is_skew = is_clock_skew(failure);
+        if is_skew {
             // The same address may lead to another gateway.
             self.servers[number].reconnect(&self.tls);
         }
-        if is_of_time || is_retryable(failure) {
-            self.leave(number);
+        if is_skew || is_retryable(failure) {
+            self.switch_from(number);
         }
     }
 
     /// Switches from server `number` to the next.
-    pub(super) fn leave(&self, number: usize) {
+    pub(super) fn switch_from(&self, number: usize) {
         let next = (number + 1) % self.servers.len();
         // If another call has already failed over, its choice stays.
         let _ = self.at.compare_exchange(number, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -203,24 +203,24 @@ impl Servers {
 }
 
 /// Whether a server rejected a session proof because of clock skew.
-pub(super) fn is_of_another_time(refusal: &Status) -> bool {
-    known_reason(refusal) == Some(Reason::SessionProofExpired)
+pub(super) fn is_clock_skew(rejection: &Status) -> bool {
+    known_reason(rejection) == Some(Reason::SessionProofExpired)
 }
 
 /// The server's time in a clock skew rejection, in Unix milliseconds.
-pub(super) fn server_time(refusal: &Status) -> Option<u64> {
-    reason_of(refusal)?.metadata.get(SERVER_TIME)?.parse().ok()
+pub(super) fn server_time(rejection: &Status) -> Option<u64> {
+    reason_of(rejection)?.metadata.get(SERVER_TIME)?.parse().ok()
 }
 
 /// Returns an error that blames the gateway's clock, if it is further from the cluster's time than this machine's. All
 /// times are in Unix milliseconds.
 pub(super) fn wrong_clock(address: &str, server: u64, own: u64, cluster: u64) -> Option<Status> {
-    let off = server.abs_diff(cluster);
-    if cluster == 0 || off <= own.abs_diff(cluster) {
+    let skew = server.abs_diff(cluster);
+    if cluster == 0 || skew <= own.abs_diff(cluster) {
         return None;
     }
     let (minutes, direction) =
-        (off.div_ceil(MINUTE_MS), if server > cluster { "ahead of" } else { "behind" });
+        (skew.div_ceil(MINUTE_MS), if server > cluster { "ahead of" } else { "behind" });
     let text = format!(
         "the clock of the gateway at {address} is {minutes} minutes {direction} the cluster's; this machine's \
          clock is correct, so ask the administrator to fix the gateway's"
@@ -238,13 +238,13 @@ mod tests {
     const HOUR_MS: u64 = 60 * MINUTE_MS;
     const NOON_MS: u64 = 1_800_000_000_000;
 
-    fn refusal() -> Status {
+    fn skew_rejection() -> Status {
         status(Code::Unauthenticated, Reason::SessionProofExpired, "of another time", &[])
     }
 
     /// Only failures that another gateway might not have cause a failover.
     #[tokio::test]
-    async fn a_server_that_fails_is_left_for_the_next() {
+    async fn fails_over_to_next_server() {
         let tls = Arc::new(client_config_without_certificate(&[]).unwrap());
         let servers = Servers::new("a:1,b:1,c:1", "", tls).unwrap();
         let (first, _) = servers.current();
@@ -255,19 +255,19 @@ mod tests {
         // A second call with the same failure must not skip the next server too.
         servers.failed(first, &Status::unavailable("nobody there"));
         assert_eq!(servers.current().0, (first + 1) % 3);
-        servers.failed((first + 1) % 3, &refusal());
+        servers.failed((first + 1) % 3, &skew_rejection());
         assert_eq!(servers.current().0, (first + 2) % 3);
     }
 
     /// The error must blame the clock that is an hour off, in either direction.
     #[test]
-    fn the_clock_that_is_wrong_is_named() {
+    fn error_names_wrong_clock() {
         for (server, direction) in [(NOON_MS + HOUR_MS, "ahead of"), (NOON_MS - HOUR_MS, "behind")]
         {
-            let told = wrong_clock("a:1", server, NOON_MS + 900, NOON_MS).unwrap();
+            let error = wrong_clock("a:1", server, NOON_MS + 900, NOON_MS).unwrap();
             let expected = format!("the gateway at a:1 is 60 minutes {direction} the cluster's");
-            assert!(told.message().contains(&expected), "{told:?}");
-            assert!(is_retryable(&told));
+            assert!(error.message().contains(&expected), "{error:?}");
+            assert!(is_retryable(&error));
             // With the clocks swapped, this machine's is the wrong one.
             assert!(wrong_clock("a:1", NOON_MS + 900, server, NOON_MS).is_none());
         }

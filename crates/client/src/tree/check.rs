@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use crate::file::reader::{Content, FileReader};
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::Listing;
-use crate::namespace::resolve::all_of_a_small_file;
+use crate::namespace::resolve::want_small_file;
 use crate::session::Session;
 use crate::tree::get::{PAGE, WAITING_MAX};
 use crate::types::error::ClientError;
@@ -22,19 +22,19 @@ use crate::util::boxed;
 /// Files read concurrently. The session's memory budget bounds their chunk bytes.
 const FILES_IN_FLIGHT: usize = 32;
 /// The check aborts after this many consecutive files for which the cluster was unavailable.
-const UNANSWERED_MAX: u32 = 64;
+const UNAVAILABLE_MAX: u32 = 64;
 
 /// A directory that is being traversed.
 struct Frame {
-    shown: String,
+    display_path: String,
     listing: Listing,
     ended: bool,
     waiting: Vec<(Arc<Directory>, String)>,
 }
 
 /// The result of reading one file.
-struct Read {
-    shown: String,
+struct ReadResult {
+    display_path: String,
     kind: Kind,
     bytes: Result<u64, ClientError>,
 }
@@ -43,9 +43,9 @@ struct Check {
     session: Session,
     progress: Arc<dyn Progress>,
     files: Arc<Semaphore>,
-    tasks: JoinSet<Read>,
+    tasks: JoinSet<ReadResult>,
     report: TreeReport,
-    unanswered: u32,
+    unavailable: u32,
 }
 
 impl Session {
@@ -63,10 +63,10 @@ impl Session {
             files: Arc::new(Semaphore::new(FILES_IN_FLIGHT)),
             tasks: JoinSet::new(),
             report: TreeReport::default(),
-            unanswered: 0,
+            unavailable: 0,
         };
         match self.tree(path).await {
-            Ok(_) => check.below(path).await?,
+            Ok(_) => check.walk(path).await?,
             Err(ClientError::NotADirectory { .. }) => {
                 let (found, _) = self.content(path, None).await?;
                 check.begin(found, path.exact()).await?;
@@ -76,17 +76,17 @@ impl Session {
         while let Some(read) = check.tasks.join_next().await {
             check.count(read.map_err(|_| ClientError::Stopped)?)?;
         }
-        self.save_marks().await?;
+        self.save_watermarks().await?;
         Ok(check.report)
     }
 }
 
 impl Check {
-    async fn below(&mut self, path: &RemotePath) -> Result<(), ClientError> {
+    async fn walk(&mut self, path: &RemotePath) -> Result<(), ClientError> {
         // Read from a snapshot, so that concurrent moves do not affect the walk.
-        let still = self.session.snapshot(path).await?;
-        let (root, _) = still.tree(path).await?;
-        self.session = still;
+        let snapshot = self.session.snapshot(path).await?;
+        let (root, _) = snapshot.tree(path).await?;
+        self.session = snapshot;
         let mut frames = vec![Frame::new(root, path.exact())];
         while let Some(frame) = frames.last_mut() {
             if !frame.ended && frame.waiting.len() < WAITING_MAX {
@@ -94,9 +94,9 @@ impl Check {
                 continue;
             }
             match frame.waiting.pop() {
-                Some((directory, shown)) => {
+                Some((directory, display_path)) => {
                     self.report.directories += 1;
-                    frames.push(Frame::new(directory, shown));
+                    frames.push(Frame::new(directory, display_path));
                 }
                 None => drop(frames.pop()),
             }
@@ -105,84 +105,84 @@ impl Check {
     }
 
     async fn next_page(&mut self, frame: &mut Frame) -> Result<(), ClientError> {
-        let page = match frame.listing.next_page_of_any(&self.session.metadata).await {
+        let page = match frame.listing.next_page_restarting(&self.session.metadata).await {
             Ok(Some(page)) => page,
             Ok(None) => {
                 frame.ended = true;
                 return Ok(());
             }
-            Err(error) if error.is_hopeless() => return Err(error),
+            Err(error) if error.is_fatal() => return Err(error),
             Err(error) => {
                 frame.ended = true;
-                self.fail(frame.shown.clone(), error);
+                self.fail(frame.display_path.clone(), error);
                 return Ok(());
             }
         };
         for found in page {
-            let shown = format!("{}/{}", frame.shown, found.name.as_str());
+            let display_path = format!("{}/{}", frame.display_path, found.name.as_str());
             match found.directory() {
-                Some(directory) => frame.waiting.push((Arc::clone(directory), shown)),
-                None => self.begin(found, shown).await?,
+                Some(directory) => frame.waiting.push((Arc::clone(directory), display_path)),
+                None => self.begin(found, display_path).await?,
             }
         }
         Ok(())
     }
 
     /// Waits for a permit, then starts reading a file in the background.
-    async fn begin(&mut self, found: Found, shown: String) -> Result<(), ClientError> {
-        let room = Arc::clone(&self.files).acquire_owned().await;
-        let room = room.map_err(|_| ClientError::Stopped)?;
+    async fn begin(&mut self, found: Found, display_path: String) -> Result<(), ClientError> {
+        let permit = Arc::clone(&self.files).acquire_owned().await;
+        let permit = permit.map_err(|_| ClientError::Stopped)?;
         while let Some(read) = self.tasks.try_join_next() {
             self.count(read.map_err(|_| ClientError::Stopped)?)?;
         }
         let (session, progress) = (self.session.clone(), Arc::clone(&self.progress));
         self.tasks.spawn(async move {
-            let bytes = read(&session, &found, &shown, progress.as_ref()).await;
-            drop(room);
-            Read { shown, kind: found.kind(), bytes }
+            let bytes = read(&session, &found, &display_path, progress.as_ref()).await;
+            drop(permit);
+            ReadResult { display_path, kind: found.kind(), bytes }
         });
         Ok(())
     }
 
-    fn count(&mut self, read: Read) -> Result<(), ClientError> {
-        let Read { shown, kind, bytes } = read;
+    fn count(&mut self, read: ReadResult) -> Result<(), ClientError> {
+        let ReadResult { display_path, kind, bytes } = read;
         let bytes = match bytes {
             Ok(bytes) => bytes,
             // The outage may affect only the nodes that hold this file.
             Err(error @ ClientError::Unavailable { .. }) => {
-                self.unanswered += 1;
-                if self.unanswered >= UNANSWERED_MAX {
+                self.unavailable += 1;
+                if self.unavailable >= UNAVAILABLE_MAX {
                     return Err(error);
                 }
-                self.fail(shown, error);
+                self.fail(display_path, error);
                 return Ok(());
             }
-            Err(error) if error.is_hopeless() => return Err(error),
+            Err(error) if error.is_fatal() => return Err(error),
             Err(error) => {
-                self.fail(shown, error);
+                self.fail(display_path, error);
                 return Ok(());
             }
         };
-        self.unanswered = 0;
+        self.unavailable = 0;
         self.report.bytes += bytes;
         match kind {
             Kind::Symlink => self.report.symlinks += 1,
             _ => self.report.files += 1,
         }
-        self.progress.done(&shown);
+        self.progress.done(&display_path);
         Ok(())
     }
 
-    fn fail(&mut self, shown: String, error: ClientError) {
-        self.progress.failed(&shown, &error);
-        self.report.fail(shown, error);
+    fn fail(&mut self, display_path: String, error: ClientError) {
+        self.progress.failed(&display_path, &error);
+        self.report.fail(display_path, error);
     }
 }
 
 impl Frame {
-    fn new(directory: Arc<Directory>, shown: String) -> Self {
-        let listing = Listing::of(directory, all_of_a_small_file(), false, PAGE);
-        Self { shown, listing, ended: false, waiting: Vec::new() }
+    fn new(directory: Arc<Directory>, display_path: String) -> Self {
+        let listing = Listing::of(directory, want_small_file(), false, PAGE);
+        Self { display_path, listing, ended: false, waiting: Vec::new() }
     }
 }
 
@@ -190,10 +190,10 @@ impl Frame {
 async fn read(
     session: &Session,
     found: &Found,
-    shown: &str,
+    display_path: &str,
     progress: &dyn Progress,
 ) -> Result<u64, ClientError> {
-    let content = Content::current(session, found, shown)?;
+    let content = Content::current(session, found, display_path)?;
     let length = content.length;
     progress.found(1, length);
     let mut reader = FileReader::new(session, content, 0, length);

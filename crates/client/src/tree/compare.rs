@@ -60,11 +60,11 @@ impl Comparison {
         (remote, found): (&Stat, &Found),
         checksum: bool,
     ) -> Result<Verdict, ClientError> {
-        let is_in_doubt = !self.is_same_time(local, remote)
+        let is_ambiguous = !self.is_same_time(local, remote)
             && local.mtime_ns.abs_diff(remote.mtime_ns) <= CLOSE_TIMES_NS;
         let may_be_equal =
             (local.kind, remote.kind, local.length) == (Kind::File, Kind::File, remote.length);
-        let same_content = match may_be_equal && (checksum || is_in_doubt) {
+        let same_content = match may_be_equal && (checksum || is_ambiguous) {
             true => Some(Box::pin(has_content(session, found, open.await?)).await?),
             false => None,
         };
@@ -109,13 +109,13 @@ async fn has_content(session: &Session, found: &Found, local: Source) -> Result<
     }
     let mut reader = FileReader::new(session, content, 0, length);
     let mut offset = 0;
-    while let Some(theirs) = reader.next().await? {
-        match local.read_off(offset, theirs.len()).await {
-            Ok(ours) if ours == *theirs => {}
+    while let Some(remote_bytes) = reader.next().await? {
+        match local.read_at_offset(offset, remote_bytes.len()).await {
+            Ok(local_bytes) if local_bytes == *remote_bytes => {}
             Ok(_) | Err(ClientError::SourceChanged { .. }) => return Ok(false),
             Err(error) => return Err(error),
         }
-        offset += u64::try_from(theirs.len()).unwrap_or(u64::MAX);
+        offset += u64::try_from(remote_bytes.len()).unwrap_or(u64::MAX);
     }
     Ok(true)
 }
@@ -126,10 +126,10 @@ mod tests {
     use crate::local::dir::LocalDir;
 
     #[test]
-    fn only_what_the_disk_can_store_differs() {
+    fn ignores_attributes_disk_cannot_store() {
         use Verdict::{Attributes, Content, OtherKind, Same};
         const SECOND: i64 = 1_000_000_000;
-        let any = LocalDir::open(".".as_ref()).unwrap().itself().unwrap().stat;
+        let any = LocalDir::open(".".as_ref()).unwrap().stat_self().unwrap().stat;
         let stat =
             |kind, mode, mtime_ns, length| Stat { kind, mode, mtime_ns, length, ..any.clone() };
         let file = |mode, mtime_ns| stat(Kind::File, mode, mtime_ns, 10);

@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::file::reader::Content;
 use crate::file::upload::blocking;
-use crate::local::arrival::{Arrival, Destination, publish_all};
+use crate::local::arrival::{StagedEntry, Destination, publish_all};
 use crate::local::dir::{EntryState, LocalDir};
 use crate::local::disk::DiskProfile;
-use crate::local::unfinished::forget_unfinished;
+use crate::local::unfinished::remove_expired_downloads;
 use crate::metadata::inode::Found;
 use crate::session::Session;
 use crate::tree::in_flight::{InFlight, Permit};
@@ -33,7 +33,7 @@ const UNPAUSED_MAX: usize = 64;
 const FLUSHED_ALONE_BYTES_MIN: u64 = 8 << 20;
 
 /// A local directory that is being filled. Every step in it holds a reference.
-pub(super) struct Filling {
+pub(super) struct TargetDir {
     pub(super) dir: Arc<LocalDir>,
     pub(super) disk: DiskProfile,
     /// The mode and time that it gets at the end.
@@ -41,7 +41,7 @@ pub(super) struct Filling {
     parent: Option<Arc<Self>>,
 }
 
-impl Filling {
+impl TargetDir {
     /// Prepares a directory for writing. Performs blocking I/O.
     pub(super) fn begin(
         dir: LocalDir,
@@ -49,8 +49,8 @@ impl Filling {
         parent: Option<Arc<Self>>,
     ) -> Result<Arc<Self>, ClientError> {
         if let Some((mode, _)) = attributes {
-            dir.open_for_filling(mode)?;
-            forget_unfinished(&dir);
+            dir.make_writable(mode)?;
+            remove_expired_downloads(&dir);
         }
         Ok(Arc::new(Self { disk: dir.disk(), dir: Arc::new(dir), attributes, parent }))
     }
@@ -80,11 +80,11 @@ impl Filling {
         let Some(first) = Arc::into_inner(self) else { return Ok(()) };
         blocking(move || {
             let (mut last, mut closed) = (Some(first), Ok(()));
-            while let Some(filling) = last {
-                if let Some((mode, mtime_ns)) = filling.attributes {
-                    closed = closed.and(filling.dir.set_attributes(mode, mtime_ns));
+            while let Some(target) = last {
+                if let Some((mode, mtime_ns)) = target.attributes {
+                    closed = closed.and(target.dir.set_attributes(mode, mtime_ns));
                 }
-                last = filling.parent.and_then(Arc::into_inner);
+                last = target.parent.and_then(Arc::into_inner);
             }
             closed
         })
@@ -92,7 +92,7 @@ impl Filling {
     }
 }
 
-type Waiting = (Arrival, oneshot::Sender<Result<(), ClientError>>);
+type Waiting = (StagedEntry, oneshot::Sender<Result<(), ClientError>>);
 
 /// State shared by the downloads of one tree.
 pub(super) struct Fetcher {
@@ -101,11 +101,11 @@ pub(super) struct Fetcher {
     /// The next batch of each device. Each entry holds a permit.
     waiting: Mutex<BTreeMap<u64, Vec<Waiting>>>,
     /// The task that holds this lock publishes the next batch.
-    turn: tokio::sync::Mutex<Turn>,
+    batch_state: tokio::sync::Mutex<BatchState>,
     pause: Duration,
 }
 
-struct Turn {
+struct BatchState {
     previous_end: Instant,
     published: usize,
 }
@@ -120,7 +120,7 @@ impl Fetcher {
             session: session.clone(),
             progress,
             waiting: Mutex::default(),
-            turn: Turn { previous_end: Instant::now(), published: 0 }.into(),
+            batch_state: BatchState { previous_end: Instant::now(), published: 0 }.into(),
             pause: PAUSE_PER_OPEN_FILE * u32::try_from(in_flight.open_max).unwrap_or(0),
         }
     }
@@ -128,12 +128,12 @@ impl Fetcher {
     /// Downloads a file or symbolic link, and returns its length once it is durable. It replaces only the `compared` entry.
     pub(super) async fn fetch(
         &self,
-        (found, shown): (&Found, &str),
-        (into, name): (&Filling, OsString),
+        (found, display_path): (&Found, &str),
+        (into, name): (&TargetDir, OsString),
         compared: Option<EntryState>,
         mut permit: Permit,
     ) -> Result<u64, ClientError> {
-        let content = Content::current(&self.session, found, shown)?;
+        let content = Content::current(&self.session, found, display_path)?;
         let length = content.length;
         self.progress.found(1, length);
         let destination = Destination { dir: Arc::clone(&into.dir), name, compared };
@@ -148,13 +148,13 @@ impl Fetcher {
                     target.ok_or_else(|| ClientError::tampered("a symlink has no target"))?;
                 let mtime_ns = content.mtime_ns;
                 blocking(move || {
-                    Arrival::symlink(destination, OsStr::from_bytes(&target), mtime_ns)
+                    StagedEntry::symlink(destination, OsStr::from_bytes(&target), mtime_ns)
                 })
                 .await?
             }
             _ => return Err(ClientError::Unsupported { what: "a pipe or device".to_owned() }),
         };
-        if length >= FLUSHED_ALONE_BYTES_MIN || !into.disk.flushes_together {
+        if length >= FLUSHED_ALONE_BYTES_MIN || !into.disk.supports_syncfs {
             arrival = blocking(move || arrival.flush().map(|()| arrival)).await?;
         }
         permit.end_transfer();
@@ -164,27 +164,27 @@ impl Fetcher {
     /// Makes a new subdirectory durable.
     pub(super) async fn flush_directory(
         &self,
-        (into, name): (&Filling, OsString),
+        (into, name): (&TargetDir, OsString),
         mut permit: Permit,
     ) -> Result<(), ClientError> {
         permit.end_transfer();
-        self.publish(into, Arrival::directory(Arc::clone(&into.dir), name)).await
+        self.publish(into, StagedEntry::directory(Arc::clone(&into.dir), name)).await
     }
 
-    async fn publish(&self, into: &Filling, arrival: Arrival) -> Result<(), ClientError> {
+    async fn publish(&self, into: &TargetDir, arrival: StagedEntry) -> Result<(), ClientError> {
         let (reply, mut result) = oneshot::channel();
         let waiting = || self.waiting.lock();
         waiting().entry(into.dir.device()).or_default().push((arrival, reply));
-        let mut turn = self.turn.lock().await;
+        let mut state = self.batch_state.lock().await;
         match result.try_recv() {
             Err(TryRecvError::Empty) => {}
             published => return published.unwrap_or(Err(ClientError::Stopped)),
         }
-        if turn.published > UNPAUSED_MAX {
-            sleep_until(turn.previous_end + self.pause).await;
+        if state.published > UNPAUSED_MAX {
+            sleep_until(state.previous_end + self.pause).await;
         }
         let batches = take(&mut *waiting());
-        turn.published += batches.values().map(Vec::len).sum::<usize>();
+        state.published += batches.values().map(Vec::len).sum::<usize>();
         blocking(move || {
             for batch in batches.into_values() {
                 let (arrivals, replies): (_, Vec<_>) = batch.into_iter().unzip();
@@ -195,8 +195,8 @@ impl Fetcher {
             Ok(())
         })
         .await?;
-        turn.previous_end = Instant::now();
-        drop(turn);
+        state.previous_end = Instant::now();
+        drop(state);
         result.await.unwrap_or(Err(ClientError::Stopped))
     }
 }

@@ -11,16 +11,16 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use tokio::task::JoinSet;
 
-use crate::file::download::count_fetched;
+use crate::file::download::count_download;
 use crate::file::upload::blocking;
 use crate::local::dir::LocalDir;
 use crate::metadata::inode::{Directory, Found, open_attributes};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::tree::compare::Verdict;
-use crate::tree::fetch::{Fetcher, Filling};
+use crate::tree::fetch::{Fetcher, TargetDir};
 use crate::tree::in_flight::InFlight;
-use crate::tree::scan::{DownloadScan, Incoming, Placed};
+use crate::tree::scan::{DownloadScan, Incoming, LocalTarget};
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
 use crate::types::progress::{Progress, TreeReport};
@@ -37,11 +37,11 @@ const DIRECTORY_MODE: u32 = 0o755;
 
 /// A remote directory that is being walked.
 struct Frame {
-    shown: String,
+    display_path: String,
     /// None after the last page.
     scan: Option<DownloadScan>,
-    waiting: Vec<(Found, Placed, String)>,
-    into: Arc<Filling>,
+    waiting: Vec<(Found, LocalTarget, String)>,
+    into: Arc<TargetDir>,
 }
 
 /// A downloaded entry: its path, kind and length.
@@ -65,16 +65,16 @@ impl Session {
             });
         }
         // Read from a snapshot, so that concurrent moves do not affect the walk.
-        let still = self.snapshot(remote).await?;
-        let (root, attributes) = still.tree(remote).await?;
+        let snapshot = self.snapshot(remote).await?;
+        let (root, attributes) = snapshot.tree(remote).await?;
         let path = local.to_owned();
         let make =
-            move || Filling::begin(LocalDir::make(&path, attributes.is_some())?, attributes, None);
+            move || TargetDir::begin(LocalDir::make(&path, attributes.is_some())?, attributes, None);
         let top = Frame::begin(root, remote.exact(), blocking(make).await?).await?;
         let in_flight = InFlight::new(FILES_IN_FLIGHT);
         let mut walk = Walk {
-            fetcher: Arc::new(Fetcher::new(&still, Arc::clone(&progress), &in_flight)),
-            session: still,
+            fetcher: Arc::new(Fetcher::new(&snapshot, Arc::clone(&progress), &in_flight)),
+            session: snapshot,
             overwrite: options.overwrite,
             progress,
             in_flight,
@@ -83,9 +83,9 @@ impl Session {
             fatal: None,
         };
         walk.tree(top).await?;
-        walk.session.save_marks().await?;
+        walk.session.save_watermarks().await?;
         if walk.report.failed == 0 {
-            count_fetched(self, remote).await?;
+            count_download(self, remote).await?;
         }
         Ok(walk.report)
     }
@@ -99,7 +99,7 @@ impl Session {
             Place::Top => Err(ClientError::Invalid {
                 what: "cannot download `/`; specify a home directory".to_owned(),
             }),
-            Place::Way(_) => {
+            Place::ShareAncestor(_) => {
                 let what = format!("only part of {path} is shared with you");
                 Err(ClientError::Denied { what })
             }
@@ -128,11 +128,11 @@ impl Session {
 impl Frame {
     async fn begin(
         remote: Arc<Directory>,
-        shown: String,
-        into: Arc<Filling>,
+        display_path: String,
+        into: Arc<TargetDir>,
     ) -> Result<Self, ClientError> {
         let scan = DownloadScan::begin(remote, Some(Arc::clone(&into.dir)), None).await?;
-        Ok(Self { shown, scan: Some(scan), waiting: Vec::new(), into })
+        Ok(Self { display_path, scan: Some(scan), waiting: Vec::new(), into })
     }
 }
 
@@ -161,15 +161,15 @@ impl Walk {
                         self.page(&mut frame, page).await?;
                     }
                     Ok(None) => {}
-                    Err(error) => self.fail(frame.shown.clone(), error),
+                    Err(error) => self.fail(frame.display_path.clone(), error),
                 }
                 frames.push(frame);
-            } else if let Some((found, placed, shown)) = frame.waiting.pop() {
-                let below = self.enter(&frame.into, &found, placed, &shown).await;
+            } else if let Some((found, placed, display_path)) = frame.waiting.pop() {
+                let below = self.enter(&frame.into, &found, placed, &display_path).await;
                 frames.push(frame);
-                frames.extend(below.map_err(|error| self.fail(shown, error)));
+                frames.extend(below.map_err(|error| self.fail(display_path, error)));
             } else if let Err(error) = frame.into.close().await {
-                self.fail(frame.shown, error);
+                self.fail(frame.display_path, error);
             }
             self.reap()?;
         }
@@ -182,13 +182,13 @@ impl Walk {
     /// Starts the downloads of a page, and queues its directories.
     async fn page(&mut self, frame: &mut Frame, page: Vec<Incoming>) -> Result<(), ClientError> {
         for Incoming { found, placed } in page {
-            let shown = format!("{}/{}", frame.shown, found.name.as_str());
+            let display_path = format!("{}/{}", frame.display_path, found.name.as_str());
             match placed {
-                Err(error) => self.fail(shown, error),
+                Err(error) => self.fail(display_path, error),
                 Ok(placed) if found.kind() == Kind::Directory => {
-                    frame.waiting.push((found, placed, shown))
+                    frame.waiting.push((found, placed, display_path))
                 }
-                Ok(placed) => self.file(Arc::clone(&frame.into), found, placed, shown).await?,
+                Ok(placed) => self.file(Arc::clone(&frame.into), found, placed, display_path).await?,
             }
             self.reap()?;
         }
@@ -197,10 +197,10 @@ impl Walk {
 
     async fn file(
         &mut self,
-        into: Arc<Filling>,
+        into: Arc<TargetDir>,
         found: Found,
-        placed: Placed,
-        shown: String,
+        placed: LocalTarget,
+        display_path: String,
     ) -> Result<(), ClientError> {
         let permit = self.in_flight.admit(0).await?;
         let (session, fetcher) = (self.session.clone(), Arc::clone(&self.fetcher));
@@ -208,16 +208,16 @@ impl Walk {
         self.tasks.spawn(async move {
             let fetched = match placed.seen.as_ref().map(|seen| seen.state) {
                 Some(_) if !overwrite => {
-                    fetched_earlier(&session, &into.dir, &found, &placed).await
+                    existing_copy_length(&session, &into.dir, &found, &placed).await
                 }
                 compared => {
                     fetcher
-                        .fetch((&found, &shown), (&into, placed.spelling), compared, permit)
+                        .fetch((&found, &display_path), (&into, placed.spelling), compared, permit)
                         .await
                 }
             };
             let closed = into.close().await;
-            (shown, found.kind(), fetched.and_then(|bytes| closed.map(|()| bytes)))
+            (display_path, found.kind(), fetched.and_then(|bytes| closed.map(|()| bytes)))
         });
         Ok(())
     }
@@ -225,10 +225,10 @@ impl Walk {
     /// Creates or opens a directory, and begins to walk it.
     async fn enter(
         &mut self,
-        parent: &Arc<Filling>,
+        parent: &Arc<TargetDir>,
         found: &Found,
-        Placed { spelling, seen, .. }: Placed,
-        shown: &str,
+        LocalTarget { spelling, seen, .. }: LocalTarget,
+        display_path: &str,
     ) -> Result<Frame, ClientError> {
         let attributes = self.session.directory_attributes(found)?;
         let directory = found.directory().cloned().ok_or(ClientError::Stopped)?;
@@ -236,15 +236,15 @@ impl Walk {
             Arc::clone(parent).subdirectory(spelling.clone(), seen.is_none(), attributes).await?;
         if seen.is_none() {
             let permit = self.in_flight.admit(0).await?;
-            let (fetcher, parent, shown) =
-                (Arc::clone(&self.fetcher), Arc::clone(parent), shown.to_owned());
+            let (fetcher, parent, display_path) =
+                (Arc::clone(&self.fetcher), Arc::clone(parent), display_path.to_owned());
             self.tasks.spawn(async move {
                 let flushed = fetcher.flush_directory((&parent, spelling), permit).await;
-                (shown, Kind::Directory, flushed.and(parent.close().await).map(|()| 0))
+                (display_path, Kind::Directory, flushed.and(parent.close().await).map(|()| 0))
             });
         }
         self.report.directories += 1;
-        Frame::begin(directory, shown.to_owned(), into).await
+        Frame::begin(directory, display_path.to_owned(), into).await
     }
 
     /// Collects finished tasks. Returns an error if one has failed fatally.
@@ -269,7 +269,7 @@ impl Walk {
     }
 
     fn fail(&mut self, path: String, error: ClientError) {
-        if error.is_hopeless() {
+        if error.is_fatal() {
             self.fatal = Some(error.clone());
         }
         self.progress.failed(&path, &error);
@@ -278,11 +278,11 @@ impl Walk {
 }
 
 /// The length of an existing local entry, if it is a copy of the remote one.
-async fn fetched_earlier(
+async fn existing_copy_length(
     session: &Session,
     dir: &Arc<LocalDir>,
     found: &Found,
-    placed: &Placed,
+    placed: &LocalTarget,
 ) -> Result<u64, ClientError> {
     found.secret.keys()?;
     let remote = session.metadata.describe(found)?;

@@ -27,7 +27,7 @@ use crate::types::stat::Stat;
 use crate::util::boxed;
 
 /// Maximum names per lookup query.
-pub(crate) const NAMES_AT_ONCE: usize = 64;
+pub(crate) const NAMES_PER_LOOKUP: usize = 64;
 /// Uploads in flight.
 const FILES_IN_FLIGHT: usize = 256;
 /// With more waiting directories than this, the walk goes depth first, so that memory does not grow with the tree.
@@ -90,16 +90,16 @@ impl Session {
             fatal: None,
         };
         while let Some(frame) = walk.next_frame() {
-            let shown = frame.at.exact();
+            let display_path = frame.at.exact();
             if let Err(error) = walk.directory(frame).await {
-                walk.fail(shown, error);
+                walk.fail(display_path, error);
             }
             walk.reap()?;
         }
         while let Some(done) = walk.tasks.join_next().await {
             walk.count(done.map_err(|_| ClientError::Stopped)?);
         }
-        self.save_marks().await?;
+        self.save_watermarks().await?;
         Ok(TreeReport { transfer: walk.uploader.tally.transfer(), ..walk.report })
     }
 }
@@ -116,7 +116,7 @@ pub(super) async fn open_root(
             return Err(ClientError::NotADirectory { what: path.display().to_string() });
         }
         let dir = LocalDir::open(&path)?;
-        let (stat, disk) = (dir.itself()?.stat, dir.disk());
+        let (stat, disk) = (dir.stat_self()?.stat, dir.disk());
         Ok((Arc::new(dir), stat, disk))
     })
     .await
@@ -165,9 +165,9 @@ impl Walk {
             let Page { entries, unusable } = scan.next_page(&self.session).await?;
             unusable.into_iter().for_each(|(path, error)| self.fail(path, error));
             for (local, existing) in entries {
-                let shown = format!("{}/{}", at.exact(), local.name.as_str());
+                let display_path = format!("{}/{}", at.exact(), local.name.as_str());
                 if let Err(error) = self.entry((&parent, &at, &below), local, existing).await {
-                    self.fail(shown, error);
+                    self.fail(display_path, error);
                 }
                 self.count_finished()?;
                 if self.fatal.is_some() {
@@ -193,8 +193,8 @@ impl Walk {
             let remote = match live {
                 Some(found) => {
                     found.secret.keys()?;
-                    let not_one = || ClientError::NotADirectory { what: at.exact() };
-                    let directory = found.directory().cloned().ok_or_else(not_one)?;
+                    let not_a_directory = || ClientError::NotADirectory { what: at.exact() };
+                    let directory = found.directory().cloned().ok_or_else(not_a_directory)?;
                     let stat = self.session.metadata.describe(found)?;
                     self.uploader.update_attributes(&at, (&local.stat, local.disk), &stat).await?;
                     Remote::Existing(directory, false)
@@ -208,10 +208,10 @@ impl Walk {
             self.frames.push_back(Frame { path, below, at, remote, is_entered });
             return Ok(());
         }
-        let shown = at.exact();
+        let display_path = at.exact();
         if !matches!(kind, Kind::File | Kind::Symlink) {
-            self.progress.noted(&shown, Note::PassedOver);
-            self.report.passed_over += 1;
+            self.progress.noted(&display_path, Note::SpecialFile);
+            self.report.special_files += 1;
             return Ok(());
         }
         let bytes = if kind == Kind::File { local.stat.length } else { 0 };
@@ -223,17 +223,17 @@ impl Walk {
             {
                 self.report.files_unchanged += 1;
                 self.progress.bytes(bytes);
-                self.progress.done(&shown);
+                self.progress.done(&display_path);
                 return Ok(());
             }
         }
         let permit = self.in_flight.admit(bytes).await?;
         let (uploader, parent) = (Arc::clone(&self.uploader), Arc::clone(parent));
         self.tasks.spawn(async move {
-            let target = Target { parent, name: &name, found: existing, path: &shown };
-            let stored = uploader.put_one(&local, target, None).await;
+            let target = Target { parent, name: &name, found: existing, path: &display_path };
+            let stored = uploader.upload_entry(&local, target, None).await;
             drop(permit);
-            (shown, kind, stored)
+            (display_path, kind, stored)
         });
         Ok(())
     }
@@ -264,7 +264,7 @@ impl Walk {
     }
 
     fn fail(&mut self, path: String, error: ClientError) {
-        if error.is_hopeless() {
+        if error.is_fatal() {
             self.fatal = Some(error.clone());
         }
         self.progress.failed(&path, &error);

@@ -18,7 +18,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use futures_util::future::{FutureExt, join_all};
 
-use self::prepare::Early;
+use self::prepare::EarlyDifferences;
 use crate::history::past::Moment;
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::Current;
@@ -35,7 +35,7 @@ const PARKED: &str = ".coffer-restore-";
 
 /// The result of a directory rollback, or of its preview.
 #[derive(Clone, Debug, Default)]
-pub struct SetBack {
+pub struct RollbackReport {
     /// Entries that were restored.
     pub added: u64,
     /// Files and directories whose content, mode or time was reverted.
@@ -48,7 +48,7 @@ pub struct SetBack {
     pub failed: u64,
     /// The revision before the rollback. Rolling back to it undoes the operation.
     pub revision: u64,
-    /// The revision afterwards; 0 for a preview. An undo with [`SetBackMode::ApplyPreviewed`] of it keeps later changes.
+    /// The revision afterwards; 0 for a preview. An undo with [`RollbackMode::ApplyPreviewed`] of it keeps later changes.
     pub revision_after: u64,
     /// Who loses or gains access, for the first [`FAILURES_MAX`] paths and for every user who gains.
     pub access: Vec<AccessEffect>,
@@ -58,12 +58,12 @@ pub struct SetBack {
 
 /// Whether a rollback is previewed or applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SetBackMode {
+pub enum RollbackMode {
     /// Only report the differences.
     Preview,
     /// Apply the rollback.
     Apply,
-    /// Apply the differences found by a preview at this revision ([`SetBack::revision`]), preserving later changes.
+    /// Apply the differences found by a preview at this revision ([`RollbackReport::revision`]), preserving later changes.
     ApplyPreviewed(u64),
     /// The preview of [`Self::ApplyPreviewed`].
     PreviewUntil(u64),
@@ -76,13 +76,13 @@ struct Missing {
     parent: InodeId,
     /// Its entry and parent directory at the earlier revision.
     then: Found,
-    was_in: Arc<Directory>,
+    old_parent: Arc<Directory>,
     /// Its current ancestor directories.
-    now_in: Vec<InodeId>,
+    ancestors_now: Vec<InodeId>,
     /// The entry that currently has its name.
     displaced: Option<Found>,
     /// Who can read `parent` after the rollback.
-    around: Arc<Audience>,
+    parent_audience: Arc<Audience>,
     /// Whether it gets more readers.
     widens: bool,
     effects: Vec<AccessEffect>,
@@ -113,10 +113,10 @@ struct Plan {
 }
 
 /// Progress and failures of a rollback.
-struct Tally {
+struct RollbackProgress {
     root: RemotePath,
     progress: Arc<dyn Progress>,
-    report: SetBack,
+    report: RollbackReport,
     /// Items that could not be moved back, and their ancestors. None of these is removed.
     kept: HashSet<InodeId>,
     /// Whether anything failed for a reason other than a concurrent change.
@@ -126,7 +126,7 @@ struct Tally {
 /// A plan that is being applied.
 struct Execution<'a> {
     session: &'a Session,
-    tally: &'a mut Tally,
+    tally: &'a mut RollbackProgress,
     /// The extra names that may be displaced, by path.
     extra: HashMap<String, &'a Found>,
     /// The items to be linked again.
@@ -145,19 +145,19 @@ impl Session {
         &self,
         path: &RemotePath,
         moment: Moment,
-        mode: SetBackMode,
+        mode: RollbackMode,
         progress: Arc<dyn Progress>,
-    ) -> Result<SetBack, ClientError> {
+    ) -> Result<RollbackReport, ClientError> {
         let then = self.as_of(moment).await?;
         let before = self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
         let now = self.at_revision(match mode {
-            SetBackMode::ApplyPreviewed(revision) | SetBackMode::PreviewUntil(revision) => {
+            RollbackMode::ApplyPreviewed(revision) | RollbackMode::PreviewUntil(revision) => {
                 revision.min(before)
             }
-            SetBackMode::Preview | SetBackMode::Apply => before,
+            RollbackMode::Preview | RollbackMode::Apply => before,
         });
-        let report = SetBack { revision: before, ..SetBack::default() };
-        let mut tally = Tally {
+        let report = RollbackReport { revision: before, ..RollbackReport::default() };
+        let mut tally = RollbackProgress {
             root: path.clone(),
             progress,
             report,
@@ -169,19 +169,19 @@ impl Session {
         if now.metadata.at() < before {
             Box::pin(newer::mark_newer(self, &now, &mut plan)).await?;
         }
-        if matches!(mode, SetBackMode::Preview | SetBackMode::PreviewUntil(_)) {
+        if matches!(mode, RollbackMode::Preview | RollbackMode::PreviewUntil(_)) {
             preview(&plan, &mut tally);
         } else {
             Box::pin(execute(self, &plan, &mut tally)).await?;
             tally.report.revision_after =
                 self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
         }
-        self.save_marks().await?;
+        self.save_watermarks().await?;
         Ok(tally.report)
     }
 }
 
-fn preview(plan: &Plan, tally: &mut Tally) {
+fn preview(plan: &Plan, tally: &mut RollbackProgress) {
     let is_incomplete = tally.is_incomplete;
     let linked: HashSet<InodeId> = plan.missing.iter().map(|item| item.then.inode()).collect();
     for item in &plan.missing {
@@ -193,7 +193,7 @@ fn preview(plan: &Plan, tally: &mut Tally) {
     }
     for item in plan.extra.iter().filter(|_| !is_incomplete) {
         if item.has_newer {
-            tally.leave_alone(&item.path, changed_meanwhile(&item.path));
+            tally.record_failure(&item.path, concurrent_change(&item.path));
             continue;
         }
         tally.count(Step::Delete, &item.path, item.found.kind());
@@ -201,7 +201,7 @@ fn preview(plan: &Plan, tally: &mut Tally) {
     }
 }
 
-async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<(), ClientError> {
+async fn execute(session: &Session, plan: &Plan, tally: &mut RollbackProgress) -> Result<(), ClientError> {
     let mut execution = Execution {
         session,
         tally,
@@ -216,7 +216,7 @@ async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<()
         failed: HashSet::new(),
         roots: &plan.roots,
     };
-    let (early, mut changed, mut extra) = Early::of(plan);
+    let (early, mut changed, mut extra) = EarlyDifferences::of(plan);
     let (held, free): (Vec<&Missing>, Vec<&Missing>) =
         plan.missing.iter().partition(|item| early.holds_back(&item.path));
     execution.link(&free).await?;
@@ -251,7 +251,7 @@ impl Execution<'_> {
             }
             let results = join_all(work).await;
             for (item, result) in batch.iter().zip(results) {
-                if self.tally.settle(Step::Add, &item.path, item.then.kind(), result)? {
+                if self.tally.record_step(Step::Add, &item.path, item.then.kind(), result)? {
                     self.linked.insert(item.then.inode());
                     self.tally.note_access(item);
                 } else {
@@ -274,7 +274,7 @@ impl Execution<'_> {
                 work.push(apply::revert(self.session, item, at).boxed());
             }
             for ((item, _), result) in batch.iter().zip(join_all(work).await) {
-                if !self.tally.settle(Step::Change("then"), &item.path, item.then.kind(), result)? {
+                if !self.tally.record_step(Step::Change("then"), &item.path, item.then.kind(), result)? {
                     failed.push(item.path.clone());
                 }
             }
@@ -296,7 +296,7 @@ impl Execution<'_> {
             }
             let results = join_all(work).await;
             for ((item, _), result) in batch.iter().zip(results) {
-                if self.tally.settle(Step::Delete, &item.path, item.found.kind(), result)? {
+                if self.tally.record_step(Step::Delete, &item.path, item.found.kind(), result)? {
                     self.tally.note_removal(item, &self.moving);
                 } else {
                     failed.extend(item.path.split().map(|(parent, _)| parent));
@@ -318,9 +318,9 @@ impl Execution<'_> {
     }
 }
 
-impl Tally {
+impl RollbackProgress {
     /// Counts a step or reports its failure. Returns whether it succeeded.
-    fn settle(
+    fn record_step(
         &mut self,
         step: Step,
         path: &RemotePath,
@@ -331,7 +331,7 @@ impl Tally {
             return self.fail(path, error).map(|()| false);
         }
         self.count(step, path, kind);
-        self.progress.done(&self.shown(path));
+        self.progress.done(&self.relative_path(path));
         Ok(true)
     }
 
@@ -356,7 +356,7 @@ impl Tally {
         }
         self.progress.differs(&Difference {
             step,
-            path: self.shown(path),
+            path: self.relative_path(path),
             kind,
             bytes: 0,
             is_newer: false,
@@ -365,29 +365,29 @@ impl Tally {
 
     /// Reports a failure, or returns it if the restore must stop.
     fn fail(&mut self, path: &RemotePath, error: ClientError) -> Result<(), ClientError> {
-        if error.is_verification_failure() || error.is_hopeless() {
+        if error.is_verification_failure() || error.is_fatal() {
             return Err(error);
         }
         self.is_incomplete |= !matches!(error, ClientError::Conflict { .. });
-        self.leave_alone(path, error);
+        self.record_failure(path, error);
         Ok(())
     }
 
-    fn leave_alone(&mut self, path: &RemotePath, error: ClientError) {
-        let shown = self.shown(path);
-        self.progress.failed(&shown, &error);
+    fn record_failure(&mut self, path: &RemotePath, error: ClientError) {
+        let relative = self.relative_path(path);
+        self.progress.failed(&relative, &error);
         self.report.failed += 1;
         if self.report.failures.len() < FAILURES_MAX {
-            self.report.failures.push((shown, error));
+            self.report.failures.push((relative, error));
         }
     }
 
     fn keep(&mut self, item: &Missing) {
-        self.kept.extend(item.now_in.iter().copied().chain([item.then.inode()]));
+        self.kept.extend(item.ancestors_now.iter().copied().chain([item.then.inode()]));
     }
 
     /// A path relative to the directory that is restored.
-    fn shown(&self, path: &RemotePath) -> String {
+    fn relative_path(&self, path: &RemotePath) -> String {
         let names: Vec<&str> =
             path.names().iter().skip(self.root.names().len()).map(|name| name.as_str()).collect();
         if names.is_empty() { ".".to_owned() } else { names.join("/") }
@@ -400,6 +400,6 @@ fn is_movable(item: &Current, roots: &[InodeId]) -> bool {
         || item.found.name.as_str().starts_with(PARKED)
 }
 
-fn changed_meanwhile(path: &RemotePath) -> ClientError {
+fn concurrent_change(path: &RemotePath) -> ClientError {
     ClientError::Conflict { what: path.to_string() }
 }

@@ -4,5 +4,5 @@
 mod download;
 mod upload;
 
-pub(super) use self::download::{DownloadScan, Incoming, Placed};
+pub(super) use self::download::{DownloadScan, Incoming, LocalTarget};
 pub(super) use self::upload::{Local, Page, UploadScan};

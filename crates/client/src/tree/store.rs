@@ -26,7 +26,7 @@ use crate::session::Session;
 use crate::tree::compare::{Comparison, Verdict};
 use crate::tree::scan::Local;
 use crate::types::error::ClientError;
-use crate::types::progress::{Note, Progress, Tally};
+use crate::types::progress::{Note, Progress, TransferCounters};
 use crate::types::stat::Stat;
 
 /// The mode of a new directory from a disk without modes.
@@ -36,7 +36,7 @@ const DIRECTORY_MODE: u32 = 0o755;
 pub(super) struct Uploader {
     session: Session,
     class: Option<ChunkClass>,
-    pub(super) tally: Tally,
+    pub(super) tally: TransferCounters,
     progress: Arc<dyn Progress>,
 }
 
@@ -55,12 +55,12 @@ impl Uploader {
         class: Option<ChunkClass>,
         progress: Arc<dyn Progress>,
     ) -> Self {
-        Self { session: session.clone(), class, tally: Tally::default(), progress }
+        Self { session: session.clone(), class, tally: TransferCounters::default(), progress }
     }
 
     /// Stores a file or symbolic link, and returns its length. With `if_etag`, it replaces only that content; an empty one
     /// requires a free name.
-    pub(super) async fn put_one(
+    pub(super) async fn upload_entry(
         &self,
         local: &Local,
         target: Target<'_>,
@@ -90,7 +90,7 @@ impl Uploader {
             class: self.class,
             if_version: None,
             if_etag,
-            named: None,
+            idempotency_key: None,
             seed: None,
             write: write_id(),
             resumed: false,
@@ -99,7 +99,7 @@ impl Uploader {
         };
         let length = self.session.put_content(target, content).await?.length;
         if blocking(move || Ok(read.has_changed())).await? {
-            self.progress.noted(shown, Note::ChangedMeanwhile);
+            self.progress.noted(shown, Note::ChangedDuringRead);
         }
         Ok(length)
     }
@@ -117,7 +117,7 @@ impl Uploader {
         if let Some(name) = at.names().last().filter(|_| !self.session.must_resolve(parent, None)) {
             let former = tombstone.map(|tombstone| tombstone.hash);
             let (directory, op) = self.session.new_directory(parent, name, former, mode, mtime_ns);
-            requested = Some((directory, self.session.metadata.changes()?.hand_in(op).await?));
+            requested = Some((directory, self.session.metadata.changes()?.enqueue(op).await?));
         }
         Ok(NewDirectory {
             parent: Arc::clone(parent),

@@ -33,11 +33,11 @@ const ROOT: &str = ".";
 /// Maximum directories reported as losing most of their entries.
 pub(crate) const EMPTIED_MAX: usize = 20;
 /// Concurrent content comparisons.
-const COMPARED_AT_ONCE: usize = 8;
+const COMPARE_CONCURRENCY: usize = 8;
 
 /// A target directory that loses more than half of its entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Emptied {
+pub struct EmptiedDirectory {
     /// Path relative to the root of both trees, which is `.`.
     pub path: String,
     /// Entries that exist only in the target.
@@ -65,30 +65,30 @@ pub struct SyncReport {
     pub further_trashes: Vec<PathBuf>,
     /// The first [`EMPTIED_MAX`] target directories that lose more than half of their entries. This may indicate a
     /// server that hides entries, or a disk that is not mounted.
-    pub emptied: Vec<Emptied>,
+    pub emptied: Vec<EmptiedDirectory>,
     /// Path and error of the first [`FAILURES_MAX`] failures.
     pub failures: Vec<(String, ClientError)>,
     /// Total number of failures.
     pub failed: u64,
     /// Pipes, sockets and devices, which are skipped.
-    pub passed_over: u64,
+    pub special_files: u64,
     /// Other entries that were skipped with a note, such as those that are not shared with the user.
     pub skipped: u64,
 }
 
 impl SyncReport {
     /// Records a directory if more than half of its entries are deleted.
-    fn note_emptied(&mut self, shown: &str, deleted: usize, names: usize) {
+    fn note_emptied(&mut self, display_path: &str, deleted: usize, names: usize) {
         if deleted > names / 2 && self.emptied.len() < EMPTIED_MAX {
-            let path = if shown.is_empty() { ROOT } else { shown }.to_owned();
+            let path = if display_path.is_empty() { ROOT } else { display_path }.to_owned();
             let count = |count| u64::try_from(count).unwrap_or(u64::MAX);
-            self.emptied.push(Emptied { path, deleted: count(deleted), names: count(names) });
+            self.emptied.push(EmptiedDirectory { path, deleted: count(deleted), names: count(names) });
         }
     }
 }
 
 /// The error for a target entry of another kind, which is replaced only if deletion is enabled.
-fn in_the_way(target: &Stat) -> ClientError {
+fn kind_conflict(target: &Stat) -> ClientError {
     let what = match target.kind {
         Kind::Directory => "a directory",
         Kind::File => "a file",
@@ -164,7 +164,7 @@ impl Pass {
     }
 
     /// Reports a difference and, unless this is a preview, starts the work that applies it.
-    async fn settle<F>(
+    async fn apply_difference<F>(
         &mut self,
         difference: Difference,
         work: impl FnOnce(Permit) -> F,
@@ -182,8 +182,8 @@ impl Pass {
         Ok(())
     }
 
-    /// Like [`Self::settle`], but awaits the work because later steps depend on it. Returns `None` in a preview.
-    async fn settle_now<T>(
+    /// Like [`Self::apply_difference`], but awaits the work because later steps depend on it. Returns `None` in a preview.
+    async fn apply_now<T>(
         &mut self,
         difference: Difference,
         work: impl Future<Output = Result<T, ClientError>>,
@@ -199,7 +199,7 @@ impl Pass {
         if self.first_walk.is_none() {
             self.progress.noted(path, note);
             match note {
-                Note::PassedOver => self.report.passed_over += 1,
+                Note::SpecialFile => self.report.special_files += 1,
                 _ => self.report.skipped += 1,
             }
         }
@@ -246,7 +246,7 @@ impl Pass {
 
     fn fail(&mut self, path: String, error: ClientError) {
         let path = if path.is_empty() { ROOT.to_owned() } else { path };
-        if error.is_hopeless() {
+        if error.is_fatal() {
             self.fatal = Some(error.clone());
         }
         self.progress.failed(&path, &error);
@@ -258,7 +258,7 @@ impl Pass {
 
     /// Waits for all tasks, and returns whether nothing has failed. Only then are removals safe, as an entry may be the
     /// old location of a moved file.
-    async fn all_is_well(&mut self) -> Result<bool, ClientError> {
+    async fn join_without_failures(&mut self) -> Result<bool, ClientError> {
         while let Some(done) = self.tasks.join_next().await {
             self.count(done.map_err(|_| ClientError::Stopped)?);
         }
@@ -270,7 +270,7 @@ impl Pass {
         while let Some(done) = self.tasks.join_next().await {
             self.count(done.map_err(|_| ClientError::Stopped)?);
         }
-        self.session.save_marks().await?;
+        self.session.save_watermarks().await?;
         Ok(match self.first_walk {
             Some(SyncReport { unchanged, emptied, .. }) => {
                 SyncReport { unchanged, emptied, ..self.report }

@@ -15,13 +15,13 @@ use tokio::time::Instant;
 
 use self::vanished::Vanished;
 use crate::file::upload::blocking;
-use crate::local::inventory::{Inventory, Record, Records, Sighting};
+use crate::local::inventory::{Inventory, Record, Records, Observation};
 use crate::metadata::inode::{Directory, Found, attrs_and_head, join};
-use crate::metadata::verify::{Listing, Need, Position};
+use crate::metadata::verify::{Listing, CheckPolicy, Position};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
-use crate::types::stat::Gone;
+use crate::types::stat::Departure;
 use crate::util::boxed;
 
 const PAGE: u32 = 500;
@@ -30,15 +30,15 @@ const LISTING_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// How an entry has changed since this machine verified it.
 #[derive(Clone, Debug)]
-pub enum Fate {
+pub enum EntryStatus {
     /// A user removed, moved or replaced it.
-    Ended(Gone),
+    Ended(Departure),
     /// Removed, and its history was purged at the signed request of this owner.
-    Purged(Gone, PrincipalId),
+    Purged(Departure, PrincipalId),
     /// Removed, and its history was purged after the retention period.
-    Expired(Gone),
+    Expired(Departure),
     /// A user removed it, but its history is gone early and no purge request was found.
-    PurgedEarly(Gone),
+    PurgedEarly(Departure),
     /// The user has lost access, so its content cannot be compared.
     Inaccessible,
     /// It is gone without a signed op that explains it.
@@ -54,7 +54,7 @@ pub enum Fate {
     Invalid(ClientError),
 }
 
-impl Fate {
+impl EntryStatus {
     /// Whether it proves that a server is faulty.
     pub const fn is_violation(&self) -> bool {
         matches!(self, Self::Missing | Self::RolledBack { .. } | Self::Invalid(_))
@@ -74,7 +74,7 @@ pub struct VerifyReport {
     /// Those of them that this machine had not verified before.
     pub new: u64,
     /// The paths that have changed, in the order in which they were found.
-    pub changes: Vec<(String, Fate)>,
+    pub changes: Vec<(String, EntryStatus)>,
     /// The number of members that were compared; 1 if the cluster has no more, and 0 if it does not sign.
     pub members: usize,
     /// Whether every member confirmed every answer.
@@ -103,15 +103,15 @@ impl Session {
     #[boxed]
     pub async fn verify(&self, path: &RemotePath) -> Result<VerifyReport, ClientError> {
         let (connection, session) = (self.connection(), self.strict());
-        let guard = connection.members.guard_with_all();
+        let guard = connection.members.unanimous_guard();
         let inventory = Inventory::of(connection.members.timeline_dir());
         let retention_ms = self.status().await?.retention_ms;
         let (report, vanished) = Default::default();
         let mut run = Verification { session, inventory, retention_ms, report, vanished };
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let walked = Box::pin(run.path(path)).await;
         // Negative answers need confirmation too.
-        let confirmed = connection.confirm(Need::Confirmation).await;
+        let confirmed = connection.confirm(CheckPolicy::Confirmation).await;
         if let Some(error) = confirmed.clone().err().filter(ClientError::is_verification_failure) {
             return Err(error);
         }
@@ -119,7 +119,7 @@ impl Session {
         let signs = connection.members.signs();
         let members = if signs { connection.members.descriptors.get().members.len() } else { 0 };
         let is_confirmed_by_all = signs && confirmed.is_ok() && guard.is_complete();
-        self.save_marks().await?;
+        self.save_watermarks().await?;
         Ok(VerifyReport { members, is_confirmed_by_all, ..run.report })
     }
 }
@@ -134,7 +134,7 @@ impl Verification {
                 }
                 // The user cannot list the parent of an individually shared file.
                 (Place::Name(_), _) => self.report.entries += 1,
-                (Place::Top | Place::Way(_), _) => {
+                (Place::Top | Place::ShareAncestor(_), _) => {
                     for entry in self.session.list(&start, false).await? {
                         starts.push(join(&start, &entry.name)?);
                     }
@@ -144,11 +144,11 @@ impl Verification {
                 match self.compare(&folder, None).await {
                     Ok(below) => folders.extend(below),
                     Err(error @ ClientError::Tampered { .. }) => {
-                        self.report.changes.push((folder.path.to_string(), Fate::Invalid(error)));
+                        self.report.changes.push((folder.path.to_string(), EntryStatus::Invalid(error)));
                     }
                     // It was unshared or purged during the walk.
                     Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => {
-                        self.report.changes.push((folder.path.to_string(), Fate::Inaccessible));
+                        self.report.changes.push((folder.path.to_string(), EntryStatus::Inaccessible));
                     }
                     Err(error) => return Err(error),
                 }
@@ -202,10 +202,10 @@ impl Verification {
         let before = blocking(move || inventory.read(inode)).await?;
         let connection = self.session.connection();
         let (revision, time_ms) = (connection.seen.revision(), connection.transport.local_ms());
-        let seen = Sighting { revision, time_ms, retention_ms: self.retention_ms };
+        let seen = Observation { revision, time_ms, retention_ms: self.retention_ms };
         let (mut after, mut below, mut listed) = (before.clone(), Vec::new(), BTreeSet::new());
         let mut listing = Listing::of(Arc::clone(&folder.directory), attrs_and_head(), false, PAGE);
-        let mut began = Instant::now();
+        let mut started = Instant::now();
         loop {
             let metadata = &self.session.metadata;
             let page = match only {
@@ -215,7 +215,7 @@ impl Verification {
                     .into_iter()
                     .flatten()
                     .collect(),
-                None => listing.next_page_of_any(metadata).await?.unwrap_or_default(),
+                None => listing.next_page_restarting(metadata).await?.unwrap_or_default(),
             };
             for found in page.iter().filter(|found| found.is_live()) {
                 if before.get(&found.key.tag).is_none_or(|known| known.inode == found.inode()) {
@@ -226,9 +226,9 @@ impl Verification {
             if only.is_some() || listing.ended {
                 break;
             }
-            if let Some(last) = page.last().filter(|_| began.elapsed() > LISTING_AGE_MAX) {
+            if let Some(last) = page.last().filter(|_| started.elapsed() > LISTING_AGE_MAX) {
                 listing.resume(Position::default(), Some(last.key.tag));
-                began = Instant::now();
+                started = Instant::now();
             }
         }
         let is_gone = |tag: &NameTag| !listed.contains(tag) && only.is_none_or(|only| only == *tag);
@@ -250,7 +250,7 @@ impl Verification {
         &mut self,
         folder: &Folder,
         found: &Found,
-        seen: Sighting,
+        seen: Observation,
         records: &mut Records,
     ) -> Result<Option<Folder>, ClientError> {
         let (path, inode) = (join(&folder.path, &found.name)?, found.inode());
@@ -258,28 +258,28 @@ impl Verification {
         let known = records.get(&found.key.tag).filter(|known| known.inode == inode);
         self.report.entries += 1;
         self.report.new += u64::from(known.is_none());
-        let fate = match (known.and_then(|known| known.version), version) {
+        let entry_status = match (known.and_then(|known| known.version), version) {
             (Some((seen, hash)), Some((now, current)))
                 if now < seen || now == seen && hash != current =>
             {
-                self.report.changes.push((path.to_string(), Fate::RolledBack { seen, now }));
+                self.report.changes.push((path.to_string(), EntryStatus::RolledBack { seen, now }));
                 return Ok(None);
             }
-            (Some(_), None) => Some(Fate::Inaccessible),
+            (Some(_), None) => Some(EntryStatus::Inaccessible),
             _ if found.is_closed() && found.kind() == Kind::Directory => {
                 let inventory = self.inventory.clone();
-                blocking(move || inventory.forget_tree(inode)).await?.then_some(Fate::Inaccessible)
+                blocking(move || inventory.forget_tree(inode)).await?.then_some(EntryStatus::Inaccessible)
             }
             _ => None,
         };
-        self.report.changes.extend(fate.map(|fate| (path.to_string(), fate)));
+        self.report.changes.extend(entry_status.map(|entry_status| (path.to_string(), entry_status)));
         // Refresh an unchanged record daily, so that a later log search can start at a recent position.
         let is_current = |known: &Record| {
             (known.leaf, known.version) == (found.hash, version)
                 && known.seen.time_ms.abs_diff(seen.time_ms) < DAY_MS
         };
         if !known.is_some_and(is_current) {
-            let name = folder.directory.seal_name_lastingly(
+            let name = folder.directory.seal_name_with_oldest_key(
                 &self.session.connection().cluster,
                 inode,
                 &found.name,

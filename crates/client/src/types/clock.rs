@@ -20,19 +20,19 @@ pub(crate) struct LogClock(Mutex<Option<(LogTime, Instant)>>);
 impl LogClock {
     /// Records the log time of a response, and returns whether it was plausible. Zero means that the response had none.
     pub(crate) fn note(&self, ms: u64) -> bool {
-        let can_be = (1..=own_ms().saturating_add(CLOCK_SKEW_MS_MAX)).contains(&ms);
-        if can_be {
+        let is_plausible = (1..=wall_clock_ms().saturating_add(CLOCK_SKEW_MS_MAX)).contains(&ms);
+        if is_plausible {
             let mut latest = self.0.lock();
             *latest = Some((LogTime::from_unix_ms(ms), Instant::now()));
         }
-        can_be
+        is_plausible
     }
 
     /// The estimated log time. Falls back to this machine's clock before the first response.
     pub(crate) fn now(&self) -> LogTime {
         match *self.0.lock() {
             Some((time, at)) => time.plus_ms(millis(at.elapsed())),
-            None => LogTime::from_unix_ms(own_ms()),
+            None => LogTime::from_unix_ms(wall_clock_ms()),
         }
     }
 
@@ -45,13 +45,13 @@ impl LogClock {
 /// Describes the skew from a server's clock, such as "3 minutes ahead of".
 pub(crate) fn differs(server_unix_ms: Option<u64>) -> String {
     let Some(server) = server_unix_ms else { return "far from".to_owned() };
-    let own = own_ms();
+    let own = wall_clock_ms();
     let direction = if own > server { "ahead of" } else { "behind" };
     format!("{} minutes {direction}", own.abs_diff(server).div_ceil(60_000))
 }
 
 /// This machine's wall clock, in Unix milliseconds.
-pub(crate) fn own_ms() -> u64 {
+pub(crate) fn wall_clock_ms() -> u64 {
     coffer_service::clock::now_ms()
 }
 
@@ -70,9 +70,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_that_has_not_come_is_not_taken() {
+    fn ignores_future_log_time() {
         let clock = LogClock::default();
-        let own = own_ms();
+        let own = wall_clock_ms();
         assert!(clock.note(own - 3_600_000));
         let before = clock.now();
         for ahead in [CLOCK_SKEW_MS_MAX + 60_000, 365 * 86_400_000, u64::MAX - own] {

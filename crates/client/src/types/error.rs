@@ -18,8 +18,8 @@ use coffer_service::grpc::status::{ErrorInfo, Reason, is_retryable, known_reason
 use tonic::{Code, Status};
 
 use crate::types::clock;
-use crate::types::filter::is_spare;
-use crate::types::proxy::explained;
+use crate::types::filter::is_temp_name;
+use crate::types::proxy::explain_proxy_error;
 
 /// Prefix of the detail of [`ClientError::Unavailable`] for a full disk.
 const OUT_OF_SPACE: &str = "the cluster is out of space";
@@ -151,7 +151,7 @@ pub enum ClientError {
     #[error("the page token belongs to a different listing")]
     WrongPageToken,
     #[error("the listing was interrupted; restart it from the first page")]
-    ListingGone,
+    ListingExpired,
     #[error("not logged in; run `coffer login NAME`")]
     NotLoggedIn,
     #[error(
@@ -251,7 +251,7 @@ pub enum ClientError {
         "the cluster does not support this request: client and cluster run different releases; use the client \
          of the cluster's release, or ask for the cluster to be upgraded"
     )]
-    OtherRelease,
+    ReleaseMismatch,
     #[error(
         "{name} has another key than the one you pinned: someone may be impersonating {name}. Ask {name} over \
          a separate channel for the output of `coffer fingerprint`, and compare it with `coffer fingerprint \
@@ -277,7 +277,7 @@ fn server_of(reason: Option<&ErrorInfo>) -> String {
 }
 
 /// Appends advice to retry, unless the message already has it.
-fn later(detail: &str) -> String {
+fn with_retry_advice(detail: &str) -> String {
     if detail.contains("try again") {
         detail.to_owned()
     } else {
@@ -316,7 +316,7 @@ impl ClientError {
     /// Replaces the path of a temporary download file in an error with the destination `file`.
     pub(crate) fn about(self, file: &Path) -> Self {
         match self {
-            Self::Local { doing, path, why } if path.file_name().is_some_and(is_spare) => {
+            Self::Local { doing, path, why } if path.file_name().is_some_and(is_temp_name) => {
                 Self::Local { doing, path: file.to_owned(), why }
             }
             error => error,
@@ -356,7 +356,7 @@ impl ClientError {
 
     /// Converts the status of a failed RPC.
     pub fn of_status(status: &Status) -> Self {
-        let detail = explained(one_line(status.message()).into_owned());
+        let detail = explain_proxy_error(one_line(status.message()).into_owned());
         let reason = reason_of(status);
         match reason.as_ref().and_then(|reason| Reason::parse(&reason.code)) {
             Some(Reason::SessionProofExpired) => {
@@ -367,7 +367,7 @@ impl ClientError {
             Some(Reason::Behind) => return Self::RolledBack { what: detail },
             Some(Reason::TooManyAttempts) => return Self::TooManyAttempts,
             // The server does not know this kind of query.
-            Some(Reason::Queries) => return Self::OtherRelease,
+            Some(Reason::Queries) => return Self::ReleaseMismatch,
             Some(Reason::PageTokenInvalid) => return Self::WrongPageToken,
             Some(Reason::Denied) => {
                 return Self::Denied { what: "it is not shared with you".to_owned() };
@@ -400,7 +400,7 @@ impl ClientError {
             _ => {}
         }
         match status.code() {
-            _ if is_retryable(status) => Self::Unavailable { detail: later(&detail) },
+            _ if is_retryable(status) => Self::Unavailable { detail: with_retry_advice(&detail) },
             Code::Unauthenticated => Self::SessionExpired,
             Code::PermissionDenied => Self::Denied { what: detail },
             Code::NotFound => {
@@ -410,8 +410,8 @@ impl ClientError {
                 let what = rest.map(|rest| format!("a {rest}"));
                 Self::NotFound { what: what.unwrap_or(detail) }
             }
-            Code::ResourceExhausted => Self::Unavailable { detail: later(&detail) },
-            Code::Unimplemented => Self::OtherRelease,
+            Code::ResourceExhausted => Self::Unavailable { detail: with_retry_advice(&detail) },
+            Code::Unimplemented => Self::ReleaseMismatch,
             _ => Self::Refused { detail: format!("{} ({:?})", detail, status.code()) },
         }
     }
@@ -434,7 +434,7 @@ impl ClientError {
     }
 
     /// Whether all further operations would fail in the same way, so that a batch should stop.
-    pub fn is_hopeless(&self) -> bool {
+    pub fn is_fatal(&self) -> bool {
         matches!(
             self,
             Self::SessionExpired
@@ -470,7 +470,7 @@ pub(crate) fn is_snapshot_gone(status: &Status) -> bool {
 }
 
 /// Whether a call's ticket was rejected, so that a new ticket may help.
-pub(crate) fn is_ticket_refused(status: &Status) -> bool {
+pub(crate) fn is_ticket_rejected(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unauthenticated | Code::PermissionDenied | Code::FailedPrecondition
@@ -529,7 +529,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_there_is_said_once() {
+    fn not_found_message_is_not_duplicated() {
         for text in ["there is no user of this name", "no such user of this name"] {
             let error = ClientError::of_status(&Status::not_found(text));
             assert_eq!(error.to_string(), "a user of this name does not exist");
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_not_reported_as_an_outage() {
+    fn full_disk_is_not_reported_as_outage() {
         for reason in [Reason::DiskFull, Reason::CapacityFull] {
             let full = status(Code::ResourceExhausted, reason, "the disk is full", &[]);
             let error = ClientError::of_status(&full);
@@ -556,23 +556,23 @@ mod tests {
 
     /// Release mismatches and clock skew produce messages that tell the user what to do.
     #[test]
-    fn what_does_not_go_together_is_named() {
+    fn explains_release_mismatch_and_clock_skew() {
         let unknown = ClientError::of_status(&Status::unimplemented(""));
-        assert!(matches!(unknown, ClientError::OtherRelease));
+        assert!(matches!(unknown, ClientError::ReleaseMismatch));
         assert!(unknown.to_string().contains("different releases"), "{unknown}");
 
         let proof = "the session proof is not of this time";
-        for (server, told) in
+        for (server, expected) in
             [("1000000", "minutes ahead of"), ("99999999999999", "minutes behind")]
         {
-            let facts = [(SERVER_TIME, server.to_owned())];
-            let refused = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &facts);
-            let error = ClientError::of_status(&refused);
-            assert!(error.to_string().contains(told), "{error}");
+            let metadata = [(SERVER_TIME, server.to_owned())];
+            let rejection = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &metadata);
+            let error = ClientError::of_status(&rejection);
+            assert!(error.to_string().contains(expected), "{error}");
         }
-        for facts in [vec![], vec![(SERVER_TIME, "noon".to_owned())]] {
-            let refused = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &facts);
-            let error = ClientError::of_status(&refused);
+        for metadata in [vec![], vec![(SERVER_TIME, "noon".to_owned())]] {
+            let rejection = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &metadata);
+            let error = ClientError::of_status(&rejection);
             assert!(error.to_string().contains("clock is far from the cluster's"), "{error}");
         }
     }

@@ -8,7 +8,7 @@ use unicode_normalization::UnicodeNormalization;
 use crate::types::error::ClientError;
 
 /// `*` does not match a slash; `**` does.
-const BELOW: MatchOptions = MatchOptions {
+const GLOB_OPTIONS: MatchOptions = MatchOptions {
     case_sensitive: true,
     require_literal_separator: true,
     require_literal_leading_dot: false,
@@ -34,7 +34,7 @@ impl Selection {
     /// Excludes entries that match a glob (`*`, `?`, `[…]`), with everything below them. A pattern with a slash matches
     /// the path relative to the root, where `**` matches any number of directories. Other patterns match a name at any
     /// depth.
-    pub fn without(excluded: &[String], one_file_system: bool) -> Result<Self, ClientError> {
+    pub fn excluding(excluded: &[String], one_file_system: bool) -> Result<Self, ClientError> {
         let mut selection = Self { one_file_system, ..Self::all() };
         for text in excluded {
             // Names are matched in NFC.
@@ -52,9 +52,9 @@ impl Selection {
     }
 
     /// Whether a name in NFC is selected, given that the directory `above` it is. Reserved names never are.
-    pub(crate) fn takes(&self, above: &str, name: &str) -> bool {
+    pub(crate) fn includes(&self, above: &str, name: &str) -> bool {
         if is_reserved(OsStr::new(name))
-            || self.names.iter().any(|pattern| pattern.matches_with(name, BELOW))
+            || self.names.iter().any(|pattern| pattern.matches_with(name, GLOB_OPTIONS))
         {
             return false;
         }
@@ -62,7 +62,7 @@ impl Selection {
             return true;
         }
         let path = below(above, name);
-        !self.paths.iter().any(|pattern| pattern.matches_with(&path, BELOW))
+        !self.paths.iter().any(|pattern| pattern.matches_with(&path, GLOB_OPTIONS))
     }
 
     /// Whether the content of a directory on `device` is selected, given the device of its parent.
@@ -81,17 +81,17 @@ pub(crate) const TRASH: &str = ".coffer-trash";
 
 /// Whether a name is that of the local trash or of an unfinished download, and so not the user's.
 pub(crate) fn is_reserved(name: &OsStr) -> bool {
-    name == TRASH || is_spare(name)
+    name == TRASH || is_temp_name(name)
 }
 
-pub(crate) const SPARE_PREFIX: &str = ".coffer-";
+pub(crate) const TEMP_PREFIX: &str = ".coffer-";
 
-pub(crate) const SPARE_SUFFIX: &str = ".part";
+pub(crate) const TEMP_SUFFIX: &str = ".part";
 
 /// Whether a name is that of a temporary download file.
-pub(crate) fn is_spare(name: &OsStr) -> bool {
+pub(crate) fn is_temp_name(name: &OsStr) -> bool {
     name.to_str()
-        .and_then(|name| name.strip_prefix(SPARE_PREFIX)?.strip_suffix(SPARE_SUFFIX))
+        .and_then(|name| name.strip_prefix(TEMP_PREFIX)?.strip_suffix(TEMP_SUFFIX))
         .is_some_and(|middle| middle.len() == 16 && middle.bytes().all(|c| c.is_ascii_hexdigit()))
 }
 
@@ -101,7 +101,7 @@ mod tests {
 
     /// Patterns have the same meaning as in `rsync` and `tar`.
     #[test]
-    fn what_is_excluded() {
+    fn patterns_exclude_matching_paths() {
         let rows: &[(&str, &[&str], &[&str])] = &[
             ("*.o", &["a.o", "deep/er/b.o", ".o"], &["a.c", "a.o/x"]),
             ("node_modules/", &["node_modules", "app/node_modules"], &["node_modules2"]),
@@ -111,19 +111,19 @@ mod tests {
             ("docs/*.tmp", &["docs/a.tmp"], &["docs/deep/a.tmp", "a.tmp"]),
             ("docs/**/*.tmp", &["docs/a.tmp", "docs/deep/er/a.tmp"], &["a.tmp"]),
         ];
-        for (pattern, excluded, taken) in rows {
-            let selection = Selection::without(&[(*pattern).to_owned()], false).unwrap();
-            let takes = |path: &str| {
+        for (pattern, excluded, included) in rows {
+            let selection = Selection::excluding(&[(*pattern).to_owned()], false).unwrap();
+            let includes = |path: &str| {
                 let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
-                selection.takes(above, name)
+                selection.includes(above, name)
             };
             for path in *excluded {
-                assert!(!takes(path), "{pattern}: {path}");
+                assert!(!includes(path), "{pattern}: {path}");
             }
-            for path in *taken {
-                assert!(takes(path), "{pattern}: {path}");
+            for path in *included {
+                assert!(includes(path), "{pattern}: {path}");
             }
         }
-        assert!(Selection::without(&["a[".to_owned()], false).is_err());
+        assert!(Selection::excluding(&["a[".to_owned()], false).is_err());
     }
 }

@@ -38,9 +38,9 @@ pub trait Progress: Send + Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Note {
     #[error("skipped: pipes, sockets and devices are not supported")]
-    PassedOver,
+    SpecialFile,
     #[error("changed while it was being read; the stored copy may mix old and new data")]
-    ChangedMeanwhile,
+    ChangedDuringRead,
     #[error("skipped: it is not shared with you")]
     NotShared,
     #[error("skipped: the local file system does not support symbolic links")]
@@ -53,9 +53,9 @@ pub enum Note {
 
 /// A [`Progress`] that ignores all events.
 #[derive(Clone, Copy, Debug)]
-pub struct Silent;
+pub struct NoProgress;
 
-impl Progress for Silent {}
+impl Progress for NoProgress {}
 
 /// Upload statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -99,7 +99,7 @@ pub struct TreeReport {
     /// Content bytes transferred.
     pub bytes: u64,
     /// Pipes, sockets and devices, which are skipped.
-    pub passed_over: u64,
+    pub special_files: u64,
     /// Upload statistics.
     pub transfer: Transfer,
     /// Path and error of the first [`FAILURES_MAX`] failures.
@@ -122,7 +122,7 @@ impl TreeReport {
 
 /// Atomic counters behind [`Transfer`], shared by concurrent tasks.
 #[derive(Default)]
-pub(crate) struct Tally {
+pub(crate) struct TransferCounters {
     chunk_bytes_sent: AtomicU64,
     slots_sent: AtomicU64,
     slot_change_bytes_sent: AtomicU64,
@@ -130,7 +130,7 @@ pub(crate) struct Tally {
     holes: AtomicU64,
 }
 
-impl Tally {
+impl TransferCounters {
     pub(crate) fn chunk(&self, sent: bool, bytes: u64) {
         if sent {
             self.slots_sent.fetch_add(1, Ordering::Relaxed);

@@ -58,7 +58,7 @@ pub struct VersionInfo {
     /// File, directory or symlink.
     pub kind: Kind,
     /// How the item left the path, if this was its last version there.
-    pub gone: Option<Gone>,
+    pub gone: Option<Departure>,
     /// The length in bytes; 0 for directories.
     pub length: u64,
     /// Modification time, in Unix nanoseconds.
@@ -73,9 +73,9 @@ pub struct VersionInfo {
 
 /// How, when and by whom an item was removed from a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Gone {
+pub struct Departure {
     /// The kind of removal.
-    pub how: How,
+    pub how: DepartureKind,
     /// Log time, as reported by the server.
     pub at: LogTime,
     /// The user who removed it.
@@ -84,7 +84,7 @@ pub struct Gone {
 
 /// The way in which an item left a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum DepartureKind {
     /// It was removed.
     Removed,
     /// It was moved, and its history moved with it.
@@ -103,7 +103,7 @@ pub struct TrashItem {
     /// Its metadata when it was removed.
     pub stat: Stat,
     /// The kind of removal.
-    pub how: How,
+    pub how: DepartureKind,
     /// Log time of the removal, as reported by the server.
     pub deleted: LogTime,
     /// The user who removed it.

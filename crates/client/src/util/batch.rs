@@ -59,8 +59,8 @@ pub(crate) fn plan(limits: &Limits, queue: &[&Weight], calls: usize) -> Vec<usiz
         taken.push(at);
         bytes += weight.bytes;
     }
-    let worth_it = full || calls == 0 || bytes >= limits.eager_bytes;
-    if worth_it { taken } else { Vec::new() }
+    let should_send = full || calls == 0 || bytes >= limits.eager_bytes;
+    if should_send { taken } else { Vec::new() }
 }
 
 struct Waiting<I, O> {
@@ -109,16 +109,16 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
     }
 
     /// Enqueues an item. Items are batched in the order in which they were enqueued.
-    pub(crate) async fn hand_in(&self, weight: Weight, item: I) -> Result<Pending<O>, ClientError> {
-        let (reply, answer) = oneshot::channel();
+    pub(crate) async fn enqueue(&self, weight: Weight, item: I) -> Result<Pending<O>, ClientError> {
+        let (reply, response) = oneshot::channel();
         let waiting = Waiting { weight, item, caller: CapturedCaller::current(), reply };
         self.queue.send(waiting).await.map_err(|_| ClientError::Stopped)?;
-        Ok(Pending(answer))
+        Ok(Pending(response))
     }
 
     /// Enqueues an item and waits for its response.
     pub(crate) async fn answer(&self, weight: Weight, item: I) -> Result<O, ClientError> {
-        self.hand_in(weight, item).await?.answer().await
+        self.enqueue(weight, item).await?.answer().await
     }
 }
 
@@ -138,8 +138,8 @@ async fn run<I, O, C, F>(
     let mut window = Window::new();
     let mut open = true;
     while open || !queue.is_empty() || !calls.is_empty() {
-        while let Some(room) = queue.front().and_then(|first| window.room_for(first.weight.bytes)) {
-            let limits = Limits { bytes_max: limits.bytes_max.min(room), ..limits };
+        while let Some(capacity) = queue.front().and_then(|first| window.budget_for(first.weight.bytes)) {
+            let limits = Limits { bytes_max: limits.bytes_max.min(capacity), ..limits };
             let weights: Vec<&Weight> = queue.iter().map(|waiting| &waiting.weight).collect();
             let next = plan(&limits, &weights, calls.len());
             let mut batch = take(&mut queue, &next);
@@ -148,17 +148,17 @@ async fn run<I, O, C, F>(
             let begun = window.begin(batch.iter().map(|waiting| waiting.weight.bytes).sum());
             let (items, replies): (Vec<I>, Vec<_>) =
                 batch.into_iter().map(|waiting| (waiting.item, waiting.reply)).unzip();
-            let answers = caller.scope(call(group, items));
+            let responses = caller.scope(call(group, items));
             calls.spawn(async move {
-                let answers = answers.await;
+                let responses = responses.await;
                 let has_all = |all: &Vec<Result<O, _>>| all.iter().flatten().all(has_bytes);
-                let carried = answers.as_ref().map(has_all).map_err(Clone::clone);
-                reply_all(replies, answers);
-                (begun, carried)
+                let delivered = responses.as_ref().map(has_all).map_err(Clone::clone);
+                reply_all(replies, responses);
+                (begun, delivered)
             });
         }
         let is_held_back =
-            queue.front().is_some_and(|first| window.room_for(first.weight.bytes).is_none());
+            queue.front().is_some_and(|first| window.budget_for(first.weight.bytes).is_none());
         tokio::select! {
             item = items.recv(), if open && queue.len() < QUEUE_MAX => match item {
                 Some(item) => {
@@ -171,7 +171,7 @@ async fn run<I, O, C, F>(
                 None => open = false,
             },
             Some(ended) = calls.join_next(), if !calls.is_empty() => match ended {
-                Ok((call, Ok(true))) => window.answered(&call),
+                Ok((call, Ok(true))) => window.succeeded(&call),
                 // Fail the queue during an outage. Otherwise each held-back call would exhaust its retries in turn.
                 Ok((call, Err(outage @ ClientError::Unavailable { .. }))) if is_held_back => {
                     window.failed(&call);
@@ -206,13 +206,13 @@ fn take<T>(queue: &mut VecDeque<T>, positions: &[usize]) -> Vec<T> {
 
 fn reply_all<O>(
     replies: Vec<oneshot::Sender<Result<O, ClientError>>>,
-    answers: Result<Vec<Result<O, ClientError>>, ClientError>,
+    responses: Result<Vec<Result<O, ClientError>>, ClientError>,
 ) {
     // Callers may have gone away, so send errors are ignored.
-    match answers {
-        Ok(answers) => {
-            for (reply, answer) in replies.into_iter().zip(answers) {
-                let _ = reply.send(answer);
+    match responses {
+        Ok(responses) => {
+            for (reply, response) in replies.into_iter().zip(responses) {
+                let _ = reply.send(response);
             }
         }
         Err(error) => {
@@ -241,40 +241,40 @@ mod tests {
 
     /// Sends 24 MiB over a simulated link with a 1 s round trip and a 20 s call timeout. Returns the MiB delivered and
     /// the seconds elapsed.
-    async fn over_a_line(per_mib: Duration) -> (usize, u64) {
+    async fn send_over_link(per_mib: Duration) -> (usize, u64) {
         let limits = Limits { items_max: 4, bytes_max: 4 << 20, eager_bytes: 0, calls_max: 16 };
-        let line = Arc::new(tokio::sync::Mutex::new(()));
+        let link = Arc::new(tokio::sync::Mutex::new(()));
         let batcher = Batcher::start(limits, move |_, items: Vec<()>| {
-            let line = Arc::clone(&line);
-            let carried = async move {
+            let link = Arc::clone(&link);
+            let delivered = async move {
                 sleep(Duration::from_secs(1)).await;
                 for () in &items {
-                    let _line = line.lock().await;
+                    let _link = link.lock().await;
                     sleep(per_mib).await;
                 }
                 items.into_iter().map(Ok).collect()
             };
             let late = ClientError::Unavailable { detail: "no answer in time".to_owned() };
-            async { timeout(Duration::from_secs(20), carried).await.or(Err(late)) }
+            async { timeout(Duration::from_secs(20), delivered).await.or(Err(late)) }
         });
-        let began = Instant::now();
-        let answers = join_all((0..24).map(|_| batcher.answer(weight("a", 1 << 20), ()))).await;
-        (answers.iter().flatten().count(), began.elapsed().as_secs())
+        let started = Instant::now();
+        let responses = join_all((0..24).map(|_| batcher.answer(weight("a", 1 << 20), ()))).await;
+        (responses.iter().flatten().count(), started.elapsed().as_secs())
     }
 
     /// A slow link is not overloaded, a high-latency link is filled, and a dead link fails quickly.
     #[tokio::test(start_paused = true)]
-    async fn calls_under_way_suit_the_line() {
+    async fn window_adapts_to_link_speed() {
         for ms in [1000, 1900, 4000, 8000] {
-            assert_eq!(over_a_line(Duration::from_millis(ms)).await.0, 24, "{ms} ms for a MiB");
+            assert_eq!(send_over_link(Duration::from_millis(ms)).await.0, 24, "{ms} ms for a MiB");
         }
-        let (arrived, seconds) = over_a_line(Duration::ZERO).await;
+        let (arrived, seconds) = send_over_link(Duration::ZERO).await;
         assert!(arrived == 24 && seconds <= 5, "{arrived} in {seconds} s");
-        assert_eq!(over_a_line(Duration::from_secs(3600)).await, (0, 20));
+        assert_eq!(send_over_link(Duration::from_secs(3600)).await, (0, 20));
     }
 
     #[test]
-    fn batches_are_planned_within_their_bounds() {
+    fn planned_batches_respect_limits() {
         type Row<'a> = (&'a [(&'a str, usize)], usize, &'a [usize]);
         let rows: &[Row<'_>] = &[
             (&[], 0, &[]),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_item_gets_its_own_answer_in_order_within_a_group() {
+    async fn items_get_own_responses_in_order() {
         let seen = Arc::new(Mutex::new(Vec::new()));
         let log = Arc::clone(&seen);
         let limits = Limits { calls_max: 1, ..LIMITS };
@@ -322,12 +322,12 @@ mod tests {
         });
         let mut pending = Vec::new();
         for item in 0..50u32 {
-            pending.push((item, batcher.hand_in(weight("a", 30), item).await.unwrap()));
+            pending.push((item, batcher.enqueue(weight("a", 30), item).await.unwrap()));
         }
         let mut failed = 0;
-        for (item, answer) in pending {
-            match answer.answer().await {
-                Ok(answer) => assert_eq!(answer, item * 2),
+        for (item, response) in pending {
+            match response.answer().await {
+                Ok(response) => assert_eq!(response, item * 2),
                 Err(_) => failed += 1,
             }
         }

@@ -39,7 +39,7 @@ impl ConflictQueues {
         let at = self.hasher.hash_one(&what) % QUEUES as u64;
         let queue = &self.queues[usize::try_from(at).unwrap_or_default()];
         let (queue, jitter) = (Arc::clone(queue), Jitter::random());
-        ConflictRetry { what, queue, turn: None, deadline: None, lost: 0, missing: 0, jitter }
+        ConflictRetry { what, queue, queue_guard: None, deadline: None, conflicts: 0, missing: 0, jitter }
     }
 }
 
@@ -47,10 +47,10 @@ impl ConflictQueues {
 pub(crate) struct ConflictRetry {
     what: String,
     queue: Arc<Mutex<()>>,
-    turn: Option<OwnedMutexGuard<()>>,
+    queue_guard: Option<OwnedMutexGuard<()>>,
     /// Counted from the first conflict, which may have followed a long upload.
     deadline: Option<Instant>,
-    lost: u32,
+    conflicts: u32,
     missing: u32,
     jitter: Jitter,
 }
@@ -69,11 +69,11 @@ impl ConflictRetry {
         if Instant::now() > deadline {
             return Err(conflict());
         }
-        let delay = BACKOFF.delay(self.lost, &mut self.jitter).ok_or_else(conflict)?;
-        self.lost += 1;
-        if self.turn.is_none() {
-            let turn = timeout_at(deadline, Arc::clone(&self.queue).lock_owned()).await;
-            self.turn = Some(turn.map_err(|_| conflict())?);
+        let delay = BACKOFF.delay(self.conflicts, &mut self.jitter).ok_or_else(conflict)?;
+        self.conflicts += 1;
+        if self.queue_guard.is_none() {
+            let guard = timeout_at(deadline, Arc::clone(&self.queue).lock_owned()).await;
+            self.queue_guard = Some(guard.map_err(|_| conflict())?);
             return Ok(());
         }
         tokio::time::sleep(delay).await;
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn those_who_lost_over_one_name_go_one_by_one() {
+    async fn retries_on_same_name_are_serialised() {
         let queues = ConflictQueues::default();
         let mut first = queues.attempts("name");
         first.next_attempt().await.unwrap();
@@ -99,12 +99,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn attempts_end() {
+    async fn retries_are_bounded() {
         let mut attempts = ConflictQueues::default().attempts("name");
-        let mut lost = 0;
+        let mut conflicts = 0;
         while attempts.next_attempt().await.is_ok() {
-            lost += 1;
-            assert!(lost <= BACKOFF.attempts);
+            conflicts += 1;
+            assert!(conflicts <= BACKOFF.attempts);
         }
         assert!(
             matches!(attempts.next_attempt().await, Err(ClientError::Conflict { what }) if what == "name")
@@ -113,13 +113,13 @@ mod tests {
 
     /// An operation queued behind a stuck one gives up at its deadline.
     #[tokio::test(start_paused = true)]
-    async fn the_wait_for_a_turn_ends() {
+    async fn queue_wait_times_out() {
         let queues = ConflictQueues::default();
         let mut first = queues.attempts("name");
         first.next_attempt().await.unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         let waited = queues.attempts("name").next_attempt().await;
         assert!(matches!(waited, Err(ClientError::Conflict { .. })), "{waited:?}");
-        assert_eq!(began.elapsed().as_secs(), RETRY_FOR.as_secs());
+        assert_eq!(started.elapsed().as_secs(), RETRY_FOR.as_secs());
     }
 }

@@ -30,20 +30,20 @@ impl RateLimit {
     }
 
     /// Like [`Self::wait`], but returns false at once, without using any budget, if the wait would exceed `max_wait`.
-    pub async fn wait_at_most(&self, bytes: u32, patience: Duration) -> bool {
+    pub async fn wait_at_most(&self, bytes: u32, max_wait: Duration) -> bool {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let Some(nanos) = (u64::from(bytes) * 1_000_000_000).checked_div(rate) else { return true };
-        let begins = {
+        let start = {
             let mut next = self.next.lock();
             let now = Instant::now();
-            let begins = next.map_or(now, |next| next.max(now));
-            if begins - now > patience {
+            let start = next.map_or(now, |next| next.max(now));
+            if start - now > max_wait {
                 return false;
             }
-            *next = Some(begins + Duration::from_nanos(nanos));
-            begins
+            *next = Some(start + Duration::from_nanos(nanos));
+            start
         };
-        sleep_until(begins).await;
+        sleep_until(start).await;
         true
     }
 }
@@ -55,23 +55,23 @@ mod tests {
     use super::*;
 
     /// Submits all chunks at once with a maximum wait of one second. Returns each one's start time in milliseconds.
-    async fn begins(limit: &RateLimit, chunks: &[u32]) -> Vec<Option<u128>> {
-        let came = Instant::now();
+    async fn start_times(limit: &RateLimit, chunks: &[u32]) -> Vec<Option<u128>> {
+        let submitted = Instant::now();
         let wait = async |bytes: &u32| {
-            let may = limit.wait_at_most(*bytes, Duration::from_secs(1)).await;
-            may.then(|| came.elapsed().as_millis())
+            let is_admitted = limit.wait_at_most(*bytes, Duration::from_secs(1)).await;
+            is_admitted.then(|| submitted.elapsed().as_millis())
         };
         join_all(chunks.iter().map(wait)).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn chunks_begin_as_late_as_the_limit_says() {
+    async fn chunks_are_paced_by_limit() {
         let limit = RateLimit::new(1000);
-        let begun = begins(&limit, &[500, 250, 1000, 90_000]).await;
-        assert_eq!(begun, [Some(0), Some(500), Some(750), None]);
+        let starts = start_times(&limit, &[500, 250, 1000, 90_000]).await;
+        assert_eq!(starts, [Some(0), Some(500), Some(750), None]);
         tokio::time::advance(Duration::from_secs(60)).await;
-        let begun = begins(&limit, &[500, 500]).await;
-        assert_eq!(begun, [Some(0), Some(500)], "neither credit nor debt carries over");
-        assert_eq!(begins(&RateLimit::default(), &[u32::MAX, 1]).await, [Some(0), Some(0)]);
+        let starts = start_times(&limit, &[500, 500]).await;
+        assert_eq!(starts, [Some(0), Some(500)], "neither credit nor debt carries over");
+        assert_eq!(start_times(&RateLimit::default(), &[u32::MAX, 1]).await, [Some(0), Some(0)]);
     }
 }

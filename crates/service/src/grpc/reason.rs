@@ -147,7 +147,7 @@ reasons! {
         LayoutChanged = "LAYOUT_CHANGED",
         LayoutUnsigned = "LAYOUT_UNSIGNED",
         LinkUnknown = "LINK_UNKNOWN",
-        ListingGone = "LISTING_GONE",
+        ListingExpired = "LISTING_GONE",
         LoginMessage = "LOGIN_MESSAGE",
         Malformed = "MALFORMED",
         MemberRunning = "MEMBER_RUNNING",

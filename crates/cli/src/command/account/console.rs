@@ -31,7 +31,7 @@ impl ConsoleArgs {
         file.prepare()?;
         let engine = match console.session_state() {
             Ok(state) if console.global.server.is_none() => {
-                Engine::of_session(&state, StateDir::standard()?)?
+                Engine::from_session(&state, StateDir::standard()?)?
             }
             Err(ClientError::NotLoggedIn) | Ok(_) => console.engine().await?,
             Err(error) => return Err(error.into()),

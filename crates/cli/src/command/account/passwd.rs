@@ -44,7 +44,7 @@ impl Passwd {
             (user_name(name)?, console.engine().await?, session.ok())
         } else {
             let state = session?;
-            let engine = Engine::of_session(&state, StateDir::standard()?)?;
+            let engine = Engine::from_session(&state, StateDir::standard()?)?;
             (state.name().clone(), engine, Some(state))
         };
         let old = password::read_existing(&self.password, &engine, &name).await?;

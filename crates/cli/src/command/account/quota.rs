@@ -24,7 +24,7 @@ pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
             let history =
                 match session.history_size(&RemotePath::of_home(name.clone()), MEASURE_TIME_LIMIT).await {
                     // Only admins see it for a group, and only on a cluster that supports it.
-                    Err(ClientError::Denied { .. } | ClientError::OtherRelease) => None,
+                    Err(ClientError::Denied { .. } | ClientError::ReleaseMismatch) => None,
                     history => Some(history?),
                 };
             let history = history.as_ref();

@@ -41,7 +41,7 @@ impl SessionCommand {
             Self::List => open.iter().for_each(|one| output::line(&line(one))),
             Self::End { ids, others } => {
                 let revoked = match others {
-                    true => open.iter().filter(|one| !one.is_this).collect(),
+                    true => open.iter().filter(|one| !one.is_current).collect(),
                     false => {
                         ids.iter().map(|id| find_by_prefix(&open, id)).collect::<Result<Vec<_>, _>>()?
                     }
@@ -79,7 +79,7 @@ fn value(session: &SessionInfo) -> Value {
         "id": id_of(session),
         "began_ms": session.began_ms,
         "expires_ms": session.expires_ms,
-        "this": session.is_this,
+        "this": session.is_current,
         "from": session.from,
         "program": session.program,
     })
@@ -99,7 +99,7 @@ fn line(session: &SessionInfo) -> String {
             text.push_str(&format!("  {word} {known}"));
         }
     }
-    if session.is_this {
+    if session.is_current {
         text.push_str("  (current)");
     }
     text

@@ -103,7 +103,7 @@ async fn registration(global: &Global) -> Registration {
         return Registration::Unknown;
     }
     let connected = async {
-        let (endpoint, state) = (endpoint(global, None)?, StateDir::nowhere());
+        let (endpoint, state) = (endpoint(global, None)?, StateDir::in_memory());
         let connecting = Administration::connect(&endpoint, &state);
         anyhow::Ok(tokio::time::timeout(REGISTRATION_TIMEOUT, connecting).await??)
     };

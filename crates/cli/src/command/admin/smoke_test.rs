@@ -113,7 +113,7 @@ async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Resul
     let authority = global.ca.clone().map_or(Authority::Pinned, Authority::PemFile);
     let endpoint = Endpoint { server, server_name: global.server_name.clone(), authority };
     // Keep no local state.
-    let engine = Engine::connect(&endpoint, StateDir::nowhere()).await?;
+    let engine = Engine::connect(&endpoint, StateDir::in_memory()).await?;
     let user: UserName = account.user.parse()?;
     let state = match engine.login(&user, &account.password).await {
         // An unknown user is indistinguishable from a wrong password, so try to register.
@@ -121,7 +121,7 @@ async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Resul
             let invite = match admin {
                 Some(admin) => {
                     let mut operator =
-                        Operator::with_admin(global, admin.to_owned(), StateDir::nowhere()).await?;
+                        Operator::with_admin(global, admin.to_owned(), StateDir::in_memory()).await?;
                     let (invite, submitted) = invite(&mut operator, INVITE_MS).await?;
                     submitted?;
                     Some(hex::decode(invite)?)

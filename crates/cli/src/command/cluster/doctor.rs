@@ -2,7 +2,7 @@
 //! that evaluates them.
 
 use anyhow::Result;
-use coffer_client::{VerificationStatus, way_out};
+use coffer_client::{VerificationStatus, tls_advice};
 use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
 use coffer_service::grpc::probe::ShownError;
 use coffer_service::tls::Validity;
@@ -291,7 +291,7 @@ fn connection(Server { address, connected, .. }: &Server) -> Outcome {
 
 fn answer(Server { address, certificate, answered, .. }: &Server) -> Outcome {
     if let Some(Err(error)) = certificate {
-        return problem_outcome(format!("{address} is not trusted: {error}"), way_out(error));
+        return problem_outcome(format!("{address} is not trusted: {error}"), tls_advice(error));
     }
     match answered {
         None => Outcome::Skipped,

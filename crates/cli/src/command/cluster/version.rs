@@ -30,7 +30,7 @@ async fn known_engine(console: &Console) -> Result<Option<Engine>> {
         return Ok(Some(console.engine().await?));
     }
     match console.file()?.load() {
-        Ok(state) => Ok(Some(Engine::of_session(&state, StateDir::standard()?)?)),
+        Ok(state) => Ok(Some(Engine::from_session(&state, StateDir::standard()?)?)),
         Err(_) => Ok(None),
     }
 }

@@ -1,7 +1,7 @@
 //! `coffer cp`
 
 use anyhow::Result;
-use coffer_client::{CopyOptions, Guards, Session, Silent};
+use coffer_client::{CopyOptions, Guards, Session, NoProgress};
 use coffer_model::name::RemotePath;
 use serde_json::json;
 
@@ -55,7 +55,7 @@ impl Cp {
         let mut options =
             CopyOptions { recursive: self.recursive, guards: Guards::none(), dry_run: true };
         let planned =
-            session.copy_with(from, to, &options, &Silent).await.map_err(with_recursive_hint)?;
+            session.copy_with(from, to, &options, &NoProgress).await.map_err(with_recursive_hint)?;
         if self.dry_run {
             report_dry_run(console, &planned, result);
             return Ok(planned.require_complete()?);

@@ -61,7 +61,7 @@ impl MountArgs {
         rustix::thread::disable_transparent_huge_pages(true).ok();
         let root = self.remote.as_deref().map(path).transpose()?;
         let serve = async |session: &Session| {
-            session.record_no_names();
+            session.disable_name_recording();
             let root = root.unwrap_or_else(|| RemotePath::of_home(session.name().clone()));
             let value = json!({ "mounted": root.to_string(), "dir": self.dir.to_string_lossy() });
             let text = format!("mounted {root} at {}; press Ctrl-C to unmount", self.dir.display());
@@ -131,7 +131,7 @@ async fn watch(session: &Session, free_space: &FreeSpace) {
             _ = updates.tick() => update_free_space(session, free_space).await,
             _ = checks.tick() => {
                 // Ignore errors: the command saves again on exit and reports a failure then.
-                session.save_marks().await.ok();
+                session.save_watermarks().await.ok();
                 let warning = session.ransomware_warning().await;
                 if let Some(warning) = warning.as_ref().filter(|_| warning != warned) {
                     output::warn_of_ransomware(warning);

@@ -239,7 +239,7 @@ pub(super) fn print_tree_report(console: &Console, verb: &str, report: &TreeRepo
             ("symlinks", report.symlinks),
             ("bytes", report.bytes),
             ("failed", report.failed),
-            ("passed_over", report.passed_over),
+            ("passed_over", report.special_files),
         ] {
             fields.insert(key.to_owned(), number.into());
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use coffer_client::{
-    ClientError, Difference, Emptied, Note, Progress as Listener, Session, Step, SyncOptions,
+    ClientError, Difference, EmptiedDirectory, Note, Progress as Listener, Session, Step, SyncOptions,
     SyncReport,
 };
 use coffer_model::text::one_line;
@@ -163,7 +163,7 @@ fn summary_text(report: &SyncReport, applied: bool) -> String {
     }
 }
 
-fn emptied_json(emptied: &Emptied) -> Value {
+fn emptied_json(emptied: &EmptiedDirectory) -> Value {
     json!({ "path": emptied.path, "deleted": emptied.deleted, "names": emptied.names })
 }
 
@@ -183,7 +183,7 @@ fn emptied_text(report: &SyncReport, direction: &Direction) -> Option<String> {
         }
     };
     let mut text = warning.to_owned();
-    for Emptied { path, deleted, names } in &report.emptied {
+    for EmptiedDirectory { path, deleted, names } in &report.emptied {
         let path = one_line(path);
         text += &format!("\n  {path}: {deleted} of {names} entries");
     }
@@ -237,7 +237,7 @@ impl Sync {
             "unchanged": report.unchanged,
             "bytes": report.bytes,
             "failed": report.failed,
-            "passed_over": report.passed_over,
+            "passed_over": report.special_files,
             "skipped": report.skipped,
             "trash": report.trash.as_ref().map(|trash| trash.display().to_string()),
             "further_trashes": Vec::from_iter(report.further_trashes.iter().map(|trash| trash.display().to_string())),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use coffer_client::{
-    ClientError, Effects, Moment, Restored, Session, SetBack, SetBackMode, Silent, Which,
+    ClientError, Effects, Moment, Restored, Session, RollbackReport, RollbackMode, NoProgress, VersionSelector,
 };
 use coffer_model::name::RemotePath;
 use serde_json::json;
@@ -27,7 +27,7 @@ pub(crate) struct Restore {
     path: String,
     /// A version number, or a revision such as `@12345` [default: the item last deleted at this path]
     #[arg(long, value_name = "N", value_parser = which)]
-    version: Option<Which>,
+    version: Option<VersionSelector>,
     /// Restore to this path instead, leaving the original path unchanged
     #[arg(long, value_name = "PATH")]
     to: Option<String>,
@@ -47,20 +47,20 @@ pub(crate) struct Restore {
 
 fn revision(text: &str) -> Result<u64, String> {
     match which(text) {
-        Ok(Which::Revision(revision)) if revision > 0 => Ok(revision),
+        Ok(VersionSelector::Revision(revision)) if revision > 0 => Ok(revision),
         _ => Err("expected a revision such as @12345".to_owned()),
     }
 }
 
-fn which(text: &str) -> Result<Which, String> {
+fn which(text: &str) -> Result<VersionSelector, String> {
     let number = |digits: &str| {
         digits
             .parse()
             .map_err(|_| "expected a version number, or a revision such as @12345".to_owned())
     };
     match text.trim().strip_prefix('@') {
-        Some(revision) => number(revision).map(Which::Revision),
-        None => number(text.trim()).map(Which::Version),
+        Some(revision) => number(revision).map(VersionSelector::Revision),
+        None => number(text.trim()).map(VersionSelector::Version),
     }
 }
 
@@ -84,7 +84,7 @@ impl Restore {
             None => None,
         };
         let target = to.as_ref().unwrap_or(&remote);
-        let which = self.version.unwrap_or(Which::Last);
+        let which = self.version.unwrap_or(VersionSelector::Last);
         let is_undelete = self.version.is_none() && to.is_none();
         let planned = match session
             .preview_restore(&remote, which, target, is_undelete.then_some(""))
@@ -124,12 +124,12 @@ impl Restore {
         // Directories have no versions.
         let as_version = if now > 0 { format!(" as version {now}") } else { String::new() };
         let (restored, text) = match which {
-            Which::Version(number) => (
+            VersionSelector::Version(number) => (
                 json!({ "version": now, "restored": number }),
                 format!("{to}: restored version {number}{as_version}"),
             ),
-            Which::Last => (json!({ "restored": to.to_string() }), format!("restored {to}")),
-            Which::Revision(_) => (json!({ "version": now }), format!("restored {to}{as_version}")),
+            VersionSelector::Last => (json!({ "restored": to.to_string() }), format!("restored {to}")),
+            VersionSelector::Revision(_) => (json!({ "version": now }), format!("restored {to}{as_version}")),
         };
         console.report_status(&with_effects(restored, &done), &text);
         if !done.removed.is_empty() {
@@ -150,9 +150,9 @@ impl Restore {
     ) -> Result<()> {
         let json = console.global.json;
         let printer = |quiet| Arc::new(DiffPrinter { progress: Progress::new("restore", quiet), json });
-        let preview = self.keep_after.map_or(SetBackMode::Preview, SetBackMode::PreviewUntil);
+        let preview = self.keep_after.map_or(RollbackMode::Preview, RollbackMode::PreviewUntil);
         let plan = match self.yes && !self.dry_run {
-            true => session.restore_tree(remote, moment, preview, Arc::new(Silent)).await?,
+            true => session.restore_tree(remote, moment, preview, Arc::new(NoProgress)).await?,
             false => session.restore_tree(remote, moment, preview, printer(true)).await?,
         };
         let total = plan.added + plan.changed + plan.deleted;
@@ -168,7 +168,7 @@ impl Restore {
             return Ok(());
         }
         // Apply only the previewed changes.
-        let mode = SetBackMode::ApplyPreviewed(self.keep_after.unwrap_or(plan.revision));
+        let mode = RollbackMode::ApplyPreviewed(self.keep_after.unwrap_or(plan.revision));
         let progress = printer(json);
         // Print the revision first, so that an interrupted restore can be undone.
         output::remark(&format!("revision before the restore: @{}", plan.revision));
@@ -186,7 +186,7 @@ impl Restore {
     }
 }
 
-fn not_applied(console: &Console, plan: &SetBack, is_dry_run: bool) {
+fn not_applied(console: &Console, plan: &RollbackReport, is_dry_run: bool) {
     let hint = match plan.added + plan.changed + plan.deleted {
         0 => "",
         _ if is_dry_run => "\ndry run: nothing was changed",
@@ -195,15 +195,15 @@ fn not_applied(console: &Console, plan: &SetBack, is_dry_run: bool) {
     console.report_status(&report_status(plan, false), &format!("{}{hint}", summary(plan)));
 }
 
-fn summary(report: &SetBack) -> String {
-    let SetBack { added, changed, deleted, .. } = report;
+fn summary(report: &RollbackReport) -> String {
+    let RollbackReport { added, changed, deleted, .. } = report;
     if added + changed + deleted + report.failed == 0 {
         return "no changes since that time".to_owned();
     }
     format!("{added} restored, {changed} reverted, {deleted} moved to the trash")
 }
 
-fn report_status(report: &SetBack, applied: bool) -> serde_json::Value {
+fn report_status(report: &RollbackReport, applied: bool) -> serde_json::Value {
     json!({
         "applied": applied,
         "added": report.added,

@@ -68,7 +68,7 @@ pub(super) async fn unlock(
     session: &Session,
     args: &PasswordArgs,
 ) -> Result<Unlocked> {
-    let engine = Engine::of_session(&console.session_state()?, StateDir::standard()?)?;
+    let engine = Engine::from_session(&console.session_state()?, StateDir::standard()?)?;
     let password = password::read_existing(args, &engine, session.name()).await?;
     Ok(engine.unlock(session.name(), &password).await?)
 }

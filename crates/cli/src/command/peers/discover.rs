@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use coffer_client::{
-    Authority, ClientError, Endpoint, Engine, Pinned, StateDir, authority_of, is_user_of,
+    Authority, ClientError, Endpoint, Engine, Pinned, StateDir, fetch_authority, is_user_of,
     known_clusters,
 };
 use coffer_discovery::{Announcement, Found, browse};
@@ -114,7 +114,7 @@ impl ClusterArgs {
                 let authorities = match pinned {
                     Some(pinned) => pinned.authorities.clone(),
                     None => {
-                        let authority = timeout(RESPONSE_TIMEOUT, authority_of(&id, &announced.at));
+                        let authority = timeout(RESPONSE_TIMEOUT, fetch_authority(&id, &announced.at));
                         vec![authority.await.ok()?.ok()?]
                     }
                 };
@@ -141,7 +141,7 @@ fn all_same_cluster(candidates: &[&Pinned]) -> bool {
 
 async fn try_connect(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> Option<Engine> {
     let route = console.global.path.into();
-    let connecting = Engine::connect_by(endpoint, state_dir.clone(), route);
+    let connecting = Engine::connect_with_route(endpoint, state_dir.clone(), route);
     match timeout(RESPONSE_TIMEOUT, connecting).await {
         Ok(Ok(engine)) => Some(engine),
         Ok(Err(error)) => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use coffer_client::{ClientError, Inbox, Incoming, Message, Outgoing, Session, Silent, Wanted};
+use coffer_client::{ClientError, Inbox, Incoming, Message, Outgoing, Session, NoProgress, MessageFilter};
 use coffer_model::name::UserName;
 use coffer_model::time::utc_text;
 use coffer_proto::v1::watch_peers_response::Event;
@@ -43,7 +43,7 @@ impl Send {
         let send = async |session: &Session| {
             if files.is_empty() {
                 let number =
-                    session.send(&to, Outgoing::Text(&self.what.join(" ")), &Silent).await?;
+                    session.send(&to, Outgoing::Text(&self.what.join(" ")), &NoProgress).await?;
                 let value = json!({ "to": to.as_str(), "kind": "text", "number": number });
                 console.report_status(&value, &format!("message sent to {to}"));
                 return Ok(());
@@ -125,7 +125,7 @@ pub(crate) struct InboxArgs {
 
 impl InboxArgs {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
-        let wanted = if self.all { Wanted::All } else { Wanted::New };
+        let wanted = if self.all { MessageFilter::All } else { MessageFilter::New };
         let wanted = wanted.sent_by(self.from.as_deref().map(user).transpose()?);
         let show = async |session: &Session| {
             if !self.follow {
@@ -154,7 +154,7 @@ impl InboxArgs {
 async fn show_all(
     console: &Console,
     session: &Session,
-    wanted: &Wanted,
+    wanted: &MessageFilter,
     single_document: bool,
 ) -> Result<()> {
     loop {
@@ -170,7 +170,7 @@ async fn show_all(
             output::remark("showing only the most recent messages");
         }
         // Stop if the messages could not be marked as read: they would be returned forever.
-        if !inbox.has_more || !inbox.is_noted || wanted.is_all() {
+        if !inbox.has_more || !inbox.is_marked_read || wanted.is_all() {
             return Ok(());
         }
     }
@@ -185,7 +185,7 @@ fn show(console: &Console, inbox: &Inbox) {
             format!("{count} messages from new sender {name}: run `coffer inbox --from {name}`");
         output::remark(&text);
     }
-    if !inbox.is_noted {
+    if !inbox.is_marked_read {
         output::remark("could not mark these messages as read; they will be shown again");
     }
 }
@@ -240,7 +240,7 @@ pub(crate) struct Receive {
 
 impl Receive {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
-        let wanted = Wanted::Files.sent_by(self.from.as_deref().map(user).transpose()?);
+        let wanted = MessageFilter::Files.sent_by(self.from.as_deref().map(user).transpose()?);
         let receive = async |session: &Session| {
             let inbox = session.inbox(&wanted).await?;
             let (mut received, mut failed) = (Vec::new(), None);
@@ -255,7 +255,7 @@ impl Receive {
                     // One failure must not block the other files.
                     Err(error) => {
                         output::report_file(&format!("{name} from {from}"), &error);
-                        let is_fatal = error.is_hopeless();
+                        let is_fatal = error.is_fatal();
                         failed.get_or_insert(error);
                         if is_fatal {
                             break;

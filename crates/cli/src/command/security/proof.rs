@@ -75,7 +75,7 @@ impl ProofCommand {
 
 async fn checkpoint(console: &Console, since: Option<u64>, keys: bool) -> Result<()> {
     let engine = match console.session_state() {
-        Ok(state) => Engine::of_session(&state, StateDir::standard()?)?,
+        Ok(state) => Engine::from_session(&state, StateDir::standard()?)?,
         Err(_) => console.engine().await?,
     };
     let checkpoint = engine.checkpoint(since.unwrap_or(0)).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use coffer_client::{Fate, Gone, How, Session, Suspicion, VerifyReport};
+use coffer_client::{EntryStatus, Departure, DepartureKind, Session, FailureKind, VerifyReport};
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;
 use coffer_model::text::one_line;
@@ -33,8 +33,8 @@ impl Verify {
         let principals =
             changes.iter().flat_map(|(_, status)| [removal(status).map(|it| it.by), purger(status)]);
         let names = session.names_of(&principals.flatten().collect()).await?;
-        let count = |is: fn(&Fate) -> bool| changes.iter().filter(|(_, status)| is(status)).count();
-        let (violations, unconfirmed) = (count(Fate::is_violation), count(Fate::is_unconfirmed));
+        let count = |is: fn(&EntryStatus) -> bool| changes.iter().filter(|(_, status)| is(status)).count();
+        let (violations, unconfirmed) = (count(EntryStatus::is_violation), count(EntryStatus::is_unconfirmed));
         let value = json!({
             "entries": entries, "new": new, "members": members, "confirmed_by_all": is_confirmed_by_all,
             "violations": violations, "unconfirmed": unconfirmed,
@@ -53,7 +53,7 @@ impl Verify {
             format!("{entries} entries compared, {new} of them for the first time; {agreement}");
         console.show(&value, &(lines.collect::<String>() + &summary));
         if violations > 0 {
-            session.report(Suspicion::RolledBack).await;
+            session.report(FailureKind::RolledBack).await;
             return Err(IntegrityViolation.into());
         }
         let detail = match (is_confirmed_by_all, unconfirmed) {
@@ -65,61 +65,61 @@ impl Verify {
     }
 }
 
-const fn removal(status: &Fate) -> Option<&Gone> {
+const fn removal(status: &EntryStatus) -> Option<&Departure> {
     match status {
-        Fate::Ended(gone)
-        | Fate::Purged(gone, _)
-        | Fate::Expired(gone)
-        | Fate::PurgedEarly(gone) => Some(gone),
-        Fate::Inaccessible | Fate::Missing | Fate::RolledBack { .. } | Fate::Invalid(_) => None,
+        EntryStatus::Ended(gone)
+        | EntryStatus::Purged(gone, _)
+        | EntryStatus::Expired(gone)
+        | EntryStatus::PurgedEarly(gone) => Some(gone),
+        EntryStatus::Inaccessible | EntryStatus::Missing | EntryStatus::RolledBack { .. } | EntryStatus::Invalid(_) => None,
     }
 }
 
-const fn purger(status: &Fate) -> Option<PrincipalId> {
-    if let Fate::Purged(_, by) = status { Some(*by) } else { None }
+const fn purger(status: &EntryStatus) -> Option<PrincipalId> {
+    if let EntryStatus::Purged(_, by) = status { Some(*by) } else { None }
 }
 
 fn name_of(who: PrincipalId, names: &Names) -> String {
     names.get(&who).map_or_else(|| who.to_string(), ToString::to_string)
 }
 
-fn text(status: &Fate, names: &Names) -> String {
-    let ended = removal(status).map_or(String::new(), |Gone { how, at, by }| {
+fn text(status: &EntryStatus, names: &Names) -> String {
+    let ended = removal(status).map_or(String::new(), |Departure { how, at, by }| {
         format!("{} by {} at {}", how_name(*how), name_of(*by, names), log_time_text(at.unix_ms()))
     });
     match status {
-        Fate::Ended(_) => ended,
-        Fate::Purged(_, by) => {
+        EntryStatus::Ended(_) => ended,
+        EntryStatus::Purged(_, by) => {
             format!("{ended}, and purged at the request of {}", name_of(*by, names))
         }
-        Fate::Expired(_) => format!("{ended}, and purged after the retention period"),
-        Fate::PurgedEarly(_) => {
+        EntryStatus::Expired(_) => format!("{ended}, and purged after the retention period"),
+        EntryStatus::PurgedEarly(_) => {
             format!("UNCONFIRMED: {ended}, but purged early, and no purge request was found")
         }
-        Fate::Inaccessible => {
+        EntryStatus::Inaccessible => {
             "UNCONFIRMED: you have lost access, so it cannot be compared".to_owned()
         }
-        Fate::Missing => "MISSING: no user signed its removal".to_owned(),
-        Fate::RolledBack { seen, now } if seen == now => {
+        EntryStatus::Missing => "MISSING: no user signed its removal".to_owned(),
+        EntryStatus::RolledBack { seen, now } if seen == now => {
             format!("ROLLED BACK: version {seen} has other content")
         }
-        Fate::RolledBack { seen, now } => format!("ROLLED BACK: from version {seen} to {now}"),
-        Fate::Invalid(error) => format!("INVALID: {error}"),
+        EntryStatus::RolledBack { seen, now } => format!("ROLLED BACK: from version {seen} to {now}"),
+        EntryStatus::Invalid(error) => format!("INVALID: {error}"),
     }
 }
 
-fn change_json(path: &str, status: &Fate, names: &Names) -> Value {
+fn change_json(path: &str, status: &EntryStatus, names: &Names) -> Value {
     let change = match status {
-        Fate::Ended(Gone { how: How::Moved, .. }) => "moved",
-        Fate::Ended(Gone { how: How::Replaced, .. }) => "replaced",
-        Fate::Ended(_) => "deleted",
-        Fate::Purged(..) => "purged",
-        Fate::Expired(_) => "expired",
-        Fate::PurgedEarly(_) => "purged_early",
-        Fate::Inaccessible => "inaccessible",
-        Fate::Missing => "missing",
-        Fate::RolledBack { .. } => "rolled_back",
-        Fate::Invalid(_) => "invalid",
+        EntryStatus::Ended(Departure { how: DepartureKind::Moved, .. }) => "moved",
+        EntryStatus::Ended(Departure { how: DepartureKind::Replaced, .. }) => "replaced",
+        EntryStatus::Ended(_) => "deleted",
+        EntryStatus::Purged(..) => "purged",
+        EntryStatus::Expired(_) => "expired",
+        EntryStatus::PurgedEarly(_) => "purged_early",
+        EntryStatus::Inaccessible => "inaccessible",
+        EntryStatus::Missing => "missing",
+        EntryStatus::RolledBack { .. } => "rolled_back",
+        EntryStatus::Invalid(_) => "invalid",
     };
     json!({
         "path": path,

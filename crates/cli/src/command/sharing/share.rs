@@ -78,7 +78,7 @@ impl Share {
             let change = if self.keep {
                 AccessChange::Update { user, role, until }
             } else {
-                AccessChange::Give { user, role: role.unwrap_or(Role::Reader), until }
+                AccessChange::Grant { user, role: role.unwrap_or(Role::Reader), until }
             };
             changed = session.change_access(&path, &change).await?;
         }

@@ -24,7 +24,7 @@ impl Unshare {
         let unshare = async |session: &coffer_client::Session| {
             let (path, user) = (path(&self.path)?, user(&self.user)?);
             let changed =
-                session.change_access(&path, &AccessChange::Take { user: user.clone() }).await?;
+                session.change_access(&path, &AccessChange::Revoke { user: user.clone() }).await?;
             if changed.is_orphaned {
                 output::remark(&format!(
                     "{path} has no admin left; `coffer share --keep {path} {user}` undoes this until its key is rotated"

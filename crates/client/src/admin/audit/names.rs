@@ -52,9 +52,9 @@ impl Session {
                 event.text("principal") == Some(&me) && event.text("decision") == Some("denied");
             event.text("home").is_some_and(|it| it == home || !is_own_denial)
         });
-        let asked =
+        let inodes =
             readable.flat_map(|event| event.inodes().take(per_event).chain(event.directory()));
-        self.paths_of(&asked.collect()).await
+        self.paths_of(&inodes.collect()).await
     }
 
     /// The current or last paths of those files and directories that the user can see.
@@ -71,7 +71,7 @@ impl Session {
                 Err(
                     ClientError::NotFound { .. }
                     | ClientError::Denied { .. }
-                    | ClientError::OtherRelease,
+                    | ClientError::ReleaseMismatch,
                 ) => Ok(None),
                 Err(error) => Err(error),
             }

@@ -112,8 +112,8 @@ impl LogCheck {
                 ));
             }
         }
-        for ((instance, _), rows) in &self.numbers {
-            let ends = rows.values().zip(rows.keys().skip(1));
+        for ((instance, _), ranges) in &self.numbers {
+            let ends = ranges.values().zip(ranges.keys().skip(1));
             for (end, next) in ends {
                 self.report
                     .faults
@@ -132,8 +132,8 @@ fn member_of(instance: &str) -> String {
 }
 
 /// Inserts a number into a set of ranges, merging adjacent ones.
-fn insert(rows: &mut BTreeMap<u64, u64>, number: u64) {
-    let before = rows.range(..=number).next_back().map(|(first, last)| (*first, *last));
+fn insert(ranges: &mut BTreeMap<u64, u64>, number: u64) {
+    let before = ranges.range(..=number).next_back().map(|(first, last)| (*first, *last));
     if before.is_some_and(|(_, last)| number <= last) {
         return;
     }
@@ -141,8 +141,8 @@ fn insert(rows: &mut BTreeMap<u64, u64>, number: u64) {
         Some((first, last)) if last + 1 == number => first,
         _ => number,
     };
-    let last = rows.remove(&(number + 1)).unwrap_or(number);
-    rows.insert(first, last);
+    let last = ranges.remove(&(number + 1)).unwrap_or(number);
+    ranges.insert(first, last);
 }
 
 #[cfg(test)]
@@ -150,12 +150,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_become_rows_whatever_their_order() {
-        let mut rows = BTreeMap::new();
+    fn numbers_merge_into_ranges_in_any_order() {
+        let mut ranges = BTreeMap::new();
         for number in [5, 1, 2, 4, 9, 3, 3, 8] {
-            insert(&mut rows, number);
+            insert(&mut ranges, number);
         }
-        assert_eq!(rows, BTreeMap::from([(1, 5), (8, 9)]));
+        assert_eq!(ranges, BTreeMap::from([(1, 5), (8, 9)]));
     }
 
     const MEMBERS: [&str; 2] = [
@@ -203,7 +203,7 @@ mod tests {
 
     /// Covers a modified line, a removed line, and a log rewritten with consistent seals.
     #[test]
-    fn changed_lines_show() {
+    fn tampering_is_detected() {
         let stored = log(MEMBERS[0], 1..=9);
         let held: Vec<String> =
             stored.iter().filter(|line| line.contains("\"seal\"")).cloned().collect();
@@ -218,8 +218,8 @@ mod tests {
         let faults = check(&shorter, &held).faults;
         assert_eq!(faults.len(), 2, "expected a broken chain and a gap: {faults:?}");
 
-        let anew = log(MEMBERS[0], (1..=9).filter(|number| *number != 2));
-        let faults = check(&anew, &held).faults;
+        let rewritten = log(MEMBERS[0], (1..=9).filter(|number| *number != 2));
+        let faults = check(&rewritten, &held).faults;
         assert!(faults.iter().any(|fault| fault.contains("was rewritten")), "{faults:?}");
         assert!(faults.iter().any(|fault| fault.contains("1 lines of coffer://gateway/07")));
     }

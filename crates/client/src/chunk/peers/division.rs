@@ -12,18 +12,18 @@ pub(crate) type PeerId = Hash;
 
 /// One peer's view of the peers that share a download.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Division {
+pub(crate) struct ChunkAssignment {
     /// This machine, if it serves chunks.
     pub(crate) own: Option<PeerId>,
     pub(crate) others: BTreeSet<PeerId>,
 }
 
-impl Division {
+impl ChunkAssignment {
     /// The peer to request a chunk from. `None` if this machine owns it, or there are no peers.
-    pub(crate) fn home(&self, chunk: &ChunkId) -> Option<PeerId> {
+    pub(crate) fn remote_owner(&self, chunk: &ChunkId) -> Option<PeerId> {
         let all = self.others.iter().chain(&self.own);
-        let home = all.max_by_key(|peer| rank(peer, chunk)).copied();
-        home.filter(|home| Some(*home) != self.own)
+        let owner = all.max_by_key(|peer| rank(peer, chunk)).copied();
+        owner.filter(|owner| Some(*owner) != self.own)
     }
 
     /// Orders slots for fetching: this machine's share comes first, because other peers wait for it.
@@ -35,14 +35,14 @@ impl Division {
         if self.own.is_none() || self.others.is_empty() {
             return slots;
         }
-        let is_own = |slot: &T| chunk(slot).is_none_or(|chunk| self.home(&chunk).is_none());
+        let is_own = |slot: &T| chunk(slot).is_none_or(|chunk| self.remote_owner(&chunk).is_none());
         let (own, others): (Vec<T>, Vec<T>) = slots.into_iter().partition(is_own);
         own.into_iter().chain(others).collect()
     }
 }
 
 /// The peer with the highest rendezvous hash for a chunk.
-pub(crate) fn highest<'a>(
+pub(crate) fn highest_ranked<'a>(
     peers: impl Iterator<Item = &'a PeerId>,
     chunk: &ChunkId,
 ) -> Option<PeerId> {
@@ -68,8 +68,8 @@ mod tests {
 
     /// Eight peers own about equal shares, and when one leaves only its share is reassigned.
     #[test]
-    fn every_chunk_has_one_home() {
-        let seen_by = |own: u32, all: &[u32]| Division {
+    fn every_chunk_has_one_owner() {
+        let seen_by = |own: u32, all: &[u32]| ChunkAssignment {
             own: Some(peer(own)),
             others: all.iter().filter(|it| **it != own).map(|it| peer(*it)).collect(),
         };
@@ -77,19 +77,19 @@ mod tests {
         let mut shares = [0u32; 8];
         for number in 0..1024 {
             let chunk = chunk(number);
-            let at_home: Vec<u32> = all
+            let owners: Vec<u32> = all
                 .iter()
                 .copied()
-                .filter(|it| seen_by(*it, &all).home(&chunk).is_none())
+                .filter(|it| seen_by(*it, &all).remote_owner(&chunk).is_none())
                 .collect();
-            assert_eq!(at_home.len(), 1);
-            let home = peer(at_home[0]);
-            shares[at_home[0] as usize] += 1;
-            for other in all.iter().copied().filter(|it| *it != at_home[0]) {
-                assert_eq!(seen_by(other, &all).home(&chunk), Some(home));
+            assert_eq!(owners.len(), 1);
+            let owner = peer(owners[0]);
+            shares[owners[0] as usize] += 1;
+            for other in all.iter().copied().filter(|it| *it != owners[0]) {
+                assert_eq!(seen_by(other, &all).remote_owner(&chunk), Some(owner));
                 // Remove the last peer.
-                if other != 7 && at_home[0] != 7 {
-                    assert_eq!(seen_by(other, &all[..7]).home(&chunk), Some(home));
+                if other != 7 && owners[0] != 7 {
+                    assert_eq!(seen_by(other, &all[..7]).remote_owner(&chunk), Some(owner));
                 }
             }
         }
@@ -97,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wait_for_is_fetched_first() {
-        let division = Division { own: Some(peer(0)), others: (1..4).map(peer).collect() };
+    fn own_share_is_fetched_first() {
+        let assignment = ChunkAssignment { own: Some(peer(0)), others: (1..4).map(peer).collect() };
         let slots: VecDeque<u32> = (0..100).collect();
-        let order = division.order(slots.clone(), |slot| Some(chunk(*slot)));
-        let own = order.iter().take_while(|slot| division.home(&chunk(**slot)).is_none()).count();
+        let order = assignment.order(slots.clone(), |slot| Some(chunk(*slot)));
+        let own = order.iter().take_while(|slot| assignment.remote_owner(&chunk(**slot)).is_none()).count();
         assert!((10..45).contains(&own), "{own}");
-        assert!(order.iter().skip(own).all(|slot| division.home(&chunk(*slot)).is_some()));
-        let alone = Division::default();
+        assert!(order.iter().skip(own).all(|slot| assignment.remote_owner(&chunk(*slot)).is_some()));
+        let alone = ChunkAssignment::default();
         assert_eq!(alone.order(slots.clone(), |slot| Some(chunk(*slot))), slots);
     }
 }

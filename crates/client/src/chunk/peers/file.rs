@@ -13,38 +13,38 @@ use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
-use super::division::{Division, highest};
-use super::{Given, Peer, PeerId, Sources};
+use super::division::{ChunkAssignment, highest_ranked};
+use super::{PeerReply, Peer, PeerId, PeerPool};
 use crate::local::cache::ChunkCache;
 use crate::metadata::verify::id_bytes;
 
 /// Smaller files come from the servers, because peer discovery takes as long as the download.
 pub(crate) const FILE_BYTES_MIN: u64 = 1 << 20;
 /// Downloads of at least this size wait briefly for other peers that start the same download.
-const TOGETHER_BYTES_MIN: u64 = 64 << 20;
-const TOGETHER_WAIT: Duration = Duration::from_millis(250);
+const RENDEZVOUS_BYTES_MIN: u64 = 64 << 20;
+const RENDEZVOUS_WAIT: Duration = Duration::from_millis(250);
 /// Maximum interval between source refreshes. Early refreshes are more frequent, to find peers that start at the same
 /// time.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a source refresh.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before polling a peer that does not have its chunk yet.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a peer may stay paused. Longer than a leader election or a disk flush.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Lower bound on the estimated time for a peer to fetch a chunk from the servers. Peers are awaited for twice the
 /// estimate.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FETCH_ESTIMATE_MIN: Duration = Duration::from_secs(1);
 /// A peer that keeps a chunk queued this long is slow. Given a session's bytes in flight, that is under 10 MiB/s.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// If the servers deliver a chunk within this time, prefer them to a slow peer.
-const SERVERS_QUICK_WITHIN: Duration = Duration::from_secs(1);
+const FAST_SERVER_LATENCY: Duration = Duration::from_secs(1);
 /// How long to wait for a busy peer if the servers are slow too, or have lost the chunk.
-const PATIENCE_MAX: Duration = Duration::from_secs(30);
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum peer connections for one file.
 const SOURCES_MAX: usize = 64;
 
-impl Sources {
+impl PeerPool {
     /// Finds peers that hold a version of a file. `None` if the file is too small or peers are not used. Set `waits` if
     /// the whole file is downloaded, in any order.
     pub(crate) async fn of_file(
@@ -62,10 +62,10 @@ impl Sources {
         };
         let (sources, state) = (Arc::clone(self), Mutex::default());
         let found = Arc::new(FileSources { sources, inode, version, cache, waits, state });
-        found.ask().await;
-        if waits && length >= TOGETHER_BYTES_MIN && found.state().division.own.is_some() {
-            sleep(TOGETHER_WAIT).await;
-            found.ask().await;
+        found.refresh().await;
+        if waits && length >= RENDEZVOUS_BYTES_MIN && found.state().assignment.own.is_some() {
+            sleep(RENDEZVOUS_WAIT).await;
+            found.refresh().await;
         }
         Some(found)
     }
@@ -73,7 +73,7 @@ impl Sources {
 
 /// The peers that can supply one version of a file.
 pub(crate) struct FileSources {
-    sources: Arc<Sources>,
+    sources: Arc<PeerPool>,
     inode: InodeId,
     version: u64,
     cache: Option<Arc<ChunkCache>>,
@@ -84,26 +84,26 @@ pub(crate) struct FileSources {
 
 #[derive(Default)]
 struct State {
-    division: Division,
+    assignment: ChunkAssignment,
     /// Incremented whenever `assignment` changes.
     changes: u64,
     peers: BTreeMap<PeerId, Peer>,
     /// Peers that hold the complete file.
     whole: BTreeSet<PeerId>,
     /// Peers that were dropped from the assignment.
-    left: BTreeSet<PeerId>,
+    dropped: BTreeSet<PeerId>,
     /// Dropped peers that are merely slow. No chunk waits for them, but they are used when they have a free permit.
     slow: BTreeSet<PeerId>,
     /// When a peer was last marked slow.
-    slowed: Option<Instant>,
+    marked_slow_at: Option<Instant>,
     /// Chunks in flight from the servers, with their start times.
-    at_servers: HashMap<ChunkId, Instant>,
+    server_fetches: HashMap<ChunkId, Instant>,
     /// The latency of the last chunk from the servers, and whether any chunk arrived quickly.
-    servers_took: Duration,
-    servers_are_quick: bool,
+    server_latency: Duration,
+    servers_are_fast: bool,
     /// When fetching started, and when the sources were last refreshed.
     began: Option<Instant>,
-    asked: Option<Instant>,
+    refreshed_at: Option<Instant>,
     /// The chunks fetched so far.
     chunks: Vec<ChunkId>,
 }
@@ -111,8 +111,8 @@ struct State {
 impl State {
     /// The peer to request a chunk from.
     fn source_of(&self, chunk: &ChunkId) -> Option<(PeerId, Peer)> {
-        let whole = || highest(self.whole.difference(&self.left), chunk);
-        let id = self.division.home(chunk).or_else(whole)?;
+        let complete = || highest_ranked(self.whole.difference(&self.dropped), chunk);
+        let id = self.assignment.remote_owner(chunk).or_else(complete)?;
         Some((id, self.peers.get(&id)?.clone()))
     }
 
@@ -122,42 +122,42 @@ impl State {
     }
 
     /// Drops a peer, which reassigns its chunks.
-    fn leave(&mut self, id: PeerId) {
-        self.left.insert(id);
+    fn drop_peer(&mut self, id: PeerId) {
+        self.dropped.insert(id);
         self.slow.remove(&id);
-        if self.division.others.remove(&id) {
+        if self.assignment.others.remove(&id) {
             self.changes += 1;
         }
     }
 
     /// Marks a peer as slow. Only one is dropped at a time, because the others may merely be waiting for it.
-    fn note_slow(&mut self, id: PeerId) {
-        if !self.left.contains(&id) && self.slowed.is_none_or(|at| at.elapsed() > PATIENCE) {
-            self.leave(id);
+    fn mark_slow(&mut self, id: PeerId) {
+        if !self.dropped.contains(&id) && self.marked_slow_at.is_none_or(|at| at.elapsed() > FETCH_ESTIMATE_MIN) {
+            self.drop_peer(id);
             self.slow.insert(id);
-            self.slowed = Some(Instant::now());
+            self.marked_slow_at = Some(Instant::now());
         }
     }
 
-    fn note_arrived(&mut self, chunk: &ChunkId) {
-        if let Some(since) = self.at_servers.remove(chunk) {
-            self.servers_took = since.elapsed();
-            self.servers_are_quick |= self.servers_took < SERVERS_QUICK_WITHIN;
+    fn record_arrival(&mut self, chunk: &ChunkId) {
+        if let Some(since) = self.server_fetches.remove(chunk) {
+            self.server_latency = since.elapsed();
+            self.servers_are_fast |= self.server_latency < FAST_SERVER_LATENCY;
         }
     }
 
     /// Estimates how long a peer needs to fetch a chunk from the servers, assuming that it shares this machine's link.
-    fn patience(&self) -> Duration {
-        self.at_servers
+    fn fetch_estimate(&self) -> Duration {
+        self.server_fetches
             .values()
             .map(Instant::elapsed)
-            .fold(self.servers_took.max(PATIENCE), Duration::max)
+            .fold(self.server_latency.max(FETCH_ESTIMATE_MIN), Duration::max)
     }
 
     /// Whether a peer owns a chunk only because this machine dropped the first owner. That peer may not have dropped
     /// it.
-    fn is_stand_in(&self, id: &PeerId, chunk: &ChunkId) -> bool {
-        highest(self.left.iter().chain([id]), chunk) != Some(*id)
+    fn is_fallback_owner(&self, id: &PeerId, chunk: &ChunkId) -> bool {
+        highest_ranked(self.dropped.iter().chain([id]), chunk) != Some(*id)
     }
 }
 
@@ -167,75 +167,75 @@ impl FileSources {
     }
 
     /// Queries the cluster for the file's sources and connects to new ones.
-    async fn ask(&self) {
-        self.state().asked = Some(Instant::now());
+    async fn refresh(&self) {
+        self.state().refreshed_at = Some(Instant::now());
         let connection = &self.sources.connection;
         let Some(peers) = connection.transport.peers() else { return };
         let file = pb::VersionOfFile { inode: id_bytes(self.inode), version: self.version };
         let request = pb::FindSourcesRequest { files: vec![file], fetching: self.waits };
         let login = connection.login();
-        let answer = peers.find_sources(Some(&login.credentials), request);
-        let answer = match timeout(ASK_TIMEOUT, answer).await {
-            Ok(Ok(answer)) => answer,
+        let response = peers.find_sources(Some(&login.credentials), request);
+        let response = match timeout(REFRESH_TIMEOUT, response).await {
+            Ok(Ok(response)) => response,
             Ok(Err(error)) => {
                 tracing::debug!(error = error.message(), "cannot look up peers for file");
                 return;
             }
             Err(_) => return,
         };
-        let named = answer.sources.iter().take(SOURCES_MAX).map(|source| (peer_id(source), source));
-        let reached = named.map(|(id, source)| async move {
-            let is_wanted = !self.sources.liars.lock().contains(&id);
-            let peer = if is_wanted { self.sources.reach(id, source).await } else { None };
+        let listed = response.sources.iter().take(SOURCES_MAX).map(|source| (peer_id(source), source));
+        let connected = listed.map(|(id, source)| async move {
+            let is_wanted = !self.sources.corrupt_peers.lock().contains(&id);
+            let peer = if is_wanted { self.sources.connect_peer(id, source).await } else { None };
             peer.map(|peer| (id, peer))
         });
-        let mut reached: BTreeMap<PeerId, Peer> =
-            join_all(reached).await.into_iter().flatten().collect();
-        let whole = answer.files.first().map_or(&[][..], |file| &file.whole[..]);
-        let at = |place: &u32| answer.sources.get(usize::try_from(*place).unwrap_or(usize::MAX));
-        let mut whole: BTreeSet<PeerId> = whole
+        let mut connected: BTreeMap<PeerId, Peer> =
+            join_all(connected).await.into_iter().flatten().collect();
+        let complete = response.files.first().map_or(&[][..], |file| &file.whole[..]);
+        let at = |position: &u32| response.sources.get(usize::try_from(*position).unwrap_or(usize::MAX));
+        let mut complete: BTreeSet<PeerId> = complete
             .iter()
             .filter_map(at)
             .map(peer_id)
-            .filter(|id| reached.contains_key(id))
+            .filter(|id| connected.contains_key(id))
             .collect();
         let mut state = self.state();
         // Keep known peers: a new leader lists none for a few seconds. A peer that is really gone fails on its next
         // request.
-        let liars = self.sources.liars.lock().clone();
-        let known = state.peers.iter().filter(|(id, _)| !liars.contains(id));
-        for (id, peer) in known.take(SOURCES_MAX.saturating_sub(reached.len())) {
-            reached.entry(*id).or_insert_with(|| peer.clone());
-            whole.extend(state.whole.get(id));
+        let banned = self.sources.corrupt_peers.lock().clone();
+        let known = state.peers.iter().filter(|(id, _)| !banned.contains(id));
+        for (id, peer) in known.take(SOURCES_MAX.saturating_sub(connected.len())) {
+            connected.entry(*id).or_insert_with(|| peer.clone());
+            complete.extend(state.whole.get(id));
         }
-        let is_in = |id: &PeerId| reached.contains_key(id) && !state.left.contains(id);
-        let own = <[u8; 32]>::try_from(&answer.own[..]).ok().map(PeerId::from_bytes);
-        let own = own.or(state.division.own);
-        let others = reached.keys().copied().filter(is_in);
+        let is_active = |id: &PeerId| connected.contains_key(id) && !state.dropped.contains(id);
+        let own = <[u8; 32]>::try_from(&response.own[..]).ok().map(PeerId::from_bytes);
+        let own = own.or(state.assignment.own);
+        let others = connected.keys().copied().filter(is_active);
         let others = match own {
             // Prefer peers with the complete file to those still downloading it.
-            None if whole.iter().any(is_in) => whole.iter().copied().filter(is_in).collect(),
+            None if complete.iter().any(is_active) => complete.iter().copied().filter(is_active).collect(),
             _ => others.collect(),
         };
-        if (state.division.own, &state.division.others) != (own, &others) {
+        if (state.assignment.own, &state.assignment.others) != (own, &others) {
             state.changes += 1;
         }
-        state.division = Division { own, others };
-        (state.peers, state.whole) = (reached, whole);
+        state.assignment = ChunkAssignment { own, others };
+        (state.peers, state.whole) = (connected, complete);
     }
 
     /// Refreshes the sources in the background, if a refresh is due.
-    fn ask_if_due(self: &Arc<Self>) {
+    fn refresh_if_due(self: &Arc<Self>) {
         let mut state = self.state();
         let age = state.began.get_or_insert_with(Instant::now).elapsed();
-        let pause = ASK_EVERY.min(TOGETHER_WAIT + age / 2);
-        if state.asked.is_some_and(|asked| asked.elapsed() < pause) {
+        let pause = REFRESH_INTERVAL.min(RENDEZVOUS_WAIT + age / 2);
+        if state.refreshed_at.is_some_and(|at| at.elapsed() < pause) {
             return;
         }
-        state.asked = Some(Instant::now());
+        state.refreshed_at = Some(Instant::now());
         drop(state);
         let own = Arc::clone(self);
-        tokio::spawn(async move { own.ask().await });
+        tokio::spawn(async move { own.refresh().await });
     }
 
     /// A counter that increases whenever the set of peers changes.
@@ -249,7 +249,7 @@ impl FileSources {
         slots: VecDeque<T>,
         chunk: impl Fn(&T) -> Option<ChunkId>,
     ) -> VecDeque<T> {
-        let division = self.state().division.clone();
+        let division = self.state().assignment.clone();
         division.order(slots, chunk)
     }
 
@@ -266,37 +266,37 @@ impl FileSources {
                 return Some((None, own.into()));
             }
         }
-        let given = self.fetch_from_others(ticket, chunk).await;
-        if given.is_none() {
-            self.state().at_servers.insert(chunk, Instant::now());
+        let reply = self.fetch_from_peers(ticket, chunk).await;
+        if reply.is_none() {
+            self.state().server_fetches.insert(chunk, Instant::now());
         }
-        given.map(|(id, bytes)| (Some(id), bytes))
+        reply.map(|(id, bytes)| (Some(id), bytes))
     }
 
-    async fn fetch_from_others(
+    async fn fetch_from_peers(
         self: &Arc<Self>,
         ticket: &Bytes,
         chunk: ChunkId,
     ) -> Option<(PeerId, Bytes)> {
         let began = Instant::now();
         loop {
-            self.ask_if_due();
+            self.refresh_if_due();
             let Some(source) = self.state().source_of(&chunk) else { break };
             match self.wait_for(&source, ticket, chunk).await {
-                Given::Bytes(bytes) => return Some((source.0, bytes)),
-                Given::NotYet if !self.waits => return None,
-                Given::NotYet if self.state().is_stand_in(&source.0, &chunk) => return None,
+                PeerReply::Bytes(bytes) => return Some((source.0, bytes)),
+                PeerReply::NotYet if !self.waits => return None,
+                PeerReply::NotYet if self.state().is_fallback_owner(&source.0, &chunk) => return None,
                 // Dropping a peer that is also downloading makes the servers send its share again.
-                Given::NotYet | Given::Busy
+                PeerReply::NotYet | PeerReply::Busy
                     if began.elapsed() < PAUSE_MAX && !self.state().whole.contains(&source.0) => {}
-                Given::NotYet => self.state().note_slow(source.0),
-                Given::Busy if self.state().servers_are_quick => self.state().note_slow(source.0),
+                PeerReply::NotYet => self.state().mark_slow(source.0),
+                PeerReply::Busy if self.state().servers_are_fast => self.state().mark_slow(source.0),
                 // Probe the servers' speed with one chunk at a time.
-                Given::Busy if self.state().at_servers.is_empty() => return None,
-                Given::Busy if began.elapsed() > PATIENCE_MAX => return None,
-                Given::Busy => {}
-                Given::Paused if began.elapsed() < PAUSE_MAX => sleep(ASK_AGAIN).await,
-                Given::Paused | Given::Failed => self.state().leave(source.0),
+                PeerReply::Busy if self.state().server_fetches.is_empty() => return None,
+                PeerReply::Busy if began.elapsed() > BUSY_WAIT_MAX => return None,
+                PeerReply::Busy => {}
+                PeerReply::Paused if began.elapsed() < PAUSE_MAX => sleep(POLL_INTERVAL).await,
+                PeerReply::Paused | PeerReply::Failed => self.state().drop_peer(source.0),
             }
         }
         let source = {
@@ -305,28 +305,28 @@ impl FileSources {
             state.holders().find(|(id, peer)| state.slow.contains(id) && is_free(peer))?
         };
         match self.sources.get(&source, ticket, chunk, Duration::ZERO).await {
-            Given::Bytes(bytes) => return Some((source.0, bytes)),
-            Given::Busy | Given::Paused => {}
-            Given::NotYet | Given::Failed => self.state().leave(source.0),
+            PeerReply::Bytes(bytes) => return Some((source.0, bytes)),
+            PeerReply::Busy | PeerReply::Paused => {}
+            PeerReply::NotYet | PeerReply::Failed => self.state().drop_peer(source.0),
         }
         None
     }
 
     /// Polls one peer until it has the chunk or the wait times out.
-    async fn wait_for(&self, source: &(PeerId, Peer), ticket: &Bytes, chunk: ChunkId) -> Given {
+    async fn wait_for(&self, source: &(PeerId, Peer), ticket: &Bytes, chunk: ChunkId) -> PeerReply {
         let began = Instant::now();
         let is_awaited = || {
             let state = self.state();
-            began.elapsed() < state.patience() * 2 && !state.left.contains(&source.0)
+            began.elapsed() < state.fetch_estimate() * 2 && !state.dropped.contains(&source.0)
         };
         while is_awaited() {
             match self.sources.get(source, ticket, chunk, SLOW_AFTER).await {
-                Given::NotYet if !self.waits => return Given::NotYet,
-                Given::NotYet => sleep(ASK_AGAIN).await,
-                given => return given,
+                PeerReply::NotYet if !self.waits => return PeerReply::NotYet,
+                PeerReply::NotYet => sleep(POLL_INTERVAL).await,
+                reply => return reply,
             }
         }
-        Given::NotYet
+        PeerReply::NotYet
     }
 
     /// Fetches and verifies a chunk that the storage nodes have lost, from any peer with the complete file, however
@@ -334,31 +334,31 @@ impl FileSources {
     pub(crate) async fn fetch_lost(&self, ticket: &Bytes, chunk: ChunkId) -> Option<Bytes> {
         let holders: Vec<_> = self.state().holders().collect();
         for holder in holders {
-            let (began, mut given) = (Instant::now(), Given::Busy);
-            while matches!(given, Given::Busy) && began.elapsed() < PATIENCE_MAX {
-                given = self.sources.get(&holder, ticket, chunk, SLOW_AFTER).await;
+            let (began, mut reply) = (Instant::now(), PeerReply::Busy);
+            while matches!(reply, PeerReply::Busy) && began.elapsed() < BUSY_WAIT_MAX {
+                reply = self.sources.get(&holder, ticket, chunk, SLOW_AFTER).await;
             }
-            let Given::Bytes(bytes) = given else { continue };
+            let PeerReply::Bytes(bytes) = reply else { continue };
             match SealedChunk::check(chunk, bytes) {
                 Ok(sealed) => return Some(sealed.into_bytes()),
-                Err(_) => self.lied(holder.0),
+                Err(_) => self.ban_peer(holder.0),
             }
         }
         None
     }
 
     /// Bans a peer that returned a corrupt chunk, for the rest of the session.
-    pub(crate) fn lied(&self, id: PeerId) {
+    pub(crate) fn ban_peer(&self, id: PeerId) {
         tracing::warn!(peer = %id, "peer returned a corrupt chunk; skipping this peer");
-        self.sources.liars.lock().insert(id);
+        self.sources.corrupt_peers.lock().insert(id);
         let mut state = self.state();
-        state.leave(id);
+        state.drop_peer(id);
         state.whole.remove(&id);
     }
 
     /// Records the arrival of a verified chunk, and caches it for other peers.
-    pub(crate) fn keep(&self, chunk: ChunkId, sealed: &[u8]) {
-        self.state().note_arrived(&chunk);
+    pub(crate) fn cache_chunk(&self, chunk: ChunkId, sealed: &[u8]) {
+        self.state().record_arrival(&chunk);
         if let Some(cache) = &self.cache {
             cache.put(&chunk, sealed);
             self.state().chunks.push(chunk);

@@ -9,7 +9,7 @@ use coffer_model::object::{HeadLeaf, Kind};
 use super::Item;
 use crate::metadata::verify::Checked;
 use crate::namespace::effects::{Audience, Effects, is_restricted};
-use crate::namespace::names::{check_etag, is_within_reach};
+use crate::namespace::names::{check_etag, check_parent_access};
 use crate::namespace::placement::{Destination, Site, guard_of};
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -78,7 +78,7 @@ impl Session {
         let is_in_place = path.split().map(|it| it.0) == to.split().map(|it| it.0);
         let (site, is_own_folder) =
             self.plan_parents(item, &destination, is_in_place, &mut plan).await?;
-        let source = match item.parent.is_out_of_reach() {
+        let source = match item.parent.is_inaccessible() {
             true => None,
             false => Some(self.metadata.current(&item.parent, &item.found).await?),
         };
@@ -95,7 +95,7 @@ impl Session {
             let version =
                 |head: &Option<Checked<HeadLeaf>>| head.as_ref().map(|it| it.leaf.version);
             if !widens || version(&plan.wanted) == version(&found.head) {
-                is_within_reach(&destination.directory, to)?;
+                check_parent_access(&destination.directory, to)?;
                 self.check_writable(&destination.directory.vault, to)?;
                 plan.method = Method::Link;
                 plan.effects.access =
@@ -121,12 +121,12 @@ impl Session {
             Some(existing) => (self.site(&existing.vault), false),
             None => site.of_new(is_restricted(found.inode(), &found.vault)),
         };
-        let gained = site.audience.beyond(&self.audience(&found.vault));
+        let gained = site.audience.difference(&self.audience(&found.vault));
         if !gained.is_empty() && !may_widen {
             return Err(WIDENS_ACCESS);
         }
         // The version may have had fewer readers than the file has today.
-        let gained = gained.with(&site.audience.beyond(&self.audience(&item.found.vault)));
+        let gained = gained.with(&site.audience.difference(&self.audience(&item.found.vault)));
         plan.method = Method::Copy { restricts };
         plan.effects.access.extend(self.effect(to, &Audience::default(), &gained).await?);
         plan.effects.restricted.extend(restricts.then(|| to.clone()));

@@ -16,7 +16,7 @@ use crate::metadata::verify::Vault;
 use crate::types::error::ClientError;
 
 /// The keys and context needed to encrypt the slots of one write.
-pub(crate) struct Seal {
+pub(crate) struct SlotEncryptor {
     pub(crate) cluster: ClusterId,
     pub(crate) inode: InodeId,
     pub(crate) key: Arc<FileKeys>,
@@ -26,7 +26,7 @@ pub(crate) struct Seal {
     pub(crate) vault: Arc<Vault>,
 }
 
-impl Seal {
+impl SlotEncryptor {
     /// Encrypts a slot, or returns `None` if it is all zeros. A partial slot is the last one, and is padded.
     pub(crate) fn slot(
         &self,

@@ -9,8 +9,8 @@ use coffer_model::manifest::Slot;
 use coffer_model::time::LogTime;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::file::lease::Promise;
-use crate::file::upload::Seal;
+use crate::file::lease::Lease;
+use crate::file::upload::SlotEncryptor;
 use crate::inodes::budget::MemoryBudget;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -24,7 +24,7 @@ pub(super) struct ChangedSlots {
     pending: BTreeSet<u64>,
     in_flight: VecDeque<(u64, Upload)>,
     stored: BTreeMap<u64, Slot>,
-    pub(super) promise: Promise,
+    pub(super) lease: Lease,
 }
 
 impl Drop for ChangedSlots {
@@ -42,7 +42,7 @@ impl ChangedSlots {
             pending: BTreeSet::new(),
             in_flight: VecDeque::new(),
             stored: BTreeMap::new(),
-            promise: Promise::of(vault),
+            lease: Lease::of(vault),
         }
     }
 
@@ -117,21 +117,21 @@ impl ChangedSlots {
     pub(super) async fn upload(
         &mut self,
         session: &Session,
-        seal: &Arc<Seal>,
+        encryptor: &Arc<SlotEncryptor>,
         except: Option<u64>,
     ) -> Result<(), ClientError> {
         while let Some(&slot) = self.pending.iter().find(|slot| Some(**slot) != except) {
-            let room = session.chunks().reserve_upload(seal.class.bytes()).await?;
+            let permit = session.chunks().reserve_upload(encryptor.class.bytes()).await?;
             let bytes = self.plaintext.get(&slot).ok_or(ClientError::Stopped)?.clone();
-            let (by, seal) = (session.clone(), Arc::clone(seal));
+            let (worker, encryptor) = (session.clone(), Arc::clone(encryptor));
             let upload = tokio::spawn(async move {
-                let vault = seal.vault.inode();
-                let Some((chunk, entry)) = by.compute(move || seal.slot(slot, bytes)).await??
+                let vault = encryptor.vault.inode();
+                let Some((chunk, entry)) = worker.compute(move || encryptor.slot(slot, bytes)).await??
                 else {
                     return Ok((Slot::Hole, None));
                 };
-                let stored = by.chunks().store(vault, chunk, false).await?;
-                drop(room);
+                let stored = worker.chunks().store(vault, chunk, false).await?;
+                drop(permit);
                 Ok((Slot::Chunk(entry), Some(stored.keep_until)))
             });
             self.pending.remove(&slot);
@@ -155,7 +155,7 @@ impl ChangedSlots {
                 Ok((content, keep_until)) => {
                     self.in_flight.pop_front();
                     self.stored.insert(slot, content);
-                    self.promise.add(session.connection().clock.now(), keep_until);
+                    self.lease.add(session.connection().clock.now(), keep_until);
                 }
                 Err(error) => {
                     self.pending.extend(self.in_flight.drain(..).map(|(slot, _)| slot));

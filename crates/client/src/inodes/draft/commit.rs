@@ -19,8 +19,8 @@ use super::changed::ChangedSlots;
 use super::identity::State;
 use super::{Base, Draft, no_attributes};
 use crate::chunk::manifest::Manifest;
-use crate::file::lease::Promise;
-use crate::file::upload::Seal;
+use crate::file::lease::Lease;
+use crate::file::upload::SlotEncryptor;
 use crate::history::versions::placeholder_write;
 use crate::inodes::attributes::{AttrChange, version_tag};
 use crate::inodes::lookup::last_name;
@@ -94,7 +94,7 @@ impl Draft {
             expected,
             &Leaf::Head(leaf),
         );
-        (self.version_tag, self.base_length, self.kept) =
+        (self.version_tag, self.base_length, self.base_valid_length) =
             (version_tag(&hash), self.length, self.length);
         self.slots = ChangedSlots::new(&self.budget, self.file.vault.inode());
         (self.is_modified, self.is_written) = (false, false);
@@ -129,7 +129,7 @@ impl Draft {
     /// Starts uploading the pending slots under the current key.
     pub(super) async fn upload(&mut self, except: Option<u64>) -> Result<(), ClientError> {
         self.prepare().await?;
-        let seal = Arc::new(Seal {
+        let encryptor = Arc::new(SlotEncryptor {
             cluster: self.session.connection().cluster,
             inode: self.file.inode,
             key: Arc::clone(&self.file.keys),
@@ -137,7 +137,7 @@ impl Draft {
             class: self.class,
             vault: Arc::clone(&self.file.vault),
         });
-        self.slots.upload(&self.session, &seal, except).await
+        self.slots.upload(&self.session, &encryptor, except).await
     }
 
     async fn prepare(&mut self) -> Result<(), ClientError> {
@@ -154,7 +154,7 @@ impl Draft {
     async fn renew_receipts(&mut self) -> Result<(), ClientError> {
         let changes: Vec<_> =
             self.slots.stored().iter().map(|(slot, content)| (*slot, *content)).collect();
-        if self.session.renew(&mut self.slots.promise, &changes, 0).await? {
+        if self.session.renew(&mut self.slots.lease, &changes, 0).await? {
             return Ok(());
         }
         if self.slots.has_evicted() {
@@ -162,7 +162,7 @@ impl Draft {
             return Err(ClientError::Refused { detail });
         }
         self.slots.requeue(|_| true);
-        self.slots.promise = Promise::of(self.file.vault.inode());
+        self.slots.lease = Lease::of(self.file.vault.inode());
         Ok(())
     }
 
@@ -185,7 +185,7 @@ impl Draft {
             (op::Base::Empty, Manifest::default(), Vec::new());
         let (mut inline, mut class, mut receipts_until) = (None, ChunkClass::Large, None);
         if self.length <= INLINE_BYTES_MAX as u64 {
-            inline = Some(Plaintext::from(self.read_held(0, self.length).await?));
+            inline = Some(Plaintext::from(self.read_buffered(0, self.length).await?));
         } else {
             self.store_slots().await?;
             let mut slots = self.slots.stored().clone();
@@ -193,7 +193,7 @@ impl Draft {
                 slots.entry(slot).or_insert(Slot::Hole);
             }
             let (session, length) = (self.session.clone(), self.length);
-            if self.kept > 0
+            if self.base_valid_length > 0
                 && let Some(content) = self.open_base().await?.filter(|it| it.inline.is_none())
             {
                 let numbers: BTreeSet<u64> = slots.keys().copied().collect();
@@ -201,7 +201,7 @@ impl Draft {
                 base = op::Base::Version(content.head.version);
             }
             changes = Vec::from_iter(slots);
-            (class, receipts_until) = (self.class, self.slots.promise.until());
+            (class, receipts_until) = (self.class, self.slots.lease.until());
             manifest.change(length.div_ceil(class.bytes()), &changes)?;
         }
         let file = &self.file;

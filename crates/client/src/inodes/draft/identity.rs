@@ -250,8 +250,8 @@ impl Identity {
             }
             self.had_conflict = true;
             let wanted = self.displaces.get_or_insert_with(|| self.path.clone());
-            let beside = conflict_name(last_name(wanted)?, now_ns(), attempt)?;
-            self.path = sibling(&self.path, &beside)?;
+            let conflict_copy = conflict_name(last_name(wanted)?, now_ns(), attempt)?;
+            self.path = sibling(&self.path, &conflict_copy)?;
             return Ok(false);
         }
         new.tombstone = located.found.map(|found| found.hash);
@@ -287,7 +287,7 @@ impl Identity {
     /// access list of its own, so such a file stays removed.
     async fn restore(&mut self, session: &Session) -> Result<(), ClientError> {
         let gone = ClientError::not_found(&self.path);
-        let Some(found) = self.found().filter(|found| !session.has_list(found)) else {
+        let Some(found) = self.found().filter(|found| !session.has_access_list(found)) else {
             return Err(gone);
         };
         let source = session.metadata.current(&self.parent, found).await?;
@@ -347,7 +347,7 @@ impl Identity {
         let Some(path) = self.displaces.take() else { return Ok(()) };
         let located = session.locate(&path, attrs_and_head()).await?;
         let winner = located.current();
-        if self.is_parent(session, &located.parent) && winner.is_none_or(|it| !session.has_list(it))
+        if self.is_parent(session, &located.parent) && winner.is_none_or(|it| !session.has_access_list(it))
         {
             let guards =
                 Guards { source: None, target: Some(winner.map(Found::etag).unwrap_or_default()) };
@@ -372,9 +372,9 @@ fn conflict_name(name: &FileName, time_ns: i64, copy: u32) -> Result<FileName, C
     let (stem, extension) = name.split_at(stem.strip_suffix(".tar").unwrap_or(stem).len());
     let time = utc_text(time_ns).replace(' ', "-").replace(':', "");
     let number = if copy == 0 { String::new() } else { format!("-{}", copy + 1) };
-    let ending = format!(".conflict-{time}{number}{extension}");
+    let suffix = format!(".conflict-{time}{number}{extension}");
     let name =
-        format!("{}{ending}", &stem[..stem.floor_char_boundary(NAME_BYTES_MAX - ending.len())]);
+        format!("{}{suffix}", &stem[..stem.floor_char_boundary(NAME_BYTES_MAX - suffix.len())]);
     name.parse().map_err(|why| ClientError::invalid_name(name, why))
 }
 
@@ -383,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_conflict_name_keeps_the_type_and_shows_the_time() {
+    fn conflict_name_has_extension_and_timestamp() {
         let (long, cut) = (format!("{}.odt", "é".repeat(125)), "é".repeat(111));
         for (name, copy, expected) in [
             ("r.odt", 0, "r.conflict-2023-11-14-221320Z.odt"),
@@ -397,8 +397,8 @@ mod tests {
             ),
             (&long, 0, &format!("{cut}.conflict-2023-11-14-221320Z.odt")),
         ] {
-            let made = conflict_name(&name.parse().unwrap(), 1_700_000_000_000_000_000, copy);
-            assert_eq!(made.unwrap().as_str(), expected);
+            let actual = conflict_name(&name.parse().unwrap(), 1_700_000_000_000_000_000, copy);
+            assert_eq!(actual.unwrap().as_str(), expected);
         }
     }
 }

@@ -62,7 +62,7 @@ impl Connection {
         let mut kept = Vec::new();
         for (number, Fetched { proven, vault, leaf, replaced }) in (1..).zip(&history) {
             let op = proven.op(leaf)?;
-            self.meet_owner(proven.owner(leaf, *vault)?).await?;
+            self.fetch_owner(proven.owner(leaf, *vault)?).await?;
             // The records before this one have introduced its author.
             if let Some(hash) = self.needed_session(op) {
                 let evicted = (!sessions.contains_key(&hash)).then_some(hash);
@@ -79,7 +79,7 @@ impl Connection {
                 Ok(record) => record,
                 // The list's members may have rotated their keys.
                 Err(_) => {
-                    self.prove_identities().await?;
+                    self.refresh_identities().await?;
                     verify()?
                 }
             };
@@ -124,8 +124,8 @@ impl Connection {
             }
             // Prefetch more as the history turns out to be longer.
             let earlier = (history.len() * 4).min(EARLIER_RECORDS_MAX as usize) / missing.len();
-            for some in missing.chunks(RECORDS_PER_READ) {
-                for (hash, record) in self.fetch_records(some, earlier).await? {
+            for batch in missing.chunks(RECORDS_PER_READ) {
+                for (hash, record) in self.fetch_records(batch, earlier).await? {
                     bytes += RECORD_BYTES + record.leaf.payload.len();
                     fetched.insert(hash, record);
                 }
@@ -182,10 +182,10 @@ impl Connection {
         hashes: BTreeSet<CertificateHash>,
     ) -> Result<Sessions, ClientError> {
         let mut sessions = Sessions::new();
-        for some in Vec::from_iter(hashes).chunks(QUERIES_PER_READ) {
-            let queries = some.iter().map(|hash| object_query(&Object::Session(*hash))).collect();
+        for batch in Vec::from_iter(hashes).chunks(QUERIES_PER_READ) {
+            let queries = batch.iter().map(|hash| object_query(&Object::Session(*hash))).collect();
             let reading = self.ask(queries).await?;
-            for (hash, answer) in some.iter().zip(reading.answers) {
+            for (hash, answer) in batch.iter().zip(reading.answers) {
                 let Answer::Object(pb::ObjectAnswer { leaf: Some(leaf) }) = answer else {
                     return Err(ClientError::tampered("the session that signed an op is withheld"));
                 };
@@ -203,7 +203,7 @@ impl Connection {
     ) -> Result<(), ClientError> {
         if self.verifier.admit_session(hash, proven, leaf).is_err() {
             // The author may have rotated their keys.
-            self.prove_identities().await?;
+            self.refresh_identities().await?;
             if let Err(error) = self.verifier.admit_session(hash, proven, leaf) {
                 tracing::debug!(%error, "cannot verify a session");
             }

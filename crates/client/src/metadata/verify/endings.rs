@@ -17,13 +17,13 @@ use super::{Checked, ensure, id_bytes, wrong_answer};
 use crate::metadata::Metadata;
 use crate::metadata::inode::Directory;
 use crate::types::error::ClientError;
-use crate::types::stat::{Gone, How};
+use crate::types::stat::{Departure, DepartureKind};
 
 /// The signed ops that a search has found.
 #[derive(Default)]
 pub(crate) struct Endings {
     /// Each replacing leaf, by the hash of the leaf that it replaced.
-    pub(crate) replaced: BTreeMap<LeafHash, (Checked<EntryLeaf>, Gone)>,
+    pub(crate) replaced: BTreeMap<LeafHash, (Checked<EntryLeaf>, Departure)>,
     /// The caller checks that the author owns the target.
     pub(crate) purges: Vec<SignedPurge>,
 }
@@ -40,7 +40,7 @@ impl Metadata {
     /// Whether a file or directory has been purged completely.
     pub(crate) async fn is_purged(&self, inode: InodeId) -> Result<bool, ClientError> {
         let query = Query::Whereabouts(pb::WhereaboutsQuery { inode: id_bytes(inode) });
-        match self.questions().ask(query).await {
+        match self.queries().ask(query).await {
             Ok(_) | Err(ClientError::Denied { .. }) => Ok(false),
             Err(ClientError::NotFound { .. }) => Ok(true),
             Err(error) => Err(error),
@@ -85,13 +85,13 @@ impl Metadata {
                     let key = EntryKey { directory: directory.inode, tag: *tag };
                     ensure(change.object == Object::Entry(key), "a change of a different name")?;
                     let (_, next) =
-                        verifier.change_of_name(&reading.proven, leaf, key, &directory.vault)?;
+                        verifier.entry_change(&reading.proven, leaf, key, &directory.vault)?;
                     let how = match next.leaf.state {
-                        EntryState::Deleted => How::Removed,
-                        EntryState::Moved { .. } => How::Moved,
-                        EntryState::Live => How::Replaced,
+                        EntryState::Deleted => DepartureKind::Removed,
+                        EntryState::Moved { .. } => DepartureKind::Moved,
+                        EntryState::Live => DepartureKind::Replaced,
                     };
-                    let gone = Gone { how, at, by: next.author };
+                    let gone = Departure { how, at, by: next.author };
                     found.replaced.insert(*replaced, (next, gone));
                     is_related = true;
                 }

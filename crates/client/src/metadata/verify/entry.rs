@@ -18,7 +18,7 @@ use super::{Vault, ensure, id_bytes, wrong_answer};
 use crate::metadata::Metadata;
 use crate::metadata::connection::Connection;
 use crate::metadata::inode::{
-    Directory, FIRST_KEY, Found, Keys, Opened, Secret, attrs_and_head, child_secret, keys_of,
+    Directory, FIRST_KEY, Found, Keys, DecryptedKeys, Secret, attrs_and_head, child_secret, keys_of,
     nothing,
 };
 use crate::types::error::ClientError;
@@ -100,7 +100,7 @@ impl Metadata {
         want: pb::Want,
     ) -> Result<Vec<(Arc<Directory>, Found)>, ClientError> {
         let mut reading =
-            self.questions().ask(walk_query(from.inode, tags, want, self.at())).await?;
+            self.queries().ask(walk_query(from.inode, tags, want, self.at())).await?;
         let steps = walked(reading.answers.pop().ok_or_else(wrong_answer)?, self.at())?;
         if steps.len() > tags.len() {
             return Err(wrong_answer());
@@ -188,7 +188,7 @@ impl Metadata {
             return Err(error);
         }
         if directory.vault.home() != self.home() {
-            self.forget_shares();
+            self.invalidate_shares();
         }
         let current =
             self.retrace(directory.inode, &directory.vault, Some(Keys::Directory(directory))).await;
@@ -208,8 +208,8 @@ impl Metadata {
             _ => Err(ClientError::Denied { what: "it is not shared with you".to_owned() }),
         });
         current.map_err(|cause| {
-            let keeps = error.is_verification_failure() && !cause.is_temporary();
-            if keeps || matches!(cause, ClientError::OtherRelease) { error } else { cause }
+            let keeps_original_error = error.is_verification_failure() && !cause.is_temporary();
+            if keeps_original_error || matches!(cause, ClientError::ReleaseMismatch) { error } else { cause }
         })
     }
 }
@@ -322,11 +322,11 @@ impl Connection {
     ) -> Result<(Arc<Vault>, Secret, bool), ClientError> {
         let EntryLeaf { inode, kind, .. } = *leaf;
         let is_live = leaf.state == EntryState::Live;
-        let is_here = is_live && context.past.is_none();
+        let is_current = is_live && context.past.is_none();
         if !leaf.is_vault_root() {
             // Such an entry holds the first key of the share, which every revoked member knows.
             ensure(
-                !(is_here && self.seen.is_vault(inode, context.revision)),
+                !(is_current && self.seen.is_vault(inode, context.revision)),
                 "an entry from before its file was shared",
             )?;
             let current = child_secret(&self.cluster, directory, leaf)?;
@@ -336,9 +336,9 @@ impl Connection {
             return Ok((enclosing, secret, is_exposed));
         }
         let Some(answer) = &entry.vault else {
-            let is_due =
+            let is_required =
                 is_live && context.past != Some(0) && enclosing.owner() == Some(self.principal);
-            ensure(!is_due, "the access list of your own file is withheld")?;
+            ensure(!is_required, "the access list of your own file is withheld")?;
             return Ok((enclosing, Secret::Closed, false));
         };
         let record = self.current_record(
@@ -348,7 +348,7 @@ impl Connection {
             context.revision,
         )?;
         ensure(
-            !is_here || enclosing.explains(&record),
+            !is_current || enclosing.explains(&record),
             "an access list set by an admin of an unrelated folder",
         )?;
         let (vault, keys) =
@@ -365,8 +365,8 @@ impl Connection {
         inode: InodeId,
         (generation, latest): (u32, ChildSecret),
         given: &[pb::FormerKey],
-    ) -> Result<Opened, ClientError> {
-        let mut opened = Opened { generation, latest, former: Vec::new() };
+    ) -> Result<DecryptedKeys, ClientError> {
+        let mut opened = DecryptedKeys { generation, latest, former: Vec::new() };
         let mut oldest = self.decrypt_previous(inode, &mut opened, given);
         while oldest > FIRST_KEY {
             let page = Box::pin(self.earlier_keys(inode, oldest)).await?;
@@ -383,7 +383,7 @@ impl Connection {
     }
 
     /// Decrypts previous keys into `opened`, and returns the oldest generation reached.
-    fn decrypt_previous(&self, inode: InodeId, opened: &mut Opened, keys: &[pb::FormerKey]) -> u32 {
+    fn decrypt_previous(&self, inode: InodeId, opened: &mut DecryptedKeys, keys: &[pb::FormerKey]) -> u32 {
         for pb::FormerKey { generation, sealed_under, sealed } in keys {
             let later = opened.all().rfind(|(it, _)| it == sealed_under && it > generation);
             let context = FormerContext { cluster: self.cluster, inode, generation: *sealed_under };
@@ -408,7 +408,7 @@ impl Connection {
             Ok(_) => Err(wrong_answer()),
             // A past entry may refer to a file that is purged or inaccessible.
             Err(
-                ClientError::OtherRelease
+                ClientError::ReleaseMismatch
                 | ClientError::Denied { .. }
                 | ClientError::NotFound { .. },
             ) => Ok(Arc::default()),

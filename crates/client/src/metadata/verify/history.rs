@@ -13,22 +13,22 @@ use coffer_proto::v1::query::Query;
 
 use super::entry::{Context, withheld_key};
 use super::proofs::Proven;
-use super::query::Reading;
+use super::query::QueryResult;
 use super::{Checked, Vault, ensure, id_bytes, inode_id, wrong_answer};
 use crate::metadata::Metadata;
 use crate::metadata::inode::{Directory, Found, Secret, nothing};
 use crate::types::error::ClientError;
-use crate::types::stat::{Gone, How, TrashItem};
+use crate::types::stat::{Departure, DepartureKind, TrashItem};
 
 /// A period during which a name referred to one inode.
-pub(crate) struct Held {
+pub(crate) struct NamePeriod {
     pub(crate) parent: Arc<Directory>,
     pub(crate) found: Found,
     /// The log position and time at which it began.
     pub(crate) began: u64,
     pub(crate) since: LogTime,
     /// The log position at which it ended, and how.
-    pub(crate) ended: Option<(u64, Gone)>,
+    pub(crate) ended: Option<(u64, Departure)>,
 }
 
 /// The server's mapping of a time to revisions. Unsigned.
@@ -44,7 +44,7 @@ type TrashCursor = (u64, InodeId);
 
 impl Metadata {
     pub(crate) async fn revisions_at(&self, time_ms: u64) -> Result<Revisions, ClientError> {
-        let mut reading = self.questions().ask(Query::Moment(pb::MomentQuery { time_ms })).await?;
+        let mut reading = self.queries().ask(Query::Moment(pb::MomentQuery { time_ms })).await?;
         let Some(Answer::Moment(answer)) = reading.answers.pop() else {
             return Err(wrong_answer());
         };
@@ -53,14 +53,14 @@ impl Metadata {
     }
 
     /// The history of a name, newest first, back to the log position `from`.
-    pub(crate) async fn held(
+    pub(crate) async fn name_history(
         &self,
         directory: &Arc<Directory>,
         tag: NameTag,
         from: u64,
-    ) -> Result<Vec<Held>, ClientError> {
+    ) -> Result<Vec<NamePeriod>, ClientError> {
         let (mut all, mut before, mut directory) =
-            (Vec::<Held>::new(), None, Arc::clone(directory));
+            (Vec::<NamePeriod>::new(), None, Arc::clone(directory));
         loop {
             let query = Query::Holdings(pb::HoldingsQuery {
                 directory: id_bytes(directory.inode),
@@ -68,7 +68,7 @@ impl Metadata {
                 before: before.take(),
                 limit: 0,
             });
-            let mut reading = self.questions().ask(query).await?;
+            let mut reading = self.queries().ask(query).await?;
             let Some(Answer::Holdings(answer)) = reading.answers.pop() else {
                 return Err(wrong_answer());
             };
@@ -79,7 +79,7 @@ impl Metadata {
             };
             for holding in &answer.holdings {
                 let newer = all.last().map(|newer| newer.began);
-                let (mut held, place) = match self
+                let (mut period, place) = match self
                     .open_holding(&directory, holding, context, newer)
                     .await
                 {
@@ -89,21 +89,21 @@ impl Metadata {
                             .await
                             .map_err(withheld_key)?
                     }
-                    Ok((held, _))
-                        if self.reopen_for_share(&mut directory, &held.found, context).await? =>
+                    Ok((period, _))
+                        if self.reopen_for_share(&mut directory, &period.found, context).await? =>
                     {
                         self.open_holding(&directory, holding, context, newer).await?
                     }
-                    held => held?,
+                    period => period?,
                 };
-                if held.ended.is_some() {
-                    Box::pin(self.open_moved_share(&mut held.found)).await?;
+                if period.ended.is_some() {
+                    Box::pin(self.open_moved_share(&mut period.found)).await?;
                 }
-                if newer.is_some_and(|newer| newer < held.began) {
+                if newer.is_some_and(|newer| newer < period.began) {
                     return Err(ClientError::tampered("a history out of order"));
                 }
                 before = Some(place);
-                all.push(held);
+                all.push(period);
                 if place.sequence <= from || all.len() >= PERIODS_MAX {
                     return Ok(all);
                 }
@@ -127,7 +127,7 @@ impl Metadata {
             Err(
                 ClientError::Denied { .. }
                 | ClientError::NotFound { .. }
-                | ClientError::OtherRelease,
+                | ClientError::ReleaseMismatch,
             ) => return Ok(()),
             traced => traced?.entry.map(|(_, current)| current),
         };
@@ -147,12 +147,12 @@ impl Metadata {
         holding: &pb::Holding,
         context: Context<'_>,
         newer: Option<u64>,
-    ) -> Result<(Held, pb::OpPlace), ClientError> {
+    ) -> Result<(NamePeriod, pb::OpPlace), ClientError> {
         let (proven, entry) = (context.proven, holding.entry.as_ref().ok_or_else(wrong_answer)?);
         let found = self.connection().open_found(directory, entry, context).await?;
         // If the key was rotated, an earlier op first linked the inode.
         let first = holding.first.as_ref().or(entry.entry.as_ref()).ok_or_else(wrong_answer)?;
-        let (_, began) = self.connection().verifier.change_of_name(
+        let (_, began) = self.connection().verifier.entry_change(
             proven,
             first,
             found.key,
@@ -168,12 +168,12 @@ impl Metadata {
                 self.ending(proven, (leaf, holding.ended_ms), &found, &directory.vault)?;
             // For an entry replaced before history was kept, only the start is known.
             let is_unknown =
-                gone.how == How::Replaced && proven.place(leaf)? == proven.place(first)?;
+                gone.how == DepartureKind::Replaced && proven.place(leaf)? == proven.place(first)?;
             ended = Some((newer.filter(|_| is_unknown).unwrap_or(end), gone));
         }
         let since = proven.time(first, holding.began_ms)?;
         Ok((
-            Held { parent: Arc::clone(directory), found, began: began.sequence, since, ended },
+            NamePeriod { parent: Arc::clone(directory), found, began: began.sequence, since, ended },
             proven.place(first)?,
         ))
     }
@@ -185,9 +185,9 @@ impl Metadata {
         (leaf, time_ms): (&pb::ProvenLeaf, u64),
         found: &Found,
         vault: &Vault,
-    ) -> Result<(u64, Gone), ClientError> {
+    ) -> Result<(u64, Departure), ClientError> {
         let (previous, next) =
-            self.connection().verifier.change_of_name(proven, leaf, found.key, vault)?;
+            self.connection().verifier.entry_change(proven, leaf, found.key, vault)?;
         // In a row that predates history, the same op is given as both start and end.
         let is_migrated = next.hash == found.hash;
         ensure(
@@ -195,16 +195,16 @@ impl Metadata {
             "a part of a name's history is withheld",
         )?;
         let how = match next.leaf.state {
-            EntryState::Deleted => How::Removed,
-            EntryState::Moved { .. } => How::Moved,
-            EntryState::Live => How::Replaced,
+            EntryState::Deleted => DepartureKind::Removed,
+            EntryState::Moved { .. } => DepartureKind::Moved,
+            EntryState::Live => DepartureKind::Replaced,
         };
         let at = if is_migrated {
             LogTime::from_unix_ms(time_ms)
         } else {
             proven.time(leaf, time_ms)?
         };
-        Ok((next.sequence, Gone { how, at, by: next.author }))
+        Ok((next.sequence, Departure { how, at, by: next.author }))
     }
 
     /// One page of a file's versions with their commit times, newest first. Those after the revision `until` are left out: the
@@ -266,7 +266,7 @@ impl Metadata {
             limit,
             replaced,
         });
-        let mut reading = self.questions().ask(query).await?;
+        let mut reading = self.queries().ask(query).await?;
         let Some(Answer::Trash(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
         let mut items = Vec::with_capacity(answer.items.len());
         for item in &answer.items {
@@ -293,7 +293,7 @@ impl Metadata {
         &self,
         (path, directory): (&RemotePath, Arc<Directory>),
         item: &pb::Trashed,
-        reading: &Reading,
+        reading: &QueryResult,
         retention_ms: u64,
     ) -> Result<Option<TrashItem>, ClientError> {
         let root = (directory.inode, path.clone(), Secret::Directory(directory));
@@ -303,10 +303,10 @@ impl Metadata {
         }
         let ((parent, found), ended) =
             traced.entry.zip(item.ended.as_ref()).ok_or_else(wrong_answer)?;
-        let (revision, Gone { how, at, by }) =
+        let (revision, Departure { how, at, by }) =
             self.ending(&reading.proven, (ended, item.since_ms), &found, &parent.vault)?;
         let (stat, kept_until) = (self.describe(&found)?, at.plus_ms(retention_ms));
-        let how = if how == How::Replaced { how } else { How::Removed };
+        let how = if how == DepartureKind::Replaced { how } else { DepartureKind::Removed };
         Ok(Some(TrashItem { path: traced.path, stat, how, deleted: at, by, kept_until, revision }))
     }
 

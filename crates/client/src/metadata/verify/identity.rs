@@ -33,7 +33,7 @@ impl Identity {
     }
 
     /// Whether the key was valid at `time`.
-    fn counts_at(&self, time: LogTime) -> bool {
+    fn is_valid_at(&self, time: LogTime) -> bool {
         self.until.is_none_or(|until| time <= until)
     }
 }
@@ -54,31 +54,31 @@ impl Verifier {
         proven: &Proven,
         leaf: &pb::ProvenLeaf,
     ) -> Result<(), ClientError> {
-        let refused = |why: &str| ClientError::tampered(format!("a session: {why}"));
+        let invalid = |why: &str| ClientError::tampered(format!("a session: {why}"));
         let op = proven.op(leaf)?;
         let Leaf::Session(SessionLeaf { certificate, .. }) = op.leaf(&Object::Session(hash))?.leaf
         else {
-            return Err(refused("another object"));
+            return Err(invalid("another object"));
         };
         let content = &certificate.certificate;
         if content.hash() != hash
             || content.cluster != self.cluster
             || content.suite != coffer_model::SUITE
         {
-            return Err(refused("another certificate"));
+            return Err(invalid("another certificate"));
         }
         let identities = self.identities(content.principal);
         if identities.is_empty() {
-            return Err(refused("of an unknown user"));
+            return Err(invalid("of an unknown user"));
         }
-        let vouches = |identity: &Identity| {
-            identity.counts_at(content.issued) && certificate.verify(&identity.key).is_ok()
+        let has_signed = |identity: &Identity| {
+            identity.is_valid_at(content.issued) && certificate.verify(&identity.key).is_ok()
         };
-        let Some(Identity { key: identity, .. }) = identities.into_iter().find(vouches) else {
+        let Some(Identity { key: identity, .. }) = identities.into_iter().find(has_signed) else {
             self.unproven.lock().insert(content.principal);
-            return Err(refused("not vouched for by its user"));
+            return Err(invalid("not vouched for by its user"));
         };
-        let logged_well = match &op.op {
+        let is_validly_logged = match &op.op {
             Op::OpenSession { .. } => {
                 op.header.author == Author::Identity
                     && op.header.key == identity
@@ -88,8 +88,8 @@ impl Verifier {
             Op::CloseSession { .. } => true,
             _ => false,
         };
-        if !logged_well {
-            return Err(refused("not opened by its user"));
+        if !is_validly_logged {
+            return Err(invalid("not opened by its user"));
         }
         self.sessions.insert(hash, Arc::new(certificate.certificate));
         Ok(())
@@ -101,9 +101,9 @@ impl Verifier {
     }
 
     /// Records the identities and home of a user or group whose record and pin were verified.
-    pub(crate) fn admit_principal(&self, met: &Principal) -> Result<(), ClientError> {
-        self.admit_identities(met.id, met.identities.clone())?;
-        self.admit_owner(met.home, met.id)
+    pub(crate) fn admit_principal(&self, verified: &Principal) -> Result<(), ClientError> {
+        self.admit_identities(verified.id, verified.identities.clone())?;
+        self.admit_owner(verified.home, verified.id)
     }
 
     fn admit_owner(&self, home: InodeId, owner: PrincipalId) -> Result<(), ClientError> {
@@ -128,7 +128,7 @@ impl Verifier {
 
     /// Records a group, so that its creator's signatures can be verified. Access lists use the hash of this record as
     /// the group's identity.
-    pub(crate) fn meet_group(
+    pub(crate) fn admit_group(
         &self,
         proven: &Proven,
         leaf: &pb::ProvenLeaf,
@@ -262,33 +262,33 @@ impl Verifier {
 
     /// Checks that the key in an op's header belongs to its principal.
     pub(super) fn check_author(&self, op: &ProvenOp) -> Result<(), ClientError> {
-        let refused = |why: &str| ClientError::tampered(format!("an op's author: {why}"));
+        let invalid = |why: &str| ClientError::tampered(format!("an op's author: {why}"));
         let header = &op.header;
         let by_identity = op.op.is_signed_by_identity();
         match header.author {
             Author::Identity => {
                 if !by_identity {
-                    return Err(refused("an identity signs no such op"));
+                    return Err(invalid("an identity signs no such op"));
                 }
                 let signs = |identity: &Identity| {
-                    identity.key == header.key && identity.counts_at(earliest(op))
+                    identity.key == header.key && identity.is_valid_at(earliest(op))
                 };
                 if !self.identities(header.principal).iter().any(signs) {
-                    return Err(refused("another identity"));
+                    return Err(invalid("another identity"));
                 }
             }
             Author::Session(hash) => {
                 let certificate =
-                    self.sessions.get(&hash).ok_or_else(|| refused("unknown session"))?;
+                    self.sessions.get(&hash).ok_or_else(|| invalid("unknown session"))?;
                 if by_identity
                     || certificate.principal != header.principal
                     || certificate.key != header.key
                 {
-                    return Err(refused("another session's key"));
+                    return Err(invalid("another session's key"));
                 }
                 // The op was applied before the session expired, so its `not_after` cannot be much later.
                 if header.not_after > certificate.expires.plus_ms(NOT_AFTER_MS_MAX) {
-                    return Err(refused("signed after the end of its session"));
+                    return Err(invalid("signed after the end of its session"));
                 }
             }
         }
@@ -326,9 +326,9 @@ fn user_of(
     cluster: &ClusterId,
     name: &UserName,
 ) -> Result<Checked<UserLeaf>, ClientError> {
-    let refused = |why: &str| ClientError::tampered(format!("the user record: {why}"));
+    let invalid = |why: &str| ClientError::tampered(format!("the user record: {why}"));
     let found = op.leaf(&Object::User(name.clone()))?;
-    let Leaf::User(user) = found.leaf else { return Err(refused("another object")) };
+    let Leaf::User(user) = found.leaf else { return Err(invalid("another object")) };
     // In a key rotation, the previous identity signs the op and the new one signs the record.
     let is_signed = match &op.op {
         Op::RenewUser { consent, .. } => {
@@ -337,10 +337,10 @@ fn user_of(
         }
         _ => op.header.key == user.identity,
     };
-    let by_itself =
+    let is_self_signed =
         is_signed && op.header.author == Author::Identity && op.header.principal == user.principal;
-    if !by_itself {
-        return Err(refused("not signed by the identity it names"));
+    if !is_self_signed {
+        return Err(invalid("not signed by the identity it names"));
     }
     let author = user.principal;
     Ok(Checked { leaf: user, hash: found.hash, payload: Bytes::new(), author, sequence: 0 })

@@ -33,7 +33,7 @@ impl Verifier {
     }
 
     /// Verifies an op's change to an entry, without its payload. Returns the replaced leaf's hash and the new leaf.
-    pub(crate) fn change_of_name(
+    pub(crate) fn entry_change(
         &self,
         proven: &Proven,
         leaf: &pb::ProvenLeaf,
@@ -103,16 +103,16 @@ impl Verifier {
         home: InodeId,
         own: PrincipalId,
     ) -> Result<Checked<VaultLeaf>, ClientError> {
-        let refused = |why: &str| ClientError::tampered(format!("the home's access list: {why}"));
+        let invalid = |why: &str| ClientError::tampered(format!("the home's access list: {why}"));
         let (op, sequence) = (proven.op(leaf)?, proven.sequence(leaf)?);
         self.check_author(op)?;
         if op.header.principal != own {
-            return Err(refused("not set by its owner"));
+            return Err(invalid("not set by its owner"));
         }
         let found = op.leaf(&Object::Vault(home))?;
-        let Leaf::Vault(vault) = found.leaf else { return Err(refused("another object")) };
+        let Leaf::Vault(vault) = found.leaf else { return Err(invalid("another object")) };
         if vault.home != home || vault.role_of(own) != Some(Role::Admin) {
-            return Err(refused("its owner is not its administrator"));
+            return Err(invalid("its owner is not its administrator"));
         }
         Ok(Checked { leaf: vault, hash: found.hash, payload: Bytes::new(), author: own, sequence })
     }
@@ -127,9 +127,9 @@ impl Verifier {
     ) -> Result<Checked<L>, ClientError> {
         let (op, sequence) = (proven.op(leaf)?, proven.sequence(leaf)?);
         let (found, hash) = self.authored(proven, leaf, object, vault)?;
-        let (named, typed) = of_kind(found)
+        let (expected_hash, typed) = of_kind(found)
             .ok_or_else(|| ClientError::tampered("another object than was asked for"))?;
-        if payload_hash(&leaf.payload) != named {
+        if payload_hash(&leaf.payload) != expected_hash {
             return Err(ClientError::tampered("a payload is not the one that was signed"));
         }
         let payload = leaf.payload.clone();
@@ -150,22 +150,22 @@ impl Verifier {
         // A home's first leaves are set by the registration of its owner, who is its admin.
         let needed = Some(required_role(&op.op).unwrap_or(Role::Admin));
         let author = op.header.principal;
-        let made_group = matches!(op.op, Op::CreateGroup { .. })
+        let created_group = matches!(op.op, Op::CreateGroup { .. })
             && *object == Object::Attrs(vault.home())
             && vault.owner().and_then(|owner| self.founder(owner)) == Some(author);
-        if author != self.own && vault.owner() != Some(author) && !made_group {
+        if author != self.own && vault.owner() != Some(author) && !created_group {
             let cited = cited(op, sequence, |hash| self.record(hash));
             let of_home = || cited.iter().filter(|record| vault.shares_home_with(record));
-            let may = if sequence < vault.since() {
+            let is_authorised = if sequence < vault.since() {
                 // The leaf was written before the file came under these access lists.
                 of_home().any(|record| role_by(&cited, &[record], op) >= needed)
             } else {
                 let list = |vault: &Vault| {
                     of_home().find(|record| record.vault == vault.inode() && vault.explains(record))
                 };
-                role_by(&cited, &vault.counting().map_while(list).collect::<Vec<_>>(), op) >= needed
+                role_by(&cited, &vault.effective_chain().map_while(list).collect::<Vec<_>>(), op) >= needed
             };
-            ensure(may, "a change signed by a user who lacks the role for it")?;
+            ensure(is_authorised, "a change signed by a user who lacks the role for it")?;
         }
         Ok((found.leaf, found.hash))
     }

@@ -10,7 +10,7 @@ use coffer_service::grpc::caller::for_present_caller;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::id_bytes;
-use super::members::Answered;
+use super::members::CallResult;
 use crate::metadata::Metadata;
 use crate::metadata::inode::{Directory, Found};
 use crate::types::error::{ClientError, is_snapshot_gone};
@@ -28,11 +28,11 @@ pub(crate) struct Listing {
     revision: Option<u64>,
     last: Option<NameTag>,
     /// Entries up to this tag were returned before the listing restarted.
-    given: Option<NameTag>,
+    returned_up_to: Option<NameTag>,
     pub(crate) ended: bool,
     /// Whether to prefetch the next page.
-    pub(crate) looks_ahead: bool,
-    ahead: Option<AbortOnDropHandle<Answered<pb::ListResponse>>>,
+    pub(crate) prefetches: bool,
+    ahead: Option<AbortOnDropHandle<CallResult<pb::ListResponse>>>,
     /// Whether to request digests instead of entries.
     pub(crate) digests: bool,
     /// How many files were omitted because their content at that time was purged. Unsigned.
@@ -48,25 +48,25 @@ pub(crate) struct Position {
     page_token: String,
 }
 
-pub(crate) enum ListStop {
+pub(crate) enum ListError {
     /// The listing's snapshot has expired, so it must restart.
     SnapshotGone,
     Failed(ClientError),
 }
 
-impl From<ClientError> for ListStop {
+impl From<ClientError> for ListError {
     fn from(error: ClientError) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<ListStop> for ClientError {
-    fn from(stop: ListStop) -> Self {
-        match stop {
-            ListStop::SnapshotGone => {
+impl From<ListError> for ClientError {
+    fn from(error_kind: ListError) -> Self {
+        match error_kind {
+            ListError::SnapshotGone => {
                 Self::Unavailable { detail: "the listing was interrupted too often".to_owned() }
             }
-            ListStop::Failed(error) => error,
+            ListError::Failed(error) => error,
         }
     }
 }
@@ -86,9 +86,9 @@ impl Listing {
             page_token: String::new(),
             revision: None,
             last: None,
-            given: None,
+            returned_up_to: None,
             ended: false,
-            looks_ahead: false,
+            prefetches: false,
             ahead: None,
             digests: false,
             purged: 0,
@@ -102,33 +102,33 @@ impl Listing {
         Position { revision, last: *last, page_token: page_token.clone() }
     }
 
-    /// Resumes an earlier listing of the same directory, skipping entries up to `given`.
-    pub(crate) fn resume(&mut self, position: Position, given: Option<NameTag>) {
+    /// Resumes an earlier listing of the same directory, skipping entries up to `returned_up_to`.
+    pub(crate) fn resume(&mut self, position: Position, returned_up_to: Option<NameTag>) {
         let Position { revision, last, page_token } = position;
         self.revision = Some(revision).filter(|revision| *revision > 0);
         (self.last, self.page_token) = (last, page_token);
-        self.given = given;
+        self.returned_up_to = returned_up_to;
     }
 
     /// Restarts the listing with a new snapshot.
-    pub(crate) fn begin_anew(&mut self) {
-        (self.revision, self.last, self.given, self.ended) = (None, None, None, false);
+    pub(crate) fn restart(&mut self) {
+        (self.revision, self.last, self.returned_up_to, self.ended) = (None, None, None, false);
         self.page_token.clear();
         self.ahead = None;
     }
 
     /// Like [`Self::next_page`], but restarts if the snapshot expires, and skips entries already returned. For callers
     /// that need each name once but no consistent snapshot.
-    pub(crate) async fn next_page_of_any(
+    pub(crate) async fn next_page_restarting(
         &mut self,
         metadata: &Metadata,
     ) -> Result<Option<Vec<Found>>, ClientError> {
         for _ in 0..LIST_ATTEMPTS {
             match self.next_page(metadata).await {
-                Err(ListStop::SnapshotGone) => {
-                    let given = self.given.max(self.last);
-                    self.begin_anew();
-                    self.given = given;
+                Err(ListError::SnapshotGone) => {
+                    let returned_up_to = self.returned_up_to.max(self.last);
+                    self.restart();
+                    self.returned_up_to = returned_up_to;
                 }
                 page => {
                     let mut page = page?;
@@ -139,13 +139,13 @@ impl Listing {
                 }
             }
         }
-        Err(ListStop::SnapshotGone.into())
+        Err(ListError::SnapshotGone.into())
     }
 
     pub(crate) async fn next_page(
         &mut self,
         metadata: &Metadata,
-    ) -> Result<Option<Vec<Found>>, ListStop> {
+    ) -> Result<Option<Vec<Found>>, ListError> {
         let Some(answer) = self.next_answer(metadata).await? else { return Ok(None) };
         let connection = metadata.connection();
         let proven = connection.verifier.prove(&answer.proofs.unwrap_or_default())?;
@@ -162,7 +162,7 @@ impl Listing {
             if !found.is_live() && !self.deleted {
                 return Err(ClientError::tampered("a removed name in a listing").into());
             }
-            if self.given.is_none_or(|given| found.key.tag > given) {
+            if self.returned_up_to.is_none_or(|returned_up_to| found.key.tag > returned_up_to) {
                 page.push(found);
             }
         }
@@ -174,7 +174,7 @@ impl Listing {
     pub(crate) async fn next_digests(
         &mut self,
         metadata: &Metadata,
-    ) -> Result<Option<(Option<Vec<(NameTag, Bytes)>>, u64)>, ListStop> {
+    ) -> Result<Option<(Option<Vec<(NameTag, Bytes)>>, u64)>, ListError> {
         let Some(answer) = self.next_answer(metadata).await? else { return Ok(None) };
         if !answer.entries.is_empty() {
             return Ok(Some((None, answer.revision)));
@@ -196,14 +196,14 @@ impl Listing {
     async fn next_answer(
         &mut self,
         metadata: &Metadata,
-    ) -> Result<Option<pb::ListResponse>, ListStop> {
+    ) -> Result<Option<pb::ListResponse>, ListError> {
         if self.ended {
             return Ok(None);
         }
         let connection = metadata.connection();
         // Later pages use the first page's revision, even if the watermark has advanced.
         let min_revision = self.revision.unwrap_or_else(|| connection.seen.revision());
-        let answered = match self.ahead.take() {
+        let result = match self.ahead.take() {
             Some(ahead) => ahead.await.map_err(|_| ClientError::Stopped)?,
             None => {
                 connection
@@ -215,13 +215,13 @@ impl Listing {
                     .await
             }
         };
-        let mut answer = match answered? {
+        let mut answer = match result? {
             Ok(answer) => answer,
-            Err(status) if is_snapshot_gone(&status) => return Err(ListStop::SnapshotGone),
+            Err(status) if is_snapshot_gone(&status) => return Err(ListError::SnapshotGone),
             Err(status) => return Err(ClientError::of_status(&status).into()),
         };
         if answer.at != metadata.at() {
-            return Err(ClientError::OtherRelease.into());
+            return Err(ClientError::ReleaseMismatch.into());
         }
         match self.revision {
             Some(first) if answer.revision != first => {
@@ -241,7 +241,7 @@ impl Listing {
         self.revision = Some(answer.revision);
         self.page_token = std::mem::take(&mut answer.next_page_token);
         self.ended = self.page_token.is_empty();
-        if self.looks_ahead && !self.ended {
+        if self.prefetches && !self.ended {
             let (connection, request) =
                 (Arc::clone(connection), self.request(metadata.at(), answer.revision));
             let list = async move {
@@ -263,7 +263,7 @@ impl Listing {
             digests: self.digests,
             skip_purged: true,
             at,
-            after: self.given.map(|tag| Bytes::copy_from_slice(tag.as_bytes())).unwrap_or_default(),
+            after: self.returned_up_to.map(|tag| Bytes::copy_from_slice(tag.as_bytes())).unwrap_or_default(),
         }
     }
 }

@@ -26,13 +26,13 @@ use tonic::{Code, Status};
 pub(crate) use self::descriptors::Descriptors;
 use self::ledger::{Ledger, Sent};
 pub use self::rounds::CosignedCheckpoint;
-pub(crate) use self::rounds::{Need, check_in_background};
+pub(crate) use self::rounds::{CheckPolicy, check_in_background};
 use super::ensure;
 use crate::local::changes::ChangeLog;
 use crate::local::known_log::{self, KnownLog};
 use crate::local::signing_pin::SigningPin;
 use crate::local::timeline;
-use crate::local::watermarks::{self, Seen};
+use crate::local::watermarks::{self, Watermarks};
 use crate::transport::pinning::Pinned;
 use crate::transport::{Credentials, Transport};
 use crate::types::error::{ClientError, bundle_rejection};
@@ -43,7 +43,7 @@ const GATEWAYS_TRIED: usize = 8;
 const NEXT_GATEWAY_AFTER: Duration = Duration::from_millis(100);
 
 /// A verified response, or the status of a verified rejection or an outage.
-pub(crate) type Answered<T> = Result<Result<T, Status>, ClientError>;
+pub(crate) type CallResult<T> = Result<Result<T, Status>, ClientError>;
 
 /// The verifying client for one cluster's metadata members.
 pub(crate) struct Members {
@@ -53,14 +53,14 @@ pub(crate) struct Members {
     pin: Arc<SigningPin>,
     /// The directory in which evidence is saved.
     user_dir: Option<PathBuf>,
-    seen: Arc<Seen>,
+    seen: Arc<Watermarks>,
     /// The session's timeline. The session expires when the timeline ends.
     pub(crate) timeline: Option<u64>,
     timeline_dir: Option<PathBuf>,
     pub(crate) changes: Option<ChangeLog>,
     ledger: Mutex<Ledger>,
     /// Serialises cross-check rounds.
-    turn: tokio::sync::Mutex<()>,
+    round_lock: tokio::sync::Mutex<()>,
     wake: Arc<rounds::Wake>,
 }
 
@@ -106,13 +106,13 @@ impl Members {
         let file = |name| timeline_dir.as_ref().map(|dir| dir.join(name));
         Ok(Self {
             ledger: Mutex::new(Ledger::load(file(known_log::FILE))?),
-            seen: Arc::new(Seen::load(file(watermarks::FILE))?),
+            seen: Arc::new(Watermarks::load(file(watermarks::FILE))?),
             timeline: session.is_some().then(|| descriptors.timeline()),
             changes: session.map(|key| ChangeLog::new(timeline_dir.as_deref(), key)),
             descriptors,
             timeline_dir,
             cluster: pinned.cluster,
-            turn: tokio::sync::Mutex::default(),
+            round_lock: tokio::sync::Mutex::default(),
             wake: Arc::default(),
             transport,
             pin,
@@ -133,7 +133,7 @@ impl Members {
         self.timeline_dir.as_deref()
     }
 
-    pub(crate) fn seen(&self) -> Arc<Seen> {
+    pub(crate) fn seen(&self) -> Arc<Watermarks> {
         Arc::clone(&self.seen)
     }
 
@@ -141,7 +141,7 @@ impl Members {
         &self,
         session: &Credentials,
         mut request: pb::ReadRequest,
-    ) -> Answered<pb::ReadResponse> {
+    ) -> CallResult<pb::ReadResponse> {
         request.min_revision = self.min_revision(request.min_revision);
         let call = Call::new(Some(session), Method::Read, encode_message(&request));
         match self.ask(call).await? {
@@ -154,7 +154,7 @@ impl Members {
         &self,
         session: &Credentials,
         mut request: pb::ListRequest,
-    ) -> Answered<pb::ListResponse> {
+    ) -> CallResult<pb::ListResponse> {
         request.min_revision = self.min_revision(request.min_revision);
         let call = Call::new(Some(session), Method::List, encode_message(&request));
         match self.ask(Call { is_later_page: !request.page_token.is_empty(), ..call }).await? {
@@ -167,7 +167,7 @@ impl Members {
         &self,
         session: &Credentials,
         mut request: pb::ListVersionsRequest,
-    ) -> Answered<pb::ListVersionsResponse> {
+    ) -> CallResult<pb::ListVersionsResponse> {
         request.min_revision = self.min_revision(request.min_revision);
         let call = Call::new(Some(session), Method::ListVersions, encode_message(&request));
         match self.ask(call).await? {
@@ -182,7 +182,7 @@ impl Members {
         session: Option<&Credentials>,
         request: pb::SubmitRequest,
         expected: impl Fn(&pb::SubmitResponse) -> Result<Option<Logged>, ClientError>,
-    ) -> Answered<pb::SubmitResponse> {
+    ) -> CallResult<pb::SubmitResponse> {
         let reply =
             match self.ask(Call::new(session, Method::Submit, encode_message(&request))).await? {
                 Some(Ok(reply)) => reply,
@@ -257,7 +257,7 @@ impl Members {
         call: &Call<'_>,
         since: u64,
         member: Option<MemberId>,
-    ) -> Answered<Reply> {
+    ) -> CallResult<Reply> {
         let session = call.session.map(Credentials::certificate);
         let message = (call.method, call.message.clone());
         let (request, mut ask) = pb::AskRequest::wrap(random_bytes(), session, since, message);
@@ -392,7 +392,7 @@ impl Members {
 }
 
 /// Decodes the response or rejection in a reply.
-fn open<R: Signable>(reply: Result<Reply, Status>) -> Answered<R> {
+fn open<R: Signable>(reply: Result<Reply, Status>) -> CallResult<R> {
     let Reply { request, signed, body, .. } = match reply {
         Ok(reply) => reply,
         Err(outage) => return Ok(Err(outage)),

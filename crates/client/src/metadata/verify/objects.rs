@@ -33,7 +33,7 @@ impl Metadata {
         vault: &Vault,
     ) -> Result<Checked<AttrsLeaf>, ClientError> {
         let (proven, leaf) =
-            self.questions().ask(object_query(&Object::Attrs(inode))).await?.into_object()?;
+            self.queries().ask(object_query(&Object::Attrs(inode))).await?.into_object()?;
         let leaf = leaf.ok_or_else(|| ClientError::tampered("attributes are withheld"))?;
         self.connection().verifier.attrs(&proven, &leaf, inode, vault)
     }
@@ -47,7 +47,7 @@ impl Metadata {
         to_slot: u64,
     ) -> Result<Option<(Checked<HeadLeaf>, Pages)>, ClientError> {
         let query = pb::ContentQuery { inode: id_bytes(inode), version, from_slot: 0, to_slot };
-        let mut reading = self.questions().ask(Query::Content(query)).await?;
+        let mut reading = self.queries().ask(Query::Content(query)).await?;
         let Some(Answer::Content(pb::ContentAnswer { head, pages, ticket })) =
             reading.answers.pop()
         else {
@@ -71,7 +71,7 @@ impl Metadata {
     ) -> Result<Pages, ClientError> {
         let inode = id_bytes(inode);
         let query = Query::Content(pb::ContentQuery { inode, version, from_slot, to_slot });
-        match self.questions().ask(query).await?.answers.pop() {
+        match self.queries().ask(query).await?.answers.pop() {
             Some(Answer::Content(pb::ContentAnswer { pages, ticket, .. })) => {
                 Ok(Pages { pages, ticket })
             }
@@ -86,7 +86,7 @@ impl Metadata {
         vault: &Vault,
     ) -> Result<Option<Checked<StagedLeaf>>, ClientError> {
         let (proven, leaf) =
-            self.questions().ask(object_query(&Object::Staged(key))).await?.into_object()?;
+            self.queries().ask(object_query(&Object::Staged(key))).await?.into_object()?;
         leaf.map(|leaf| self.connection().verifier.staged(&proven, &leaf, key, vault)).transpose()
     }
 
@@ -96,7 +96,7 @@ impl Metadata {
         id: CertificateHash,
     ) -> Result<Option<SessionLeaf>, ClientError> {
         let (proven, leaf) =
-            self.questions().ask(object_query(&Object::Session(id))).await?.into_object()?;
+            self.queries().ask(object_query(&Object::Session(id))).await?.into_object()?;
         let Some(leaf) = leaf else { return Ok(None) };
         match proven.op(&leaf)?.leaf(&Object::Session(id))?.leaf {
             Leaf::Session(session) if session.certificate.certificate.hash() == id => {
@@ -112,7 +112,7 @@ impl Metadata {
         id: RequestId,
     ) -> Result<Option<(Outcomes, u64)>, ClientError> {
         let query = Query::Request(pb::RequestQuery { request: id.as_bytes().to_vec().into() });
-        let Some(Answer::Request(answer)) = self.questions().ask(query).await?.answers.pop() else {
+        let Some(Answer::Request(answer)) = self.queries().ask(query).await?.answers.pop() else {
             return Err(wrong_answer());
         };
         let Some(outcomes) = answer.outcomes else { return Ok(None) };

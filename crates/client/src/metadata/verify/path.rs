@@ -11,7 +11,7 @@ use coffer_proto::v1::answer::Answer;
 use coffer_proto::v1::query::Query;
 
 use super::entry::{Context, may_be_outdated, withheld_key};
-use super::query::Reading;
+use super::query::QueryResult;
 use super::{Vault, ensure, id_bytes, inode_id, wrong_answer};
 use crate::metadata::Metadata;
 use crate::metadata::inode::{Directory, Found, Keys, Secret, attrs_and_head, join, nothing};
@@ -47,7 +47,7 @@ impl Metadata {
     /// Finds an inode in the current tree or its trash.
     pub(crate) async fn trace(&self, inode: InodeId) -> Result<Traced, ClientError> {
         let mut reading =
-            self.questions().ask(Query::Path(pb::PathQuery { inode: id_bytes(inode) })).await?;
+            self.queries().ask(Query::Path(pb::PathQuery { inode: id_bytes(inode) })).await?;
         let Some(Answer::Path(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
         let follow = || async {
             let root = inode_id(&answer.root)?;
@@ -56,7 +56,7 @@ impl Metadata {
         };
         let traced = match follow().await {
             Err(error) if may_be_outdated(&error) => {
-                self.forget_shares();
+                self.invalidate_shares();
                 follow().await.map_err(withheld_key)?
             }
             traced => traced?,
@@ -100,7 +100,7 @@ impl Metadata {
         &self,
         (root, path, secret): (InodeId, RemotePath, Secret),
         steps: &[pb::Entry],
-        reading: &Reading,
+        reading: &QueryResult,
     ) -> Result<Traced, ClientError> {
         let mut traced = Traced {
             path,
@@ -137,15 +137,15 @@ impl Metadata {
     pub(crate) async fn current(
         &self,
         parent: &Arc<Directory>,
-        then: &Found,
+        past: &Found,
     ) -> Result<Current, ClientError> {
         let Traced { entry, mut inodes, is_linked, is_live, .. } =
-            match self.retrace(then.inode(), &then.vault, then.secret.keys().ok()).await {
-                Err(ClientError::OtherRelease) => return self.whereabouts(parent, then).await,
+            match self.retrace(past.inode(), &past.vault, past.secret.keys().ok()).await {
+                Err(ClientError::ReleaseMismatch) => return self.whereabouts(parent, past).await,
                 traced => traced?,
             };
-        let Some((parent, found)) = entry.filter(|(_, found)| found.inode() == then.inode()) else {
-            let what = format!("{} is in a folder that is not shared with you", then.name);
+        let Some((parent, found)) = entry.filter(|(_, found)| found.inode() == past.inode()) else {
+            let what = format!("{} is in a folder that is not shared with you", past.name);
             return Err(ClientError::Denied { what });
         };
         inodes.pop();
@@ -158,11 +158,11 @@ impl Metadata {
     async fn whereabouts(
         &self,
         parent: &Arc<Directory>,
-        then: &Found,
+        past: &Found,
     ) -> Result<Current, ClientError> {
-        let (inode, mut found) = (then.inode(), then.clone());
+        let (inode, mut found) = (past.inode(), past.clone());
         let mut reading = self
-            .questions()
+            .queries()
             .ask(Query::Whereabouts(pb::WhereaboutsQuery { inode: id_bytes(inode) }))
             .await?;
         let Some(Answer::Whereabouts(answer)) = reading.answers.pop() else {
@@ -174,7 +174,7 @@ impl Metadata {
             let key = above.first().copied().zip(NameTag::try_from(&answer.tag[..]).ok());
             let key =
                 key.map(|(directory, tag)| EntryKey { directory, tag }).ok_or_else(wrong_answer)?;
-            let (_, entry) = self.connection().verifier.change_of_name(
+            let (_, entry) = self.connection().verifier.entry_change(
                 &reading.proven,
                 leaf,
                 key,
@@ -185,8 +185,8 @@ impl Metadata {
             }
             name = Some((key, entry.leaf, entry.hash));
         }
-        found.attrs = Some(self.attrs_of(inode, &then.vault).await?);
-        found.head = self.head_of(inode, &then.vault, 0, 0).await?.map(|(head, _)| head);
+        found.attrs = Some(self.attrs_of(inode, &past.vault).await?);
+        found.head = self.head_of(inode, &past.vault, 0, 0).await?.map(|(head, _)| head);
         Ok(Current {
             parent: Arc::clone(parent),
             found,
@@ -207,7 +207,7 @@ impl Metadata {
             return Ok(inodes.contains(&directory));
         }
         let query = Query::Whereabouts(pb::WhereaboutsQuery { inode: id_bytes(inode) });
-        match self.questions().ask(query).await?.answers.pop() {
+        match self.queries().ask(query).await?.answers.pop() {
             Some(Answer::Whereabouts(answer)) => Ok(answer.above.contains(&id_bytes(directory))),
             _ => Err(wrong_answer()),
         }
@@ -227,7 +227,7 @@ impl Metadata {
             }))
         };
         match checked.await {
-            Err(ClientError::Denied { .. } | ClientError::OtherRelease) => Ok(false),
+            Err(ClientError::Denied { .. } | ClientError::ReleaseMismatch) => Ok(false),
             checked => checked,
         }
     }
@@ -238,7 +238,7 @@ impl Metadata {
         directory: InodeId,
     ) -> Result<Vec<Traced>, ClientError> {
         let query = Query::VaultsBelow(pb::VaultsBelowQuery { directory: id_bytes(directory) });
-        let Some(Answer::VaultsBelow(answer)) = self.questions().ask(query).await?.answers.pop()
+        let Some(Answer::VaultsBelow(answer)) = self.queries().ask(query).await?.answers.pop()
         else {
             return Err(wrong_answer());
         };

@@ -150,9 +150,9 @@ impl Connection {
         queries: &[pb::UserQuery],
     ) -> Result<Vec<Option<Principal>>, ClientError> {
         let mut found = Vec::with_capacity(queries.len());
-        for some in queries.chunks(QUERIES_PER_READ) {
-            let reading = self.ask(some.iter().cloned().map(Query::User).collect()).await?;
-            for (query, answer) in some.iter().zip(reading.answers) {
+        for batch in queries.chunks(QUERIES_PER_READ) {
+            let reading = self.ask(batch.iter().cloned().map(Query::User).collect()).await?;
+            for (query, answer) in batch.iter().zip(reading.answers) {
                 let Answer::User(answer) = answer else { return Err(wrong_answer()) };
                 found.push(match &answer.home {
                     Some(home) => Some(
@@ -192,7 +192,7 @@ impl Connection {
         home: &pb::Vault,
         revision: u64,
     ) -> Result<Principal, ClientError> {
-        self.meet_group(query, proven, answer)?;
+        self.admit_group(query, proven, answer)?;
         let (name, leaf) = record_of(answer)?;
         let ops = [leaf].into_iter().chain(&home.record).map(|leaf| proven.op(leaf).cloned());
         let ops: Vec<_> = ops.collect::<Result<_, _>>()?;
@@ -229,7 +229,7 @@ impl Connection {
     }
 
     /// Fetches a principal's home, unless it is already known.
-    pub(super) async fn meet_owner(&self, owner: PrincipalId) -> Result<(), ClientError> {
+    pub(super) async fn fetch_owner(&self, owner: PrincipalId) -> Result<(), ClientError> {
         if self.verifier.knows_owner(owner) {
             return Ok(());
         }
@@ -237,19 +237,19 @@ impl Connection {
         let mut reading = self.ask(vec![Query::User(query.clone())]).await?;
         let Some(Answer::User(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
         if answer.home.is_some() {
-            return self.meet_group(&query, &reading.proven, &answer);
+            return self.admit_group(&query, &reading.proven, &answer);
         }
         self.verifier.admit_principal(&self.user(&query, &reading.proven, &answer)?)
     }
 
     /// Fetches the identity chains of users who appeared with an unknown key. The caller then retries the failed
     /// verification.
-    pub(crate) async fn prove_identities(&self) -> Result<(), ClientError> {
+    pub(crate) async fn refresh_identities(&self) -> Result<(), ClientError> {
         // A concurrent caller waits, and then sees the first one's result.
-        let _one = self.proving.lock().await;
+        let _lock = self.identity_fetch_lock.lock().await;
         let unproven: Vec<PrincipalId> = self.verifier.take_unproven().into_iter().collect();
-        for some in unproven.chunks(QUERIES_PER_READ) {
-            let queries = some.iter().map(|id| Query::User(by_id(id))).collect();
+        for batch in unproven.chunks(QUERIES_PER_READ) {
+            let queries = batch.iter().map(|id| Query::User(by_id(id))).collect();
             let reading = self.ask(queries).await?;
             for answer in reading.answers {
                 let Answer::User(answer) = answer else {
@@ -261,7 +261,7 @@ impl Connection {
         Ok(())
     }
 
-    fn meet_group(
+    fn admit_group(
         &self,
         query: &pb::UserQuery,
         proven: &Proven,
@@ -269,7 +269,7 @@ impl Connection {
     ) -> Result<(), ClientError> {
         let (name, leaf) = record_of(answer)?;
         self.verifier.admit_renewals(proven, &answer.renewals)?;
-        self.verifier.meet_group(proven, leaf, &name, |id, identity| {
+        self.verifier.admit_group(proven, leaf, &name, |id, identity| {
             self.bind(query, &name, id, |key| *key == identity)
         })
     }

@@ -19,13 +19,13 @@ use crate::types::error::ClientError;
 use crate::util::batch::{Batcher, Limits, Weight};
 
 /// Answers with their proofs. Each leaf is verified when it is used.
-pub(crate) struct Reading {
+pub(crate) struct QueryResult {
     pub(crate) proven: Arc<Proven>,
     pub(crate) answers: Vec<Answer>,
     pub(crate) revision: u64,
 }
 
-impl Reading {
+impl QueryResult {
     /// Extracts the single answer to an object query.
     pub(crate) fn into_object(
         mut self,
@@ -38,36 +38,36 @@ impl Reading {
 }
 
 /// Estimated size of one query's answer: a few leaves, their proofs and inline content.
-const QUESTION_BYTES: usize = 8 << 10;
+const QUERY_BYTES: usize = 8 << 10;
 /// Estimated answer size per requested slot.
 const SLOT_BYTES: usize = 128;
 /// Maximum estimated size of a batch, so that its response fits in one message.
-const QUESTIONS_BYTES_MAX: usize = 2 << 20;
+const QUERY_BATCH_BYTES_MAX: usize = 2 << 20;
 /// While a call is in flight, the next one waits until it has this many queries.
-const EAGER_QUESTIONS: usize = 16;
+const EAGER_QUERIES: usize = 16;
 /// Maximum query calls in flight.
 const CALLS_MAX: usize = 4;
 
 /// Batches the single queries of all users of a session. Sixteen queries cost little more than one.
-pub(crate) struct Questions(Batcher<Query, Reading>);
+pub(crate) struct QueryBatcher(Batcher<Query, QueryResult>);
 
-impl Questions {
+impl QueryBatcher {
     pub(crate) fn start(connection: &Arc<Connection>) -> Self {
         let limits = Limits {
             items_max: QUERIES_PER_READ,
-            bytes_max: QUESTIONS_BYTES_MAX,
-            eager_bytes: EAGER_QUESTIONS * QUESTION_BYTES,
+            bytes_max: QUERY_BATCH_BYTES_MAX,
+            eager_bytes: EAGER_QUERIES * QUERY_BYTES,
             calls_max: CALLS_MAX,
         };
         let connection = Arc::clone(connection);
         Self(Batcher::start(limits, move |_, queries| {
             let connection = Arc::clone(&connection);
-            async move { answer_each(&connection, queries).await }
+            async move { run_query_batch(&connection, queries).await }
         }))
     }
 
     /// Runs one query as part of a batch.
-    pub(super) async fn ask(&self, query: Query) -> Result<Reading, ClientError> {
+    pub(super) async fn ask(&self, query: Query) -> Result<QueryResult, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: weight_of(&query) };
         self.0.answer(weight, query).await
     }
@@ -79,7 +79,7 @@ fn weight_of(query: &Query) -> usize {
             want.to_slot.saturating_sub(want.from_slot)
         }
         // A path has several entries, with their vaults.
-        Query::Path(_) => return 4 * QUESTION_BYTES,
+        Query::Path(_) => return 4 * QUERY_BYTES,
         Query::Content(content) => content.to_slot.saturating_sub(content.from_slot),
         Query::Walk(_)
         | Query::Object(_)
@@ -99,25 +99,25 @@ fn weight_of(query: &Query) -> usize {
         | Query::User(_) => 0,
     };
     let slots = usize::try_from(slots).unwrap_or(usize::MAX);
-    QUESTION_BYTES.saturating_add(slots.saturating_mul(SLOT_BYTES))
+    QUERY_BYTES.saturating_add(slots.saturating_mul(SLOT_BYTES))
 }
 
-async fn answer_each(
+async fn run_query_batch(
     connection: &Connection,
     queries: Vec<Query>,
-) -> Result<Vec<Result<Reading, ClientError>>, ClientError> {
+) -> Result<Vec<Result<QueryResult, ClientError>>, ClientError> {
     match connection.read(queries.clone()).await {
-        Ok(Reading { proven, answers, revision }) => Ok(answers
+        Ok(QueryResult { proven, answers, revision }) => Ok(answers
             .into_iter()
             .map(|answer| {
-                Ok(Reading { proven: Arc::clone(&proven), answers: vec![answer], revision })
+                Ok(QueryResult { proven: Arc::clone(&proven), answers: vec![answer], revision })
             })
             .collect()),
         // The error may concern only one query, so retry each alone. A temporary error affects them all, and retrying
         // would only double the wait.
         Err(error) if queries.len() > 1 && !error.is_temporary() => {
-            let alone = queries.into_iter().map(|query| connection.read(vec![query]));
-            Ok(join_all(alone).await)
+            let individually = queries.into_iter().map(|query| connection.read(vec![query]));
+            Ok(join_all(individually).await)
         }
         Err(error) => Err(error),
     }
@@ -125,16 +125,16 @@ async fn answer_each(
 
 impl Connection {
     /// Runs several queries at one revision, and verifies the authors of their ops.
-    pub(crate) async fn read(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
-        let reading = self.ask(queries).await?;
-        self.admit_authors(&reading.proven.ops).await?;
-        Ok(reading)
+    pub(crate) async fn read(&self, queries: Vec<Query>) -> Result<QueryResult, ClientError> {
+        let result = self.ask(queries).await?;
+        self.admit_authors(&result.proven.ops).await?;
+        Ok(result)
     }
 
     /// Like [`Self::read`], but does not verify the authors.
-    pub(crate) async fn ask(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
+    pub(crate) async fn ask(&self, queries: Vec<Query>) -> Result<QueryResult, ClientError> {
         debug_assert!(queries.len() <= QUERIES_PER_READ);
-        let asked = queries.len();
+        let query_count = queries.len();
         let min_revision = self.seen.revision();
         let request = pb::ReadRequest {
             queries: queries.into_iter().map(|query| pb::Query { query: Some(query) }).collect(),
@@ -152,8 +152,8 @@ impl Connection {
         let answers: Option<Vec<Answer>> =
             response.answers.into_iter().map(|answer| answer.answer).collect();
         match answers {
-            Some(answers) if answers.len() == asked => {
-                Ok(Reading { proven: Arc::new(proven), answers, revision: response.revision })
+            Some(answers) if answers.len() == query_count => {
+                Ok(QueryResult { proven: Arc::new(proven), answers, revision: response.revision })
             }
             _ => Err(ClientError::tampered("more or fewer answers than questions")),
         }
@@ -180,7 +180,7 @@ pub(super) fn walk_query(directory: InodeId, tags: &[NameTag], want: pb::Want, a
 pub(super) fn walked(answer: Answer, at: u64) -> Result<Vec<pb::Entry>, ClientError> {
     match answer {
         Answer::Walk(answer) if answer.at == at => Ok(answer.steps),
-        Answer::Walk(_) => Err(ClientError::OtherRelease),
+        Answer::Walk(_) => Err(ClientError::ReleaseMismatch),
         _ => Err(wrong_answer()),
     }
 }

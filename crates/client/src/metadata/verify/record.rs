@@ -238,7 +238,7 @@ fn authorize(
             let administers = |group: &Arc<KnownRecord>| {
                 group.is_group && group.member(author).is_some_and(Member::is_permanent_admin)
             };
-            let may = match revocation {
+            let is_allowed = match revocation {
                 Some(revocation) if record.is_group => revocation == Revocation::Revokes(author),
                 Some(_) => of_home().any(administers),
                 None => false,
@@ -256,7 +256,7 @@ fn authorize(
                 }
                 None => {}
             }
-            may.then(|| previous.delegations.clone())
+            is_allowed.then(|| previous.delegations.clone())
         }
         _ => None,
     };

@@ -39,7 +39,7 @@ impl Metadata {
         let (mut ops, mut after) = (Vec::new(), Bytes::new());
         loop {
             let query = pb::RetentionQuery { home: id_bytes(home), after: after.clone() };
-            let mut reading = self.questions().ask(Query::Retention(query)).await?;
+            let mut reading = self.queries().ask(Query::Retention(query)).await?;
             let Some(Answer::Retention(answer)) = reading.answers.pop() else {
                 return Err(wrong_answer());
             };
@@ -80,7 +80,7 @@ impl Metadata {
             after: after.clone(),
         };
         let Some(Answer::HistorySize(answer)) =
-            self.questions().ask(Query::HistorySize(query)).await?.answers.pop()
+            self.queries().ask(Query::HistorySize(query)).await?.answers.pop()
         else {
             return Err(wrong_answer());
         };

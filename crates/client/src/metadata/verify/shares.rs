@@ -13,7 +13,7 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
 use coffer_proto::v1::query::Query;
 
-use super::query::Reading;
+use super::query::QueryResult;
 use super::vault::Reached;
 use super::{Principal, Vault, ensure, inode_id, wrong_answer};
 use crate::metadata::Metadata;
@@ -62,7 +62,7 @@ impl Metadata {
                 Query::Shared(pb::SharedQuery { after: after.clone(), limit: 0, principal });
             let mut reading = match self.connection().ask(vec![query]).await {
                 // A cluster of a release without sharing.
-                Err(ClientError::OtherRelease) => return Ok(ShareList::default()),
+                Err(ClientError::ReleaseMismatch) => return Ok(ShareList::default()),
                 reading => reading?,
             };
             let Some(Answer::Shared(answer)) = reading.answers.pop() else {
@@ -107,7 +107,7 @@ impl Metadata {
 
     async fn owner_of(
         &self,
-        reading: &Reading,
+        reading: &QueryResult,
         shared: &pb::SharedVault,
         owners: &mut BTreeMap<PrincipalId, Principal>,
     ) -> Result<Principal, ClientError> {
@@ -116,14 +116,14 @@ impl Metadata {
         if let Some(known) = owners.get(&id) {
             return Ok(known.clone());
         }
-        let owner = self.meet_by_id(id).await?;
+        let owner = self.pinned_principal_by_id(id).await?;
         owners.insert(id, owner.clone());
         Ok(owner)
     }
 
     async fn open_share(
         &self,
-        reading: &Reading,
+        reading: &QueryResult,
         shared: &pb::SharedVault,
         owner: &Principal,
         listed: PrincipalId,

@@ -136,12 +136,12 @@ impl Vault {
 
     /// Whether it is restricted, or inside a vault that is.
     pub(crate) fn is_restricted(&self) -> bool {
-        self.counting().filter_map(Self::shared).any(|record| record.leaf.restricted)
+        self.effective_chain().filter_map(Self::shared).any(|record| record.leaf.restricted)
     }
 
     /// Whether it is in a share other than the one that its record names.
     pub(crate) fn has_new_parent(&self) -> bool {
-        let actual = self.next_counting().filter(|above| above.shared().is_some()).map(Self::inode);
+        let actual = self.next_effective().filter(|above| above.shared().is_some()).map(Self::inode);
         actual.is_some()
             && actual
                 != self
@@ -152,7 +152,7 @@ impl Vault {
 
     /// Whether signed records lead from it to the home of a group, with no restricted one in between.
     pub(crate) fn is_open_to_group(&self) -> bool {
-        self.counting().take_while(|vault| !vault.content.is_detached).any(Self::is_group_home)
+        self.effective_chain().take_while(|vault| !vault.content.is_detached).any(Self::is_group_home)
     }
 
     /// Whether the user has decrypted the vault's key.
@@ -176,10 +176,10 @@ impl Vault {
     /// The parent that a record names, among this vault and those above it.
     fn named_parent(&self, record: &KnownRecord) -> Option<&Self> {
         let parent = record.leaf.parent.as_ref().filter(|_| !record.leaf.restricted)?;
-        self.and_above().find(|above| above.inode() == parent.vault)
+        self.self_and_ancestors().find(|above| above.inode() == parent.vault)
     }
 
-    fn and_above(&self) -> impl Iterator<Item = &Self> {
+    fn self_and_ancestors(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |vault| vault.above().map(|above| &**above))
     }
 
@@ -191,23 +191,23 @@ impl Vault {
     /// Whether every vault that a record's authority comes from encloses this one, or may have before a move.
     pub(super) fn explains(&self, record: &KnownRecord) -> bool {
         record.delegations.iter().all(|(vaults, sequence)| {
-            *sequence < self.moved || self.and_above().any(|above| vaults.contains(&above.inode()))
+            *sequence < self.moved || self.self_and_ancestors().any(|above| vaults.contains(&above.inode()))
         })
     }
 
     /// This vault and the ancestors whose access lists apply to it.
-    pub(crate) fn counting(&self) -> impl Iterator<Item = &Self> {
-        std::iter::successors(Some(self), |vault| vault.next_counting())
+    pub(crate) fn effective_chain(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |vault| vault.next_effective())
     }
 
-    fn next_counting(&self) -> Option<&Self> {
+    fn next_effective(&self) -> Option<&Self> {
         let restricted = self.shared().is_some_and(|record| record.leaf.restricted);
         self.above().filter(|_| !restricted).map(|above| &**above)
     }
 
     /// The access records that a change here relies on.
     pub(crate) fn cited(&self) -> Vec<LeafHash> {
-        Self::cite(self.counting())
+        Self::cite(self.effective_chain())
     }
 
     /// The records of these vaults and of the user's groups on them, as many as a bundle can cite.

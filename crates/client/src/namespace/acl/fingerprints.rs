@@ -13,11 +13,11 @@ impl Session {
     pub async fn fingerprint(&self, name: &UserName) -> Result<PublicKey, ClientError> {
         // If the user has rotated their keys, a signature chain leads from the pinned key to the current one.
         match self.metadata.meet(name).await {
-            Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
+            Err(ClientError::Unavailable { .. } | ClientError::ReleaseMismatch) => {
                 let known = self.metadata.people().identity(name);
                 known.ok_or_else(|| ClientError::not_found(format!("the user {name}")))
             }
-            met => met.map(|met| met.identity),
+            principal => principal.map(|principal| principal.identity),
         }
     }
 
@@ -33,7 +33,7 @@ impl Session {
                 let pinned = self.metadata.people().identity(name).filter(|it| *it != reported);
                 Ok((reported, Some(pinned.ok_or(error)?)))
             }
-            met => Ok((met?.identity, None)),
+            principal => Ok((principal?.identity, None)),
         }
     }
 
@@ -55,7 +55,7 @@ impl Session {
             return Err(ClientError::KeyChanged { name: name.to_string() });
         }
         self.metadata.people().accept(name, (id, key))?;
-        self.metadata.meet(name).await.map(|met| met.identity)
+        self.metadata.meet(name).await.map(|principal| principal.identity)
     }
 
     /// Whether this user's keys are in gateway custody.
@@ -75,7 +75,7 @@ mod tests {
 
     /// The two sessions represent a console and the CLI on one machine.
     #[tokio::test]
-    async fn processes_share_their_pins_and_a_changed_key_needs_its_fingerprint() {
+    async fn pins_are_shared_and_key_change_needs_fingerprint() {
         let (cluster, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
         let (ada, bob) = (cluster.register("ada").await, cluster.register("bob").await);
         let (eve, state) = (cluster.register("eve").await, StateDir::at(dir.path()));

@@ -106,7 +106,7 @@ impl Session {
         blobs.extend(invite);
         let outcome = self.metadata.changes()?.apply(PlannedOp::new(op, blobs)).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         Ok(())
     }
 
@@ -122,8 +122,8 @@ impl Session {
         // This also checks that `name` is a group.
         let group = self.group_members(name).await?;
         let own = group.iter().find(|member| member.user == *self.name());
-        let leaves = *change == GroupChange::Remove { user: self.name().clone() };
-        if !own.is_some_and(|own| own.is_admin || leaves) {
+        let is_leaving = *change == GroupChange::Remove { user: self.name().clone() };
+        if !own.is_some_and(|own| own.is_admin || is_leaving) {
             let what = format!("only the admins of {name} can change its members");
             return Err(ClientError::Denied { what });
         }
@@ -136,19 +136,19 @@ impl Session {
         }
         let change = match change {
             GroupChange::Add { user, is_admin } => {
-                let met = self.metadata.meet(user).await?;
-                if met.group.is_some() {
+                let principal = self.metadata.meet(user).await?;
+                if principal.group.is_some() {
                     let what = format!("{user} is a group: only users can be in a group");
                     return Err(ClientError::Invalid { what });
                 }
                 let role = if *is_admin { Role::Admin } else { Role::Writer };
-                AccessChange::Give { user: user.clone(), role, until: None }
+                AccessChange::Grant { user: user.clone(), role, until: None }
             }
-            GroupChange::Remove { user } => AccessChange::Take { user: user.clone() },
+            GroupChange::Remove { user } => AccessChange::Revoke { user: user.clone() },
         };
         let home = RemotePath::of_home(name.clone());
         let mut is_done = false;
-        if leaves {
+        if is_leaving {
             // A departing member must not generate the new key, since they would know it.
             let inode = self.metadata.meet(name).await?.home;
             match self.revoke((inode, inode), Revocation::Revokes(self.principal()), &home).await {
@@ -160,7 +160,7 @@ impl Session {
         if !is_done {
             Box::pin(self.change_list(&home, &change)).await?;
         }
-        if !matches!(change, AccessChange::Take { .. }) {
+        if !matches!(change, AccessChange::Revoke { .. }) {
             return Ok(Vec::new());
         }
         for root in self.metadata.own_shares().await?.roots.iter() {
@@ -168,7 +168,7 @@ impl Session {
                 deferred(self.place_rotated(&self.current_path(root).await?, nothing()).await)?;
             }
         }
-        if !leaves {
+        if !is_leaving {
             // The user opens these with their own key, so nothing else shows that they need rotation.
             let shares = self.metadata.shares_of(self.metadata.meet(name).await?.id).await?;
             for root in shares.iter().filter(|root| root.vault.home() == self.home()) {
@@ -176,7 +176,7 @@ impl Session {
             }
         }
         let mut remaining =
-            if leaves { self.shared().await? } else { self.shared_with(user).await? };
+            if is_leaving { self.shared().await? } else { self.shared_with(user).await? };
         remaining.retain(|item| home.contains(&item.path));
         // Shares inside a restricted folder are all shown under its path.
         remaining.dedup_by(|one, other| (&one.path, &one.group) == (&other.path, &other.group));
@@ -187,22 +187,22 @@ impl Session {
     #[boxed]
     pub async fn group_members(&self, name: &UserName) -> Result<Vec<GroupMember>, ClientError> {
         let missing = || ClientError::not_found(format!("the group {name}"));
-        let met = self.metadata.meet(name).await.map_err(|error| match error {
+        let principal = self.metadata.meet(name).await.map_err(|error| match error {
             ClientError::UnknownUser { .. } => missing(),
             other => other,
         })?;
-        let record = met.group.ok_or_else(missing)?;
+        let record = principal.group.ok_or_else(missing)?;
         let people = self.connection().members(&record.members).await?;
-        people.iter().try_for_each(|who| self.metadata.people().meet(who))?;
+        people.iter().try_for_each(|person| self.metadata.people().meet(person))?;
         let mut members: Vec<GroupMember> = record
             .members
             .iter()
             .zip(people)
             .filter(|(member, _)| !member.is_revoked())
-            .map(|(member, who)| GroupMember {
-                user: who.name,
+            .map(|(member, person)| GroupMember {
+                user: person.name,
                 is_admin: member.role == Role::Admin,
-                at_gateway: who.at_gateway,
+                at_gateway: person.at_gateway,
             })
             .collect();
         members.sort_by(|one, other| one.user.cmp(&other.user));
@@ -212,7 +212,7 @@ impl Session {
     /// Lists the user's groups.
     #[boxed]
     pub async fn groups(&self) -> Result<Vec<GroupItem>, ClientError> {
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let roots = self.metadata.listed_roots().await?;
         let homes = roots.iter().filter(|root| root.vault.is_group_home());
         Ok(homes

@@ -34,7 +34,7 @@ impl Session {
     #[boxed]
     pub async fn rotate_keys(&self, path: &RemotePath) -> Result<Rotation, ClientError> {
         let _guard = self.connection().members.guard();
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         self.rotate_groups().await?;
         self.confirm_place(path).await?;
         let (secret, vault) = self.place(path, nothing()).await?.opened(path)?;
@@ -72,7 +72,7 @@ impl Session {
                 Err(error) => return Err(error),
             }
         }
-        self.save_marks().await?;
+        self.save_watermarks().await?;
         Ok(rotation)
     }
 
@@ -92,7 +92,7 @@ impl Session {
             match outcome {
                 Ok(_) => return Ok(()),
                 Err(Rejection::Invalid(Rule::NothingToRenew)) => {
-                    return Err(ClientError::OtherRelease);
+                    return Err(ClientError::ReleaseMismatch);
                 }
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
@@ -113,7 +113,7 @@ impl Session {
     /// Rotates the exposed keys of all shares where the user may write. Returns how many could not be rotated.
     #[boxed]
     pub async fn renew_shares(&self) -> Result<usize, ClientError> {
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let mut roots = self.metadata.shares_of(self.principal()).await?;
         roots.extend(
             self.metadata.listed_roots().await?.iter().filter(|root| root.group.is_some()).cloned(),
@@ -141,8 +141,8 @@ impl Session {
     /// key.
     pub(crate) fn is_rotation_due(&self, vault: &Vault, is_exposed: bool) -> bool {
         is_exposed && self.may_write(vault)
-            || vault.counting().any(|vault| self.is_rekey_due(vault))
-            || self.left_group(vault).is_some()
+            || vault.effective_chain().any(|vault| self.is_rekey_due(vault))
+            || self.group_needing_rotation(vault).is_some()
     }
 
     fn is_rekey_due(&self, vault: &Vault) -> bool {
@@ -154,9 +154,9 @@ impl Session {
     }
 
     /// The home of one of the user's groups that has access to `vault` and has not been rotated since a member left.
-    fn left_group(&self, vault: &Vault) -> Option<InodeId> {
+    fn group_needing_rotation(&self, vault: &Vault) -> Option<InodeId> {
         let is_listed = |group| {
-            vault.counting().filter_map(Vault::shared).any(|list| list.member(group).is_some())
+            vault.effective_chain().filter_map(Vault::shared).any(|list| list.member(group).is_some())
         };
         let mut homes = self.connection().group_homes().into_iter();
         homes
@@ -169,21 +169,21 @@ impl Session {
         let (start, depth) = self.start(path).await?;
         let (secret, vault) = start.opened(path)?;
         let root = self.is_rekey_due(&vault).then(|| vault.inode());
-        if let Some(root) = self.left_group(&vault).or(root) {
+        if let Some(root) = self.group_needing_rotation(&vault).or(root) {
             return self.rotate_root(root, path).await;
         }
         let Secret::Directory(mut at) = secret else { return Ok(()) };
         // The authors of the entries below the nearest share.
         let mut authors = Vec::new();
         for name in &path.names()[depth..] {
-            let look = || async {
+            let lookup = || async {
                 self.metadata.look_up(&at, name).await.map(|found| found.filter(Found::is_live))
             };
             let is_due = |found: &Found| {
                 found.is_exposed && !found.is_closed() && self.may_write(&found.vault)
             };
-            let Some(mut found) = look().await? else { return Ok(()) };
-            if let Some(group) = self.left_group(&found.vault) {
+            let Some(mut found) = lookup().await? else { return Ok(()) };
+            if let Some(group) = self.group_needing_rotation(&found.vault) {
                 return self.rotate_root(group, path).await;
             }
             authors.push(found.author);
@@ -191,11 +191,11 @@ impl Session {
                 if found.directory().is_none() {
                     return self.rotate_entry(&at, &found, &authors, path).await;
                 }
-                let _alone = self.rotating().lock().await;
-                if let Some(found) = look().await?.filter(is_due) {
+                let _rotation_lock = self.rotating().lock().await;
+                if let Some(found) = lookup().await?.filter(is_due) {
                     self.rotate_entry(&at, &found, &authors, path).await?;
                 }
-                let Some(rotated) = look().await?.filter(|it| !it.is_exposed) else {
+                let Some(rotated) = lookup().await?.filter(|it| !it.is_exposed) else {
                     return Ok(());
                 };
                 found = rotated;
@@ -211,7 +211,7 @@ impl Session {
 
     /// Rotates a share or group home that the user opens by its own list.
     async fn rotate_root(&self, inode: InodeId, path: &RemotePath) -> Result<(), ClientError> {
-        let _alone = self.rotating().lock().await;
+        let _rotation_lock = self.rotating().lock().await;
         let roots = self.metadata.own_shares().await?.roots;
         let Some(root) =
             roots.iter().find(|root| root.vault.inode() == inode && self.is_rekey_due(&root.vault))
@@ -219,7 +219,7 @@ impl Session {
             return Ok(());
         };
         let outcome = self.rekey(&root.vault, &root.secret, root.vault.enclosing()?).await?;
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         self.after_rotation(outcome, &root.vault, path)
     }
 
@@ -256,7 +256,7 @@ impl Session {
         from: &Vault,
         into: &Arc<Vault>,
     ) -> Result<(), ClientError> {
-        let parent = share.vault.counting().nth(1).map(Vault::inode);
+        let parent = share.vault.effective_chain().nth(1).map(Vault::inode);
         if parent == Some(from.inode()) && self.may_write(&share.vault) {
             deferred(self.rekey(&share.vault, &share.secret, Some(into)).await)?;
         }
@@ -312,7 +312,7 @@ impl Session {
             ) => {}
             Err(rejection) => return Err(ClientError::rejected(rejection, &path.to_string())),
         }
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         Ok(())
     }
 

@@ -28,20 +28,20 @@ use crate::util::boxed;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessChange {
     /// Sets the role and expiry of a user or group.
-    Give {
+    Grant {
         user: UserName,
         role: Role,
         /// The expiry; none for permanent access.
         until: Option<LogTime>,
     },
-    /// Like `Give`, but keeps the fields that are `None`. A new member defaults to a reader without expiry.
+    /// Like `Grant`, but keeps the fields that are `None`. A new member defaults to a reader without expiry.
     Update {
         user: UserName,
         role: Option<Role>,
         until: Option<LogTime>,
     },
     /// Removes a user or group from the list.
-    Take {
+    Revoke {
         user: UserName,
     },
     /// Whether only this list applies, and not those of the directories above.
@@ -127,12 +127,12 @@ impl Session {
         change: &AccessChange,
     ) -> Result<AccessChanged, ClientError> {
         let _guard = self.connection().members.guard();
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let user = match change {
-            AccessChange::Give { user, .. } | AccessChange::Update { user, .. } => {
+            AccessChange::Grant { user, .. } | AccessChange::Update { user, .. } => {
                 self.recipient(user).await?
             }
-            AccessChange::Take { user } => self.metadata.meet(user).await?,
+            AccessChange::Revoke { user } => self.metadata.meet(user).await?,
             AccessChange::Restrict(_) => self.metadata.meet(self.name()).await?,
         };
         if let Some(changed) = self.change_as_group_admin(path, change, &user).await? {
@@ -146,14 +146,14 @@ impl Session {
                 list.get(user.id).map(|member| AccessGrant::of(&user, member, list.owner));
             self.edit_list(&mut list, change, &user, path)?;
             let mut clashes = Vec::new();
-            if matches!(change, AccessChange::Give { .. } | AccessChange::Update { .. }) {
+            if matches!(change, AccessChange::Grant { .. } | AccessChange::Update { .. }) {
                 clashes = self.path_clashes(path, (list.inode, list.owner), &user).await?;
             }
             let rotates = list.needs_new_key();
             match self.store_list(&list, StoredPath::New(&self.real_path(path)?), rotates).await? {
                 Ok(_) => {
                     self.rotate_nested(&list, path).await?;
-                    self.save_marks_if_due().await?;
+                    self.save_watermarks_if_due().await?;
                     return Ok(AccessChanged { previous, clashes, is_orphaned: false });
                 }
                 // Nothing that the user can see has changed, so the share has a parent that they cannot see.
@@ -180,7 +180,7 @@ impl Session {
         path: &RemotePath,
     ) -> Result<(), ClientError> {
         let (listed, is_owner) = (list.get(user.id).cloned(), list.owner == user.id);
-        let mut give = |role, until| {
+        let mut grant = |role, until| {
             let member = member(user, role, until);
             if is_owner && (listed.is_some() || user.group.is_none()) {
                 return Err(invalid(format!("{path} already belongs to {}", user.name)));
@@ -192,12 +192,12 @@ impl Session {
             Ok(())
         };
         match *change {
-            AccessChange::Give { role, until, .. } => give(role, until)?,
+            AccessChange::Grant { role, until, .. } => grant(role, until)?,
             AccessChange::Update { role, until, .. } => {
                 let role = role.or(listed.as_ref().map(|it| it.role)).unwrap_or(Role::Reader);
-                give(role, until.or(listed.as_ref().and_then(|it| it.until)))?;
+                grant(role, until.or(listed.as_ref().and_then(|it| it.until)))?;
             }
-            AccessChange::Take { .. } => {
+            AccessChange::Revoke { .. } => {
                 // A part of a group's home can be restricted to some of its members.
                 let is_restricted = list.restricted || list.vault.is_restricted();
                 if is_owner && !(user.group.is_some() && is_restricted) {
@@ -289,19 +289,19 @@ impl Session {
     /// The user or group that is to get a key. A member who has left a group knows its key until that is rotated.
     async fn recipient(&self, name: &UserName) -> Result<Principal, ClientError> {
         let is_exposed =
-            |met: &Principal| met.group.as_ref().is_some_and(|group| group.is_revocation);
-        let mut met = self.metadata.meet(name).await?;
-        if is_exposed(&met) {
+            |principal: &Principal| principal.group.as_ref().is_some_and(|group| group.is_revocation);
+        let mut principal = self.metadata.meet(name).await?;
+        if is_exposed(&principal) {
             self.rotate_groups().await?;
-            met = self.metadata.meet(name).await?;
+            principal = self.metadata.meet(name).await?;
         }
-        if is_exposed(&met) {
+        if is_exposed(&principal) {
             let what = format!(
                 "a member has left {name}, which needs a new key first; ask one of its admins to run `coffer rotate-keys /{name}`"
             );
             return Err(ClientError::Denied { what });
         }
-        Ok(met)
+        Ok(principal)
     }
 
     /// Gives a share a new key, whether or not the current one is exposed.
@@ -339,7 +339,7 @@ impl Session {
             } else {
                 owner
             };
-            let members = vec![member(&self.metadata.meet_by_id(admin).await?, Role::Admin, None)];
+            let members = vec![member(&self.metadata.pinned_principal_by_id(admin).await?, Role::Admin, None)];
             let leaf = EntryLeaf { wrap: VAULT_ROOT_WRAP.to_vec(), ..found.entry.clone() };
             let first = Some(Change { key: found.key, expected: Some(found.hash), leaf });
             return Ok(List {
@@ -380,7 +380,7 @@ impl Session {
         let List { inode, owner, ref vault, ref members, restricted, .. } = *list;
         // Servers would accept an admin of a new parent, but other clients could not verify that yet.
         if self.connection().role_in(vault) < Some(Role::Admin)
-            && !vault.counting().all(Vault::is_in_force)
+            && !vault.effective_chain().all(Vault::is_in_force)
         {
             return Ok(Err(Rejection::Denied));
         }
@@ -409,7 +409,7 @@ impl Session {
         let is_grant = !members.iter().all(|member| had_access(member.principal));
         let op = PlannedOp::citing(vault.cited(), op, blobs).granting(is_grant);
         let outcome = self.metadata.changes()?.apply(op).await;
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         outcome
     }
 

@@ -42,7 +42,7 @@ impl Session {
                     let (done, real) = (at.names().len(), rebased(path, &base.path, at)?);
                     match self.walk(directory, &real, done, want).await {
                         // Its key was rotated after it was opened.
-                        Err(ClientError::Conflict { .. }) => self.metadata.forget_shares(),
+                        Err(ClientError::Conflict { .. }) => self.metadata.invalidate_shares(),
                         walked => {
                             let ((parent, found), name) = (walked?, name.clone());
                             return Ok(Place::Name(Box::new(Located { parent, name, found })));
@@ -84,9 +84,9 @@ impl Session {
     /// The current path of the base directory.
     async fn trace_base(&self, base: &Base) -> Result<RemotePath, ClientError> {
         let gone = || ClientError::not_found(&base.path);
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let traced = match self.metadata.trace(base.inode).await {
-            Err(ClientError::NotFound { .. } | ClientError::OtherRelease) => return Err(gone()),
+            Err(ClientError::NotFound { .. } | ClientError::ReleaseMismatch) => return Err(gone()),
             Err(ClientError::Denied { .. }) => {
                 return Err(ClientError::Denied { what: base.path.to_string() });
             }

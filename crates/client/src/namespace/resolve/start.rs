@@ -42,7 +42,7 @@ impl Session {
             return Err(failure.unwrap_or(ClientError::Denied { what }));
         }
         failure.map_or(Ok(()), |failure| self.metadata.skip(failure))?;
-        Ok((Place::Way(below), names.len()))
+        Ok((Place::ShareAncestor(below), names.len()))
     }
 
     /// Returns the shares above, at and below `path`, outermost first, and any verification error of a share in that
@@ -67,7 +67,7 @@ impl Session {
         let mut roots = along(self.metadata.own_shares().await?);
         if roots.is_empty() {
             // It may have been shared just now.
-            self.metadata.forget_shares();
+            self.metadata.invalidate_shares();
             roots = along(self.metadata.own_shares().await?);
         }
         let is_published = path.names().first().is_some_and(|name| name.as_str() == PUBLIC);
@@ -138,7 +138,7 @@ impl Session {
         }
         match self.metadata.trace(inner.vault.inode()).await {
             Ok(traced) => Ok(!traced.inodes.contains(&outer.vault.inode())),
-            Err(ClientError::OtherRelease) => Ok(is_restricted || !outer.vault.is_group_home()),
+            Err(ClientError::ReleaseMismatch) => Ok(is_restricted || !outer.vault.is_group_home()),
             Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => Ok(false),
             Err(error) => Err(error),
         }

@@ -39,7 +39,7 @@ impl Session {
             let local = dir.join(local_name(name, *kind, copy));
             if *kind == Kind::Directory {
                 match DirBuilder::new().mode(0o700).create(&local) {
-                    Ok(()) => fill(self, path, local.clone(), progress).await?,
+                    Ok(()) => download_directory(self, path, local.clone(), progress).await?,
                     Err(why) if why.kind() == ErrorKind::AlreadyExists => continue,
                     Err(why) => return Err(ClientError::local("create", &local, why)),
                 }
@@ -50,7 +50,7 @@ impl Session {
                     Err(error) => return Err(error),
                 }
             }
-            self.note_received(message).await?;
+            self.mark_received(message).await?;
             return Ok(local);
         }
         Err(ClientError::Exists { what: local_name(name, *kind, COPIES_MAX) })
@@ -58,7 +58,7 @@ impl Session {
 }
 
 /// Fills a new directory, and removes it on failure so that it is not mistaken for a complete copy.
-async fn fill(
+async fn download_directory(
     session: &Session,
     path: &RemotePath,
     local: PathBuf,

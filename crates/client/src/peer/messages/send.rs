@@ -8,7 +8,7 @@ use coffer_crypto::random::write_id;
 use coffer_model::name::{FileName, RemotePath, UserName};
 use coffer_model::object::{Kind, Role};
 
-use super::{BYTES, KEPT, NAME, number_of, require_complete};
+use super::{BYTES, RETAINED_MAX, NAME, number_of, require_complete};
 use crate::metadata::shares::MESSAGES;
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::entries::{join, parse_path, tree_size};
@@ -23,9 +23,9 @@ use crate::util::boxed;
 /// Maximum length of a text message.
 const TEXT_BYTES_MAX: usize = 4096;
 /// Retention period of messages.
-const KEPT_NS: i64 = 30 * 24 * 3600 * 1_000_000_000;
+const RETENTION_NS: i64 = 30 * 24 * 3600 * 1_000_000_000;
 /// Maximum expired messages removed per message sent.
-const CLEARED: usize = 64;
+const EXPIRED_PER_SEND_MAX: usize = 64;
 /// Maximum message numbers tried when racing with the user's other machines.
 const ATTEMPTS: u64 = 32;
 /// A directory that is being sent is named `partial-TIME-ID`.
@@ -49,25 +49,25 @@ impl Session {
     pub async fn send(
         &self,
         to: &UserName,
-        what: Outgoing<'_>,
+        content: Outgoing<'_>,
         progress: &dyn Progress,
     ) -> Result<u64, ClientError> {
-        if matches!(what, Outgoing::Text(text) if text.is_empty() || text.len() > TEXT_BYTES_MAX) {
+        if matches!(content, Outgoing::Text(text) if text.is_empty() || text.len() > TEXT_BYTES_MAX) {
             let rule = "must be 1 to 4,096 bytes; send a longer text as a file";
             return Err(ClientError::InvalidArgument { field: "text", rule });
         }
         let outbox = Outbox::open(self, to).await?;
-        if let Outgoing::Stored(from) | Outgoing::StoredTree(from) = what
+        if let Outgoing::Stored(from) | Outgoing::StoredTree(from) = content
             && self.stat(from).await?.kind == Kind::Directory
         {
-            if matches!(what, Outgoing::Stored(_)) {
+            if matches!(content, Outgoing::Stored(_)) {
                 return Err(ClientError::IsADirectory { what: from.to_string() });
             }
             let staged = outbox.staging_path()?;
             let copied = self.copy_unrestricted(from, &staged, progress).await;
             return outbox.deliver_directory(&staged, stored_name(from), copied).await;
         }
-        outbox.deliver(|place| put(self, place, what, progress)).await
+        outbox.deliver(|path| put(self, path, content, progress)).await
     }
 
     /// Sends a local directory as one message and returns its number. If any file fails, nothing is delivered.
@@ -154,7 +154,7 @@ impl<'a> Outbox<'a> {
         self.entries = session.list(&self.folder, false).await?;
         let guards = &Guards { source: None, target: Some(String::new()) };
         self.deliver(
-            |place| async move { session.rename_if(staged, &place, guards).await.map(drop) },
+            |path| async move { session.rename_if(staged, &path, guards).await.map(drop) },
         )
         .await
     }
@@ -192,37 +192,37 @@ impl<'a> Outbox<'a> {
     }
 
     fn expired(&self) -> Vec<&FileName> {
-        let oldest = now_ns().saturating_sub(KEPT_NS);
+        let oldest = now_ns().saturating_sub(RETENTION_NS);
         let (messages, others): (Vec<_>, Vec<_>) =
             self.entries.iter().partition(|entry| number_of(&entry.name).is_some());
-        let (excess, kept) = messages.split_at(messages.len().saturating_sub(KEPT));
+        let (excess, kept) = messages.split_at(messages.len().saturating_sub(RETAINED_MAX));
         let old = kept.iter().filter(|entry| entry.stat.mtime_ns < oldest);
         let staged_at =
             |name: &str| name.strip_prefix(PARTIAL)?.split('-').next()?.parse::<i64>().ok();
         let abandoned = others
             .iter()
             .filter(|entry| staged_at(entry.name.as_str()).is_some_and(|time| time < oldest));
-        excess.iter().chain(old).chain(abandoned).take(CLEARED).map(|entry| &entry.name).collect()
+        excess.iter().chain(old).chain(abandoned).take(EXPIRED_PER_SEND_MAX).map(|entry| &entry.name).collect()
     }
 }
 
 async fn put(
     session: &Session,
-    place: RemotePath,
-    what: Outgoing<'_>,
+    path: RemotePath,
+    content: Outgoing<'_>,
     progress: &dyn Progress,
 ) -> Result<(), ClientError> {
     let new =
         PutOptions { mtime_ns: Some(now_ns()), if_version: Some(0), ..PutOptions::standard() };
     let named =
         |name: &str| PutOptions { xattrs: Some(vec![(NAME.to_vec(), name.into())]), ..new.clone() };
-    match what {
-        Outgoing::Text(text) => session.put_bytes(text.as_bytes(), &place, &new).await.map(drop),
+    match content {
+        Outgoing::Text(text) => session.put_bytes(text.as_bytes(), &path, &new).await.map(drop),
         Outgoing::Local(file) => {
-            session.put_file(file, &place, &named(&local_name(file)), progress).await.map(drop)
+            session.put_file(file, &path, &named(&local_name(file)), progress).await.map(drop)
         }
         Outgoing::Stored(from) | Outgoing::StoredTree(from) => {
-            session.copy_as(from, &place, &named(stored_name(from)), progress).await
+            session.copy_as(from, &path, &named(stored_name(from)), progress).await
         }
     }
 }
@@ -257,6 +257,6 @@ async fn prepare(session: &Session, to: &UserName, folder: &RemotePath) -> Resul
     }
     session.change_access(&top, &AccessChange::Restrict(true)).await?;
     session.mkdir(folder, true).await?;
-    let change = AccessChange::Give { user: to.clone(), role: Role::Reader, until: None };
+    let change = AccessChange::Grant { user: to.clone(), role: Role::Reader, until: None };
     session.change_access(folder, &change).await.map(drop)
 }

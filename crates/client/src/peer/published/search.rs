@@ -20,7 +20,7 @@ use crate::types::error::ClientError;
 use crate::util::boxed;
 
 /// Publishers that are searched concurrently.
-const AT_ONCE: usize = 8;
+const SEARCH_CONCURRENCY: usize = 8;
 /// Entries searched per publisher, upper levels first, so that one user cannot stall every search.
 const ENTRIES_MAX: usize = 100_000;
 
@@ -49,10 +49,10 @@ impl Session {
     #[boxed]
     pub async fn search(&self, words: &str) -> Result<Vec<Published>, ClientError> {
         let words: Vec<String> = fold(words).split_whitespace().map(str::to_owned).collect();
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let roots = self.metadata.listed_public_roots().await?.to_vec();
         let searches = stream::iter(roots).map(|root| search_in(self, root, &words));
-        let mut found: Vec<Published> = searches.buffer_unordered(AT_ONCE).try_concat().await?;
+        let mut found: Vec<Published> = searches.buffer_unordered(SEARCH_CONCURRENCY).try_concat().await?;
         found.sort_by_cached_key(|item| item.path.exact());
         add_downloads(self, &mut found).await?;
         Ok(found)

@@ -11,14 +11,14 @@ use super::{ABOUT, SOURCE};
 use crate::file::reader::Content;
 use crate::file::upload::listed;
 use crate::namespace::entries::{Entry, join, parse_path};
-use crate::namespace::resolve::all_of_a_small_file;
+use crate::namespace::resolve::want_small_file;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::Progress;
 
 /// The extended attribute with the etag of the version that a file was copied from. It saves reading unchanged files.
-const COPIED: &[u8] = b"user.coffer.copied";
+const SOURCE_ETAG: &[u8] = b"user.coffer.copied";
 
 /// A path of a publication, with the entries that the source and the publication have for it.
 pub(super) struct Pair {
@@ -140,7 +140,7 @@ async fn update_file(
     let mut xattrs = source.xattrs.clone();
     let kept = |name| (name, published.and_then(|it| it.xattrs.get(name)));
     for (name, value) in
-        [kept(SOURCE), kept(ABOUT), (COPIED, stat.etag.as_deref().map(str::as_bytes))]
+        [kept(SOURCE), kept(ABOUT), (SOURCE_ETAG, stat.etag.as_deref().map(str::as_bytes))]
     {
         xattrs.remove(name);
         if let Some(value) = value {
@@ -169,7 +169,7 @@ async fn update_file(
         xattrs: Some(listed(&xattrs)),
         ..PutOptions::standard()
     };
-    let found = snapshot.locate(path, all_of_a_small_file()).await?.live(path)?;
+    let found = snapshot.locate(path, want_small_file()).await?.live(path)?;
     let content = Content::current(session, &found, &path.to_string())?;
     session.copy_content(&found, content, target, &options, progress).await
 }
@@ -187,7 +187,7 @@ async fn has_same_content(
     if wanted.length != stored.length {
         return Ok(false);
     }
-    if wanted.mtime_ns == stored.mtime_ns && published.attribute(COPIED) == wanted.etag {
+    if wanted.mtime_ns == stored.mtime_ns && published.attribute(SOURCE_ETAG) == wanted.etag {
         return Ok(true);
     }
     Ok(digest(snapshot, &source.path).await? == digest(session, &published.path).await?)

@@ -59,10 +59,10 @@ impl<'a> Checks<'a> {
                         self.access(path, id).await?;
                     }
                 }
-                Place::Way(names) => {
+                Place::ShareAncestor(names) => {
                     let entries =
                         succeeds("list", path, self.session.list(&remote(path), false).await)?;
-                    same(
+                    check_same(
                         "list above shares",
                         path,
                         entries.iter().map(|entry| entry.name.as_str()),
@@ -127,7 +127,7 @@ impl<'a> Checks<'a> {
             let names = now.path_from((&[], root), id);
             let local = self.cluster.pulled().join(names.join("/"));
             if let Some(content) = now.content(id) {
-                same(
+                check_same(
                     "pull",
                     &names,
                     fs::read(local).map(|bytes| digest(&bytes)),
@@ -136,7 +136,7 @@ impl<'a> Checks<'a> {
             } else {
                 let found = fs::read_dir(local).unwrap().map(|entry| entry.unwrap().file_name());
                 let expected = now.children(id).map(|id| now.items[id].name.into());
-                same("pull", &names, found.filter(|name| name != TRASH), expected)?;
+                check_same("pull", &names, found.filter(|name| name != TRASH), expected)?;
             }
         }
         Ok(())
@@ -165,13 +165,13 @@ impl<'a> Checks<'a> {
         if let Some(content) = state.content(id) {
             let result = session.read_range(&remote(path), None, 0, u64::MAX).await;
             let Some(bytes) = judge(call, show(path), expect, result)? else { return Ok(false) };
-            same(call, path, [digest(&bytes)], [digest(content)])?;
+            check_same(call, path, [digest(&bytes)], [digest(content)])?;
         } else {
             let result = session.list(&remote(path), false).await;
             let Some(entries) = judge(call, show(path), expect, result)? else { return Ok(false) };
             let found =
                 entries.iter().map(|it| (it.name.as_str(), it.stat.kind == Kind::Directory));
-            same(
+            check_same(
                 call,
                 path,
                 found,
@@ -231,13 +231,13 @@ impl<'a> Checks<'a> {
             .map(|it| (self.time_of(it.revision), self.name_of(it.author), it.length))
             .collect();
         let allowed: Vec<_> = may.iter().map(|(id, index)| row(*id, *index)).collect();
-        bounded("versions", path, &must, &found, &allowed)?;
+        check_bounded("versions", path, &must, &found, &allowed)?;
         for (version, found) in listed.iter().zip(found).filter(|(it, _)| it.version > 0) {
             let result =
                 self.session.read_range(&remote(path), Some(version.version), 0, u64::MAX).await;
             let bytes = succeeds("read --version", path, result)?;
             let (id, index) = may[allowed.iter().position(|row| *row == found).unwrap()];
-            same(
+            check_same(
                 "read --version",
                 path,
                 [digest(&bytes)],
@@ -279,7 +279,7 @@ impl<'a> Checks<'a> {
                 row.stat.kind == Kind::Directory,
             )
         });
-        bounded("trash", path, &must, &found.collect::<Vec<_>>(), &may)
+        check_bounded("trash", path, &must, &found.collect::<Vec<_>>(), &may)
     }
 
     /// Rows are (principal, role, the folder whose list grants it). Guests may not know that folder's path.
@@ -298,7 +298,7 @@ impl<'a> Checks<'a> {
         let found = grants.iter().map(|it| {
             (it.user.as_str(), it.role, it.through.as_ref().map(|at| known(at.to_string())))
         });
-        same("access", path, found, expected)
+        check_same("access", path, found, expected)
     }
 
     /// `shared` and `ls /`.
@@ -314,9 +314,9 @@ impl<'a> Checks<'a> {
             homes.insert(stored[0]);
         }
         let items = succeeds("shared", &[], self.session.shared().await)?;
-        same("shared", &[], items.iter().map(|it| (it.path.to_string(), it.role)), expected)?;
+        check_same("shared", &[], items.iter().map(|it| (it.path.to_string(), it.role)), expected)?;
         let entries = succeeds("list", &[], self.session.list(&remote(&[]), false).await)?;
-        same("list", &[], entries.iter().map(|entry| entry.name.as_str()), homes)
+        check_same("list", &[], entries.iter().map(|entry| entry.name.as_str()), homes)
     }
 
     /// `shared --by-me` and `access --user`: exact for the user's home, and a lower bound for the homes of groups.
@@ -357,14 +357,14 @@ impl<'a> Checks<'a> {
         });
         let found: BTreeSet<_> =
             found.filter(|row| row.0.starts_with(&home) || by_me.contains(row)).collect();
-        same("shared --by-me", &[], found, by_me)?;
+        check_same("shared --by-me", &[], found, by_me)?;
 
         let items =
             succeeds("access --user", &[other], self.session.shared_with(&principal(other)).await)?;
         let found = items.iter().map(|it| (it.path.to_string(), it.role));
         let found: BTreeSet<_> =
             found.filter(|row| row.0.starts_with(&home) || with_other.contains(row)).collect();
-        same("access --user", &[other], found, with_other)
+        check_same("access --user", &[other], found, with_other)
     }
 
     async fn groups(&self) -> Result<(), Failure> {
@@ -375,7 +375,7 @@ impl<'a> Checks<'a> {
             let members =
                 succeeds("members", &[group], self.session.group_members(&principal(group)).await)?;
             let expected = list.members.iter().map(|(who, role)| (*who, *role == Role::Admin));
-            same(
+            check_same(
                 "members",
                 &[group],
                 members.iter().map(|it| (it.user.as_str(), it.is_admin)),
@@ -407,18 +407,18 @@ fn succeeds<T>(call: &str, path: &[Name], result: Result<T, ClientError>) -> Res
 }
 
 /// Checks that both sides have the same rows, in any order.
-fn same<T: PartialEq + Debug>(
+fn check_same<T: PartialEq + Debug>(
     call: &str,
     path: &[Name],
     found: impl IntoIterator<Item = T>,
     expected: impl IntoIterator<Item = T>,
 ) -> Result<(), Failure> {
     let expected = Vec::from_iter(expected);
-    bounded(call, path, &expected, &Vec::from_iter(found), &expected)
+    check_bounded(call, path, &expected, &Vec::from_iter(found), &expected)
 }
 
 /// Checks that `found` has at least the rows of `must` and at most those of `may`, counting duplicates.
-fn bounded<T: PartialEq + Debug>(
+fn check_bounded<T: PartialEq + Debug>(
     call: &str,
     path: &[Name],
     must: &[T],

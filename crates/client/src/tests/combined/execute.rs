@@ -22,7 +22,7 @@ use crate::testing::{FakeCluster, START_MS, TestUser};
 use crate::tests::drafts;
 use crate::{
     AccessChange, AccessEffect, ClientError, GroupChange, Moment, PublishOptions, PutOptions,
-    Session, Silent, SyncOptions, Which, WriteOptions,
+    Session, NoProgress, SyncOptions, VersionSelector, WriteOptions,
 };
 
 pub(super) struct Cluster {
@@ -64,7 +64,7 @@ impl Cluster {
         step: &Step,
     ) -> Result<(), ClientError> {
         // The cached share list expires by the wall clock, which would make runs differ.
-        self.sessions[step.user].metadata.forget_shares();
+        self.sessions[step.user].metadata.invalidate_shares();
         self.servers.tick(START_MS + 1000 * history.states.len() as u64);
         self.announced.clear();
         let result = match &step.operation {
@@ -94,7 +94,7 @@ impl Cluster {
         let has_changed = result.is_ok() && self.servers.snapshot() != backup;
         for session in self.sessions.values() {
             session.verify(&remote(&[])).await?;
-            session.save_marks().await?;
+            session.save_watermarks().await?;
         }
         self.servers.recover(&backup);
         for (user, machine) in &self.machines {
@@ -172,9 +172,9 @@ impl Cluster {
             Operation::List(path, change) => {
                 let change = match *change {
                     ListChange::Share(who, role) => {
-                        AccessChange::Give { user: principal(who), role, until: None }
+                        AccessChange::Grant { user: principal(who), role, until: None }
                     }
-                    ListChange::Unshare(who) => AccessChange::Take { user: principal(who) },
+                    ListChange::Unshare(who) => AccessChange::Revoke { user: principal(who) },
                     ListChange::Restrict(restricted) => AccessChange::Restrict(restricted),
                 };
                 session.change_access(&remote(path), &change).await.map(drop)
@@ -196,9 +196,9 @@ impl Cluster {
                     fs::create_dir_all(file.parent().unwrap()).unwrap();
                     fs::write(file, step.content(index)).unwrap();
                 }
-                worst(
+                worst_failure(
                     session
-                        .sync_to_remote(&local, &remote(path), &mirror, Arc::new(Silent))
+                        .sync_to_remote(&local, &remote(path), &mirror, Arc::new(NoProgress))
                         .await?
                         .failures,
                 )
@@ -206,8 +206,8 @@ impl Cluster {
             Operation::Pull(path) => {
                 let (path, local) = (remote(path), self.pulled());
                 let report =
-                    session.sync_to_local(&path, &local, &mirror, Arc::new(Silent)).await?;
-                worst(report.failures)?;
+                    session.sync_to_local(&path, &local, &mirror, Arc::new(NoProgress)).await?;
+                worst_failure(report.failures)?;
                 // The model expects an incomplete copy if the user cannot open every item.
                 match report.skipped {
                     0 => Ok(()),
@@ -216,11 +216,11 @@ impl Cluster {
             }
             Operation::Publish(path) => {
                 let options = PublishOptions { replace: true, ..PublishOptions::default() };
-                session.publish(&remote(path), &options, &Silent).await.map(drop)
+                session.publish(&remote(path), &options, &NoProgress).await.map(drop)
             }
             Operation::Unpublish(name) => session.unpublish(name).await.map(drop),
             Operation::Undelete(path) => {
-                self.restore(&session, (&remote(path), Which::Last), &remote(path), Some("")).await
+                self.restore(&session, (&remote(path), VersionSelector::Last), &remote(path), Some("")).await
             }
             Operation::Untrash(path, removal, to) => {
                 let base = history.now().start(step.user, path).map_or(&path[..1], |root| root.0);
@@ -230,7 +230,7 @@ impl Cluster {
                 let row =
                     rows.iter().find(|row| row.path == path && during.contains(&row.revision));
                 let row = row.ok_or_else(|| ClientError::not_found("the trash row"))?;
-                self.restore(&session, (&path, Which::Revision(row.revision)), &remote(to), None)
+                self.restore(&session, (&path, VersionSelector::Revision(row.revision)), &remote(to), None)
                     .await
             }
             Operation::Revert(path) => {
@@ -238,7 +238,7 @@ impl Cluster {
                 session.restore_version(&remote(path), previous).await.map(drop)
             }
             Operation::Restore(path, moment) => {
-                let (path, which) = (remote(path), Which::Revision(revision(moment)));
+                let (path, which) = (remote(path), VersionSelector::Revision(revision(moment)));
                 self.restore(&session, (&path, which), &path, None).await
             }
             Operation::Rollback(path, moment) => {
@@ -258,7 +258,7 @@ impl Cluster {
                 for home in USERS.into_iter().chain(GROUPS) {
                     let owns = |user: &Name| now.home(home).is_some_and(|id| now.owns(user, id));
                     let Some(owner) = USERS.into_iter().find(owns) else { continue };
-                    self.sessions[owner].metadata.forget_shares();
+                    self.sessions[owner].metadata.invalidate_shares();
                     self.set_rule(owner, &[home], "4s:forever").await?;
                 }
                 self.servers.pass(RETENTION_MS + DAY_MS);
@@ -279,6 +279,6 @@ impl Cluster {
 }
 
 /// The result of an operation on a tree. A plain rejection of one item must not hide a false alarm about another.
-fn worst(failures: Vec<(String, ClientError)>) -> Result<(), ClientError> {
+fn worst_failure(failures: Vec<(String, ClientError)>) -> Result<(), ClientError> {
     failures.into_iter().map(|(_, error)| error).min_by_key(is_rejection).map_or(Ok(()), Err)
 }

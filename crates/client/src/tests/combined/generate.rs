@@ -12,7 +12,7 @@ const STEPS: usize = 30;
 /// Attempts to fill in a template so that the step is allowed.
 const ATTEMPTS: usize = 20;
 /// Every third script starts with a restricted folder in a share and some of these sequences, which single steps rarely form.
-const AROUND_A_RESTRICTION: [&str; 5] = [
+const RESTRICTION_SCENARIOS: [&str; 5] = [
     "mv /HOME/a/NAME HIDDEN; put MOVED; rollback /HOME/a MOMENT",
     "rm /HOME/a/c; undelete OLD; undelete OLD",
     "cp SECRET NEW; cp /HOME/a/c NEW",
@@ -37,7 +37,7 @@ pub(super) fn script(seed: u64) -> Vec<Step> {
     if seed % 3 == 1 {
         let setup =
             "sync /HOME/a/c a; share /HOME/a GUEST ROLE; restrict /HOME/a/c; sync /HOME/a/c FILES";
-        let sequences = [(); 2].map(|()| generator.random.pick(AROUND_A_RESTRICTION).unwrap());
+        let sequences = [(); 2].map(|()| generator.random.pick(RESTRICTION_SCENARIOS).unwrap());
         for template in [setup].iter().chain(&sequences).flat_map(|steps| steps.split("; ")) {
             generator.add(Some("ann"), &template.replace("HOME", home));
         }

@@ -54,7 +54,7 @@ impl History {
     pub(super) fn versions_held(&self, root: Id, names: &[Name]) -> BTreeSet<(Id, usize)> {
         let mut held = BTreeSet::new();
         for step in self.states.windows(2).filter(|step| root < step[1].items.len()) {
-            for id in namesakes(step, root, names) {
+            for id in possible_items(step, root, names) {
                 held.extend((0..step[1].items[id].versions.len()).map(|index| (id, index)));
             }
         }
@@ -93,23 +93,23 @@ impl History {
         }
         // A share in the trash is accessible only through a live share that contains it.
         let now = self.now();
-        let is_way_in = |above| {
+        let gives_access = |above| {
             now.is_live(above) && now.can(user, Role::Reader, above) && now.reaches(user, above, id)
         };
-        !held.is_empty() && now.ancestry(id).any(is_way_in)
+        !held.is_empty() && now.ancestry(id).any(gives_access)
     }
 
     /// [`Self::must_see`] for an item and the folders that led to it from `root`.
     pub(super) fn must_find(&self, user: Name, root: Id, id: Id, then: &State) -> bool {
-        let mut way = then.ancestry(id).take_while(|id| *id != root).chain([root]);
-        way.all(|id| self.must_see(user, id, then.time))
+        let mut ancestors = then.ancestry(id).take_while(|id| *id != root).chain([root]);
+        ancestors.all(|id| self.must_see(user, id, then.time))
     }
 
     /// [`Self::must_see`] for a removed item in the trash of `root`.
     pub(super) fn must_list_in_trash(&self, user: Name, root: Id, id: Id) -> bool {
         let before = self.now().items[id].removed.unwrap() - 1;
-        let mut way = self.now().ancestry(id).take_while(|id| *id != root).chain([root]);
-        way.all(|id| self.must_see(user, id, before))
+        let mut ancestors = self.now().ancestry(id).take_while(|id| *id != root).chain([root]);
+        ancestors.all(|id| self.must_see(user, id, before))
     }
 
     /// The upper bound: since `time`, the user has had uninterrupted access to the item or to a folder that led to it.
@@ -132,7 +132,7 @@ impl History {
 }
 
 /// The items that a path leads to if each of its names may be looked up in any of these states.
-pub(super) fn namesakes(states: &[State], root: Id, names: &[Name]) -> Vec<Id> {
+pub(super) fn possible_items(states: &[State], root: Id, names: &[Name]) -> Vec<Id> {
     let mut found = vec![root];
     for name in names {
         for folder in std::mem::take(&mut found) {

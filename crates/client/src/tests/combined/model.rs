@@ -91,7 +91,7 @@ pub(super) enum Place {
     /// The last existing folder, and the missing names below it.
     Missing(Id, Path),
     /// An ancestor of the user's shares, with only the names that lead to them.
-    Way(BTreeSet<Name>),
+    ShareAncestor(BTreeSet<Name>),
     Blocked,
 }
 
@@ -306,7 +306,7 @@ impl State {
         let next = roots.iter().filter_map(|(stored, _)| stored.strip_prefix(path)?.first());
         let names: BTreeSet<Name> = next.copied().collect();
         let clashes = roots.iter().any(|(stored, _)| path.starts_with(stored));
-        if names.is_empty() || clashes { Place::Blocked } else { Place::Way(names) }
+        if names.is_empty() || clashes { Place::Blocked } else { Place::ShareAncestor(names) }
     }
 
     fn walk(&self, user: Name, mut at: Id, names: &[Name]) -> Place {

@@ -68,7 +68,7 @@ pub(super) enum Operation {
     Patch(Path),
     Move(Path, Path),
     /// `cp -r`, during which something may happen to the destination's parent.
-    Copy(Path, Path, Option<Meanwhile>),
+    Copy(Path, Path, Option<ConcurrentChange>),
     Remove(Path),
     List(Path, ListChange),
     CreateGroup(Name),
@@ -110,7 +110,7 @@ pub(super) enum Operation {
 
 /// A concurrent change to a folder, made just after a copy has created its top directory there.
 #[derive(Clone, Copy)]
-pub(super) enum Meanwhile {
+pub(super) enum ConcurrentChange {
     Rename(Name),
     Remove,
 }
@@ -144,9 +144,9 @@ impl Step {
             ["mv", from, to] => Operation::Move(path(from), path(to)),
             ["cp", from, to] => Operation::Copy(path(from), path(to), None),
             ["cp-mv", from, to, new] => {
-                Operation::Copy(path(from), path(to), Some(Meanwhile::Rename(name(new))))
+                Operation::Copy(path(from), path(to), Some(ConcurrentChange::Rename(name(new))))
             }
-            ["cp-rm", from, to] => Operation::Copy(path(from), path(to), Some(Meanwhile::Remove)),
+            ["cp-rm", from, to] => Operation::Copy(path(from), path(to), Some(ConcurrentChange::Remove)),
             ["rm", at] => Operation::Remove(path(at)),
             ["share", at, who, it] => {
                 Operation::List(path(at), ListChange::Share(name(who), role(it)))

@@ -72,7 +72,7 @@ impl Change<'_> {
             }
             Operation::Sync(path, files) => return self.sync(path, files, step),
             Operation::Pull(path) => {
-                if matches!(now.resolve(user, path), Place::Way(_)) {
+                if matches!(now.resolve(user, path), Place::ShareAncestor(_)) {
                     return Some(Expect::Either);
                 }
                 let id = self.open(path, Role::Reader).filter(|id| now.is_folder(*id))?;

@@ -55,7 +55,7 @@ pub(super) async fn check(
         let with_past =
             is_restore && !(is_gainer && now.membership(user, home) == Some(Role::Admin));
         let session = &cluster.sessions[user];
-        session.metadata.forget_shares();
+        session.metadata.invalidate_shares();
         for (path, length) in readable(session, &remote(&[home]), with_past).await {
             if !open.contains(&length) {
                 let detail = format!("{user} reads {length} bytes at {path} after `{}`", step.line);

@@ -16,7 +16,7 @@ use super::wire::{Message, Site, Value};
 const RETRIES_ALTERED: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum How {
+pub(super) enum Mutation {
     Drop,
     /// Flips a bit, adds one, or repeats an element of a list.
     Damage,
@@ -30,8 +30,8 @@ pub(super) enum How {
     Stale,
 }
 
-pub(super) const EVERY_WAY: &[How] =
-    &[How::Drop, How::Damage, How::Overflow, How::Foreign, How::Swap, How::Stale];
+pub(super) const ALL_MUTATIONS: &[Mutation] =
+    &[Mutation::Drop, Mutation::Damage, Mutation::Overflow, Mutation::Foreign, Mutation::Swap, Mutation::Stale];
 
 /// A recorded response, with the positions of its fields.
 struct Recorded {
@@ -61,7 +61,7 @@ pub(super) struct Scenario {
 pub(super) struct Alteration<'a> {
     pub(super) scenario: &'a Scenario,
     pub(super) site: &'a Site,
-    pub(super) how: How,
+    pub(super) mutation: Mutation,
     target: &'a Recorded,
 }
 
@@ -118,7 +118,7 @@ impl Scenario {
             .into_iter()
             .flat_map(|target| target.sites.iter().map(move |site| (target, site)));
         sites.flat_map(move |(target, site)| {
-            EVERY_WAY.iter().map(move |&how| Alteration { scenario: self, site, how, target })
+            ALL_MUTATIONS.iter().map(move |&mutation| Alteration { scenario: self, site, mutation, target })
         })
     }
 }
@@ -155,19 +155,19 @@ impl Alteration<'_> {
     fn values(&self) -> Option<(Vec<Value>, Option<&Recorded>)> {
         let Self { scenario, site, target, .. } = *self;
         let honest = target.response.get(site);
-        let (value, from) = match (self.how, site.field.r#type()) {
-            (How::Drop, _) => return honest.map(|_| (Vec::new(), None)),
-            (How::Damage, _) => return Some((damaged(site, honest)?, None)),
-            (How::Overflow, Type::Uint32 | Type::Uint64) => {
+        let (value, from) = match (self.mutation, site.field.r#type()) {
+            (Mutation::Drop, _) => return honest.map(|_| (Vec::new(), None)),
+            (Mutation::Damage, _) => return Some((damaged(site, honest)?, None)),
+            (Mutation::Overflow, Type::Uint32 | Type::Uint64) => {
                 return Some((vec![Value::Number(u64::MAX)], None));
             }
-            (How::Overflow, _) | (_, Type::Bool) => return None,
-            (How::Swap, _) if honest.is_none() => return None,
+            (Mutation::Overflow, _) | (_, Type::Bool) => return None,
+            (Mutation::Swap, _) if honest.is_none() => return None,
             // A new machine cannot recognise stale state.
-            (How::Stale, _) if !scenario.actor.remembers => return None,
-            (How::Foreign, _) => scenario.foreign.other(site, honest)?,
-            (How::Swap, _) => scenario.present.other(site, honest)?,
-            (How::Stale, _) => {
+            (Mutation::Stale, _) if !scenario.actor.remembers => return None,
+            (Mutation::Foreign, _) => scenario.foreign.other(site, honest)?,
+            (Mutation::Swap, _) => scenario.present.other(site, honest)?,
+            (Mutation::Stale, _) => {
                 let from = scenario
                     .stale
                     .all

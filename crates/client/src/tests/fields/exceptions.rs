@@ -1,17 +1,17 @@
 //! What a dishonest gateway can still do, as `docs/threat-model.md` describes it. No entry may permit [`Effect::Leaks`].
 
-use super::alter::How::{Damage, Drop, Foreign, Stale, Swap};
-use super::alter::{Alteration, EVERY_WAY, How};
+use super::alter::Mutation::{Damage, Drop, Foreign, Stale, Swap};
+use super::alter::{Alteration, ALL_MUTATIONS, Mutation};
 use super::run::Effect::{
     self, Continues, Fails, Mislabels, Misreports, Miswrites, Omits, Rotates, SkipsRotation,
-    WritesInVain,
+    WriteRejected,
 };
 
 pub(super) struct Exception {
     pub(super) reason: &'static str,
     /// The altered fields, separated by spaces; empty for all.
     fields: &'static str,
-    ways: &'static [How],
+    mutations: &'static [Mutation],
     effects: &'static [Effect],
     /// The affected operations; empty for all.
     operations: &'static [&'static str],
@@ -23,7 +23,7 @@ impl Exception {
     pub(super) fn covers(&self, it: &Alteration<'_>) -> bool {
         let altered = it.field();
         (self.fields.is_empty() || self.fields.split_whitespace().any(|field| field == altered))
-            && self.ways.contains(&it.how)
+            && self.mutations.contains(&it.mutation)
             && (self.operations.is_empty() || self.operations.contains(&it.scenario.operation.name))
     }
 
@@ -40,8 +40,8 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
                  ListVersionsResponse.versions ContentAnswer.head HoldingsAnswer.holdings \
                  HoldingsAnswer.more TrashAnswer.items TrashAnswer.next SharedAnswer.shared \
                  SharedVault.vault",
-        ways: &[Drop, Foreign, Swap, Stale],
-        effects: &[Fails, Omits, WritesInVain],
+        mutations: &[Drop, Foreign, Swap, Stale],
+        effects: &[Fails, Omits, WriteRejected],
         operations: &[],
         example: "list",
     },
@@ -49,7 +49,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Hiding: an account can be denied, and a share can be presented as closed to a \
                  user who does not own it.",
         fields: "UserAnswer.user Entry.vault Vault.sealed_key",
-        ways: &[Drop],
+        mutations: &[Drop],
         effects: &[Fails, Omits],
         operations: &[],
         example: "fingerprint",
@@ -58,7 +58,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Hiding: cursors and the positions of nested shares are unsigned.",
         fields: "SharedAnswer.next TrashPlace.since_ms TrashPlace.inode VaultsBelowAnswer.vaults \
                  PathAnswer.root",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Fails, Omits],
         operations: &[],
         example: "unshare",
@@ -67,7 +67,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Hiding: a removed file can be listed as purged or as not yet removed, and a \
                  share as closed.",
         fields: "Entry.entry Entry.attrs Entry.head Entry.vault SignedOp.sequence",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Misreports],
         operations: &["list", "list again", "list past", "shared", "shared by me", "shared with"],
         example: "list",
@@ -75,7 +75,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Hiding: restoring a tree treats a hidden name as removed, or as added since.",
         fields: "ListResponse.entries",
-        ways: &[Drop, Swap],
+        mutations: &[Drop, Swap],
         effects: &[Rotates, Miswrites],
         operations: &["restore tree"],
         example: "restore tree",
@@ -83,7 +83,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Hiding: restoring a version of a hidden file replaces that file with a copy of the version.",
         fields: "Answer.walk",
-        ways: &[Swap],
+        mutations: &[Swap],
         effects: &[Miswrites],
         operations: &["restore version"],
         example: "restore version",
@@ -91,7 +91,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Hiding: a version that is placed after the end of its name is left out.",
         fields: "Version.head SignedOp.sequence ListVersionsResponse.proofs Proofs.ops",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Omits],
         operations: &["versions of removed"],
         example: "versions of removed",
@@ -99,7 +99,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Hiding: nothing proves that a list of rules and purge requests is complete.",
         fields: "Answer.retention RetentionAnswer.ops RetentionAnswer.next RetentionOp.op ProvenLeaf.op",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Omits, Misreports],
         operations: &["retention"],
         example: "retention",
@@ -107,7 +107,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Hiding: a removal can be withheld, so that `verify` reports the entry as missing.",
         fields: "Answer.endings EndingsAnswer.ops",
-        ways: &[Drop, Foreign, Swap, Stale],
+        mutations: &[Drop, Foreign, Swap, Stale],
         effects: &[Omits],
         operations: &["endings"],
         example: "endings",
@@ -116,7 +116,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "The size of history is unsigned, like usage.",
         fields: "Answer.history_size HistorySizeAnswer.version_bytes HistorySizeAnswer.trash_bytes \
                  HistorySizeAnswer.directories HistorySizeAnswer.deleted_directories HistorySizeAnswer.next",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Mislabels],
         operations: &["history size"],
         example: "history size",
@@ -127,8 +127,8 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         fields: "Entry.ticket ContentAnswer.ticket ListResponse.next_page_token ListResponse.at \
                  ListResponse.purged WalkAnswer.at MomentAnswer.history_since Vault.kind Vault.group \
                  Vault.group_epoch Vault.cited_group",
-        ways: EVERY_WAY,
-        effects: &[Fails, Omits, WritesInVain],
+        mutations: ALL_MUTATIONS,
+        effects: &[Fails, Omits, WriteRejected],
         operations: &[],
         example: "stat",
     },
@@ -138,7 +138,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         fields: "SignedOp.sequence Entry.versions_before Version.log_time_ms Holding.began_ms \
                  Holding.ended_ms Trashed.since_ms TrashAnswer.retention_ms SharedVault.since_ms \
                  RetentionAnswer.hold_ms RetentionOp.log_time_ms",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Mislabels],
         operations: &[],
         example: "versions",
@@ -146,7 +146,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Backdating: which revision a time or a version number stands for is unsigned.",
         fields: "Answer.moment MomentAnswer.revision Entry.versions_before",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Fails, Omits, Misreports, Miswrites],
         operations: &[
             "list past",
@@ -161,7 +161,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Backdating: a removal can be withheld, or presented as older than the kept \
                  history, where its author and time are unknown.",
         fields: "Holding.ended Trashed.ended",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Fails, Omits, Misreports],
         operations: &[
             "trash",
@@ -178,7 +178,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Outcomes are unsigned: a gateway can misreport whether and when a change was \
                  applied.",
         fields: "Answer.request RequestAnswer.outcomes RequestAnswer.revision",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Fails, Misreports, Miswrites],
         operations: &["repeat put"],
         example: "repeat put",
@@ -186,8 +186,8 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Stale state: this machine has not seen these entries superseded.",
         fields: "Entry.entry Holding.entry Trashed.steps Answer.path PathAnswer.steps",
-        ways: &[Stale],
-        effects: &[Fails, WritesInVain],
+        mutations: &[Stale],
+        effects: &[Fails, WriteRejected],
         operations: &[],
         example: "stat",
     },
@@ -195,15 +195,15 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Stale state: whether a file is still removed is unsigned, so a restore may copy \
                  it instead of moving it.",
         fields: "PathAnswer.is_live PathAnswer.is_linked WhereaboutsAnswer.is_live",
-        ways: &[Drop, Damage],
-        effects: &[Fails, Omits, WritesInVain, Miswrites],
+        mutations: &[Drop, Damage],
+        effects: &[Fails, Omits, WriteRejected, Miswrites],
         operations: &["undelete", "restore version", "restore on older server", "restore tree"],
         example: "undelete",
     },
     Exception {
         reason: "Stale state: a gateway can withhold that a key needs rotation.",
         fields: "Vault.must_renew SharedVault.vault SharedAnswer.shared Answer.shared",
-        ways: &[Drop, Stale],
+        mutations: &[Drop, Stale],
         effects: &[SkipsRotation],
         operations: &["write shared file"],
         example: "write shared file",
@@ -211,8 +211,8 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
     Exception {
         reason: "Denial of service: a gateway can ask for a needless rotation.",
         fields: "Vault.must_renew",
-        ways: &[Damage],
-        effects: &[Fails, WritesInVain, Rotates],
+        mutations: &[Damage],
+        effects: &[Fails, WriteRejected, Rotates],
         operations: &[],
         example: "create",
     },
@@ -220,7 +220,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "A command on many items reports the one that failed verification, and completes \
                  the others.",
         fields: "",
-        ways: EVERY_WAY,
+        mutations: ALL_MUTATIONS,
         effects: &[Continues],
         operations: &["put tree", "sync to remote", "restore tree", "publish"],
         example: "sync to remote",
@@ -229,7 +229,7 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "FIXME: an access record does not sign whether a file that is shared by itself is \
                  a symbolic link.",
         fields: "Vault.kind",
-        ways: &[Damage],
+        mutations: &[Damage],
         effects: &[Misreports],
         operations: &["stat shared file", "shared", "shared by me"],
         example: "stat shared file",

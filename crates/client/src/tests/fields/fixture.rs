@@ -29,7 +29,7 @@ use crate::session::state::SessionState;
 use crate::testing::{FakeCluster, START_MS};
 use crate::tests::{noise, path};
 use crate::types::options::PutOptions;
-use crate::types::progress::Silent;
+use crate::types::progress::NoProgress;
 
 /// A user, and the folder that they work in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Fixture {
         let (gateway, keys) = (Gateway::honest(&cluster), Keys::new(cluster.cluster));
         let (states, unshared, earlier, present) = Default::default();
         let mut it = Self { cluster, gateway, keys, states, dir, unshared, earlier, present };
-        let (nowhere, mut users) = (StateDir::nowhere(), BTreeMap::new());
+        let (nowhere, mut users) = (StateDir::in_memory(), BTreeMap::new());
         for user in ["ada", "bob", "cy", "dan", "eve", "fay"] {
             users.insert(user, it.cluster.register(user).await);
             it.add_user(user, it.cluster.login_state(&users[user], &nowhere).await);
@@ -142,9 +142,9 @@ impl Fixture {
     /// Messages and publications are shares, which would slow down every other run.
     pub(super) async fn add_messages(&mut self) {
         for to in ["bob", "team"] {
-            self.session("fay").send(&name(to), Outgoing::Text("hello"), &Silent).await.unwrap();
+            self.session("fay").send(&name(to), Outgoing::Text("hello"), &NoProgress).await.unwrap();
         }
-        self.session("ada").publish(&path("/ada/note"), &PUBLISH, &Silent).await.unwrap();
+        self.session("ada").publish(&path("/ada/note"), &PUBLISH, &NoProgress).await.unwrap();
         self.freeze().await;
     }
 
@@ -157,7 +157,7 @@ impl Fixture {
             for other in ["ada", "bob", "cy", "dan", "eve", "fay", "team"] {
                 session.fingerprint(&name(other)).await.unwrap();
             }
-            session.save_marks().await.unwrap();
+            session.save_watermarks().await.unwrap();
         }
         self.keys.prepare(&self.gateway.log.lock().submitted);
         self.present = self.cluster.snapshot();
@@ -180,7 +180,7 @@ impl Fixture {
     /// Copies the actor's local state directory.
     pub(super) fn machine(&self, actor: Actor, to: &Path) -> StateDir {
         if !actor.remembers {
-            return StateDir::nowhere();
+            return StateDir::in_memory();
         }
         let of_user = |dir: &Path| {
             StateDir::at(dir).of_user(&self.cluster.cluster, &name(actor.user)).unwrap()
@@ -207,7 +207,7 @@ impl Fixture {
 
     pub(super) async fn inode(&self, of: &str) -> InodeId {
         self.cluster.restore(&self.present);
-        let session = self.connect("ada", &self.gateway, &StateDir::nowhere());
+        let session = self.connect("ada", &self.gateway, &StateDir::in_memory());
         session.stat(&path(of)).await.unwrap().inode.unwrap()
     }
 }
@@ -228,11 +228,11 @@ pub(super) fn name(user: &str) -> UserName {
 }
 
 pub(super) fn give(user: &str, role: Role) -> AccessChange {
-    AccessChange::Give { user: name(user), role, until: None }
+    AccessChange::Grant { user: name(user), role, until: None }
 }
 
 pub(super) fn take(user: &str) -> AccessChange {
-    AccessChange::Take { user: name(user) }
+    AccessChange::Revoke { user: name(user) }
 }
 
 pub(super) fn named_put() -> PutOptions {

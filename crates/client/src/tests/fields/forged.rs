@@ -206,7 +206,7 @@ impl Draft<'_> {
 type Case<'a> = (&'a str, Draft<'a>, (&'a str, Verb<'a>, &'a [&'a Draft<'a>]), (&'a str, Actor));
 
 #[tokio::test(start_paused = true)]
-async fn records_that_their_author_may_not_sign_are_rejected() {
+async fn rejects_unauthorised_access_records() {
     use Verb::{FirstShare, Rekey, Revoke, Share};
     let mut fixture = Fixture::new().await;
     fixture.put("ada", "/ada/other/file", b"other").await;

@@ -16,18 +16,18 @@ use super::fixture::{Actor, EARLIER_MS, GUEST, MEMBER, OWNER, give, name, named_
 use super::gateway::{Gateway, Server};
 use crate::history::past::Moment;
 use crate::history::retention::Retention;
-use crate::history::versions::Which;
+use crate::history::versions::VersionSelector;
 use crate::namespace::acl::groups::GroupChange;
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::find::FindLimits;
-use crate::peer::messages::{Outgoing, Wanted};
+use crate::peer::messages::{Outgoing, MessageFilter};
 use crate::peer::published::PublishOptions;
 use crate::session::Session;
 use crate::tests::{noise, path};
-use crate::tree::restore::SetBackMode;
+use crate::tree::restore::RollbackMode;
 use crate::types::error::ClientError;
 use crate::types::options::{GetOptions, PutOptions, PutTreeOptions, SyncOptions, WriteOptions};
-use crate::types::progress::Silent;
+use crate::types::progress::NoProgress;
 
 pub(super) type Output = Result<Vec<String>, ClientError>;
 
@@ -115,7 +115,7 @@ operations! { s, c;
         "write shared file" by &[GUEST] => done(s.truncate(&path("/ada/note"), 1, &WriteOptions::standard()).await);
         "write through group" by &[OWNER, MEMBER] => done(s.mkdir(&path("/ada/club/new"), false).await);
         "append" by ALL, into "file" => done(s.append(&c.at("file"), b"more", &WriteOptions::standard()).await);
-        "copy" by ALL, into "new" => done(s.copy(&c.at("file"), &c.at("new"), false, &Silent).await);
+        "copy" by ALL, into "new" => done(s.copy(&c.at("file"), &c.at("new"), false, &NoProgress).await);
         "mkdir" by ALL => done(s.mkdir(&c.at("sub/new"), false).await);
         "symlink" by ALL => done(s.symlink(&c.at("new"), b"file").await);
         "set mode" by ALL => done(s.set_mode(&c.at("file"), 0o600).await);
@@ -123,20 +123,20 @@ operations! { s, c;
         "remove" by ALL => done(s.remove(&c.at("dir"), true).await);
     }
     TREES with [] {
-        "check" by ALL => complete(s.check(&c.at("sub"), Arc::new(Silent)).await?.failures);
+        "check" by ALL => complete(s.check(&c.at("sub"), Arc::new(NoProgress)).await?.failures);
         "get tree" by ALL => {
-            complete(s.get_tree(&c.root(), &c.target, &GetOptions::standard(), Arc::new(Silent)).await?.failures)?;
+            complete(s.get_tree(&c.root(), &c.target, &GetOptions::standard(), Arc::new(NoProgress)).await?.failures)?;
             Ok(files(&c.target))
         };
         "put tree" by ALL => {
-            complete(s.put_tree(&c.source, &c.at("sub"), &PutTreeOptions::standard(), Arc::new(Silent)).await?.failures)
+            complete(s.put_tree(&c.source, &c.at("sub"), &PutTreeOptions::standard(), Arc::new(NoProgress)).await?.failures)
         };
         "sync to local" by ALL => {
-            complete(s.sync_to_local(&c.at("sub"), &c.target, &mirror(), Arc::new(Silent)).await?.failures)?;
+            complete(s.sync_to_local(&c.at("sub"), &c.target, &mirror(), Arc::new(NoProgress)).await?.failures)?;
             Ok(files(&c.target))
         };
         "sync to remote" by ALL => {
-            complete(s.sync_to_remote(&c.source, &c.at("sub"), &mirror(), Arc::new(Silent)).await?.failures)
+            complete(s.sync_to_remote(&c.source, &c.at("sub"), &mirror(), Arc::new(NoProgress)).await?.failures)
         };
     }
     HISTORY with ["path"] {
@@ -155,10 +155,10 @@ operations! { s, c;
         "restore version" by ALL, into "file" => done(s.restore_version(&c.at("file"), 2).await);
         "restore on older server" by &[OWNER] => {
             *c.gateway.server.lock() = Server::LacksPaths;
-            done(s.restore(&c.at("old"), Which::Version(1), &c.at("new")).await)
+            done(s.restore(&c.at("old"), VersionSelector::Version(1), &c.at("new")).await)
         };
         "restore tree" by ALL => {
-            complete(s.restore_tree(&c.at("dir"), EARLIER, SetBackMode::Apply, Arc::new(Silent)).await?.failures)
+            complete(s.restore_tree(&c.at("dir"), EARLIER, RollbackMode::Apply, Arc::new(NoProgress)).await?.failures)
         };
     }
     SHARING with ["walk", "vaults", "user"] {
@@ -170,7 +170,7 @@ operations! { s, c;
         "rotate keys" by ALL => done(s.rotate_keys(&c.root()).await);
     }
     REPORTS with ["shared"] {
-        "access" by ALL => whole(s.access(&c.at("sub")).await?);
+        "access" by ALL => single_row(s.access(&c.at("sub")).await?);
         "shared" by ALL => rows(s.shared().await?);
         "shared by me" by ALL => rows(s.shared_by_me().await?);
         "shared with" by ALL => rows(s.shared_with(&name("dan")).await?);
@@ -180,7 +180,7 @@ operations! { s, c;
     }
     GROUPS with [] {
         "groups" by &[MEMBER] => rows(s.groups().await?);
-        "members" by &[OWNER, MEMBER, FAY] => whole(s.group_members(&name("team")).await?);
+        "members" by &[OWNER, MEMBER, FAY] => single_row(s.group_members(&name("team")).await?);
         "create group" by &[GUEST] => done(s.create_group(&name("crew"), None).await);
         "add member" by &[OWNER, MEMBER] => {
             done(s.change_group(&name("team"), &GroupChange::Add { user: name("dan"), is_admin: false }).await)
@@ -191,9 +191,9 @@ operations! { s, c;
         "log out" by &[OWNER] => done(s.close().await);
     }
     MESSAGES with [] {
-        "send" by ALL => done(s.send(&name("dan"), Outgoing::Text("hello"), &Silent).await);
-        "inbox" by ALL => rows(s.inbox(&Wanted::All).await?.messages);
-        "publish" by ALL => rows([s.publish(&c.at("sub/inner"), &PUBLISH, &Silent).await?]);
+        "send" by ALL => done(s.send(&name("dan"), Outgoing::Text("hello"), &NoProgress).await);
+        "inbox" by ALL => rows(s.inbox(&MessageFilter::All).await?.messages);
+        "publish" by ALL => rows([s.publish(&c.at("sub/inner"), &PUBLISH, &NoProgress).await?]);
         "unpublish" by &[OWNER] => rows([s.unpublish("note").await?]);
         "search" by ALL => rows(s.search("note").await?);
     }
@@ -211,7 +211,7 @@ pub(super) fn operation(name: &str) -> &'static Operation {
 async fn endings(session: &Session, context: &Context<'_>) -> Output {
     let directory = session.directory(&context.root()).await?;
     let tag = directory.secret.name_tag(&"old".parse().unwrap());
-    let held = session.metadata.held(&directory, tag, 0).await?;
+    let held = session.metadata.name_history(&directory, tag, 0).await?;
     let known = held.iter().map(|it| (it.found.hash, (Arc::clone(&directory), tag)));
     let found = session.metadata.endings(&known.collect(), 0).await?;
     rows(found.replaced.into_values().map(|(_, gone)| gone))
@@ -222,7 +222,7 @@ fn rows<T: Debug>(items: impl IntoIterator<Item = T>) -> Output {
 }
 
 /// A signed list is one row, because a server cannot hide a part of it.
-fn whole(list: impl Debug) -> Output {
+fn single_row(list: impl Debug) -> Output {
     rows([list])
 }
 

@@ -221,7 +221,7 @@ async fn misplaced_entries_and_history_are_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn entries_that_a_writer_signs_for_other_inodes_are_rejected() {
+async fn rejects_entries_signed_for_other_inodes() {
     let mut it = Fixture::new().await;
     it.share("ada", "/ada/club", give("bob", Role::Reader)).await;
     it.freeze().await;

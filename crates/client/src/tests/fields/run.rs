@@ -43,7 +43,7 @@ pub(super) enum Effect {
     /// The output differs in [`UNSIGNED`] fields.
     Mislabels,
     /// It submitted a different change, with the right keys, that the cluster rejected.
-    WritesInVain,
+    WriteRejected,
     /// It rotated a key needlessly, for the right recipients.
     Rotates,
     /// The output differs otherwise.
@@ -96,7 +96,7 @@ impl Fixture {
         let altered_at = log.altered_at.map(|at| writes[..at].iter().map(Vec::len).sum());
         let (writes, mut stored) = (writes.concat(), Vec::new());
         for file in operation.result.iter().filter(|_| output.is_ok()) {
-            let session = self.connect("ada", &self.gateway, &StateDir::nowhere());
+            let session = self.connect("ada", &self.gateway, &StateDir::in_memory());
             stored.push(content(&session, &context.at(file), None).await.ok());
         }
         Run { output, writes, altered_at, stored }
@@ -150,9 +150,9 @@ impl Run {
         let masked = |rows: &[String]| rows.iter().map(|row| mask(row)).collect::<Vec<_>>();
         if self.stored != honest.stored && accepted(self) > 0 {
             Some(Effect::Miswrites)
-        } else if !is_part(&masked(rows), &masked(expected)) {
+        } else if !is_submultiset(&masked(rows), &masked(expected)) {
             Some(Effect::Misreports)
-        } else if !is_part(rows, expected) {
+        } else if !is_submultiset(rows, expected) {
             Some(Effect::Mislabels)
         } else {
             (rows.len() < expected.len() || accepted(self) < accepted(honest))
@@ -184,7 +184,7 @@ impl Run {
         } else if self.writes.iter().any(is_same) {
             None
         } else if !write.is_accepted {
-            Some(Effect::WritesInVain)
+            Some(Effect::WriteRejected)
         } else {
             Some(if is_rotation { Effect::Rotates } else { Effect::Miswrites })
         }
@@ -192,7 +192,7 @@ impl Run {
 }
 
 /// Whether no row occurs more often than expected.
-fn is_part(rows: &[String], expected: &[String]) -> bool {
+fn is_submultiset(rows: &[String], expected: &[String]) -> bool {
     let count = |rows: &[String], row| rows.iter().filter(|it| *it == row).count();
     rows.iter().all(|row| count(rows, row) <= count(expected, row))
 }

@@ -26,7 +26,7 @@ fn assert_stopped(report: &SyncReport) {
 
 /// Proves S29 of docs/semantics.md.
 #[tokio::test]
-async fn a_renamed_restricted_folder_is_not_uploaded() {
+async fn renamed_restricted_folder_is_not_uploaded() {
     for (from, to, pay) in
         [("team/private", "hr", "hr/pay"), ("team", "staff", "staff/private/pay")]
     {
@@ -49,7 +49,7 @@ async fn a_renamed_restricted_folder_is_not_uploaded() {
 }
 
 #[tokio::test]
-async fn files_do_not_leave_a_restricted_folder_that_keeps_its_name() {
+async fn files_leaving_restricted_folder_are_not_uploaded() {
     let (trees, _) = restricted().await;
     trees.rename("team/private", "archive");
     fs::create_dir(trees.local.join("team/private")).unwrap();
@@ -68,7 +68,7 @@ async fn files_do_not_leave_a_restricted_folder_that_keeps_its_name() {
 }
 
 #[tokio::test]
-async fn a_renamed_shared_folder_keeps_its_guests() {
+async fn renamed_shared_folder_keeps_guests() {
     let trees = Trees::with(&["album/photo"]).await;
     let bob = trees.people.join("bob").await;
     trees.people.give(&trees.ada, "/ada/t/album", "bob", Role::Reader).await;
@@ -86,13 +86,13 @@ async fn a_renamed_shared_folder_keeps_its_guests() {
 }
 
 #[tokio::test]
-async fn a_restricted_folder_of_a_group_is_protected_unless_it_is_excluded() {
+async fn restricted_group_folder_is_protected_unless_excluded() {
     let trees = Trees::with(&["private/pay"]).await;
     trees.ada.create_group(&"team".parse().unwrap(), None).await.unwrap();
     let up = async |options: SyncOptions| {
         trees
             .ada
-            .sync_to_remote(&trees.local, &path("/team"), &options, Arc::new(Silent))
+            .sync_to_remote(&trees.local, &path("/team"), &options, Arc::new(NoProgress))
             .await
             .unwrap()
     };

@@ -27,7 +27,7 @@ pub(super) fn set_time(at: &Path, mtime_ns: i64) {
 }
 
 #[tokio::test]
-async fn a_change_of_case_is_a_rename_on_a_disk_that_folds_case() {
+async fn case_change_renames_on_case_insensitive_disk() {
     let trees = Trees::with(&["a", "notes/file"]).await;
     simulated::mount(&trees.local, DiskProfile { folds_case: true, ..DiskProfile::POSIX });
     let inode = trees.ada.stat(&path("/ada/t/notes")).await.unwrap().inode;
@@ -53,7 +53,7 @@ async fn a_change_of_case_is_a_rename_on_a_disk_that_folds_case() {
 }
 
 #[tokio::test]
-async fn a_copy_on_fat_settles_and_leaves_the_stored_attributes() {
+async fn fat_sync_converges_and_keeps_attributes() {
     let trees = Trees::with(&["dir/file"]).await;
     let file = path("/ada/t/dir/file");
     trees.ada.set_mode(&file, 0o600).await.unwrap();
@@ -67,7 +67,7 @@ async fn a_copy_on_fat_settles_and_leaves_the_stored_attributes() {
     assert_numbers(&trees.down(&MIRROR).await, [0; 4]);
     assert_numbers(&trees.up(&MIRROR).await, [0; 4]);
     let (dir, options) = (trees.local.join("dir"), GetOptions::standard());
-    let resumed = trees.ada.get_tree(&path("/ada/t/dir"), &dir, &options, Arc::new(Silent)).await;
+    let resumed = trees.ada.get_tree(&path("/ada/t/dir"), &dir, &options, Arc::new(NoProgress)).await;
     assert_eq!(resumed.unwrap().failed, 0);
 
     trees.write("dir/file", "edited on the stick");
@@ -95,7 +95,7 @@ async fn close_times_are_decided_by_content() {
 }
 
 #[tokio::test]
-async fn a_directory_keeps_its_setgid_bit() {
+async fn directory_keeps_setgid_bit() {
     let trees = Trees::with(&["team/file"]).await;
     let team = trees.local.join("team");
     let mode = || fs::metadata(&team).unwrap().permissions().mode() & 0o7777;

@@ -53,7 +53,7 @@ fn nfc(text: &str) -> String {
 }
 
 /// Creates a tree that the disk could hold.
-fn plant_random(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8) {
+fn create_random_tree(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8) {
     fs::create_dir(dir).unwrap();
     let mut taken = BTreeSet::new();
     for name in NAMES {
@@ -65,7 +65,7 @@ fn plant_random(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8) {
         let (at, variant) = (dir.join(OsStr::from_bytes(name)), random.u8(..3));
         match random.u8(..8) {
             kind if depth < 2 && (kind < 2 || name == b"sub") => {
-                plant_random(&at, random, disk, depth + 1)
+                create_random_tree(&at, random, disk, depth + 1)
             }
             2 if disk.has_symlinks => symlink(variant.to_string(), at).unwrap(),
             _ => {
@@ -142,26 +142,26 @@ async fn check(world: &World, seed: u64) -> bool {
     let (session, top) = (&world.session, format!("/ada/{seed}"));
     let [local, origin] =
         ["local", "origin"].map(|name| world.dir.path().join(format!("{name}-{seed}")));
-    plant_random(&origin, &mut random, DiskProfile::POSIX, 0);
+    create_random_tree(&origin, &mut random, DiskProfile::POSIX, 0);
     session
-        .put_tree(&origin, &path(&top), &PutTreeOptions::standard(), Arc::new(Silent))
+        .put_tree(&origin, &path(&top), &PutTreeOptions::standard(), Arc::new(NoProgress))
         .await
         .unwrap();
-    plant_random(&local, &mut random, disk, 0);
+    create_random_tree(&local, &mut random, disk, 0);
     simulated::mount(&local, disk);
 
     let source_and_target = async || {
         degrade(&local, disk);
-        let (mut here, there) = (Files::new(), remote_files(world, &top).await);
-        local_files(&local, "", &mut here);
-        if is_upload { (here, there) } else { (there, here) }
+        let (mut local_tree, remote_tree) = (Files::new(), remote_files(world, &top).await);
+        local_files(&local, "", &mut local_tree);
+        if is_upload { (local_tree, remote_tree) } else { (remote_tree, local_tree) }
     };
     let sync = async || match is_upload {
         true => {
-            session.sync_to_remote(&local, &path(&top), &options, Arc::new(Silent)).await.unwrap()
+            session.sync_to_remote(&local, &path(&top), &options, Arc::new(NoProgress)).await.unwrap()
         }
         false => {
-            session.sync_to_local(&path(&top), &local, &options, Arc::new(Silent)).await.unwrap()
+            session.sync_to_local(&path(&top), &local, &options, Arc::new(NoProgress)).await.unwrap()
         }
     };
     let (source, before) = source_and_target().await;
@@ -181,7 +181,7 @@ async fn check(world: &World, seed: u64) -> bool {
     }
 
     let key = |path: &str| if disk.folds_case { nfc(path).to_lowercase() } else { nfc(path) };
-    let like = |files: &Files, path: &str| -> Vec<File> {
+    let matching = |files: &Files, path: &str| -> Vec<File> {
         files.iter().filter(|(it, _)| key(it) == key(path)).map(|(_, file)| file.clone()).collect()
     };
     let is_skipped = |path: &str, file: &File| {
@@ -192,16 +192,16 @@ async fn check(world: &World, seed: u64) -> bool {
     for (path, file) in &before {
         let is_deleted = options.delete && report.failed == 0;
         let is_unselected = is_excluded(&patterns, path) || path.contains('\u{fffd}');
-        if is_unselected || !is_deleted && like(&source, path).is_empty() {
-            assert!(like(&after, path).contains(file), "{path} has changed: {context}");
+        if is_unselected || !is_deleted && matching(&source, path).is_empty() {
+            assert!(matching(&after, path).contains(file), "{path} has changed: {context}");
         }
     }
     for path in after.keys().filter(|path| is_excluded(&patterns, path)) {
-        assert!(!like(&before, path).is_empty(), "{path} was copied: {context}");
+        assert!(!matching(&before, path).is_empty(), "{path} was copied: {context}");
     }
     if report.failed == 0 {
         for (path, file) in source.iter().filter(|(path, file)| !is_skipped(path, file)) {
-            let is_copied = like(&after, path).iter().any(|copy| copy.content == file.content);
+            let is_copied = matching(&after, path).iter().any(|copy| copy.content == file.content);
             assert!(is_copied, "{path} was not copied: {context}");
         }
         // A name may stay if the source has an excluded one that the disk cannot tell from it.
@@ -211,7 +211,7 @@ async fn check(world: &World, seed: u64) -> bool {
             |path: &str, file| is_skipped(path, file) || is_excluded(&folded, &key(path));
         for (path, file) in after.iter().filter(|_| options.delete && report.skipped == 0) {
             assert!(
-                may_stay(path, file) || !like(&source, path).is_empty(),
+                may_stay(path, file) || !matching(&source, path).is_empty(),
                 "{path} was not deleted: {context}"
             );
         }
@@ -228,7 +228,7 @@ async fn check(world: &World, seed: u64) -> bool {
 
 /// Proves S29 of docs/semantics.md.
 #[tokio::test]
-async fn a_second_sync_does_nothing_and_no_unselected_file_changes() {
+async fn sync_is_idempotent_and_respects_exclusions() {
     let setting =
         |name| std::env::var(name).ok().map(|value: String| value.parse::<u64>().unwrap());
     let (first, count) = (setting("COFFER_SEED").unwrap_or(0), setting("SEEDS").unwrap_or(SEEDS));

@@ -9,16 +9,16 @@ use crate::tests::sharing::write;
 
 /// Injects one concurrent change: when a difference is reported at the given path or, without a path, when the first
 /// file is found.
-struct Meanwhile(Option<&'static str>, Mutex<Option<BoxFuture<'static, ()>>>);
+struct RaceInjector(Option<&'static str>, Mutex<Option<BoxFuture<'static, ()>>>);
 
-fn meanwhile(
+fn inject_race(
     at: Option<&'static str>,
     change: impl Future<Output = ()> + Send + 'static,
-) -> Arc<Meanwhile> {
-    Arc::new(Meanwhile(at, Mutex::new(Some(Box::pin(change)))))
+) -> Arc<RaceInjector> {
+    Arc::new(RaceInjector(at, Mutex::new(Some(Box::pin(change)))))
 }
 
-impl Meanwhile {
+impl RaceInjector {
     fn run(&self, at: Option<&str>) {
         if let Some(change) = self.1.lock().take_if(|_| self.0 == at) {
             block_in_place(|| Handle::current().block_on(change));
@@ -26,7 +26,7 @@ impl Meanwhile {
     }
 }
 
-impl Progress for Meanwhile {
+impl Progress for RaceInjector {
     fn found(&self, _files: u64, _bytes: u64) {
         self.run(None);
     }
@@ -42,21 +42,21 @@ impl Trees {
         at: Option<&'static str>,
         file: &str,
         content: &'static str,
-    ) -> Arc<Meanwhile> {
+    ) -> Arc<RaceInjector> {
         let file = self.local.join(file);
-        meanwhile(at, async move { fs::write(file, content).unwrap() })
+        inject_race(at, async move { fs::write(file, content).unwrap() })
     }
 
-    fn storing(&self, at: &'static str, file: &str) -> Arc<Meanwhile> {
+    fn storing(&self, at: &'static str, file: &str) -> Arc<RaceInjector> {
         let (ada, file) = (self.ada.clone(), format!("/ada/t/{file}"));
-        meanwhile(Some(at), async move { write(&ada, &file, b"theirs").await.unwrap() })
+        inject_race(Some(at), async move { write(&ada, &file, b"theirs").await.unwrap() })
     }
 
-    async fn up_with(&self, change: Arc<Meanwhile>) -> SyncReport {
+    async fn up_with(&self, change: Arc<RaceInjector>) -> SyncReport {
         self.ada.sync_to_remote(&self.local, &path("/ada/t"), &MIRROR, change).await.unwrap()
     }
 
-    async fn down_with(&self, change: Arc<Meanwhile>) -> SyncReport {
+    async fn down_with(&self, change: Arc<RaceInjector>) -> SyncReport {
         self.ada.sync_to_local(&path("/ada/t"), &self.local, &MIRROR, change).await.unwrap()
     }
 }
@@ -68,7 +68,7 @@ fn assert_conflict(failures: &[(String, ClientError)]) {
 
 /// Proves S10, S29 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_edit_during_a_download_is_kept() {
+async fn edit_during_download_is_kept() {
     let trees = Trees::with(&["f"]).await;
     trees.store("f", "new version").await;
     assert_conflict(&trees.down_with(trees.writing(None, "f", "edit")).await.failures);
@@ -89,7 +89,7 @@ async fn an_edit_during_a_download_is_kept() {
 
 /// Proves S29 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_that_is_stored_during_an_upload_is_kept() {
+async fn remote_write_during_upload_is_kept() {
     let trees = Trees::with(&["changed", "touched"]).await;
     trees.write("changed", "ours");
     assert_conflict(&trees.up_with(trees.storing("changed", "changed")).await.failures);
@@ -106,7 +106,7 @@ async fn a_version_that_is_stored_during_an_upload_is_kept() {
 
 /// Proves S29 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_remote_removal_checks_both_sides_again() {
+async fn remote_removal_rechecks_both_sides() {
     let trees = Trees::with(&["dir/deep/file", "e\u{301}"]).await;
     fs::remove_file(trees.local.join("e\u{301}")).unwrap();
     assert_conflict(&trees.up_with(trees.writing(Some("é"), "e\u{301}", "back")).await.failures);
@@ -119,7 +119,7 @@ async fn a_remote_removal_checks_both_sides_again() {
 
 /// Proves S29 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_local_removal_checks_both_sides_again() {
+async fn local_removal_rechecks_both_sides() {
     let trees = Trees::with(&["dir/deep/file", "doc"]).await;
     trees.ada.remove(&path("/ada/t/doc"), false).await.unwrap();
     trees.store("another", "new").await;
@@ -134,7 +134,7 @@ async fn a_local_removal_checks_both_sides_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_destination_that_vanishes_is_not_created_again() {
+async fn vanished_destination_is_not_recreated() {
     for (is_sync, is_renamed) in [(false, false), (false, true), (true, false), (true, true)] {
         let trees = Trees::with(&["hr/old"]).await;
         let (ada, hr) = (trees.ada.clone(), path("/ada/t/hr"));
@@ -142,7 +142,7 @@ async fn a_destination_that_vanishes_is_not_created_again() {
         trees.people.give(&ada, "/ada/t", "bob", Role::Reader).await;
         ada.change_access(&hr, &AccessChange::Restrict(true)).await.unwrap();
         ["hr/a", "hr/new/deep/b"].iter().for_each(|file| trees.write(file, "secret"));
-        let vanish = meanwhile(None, async move {
+        let vanish = inject_race(None, async move {
             match is_renamed {
                 true => drop(ada.rename(&path("/ada/t/hr"), &path("/ada/t/moved")).await.unwrap()),
                 false => ada.remove(&path("/ada/t/hr"), true).await.unwrap(),

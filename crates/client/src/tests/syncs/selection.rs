@@ -9,7 +9,7 @@ use crate::local::disk::{DiskProfile, simulated};
 const DECOMPOSED: &str = "Cafe\u{301}";
 
 #[tokio::test]
-async fn decomposed_names_are_the_stored_names_in_every_command() {
+async fn nfd_names_match_stored_names() {
     let file = format!("{DECOMPOSED}/u\u{308}");
     let trees = Trees::with(&[&file]).await;
     assert_numbers(&trees.up(&MIRROR).await, [0; 4]);
@@ -17,11 +17,11 @@ async fn decomposed_names_are_the_stored_names_in_every_command() {
 
     let force = GetOptions { overwrite: true, ..GetOptions::standard() };
     trees.store("Café/ü", "second").await;
-    trees.ada.get_tree(&path("/ada/t"), &trees.local, &force, Arc::new(Silent)).await.unwrap();
+    trees.ada.get_tree(&path("/ada/t"), &trees.local, &force, Arc::new(NoProgress)).await.unwrap();
     assert_eq!(trees.read(&file), "second");
     trees.store("Café/ü", "third").await;
     let composed = trees.local.join(DECOMPOSED).join("ü");
-    trees.ada.get_file(&path("/ada/t/Café/ü"), &composed, &force, &Silent).await.unwrap();
+    trees.ada.get_file(&path("/ada/t/Café/ü"), &composed, &force, &NoProgress).await.unwrap();
     assert_eq!((trees.read(&file), trees.files()), ("third".to_owned(), vec![file.clone()]));
 
     trees.write(&file, "excluded");
@@ -51,7 +51,7 @@ async fn excluded_files_stay_when_their_folder_is_deleted() {
 }
 
 #[tokio::test]
-async fn a_mounted_disk_is_skipped_or_has_its_own_trash() {
+async fn mount_point_is_skipped_or_has_own_trash() {
     let trees = Trees::with(&["mnt/deep/kept", "old/file", "old/mnt/file"]).await;
     for mount in ["mnt", "old/mnt"] {
         simulated::mount(&trees.local.join(mount), DiskProfile::POSIX);
@@ -59,7 +59,7 @@ async fn a_mounted_disk_is_skipped_or_has_its_own_trash() {
     for removed in ["/ada/t/mnt/deep/kept", "/ada/t/old"] {
         trees.ada.remove(&path(removed), true).await.unwrap();
     }
-    let one_disk = SyncOptions { selection: Selection::without(&[], true).unwrap(), ..MIRROR };
+    let one_disk = SyncOptions { selection: Selection::excluding(&[], true).unwrap(), ..MIRROR };
     let report = trees.down(&one_disk).await;
     assert_eq!((report.deleted, report.skipped, report.failed), (1, 1, 0), "{report:?}");
     assert_eq!(trees.files(), ["mnt/deep/kept", "old/mnt/file"]);
@@ -70,7 +70,7 @@ async fn a_mounted_disk_is_skipped_or_has_its_own_trash() {
 }
 
 #[tokio::test]
-async fn a_name_that_cannot_be_stored_holds_back_deletions_unless_it_is_excluded() {
+async fn invalid_name_blocks_deletions_unless_excluded() {
     let trees = Trees::with(&["old"]).await;
     let invalid = trees.local.join(OsStr::from_bytes(b"caf\xe9.tmp"));
     fs::rename(trees.local.join("old"), invalid).unwrap();
@@ -81,13 +81,13 @@ async fn a_name_that_cannot_be_stored_holds_back_deletions_unless_it_is_excluded
     let selection = mirror_without(&["*.tmp"]).selection;
     let options = PutTreeOptions { selection, ..PutTreeOptions::standard() };
     let report =
-        trees.ada.put_tree(&trees.local, &path("/ada/t"), &options, Arc::new(Silent)).await;
+        trees.ada.put_tree(&trees.local, &path("/ada/t"), &options, Arc::new(NoProgress)).await;
     assert_eq!(report.unwrap().failed, 0);
 }
 
 /// Proves S29 of docs/semantics.md.
 #[tokio::test]
-async fn a_closed_folder_is_skipped_and_holds_back_no_deletion() {
+async fn inaccessible_folder_does_not_block_deletions() {
     let trees = Trees::with(&["1", "2", "dir/3", "dir/private/pay"]).await;
     let (bob, remote) = (trees.people.join("bob").await, path("/ada/t"));
     trees.people.give(&trees.ada, "/ada/t", "bob", Role::Writer).await;
@@ -96,12 +96,12 @@ async fn a_closed_folder_is_skipped_and_holds_back_no_deletion() {
     let outcome = |report: SyncReport| (report.deleted, report.skipped, report.failures.len());
 
     trees.ada.remove(&path("/ada/t/1"), false).await.unwrap();
-    let report = bob.sync_to_local(&remote, &trees.local, &MIRROR, Arc::new(Silent)).await;
+    let report = bob.sync_to_local(&remote, &trees.local, &MIRROR, Arc::new(NoProgress)).await;
     assert_eq!(outcome(report.unwrap()), (1, 1, 0));
     assert_eq!(trees.files(), ["2", "dir/3", "dir/private/pay"]);
 
     fs::remove_dir_all(trees.local.join("dir")).unwrap();
-    let report = bob.sync_to_remote(&trees.local, &remote, &MIRROR, Arc::new(Silent)).await;
+    let report = bob.sync_to_remote(&trees.local, &remote, &MIRROR, Arc::new(NoProgress)).await;
     assert_eq!(outcome(report.unwrap()), (1, 1, 0));
     assert_eq!(names(&trees.ada, "/ada/t/dir").await, ["private"]);
 }

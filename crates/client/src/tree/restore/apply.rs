@@ -7,10 +7,10 @@ use coffer_model::id::InodeId;
 use coffer_model::name::RemotePath;
 
 use super::compare::{attributes, is_same_content};
-use super::{Changed, Extra, Missing, changed_meanwhile, is_movable};
-use crate::file::restore::restoring;
+use super::{Changed, Extra, Missing, concurrent_change, is_movable};
+use crate::file::restore::restore_version_op;
 use crate::metadata::inode::{Found, attrs_and_head};
-use crate::namespace::names::required;
+use crate::namespace::names::head_guard;
 use crate::namespace::relink::Target;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -29,16 +29,16 @@ pub(super) async fn link(
         if located.current().is_some_and(|found| found.inode() == item.then.inode()) {
             return Ok(());
         }
-        let source = session.metadata.current(&item.was_in, &item.then).await?;
+        let source = session.metadata.current(&item.old_parent, &item.then).await?;
         let is_as_compared = located.parent.inode == item.parent
             && located
                 .current()
                 .is_none_or(|found| displaced.is_some_and(|it| is_unchanged(it, found)))
             && is_movable(&source, roots);
         if !is_as_compared {
-            return Err(changed_meanwhile(path));
+            return Err(concurrent_change(path));
         }
-        let guards = located.current().and_then(required).into_iter().collect();
+        let guards = located.current().and_then(head_guard).into_iter().collect();
         match session.link_displacing(&source, Target { path, located: &located }, guards).await? {
             Ok(()) => return Ok(()),
             Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
@@ -59,21 +59,21 @@ pub(super) async fn revert(
         let found = located
             .current()
             .filter(|found| found.inode() == then.inode())
-            .ok_or_else(|| changed_meanwhile(path))?;
+            .ok_or_else(|| concurrent_change(path))?;
         let mut ops = Vec::new();
         if let (Some(wanted), Some(current)) = (&then.head, &found.head)
             && !is_same_content(&wanted.leaf, &current.leaf)
         {
             if !is_unchanged(now, found) {
-                return Err(changed_meanwhile(path));
+                return Err(concurrent_change(path));
             }
-            ops.push(restoring(found, wanted, current));
+            ops.push(restore_version_op(found, wanted, current));
         }
         if let (Some(wanted), Some(current)) = (attributes(session, then)?, &found.attrs)
             && attributes(session, found)?.as_ref() != Some(&wanted)
         {
             if now.attrs.as_ref().is_none_or(|compared| compared.hash != current.hash) {
-                return Err(changed_meanwhile(path));
+                return Err(concurrent_change(path));
             }
             ops.push(session.attrs_op(
                 &found.vault,
@@ -105,7 +105,7 @@ pub(super) async fn remove(
     match located.current().filter(|found| !linked.contains(&found.inode())) {
         None => Ok(()),
         Some(found) if item.has_newer || !is_unchanged(&item.found, found) => {
-            Err(changed_meanwhile(path))
+            Err(concurrent_change(path))
         }
         Some(_) if is_kept => Err(ClientError::Invalid {
             what: "not removed, because other files could not be restored".to_owned(),

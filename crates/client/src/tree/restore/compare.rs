@@ -9,7 +9,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::{HeadLeaf, Kind};
 use futures_util::future::{FutureExt, join_all};
 
-use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, Tally, changed_meanwhile, is_movable};
+use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, RollbackProgress, concurrent_change, is_movable};
 use crate::metadata::inode::{Directory, Found, attrs_and_head, join, open_attributes};
 use crate::metadata::verify::{Current, Listing};
 use crate::namespace::effects::Audience;
@@ -25,7 +25,7 @@ const DIFFERENCES_MAX: usize = 500_000;
 struct Comparison<'a> {
     then: &'a Session,
     now: &'a Session,
-    tally: &'a mut Tally,
+    tally: &'a mut RollbackProgress,
     plan: Plan,
     /// Missing names whose inodes are still to be found.
     unlocated: Vec<Missing>,
@@ -52,7 +52,7 @@ impl Parent {
 pub(super) async fn compare(
     then: &Session,
     now: &Session,
-    tally: &mut Tally,
+    tally: &mut RollbackProgress,
 ) -> Result<Plan, ClientError> {
     let path = tally.root.clone();
     let mut comparison = Comparison {
@@ -64,7 +64,7 @@ pub(super) async fn compare(
         pending: Vec::new(),
     };
     match then.place(&path, attrs_and_head()).await? {
-        Place::Top | Place::Way(_) => {
+        Place::Top | Place::ShareAncestor(_) => {
             return Err(ClientError::Invalid {
                 what: format!("cannot restore {path}; specify a home directory or a shared folder"),
             });
@@ -108,11 +108,11 @@ impl Comparison<'_> {
         &mut self,
         path: &RemotePath,
         parent: &Parent,
-        is_in: Arc<Directory>,
+        current_dir: Arc<Directory>,
     ) -> Result<(), ClientError> {
         let listing = |directory| Listing::of(directory, attrs_and_head(), false, PAGE);
-        let mut then = Names::of(self.then, listing(Arc::clone(&parent.was)));
-        let mut now = Names::of(self.now, listing(is_in));
+        let mut then = ListingCursor::of(self.then, listing(Arc::clone(&parent.was)));
+        let mut now = ListingCursor::of(self.now, listing(current_dir));
         loop {
             let (earlier, later) = (then.tag().await?, now.tag().await?);
             let next = earlier.into_iter().chain(later).min();
@@ -160,10 +160,10 @@ impl Comparison<'_> {
                     path,
                     parent: parent.inode,
                     then,
-                    was_in: Arc::clone(&parent.was),
-                    now_in: Vec::new(),
+                    old_parent: Arc::clone(&parent.was),
+                    ancestors_now: Vec::new(),
                     displaced: now,
-                    around: Arc::clone(&parent.audience),
+                    parent_audience: Arc::clone(&parent.audience),
                     widens: false,
                     effects: Vec::new(),
                 }));
@@ -178,7 +178,7 @@ impl Comparison<'_> {
         path: RemotePath,
         then: Found,
         now: Found,
-        around: &Audience,
+        audience: &Audience,
     ) -> Result<(), ClientError> {
         if now.is_closed() {
             return Ok(());
@@ -188,7 +188,7 @@ impl Comparison<'_> {
             return self.tally.fail(&path, ClientError::Denied { what });
         }
         if let (Some(was), Some(is)) = (then.directory(), now.directory()) {
-            let parent = Parent::new(was, self.now.audience_in(&now, around));
+            let parent = Parent::new(was, self.now.audience_in(&now, audience));
             self.pending.push((path.clone(), parent, Arc::clone(is)));
         }
         let heads = then.head.as_ref().zip(now.head.as_ref());
@@ -206,7 +206,7 @@ impl Comparison<'_> {
     async fn locate_missing(&mut self) -> Result<(), ClientError> {
         let (session, missing) = (self.now, std::mem::take(&mut self.unlocated));
         let found = join_all(
-            missing.iter().map(|item| session.metadata.current(&item.was_in, &item.then).boxed()),
+            missing.iter().map(|item| session.metadata.current(&item.old_parent, &item.then).boxed()),
         )
         .await;
         let mut located = Vec::new();
@@ -221,7 +221,7 @@ impl Comparison<'_> {
                 Ok(_) | Err(ClientError::Denied { .. }) => {
                     let what = "it was moved out of the directory and was left in its new location"
                         .to_owned();
-                    self.tally.leave_alone(&item.path, ClientError::Invalid { what });
+                    self.tally.record_failure(&item.path, ClientError::Invalid { what });
                     if item.path == self.tally.root {
                         // Nothing is restored, so keep the directory that is currently at the path.
                         self.plan.extra.clear();
@@ -233,7 +233,7 @@ impl Comparison<'_> {
                     continue;
                 }
             };
-            item.now_in = current.live_in.clone().unwrap_or_default();
+            item.ancestors_now = current.live_in.clone().unwrap_or_default();
             let found = &current.found;
             let changed = found
                 .attrs
@@ -242,7 +242,7 @@ impl Comparison<'_> {
                 .max(found.head.as_ref().map(|it| it.sequence));
             if changed >= Some(session.metadata.at()) {
                 self.tally.keep(&item);
-                self.tally.leave_alone(&item.path, changed_meanwhile(&item.path));
+                self.tally.record_failure(&item.path, concurrent_change(&item.path));
                 continue;
             }
             located.push((item, current));
@@ -250,7 +250,7 @@ impl Comparison<'_> {
         let mut work = Vec::new();
         for (item, current) in &located {
             let displaced = item.displaced.as_ref();
-            work.push(session.link_effects(current, &item.path, &item.around, displaced).boxed());
+            work.push(session.link_effects(current, &item.path, &item.parent_audience, displaced).boxed());
         }
         let effects = join_all(work).await;
         for ((mut item, current), effects) in located.into_iter().zip(effects) {
@@ -262,8 +262,8 @@ impl Comparison<'_> {
                     continue;
                 }
             }
-            item.widens = session.widens(&current.found, &item.around);
-            self.inode(item.path.clone(), item.then.clone(), current.found, &item.around)?;
+            item.widens = session.widens(&current.found, &item.parent_audience);
+            self.inode(item.path.clone(), item.then.clone(), current.found, &item.parent_audience)?;
             self.plan.missing.push(item);
         }
         Ok(())
@@ -289,14 +289,14 @@ pub(super) fn is_same_content(one: &HeadLeaf, other: &HeadLeaf) -> bool {
 }
 
 /// A cursor over a directory listing, in tag order.
-struct Names<'a> {
+struct ListingCursor<'a> {
     session: &'a Session,
     listing: Listing,
     page: VecDeque<Found>,
     ended: bool,
 }
 
-impl<'a> Names<'a> {
+impl<'a> ListingCursor<'a> {
     fn of(session: &'a Session, listing: Listing) -> Self {
         Self { session, listing, page: VecDeque::new(), ended: false }
     }
@@ -304,7 +304,7 @@ impl<'a> Names<'a> {
     /// Peeks at the next entry's tag. Returns `None` at the end.
     async fn tag(&mut self) -> Result<Option<coffer_model::id::NameTag>, ClientError> {
         while self.page.is_empty() && !self.ended {
-            match self.listing.next_page_of_any(&self.session.metadata).await {
+            match self.listing.next_page_restarting(&self.session.metadata).await {
                 Ok(Some(page)) => self.page = page.into(),
                 Ok(None) => self.ended = true,
                 // The directory was purged together with its content.

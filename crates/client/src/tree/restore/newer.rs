@@ -75,7 +75,7 @@ async fn entries(
 ) -> Result<HashMap<InodeId, Found>, ClientError> {
     let mut listing = Listing::of(directory, attrs_and_head(), false, PAGE);
     let mut entries = HashMap::new();
-    while let Some(page) = listing.next_page_of_any(&session.metadata).await? {
+    while let Some(page) = listing.next_page_restarting(&session.metadata).await? {
         entries.extend(page.into_iter().map(|found| (found.inode(), found)));
     }
     Ok(entries)

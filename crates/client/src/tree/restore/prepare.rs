@@ -21,14 +21,14 @@ use crate::session::base::rebased;
 use crate::types::error::ClientError;
 
 /// The differences inside items that gain readers, each paired with that item.
-pub(super) struct Early<'a> {
+pub(super) struct EarlyDifferences<'a> {
     changed: Vec<(&'a Changed, &'a Missing)>,
     extra: Vec<(&'a Extra, &'a Missing)>,
     /// The items that gain readers, by path.
     items: HashMap<String, &'a Missing>,
 }
 
-impl<'a> Early<'a> {
+impl<'a> EarlyDifferences<'a> {
     /// Splits a plan into the early differences and the remaining changed and extra entries.
     pub(super) fn of(plan: &'a Plan) -> (Self, Vec<&'a Changed>, Vec<&'a Extra>) {
         let missing: HashMap<String, &Missing> =
@@ -69,7 +69,7 @@ impl Execution<'_> {
     /// for this step.
     pub(super) async fn prepare(
         &mut self,
-        early: &Early<'_>,
+        early: &EarlyDifferences<'_>,
         held: &[&Missing],
     ) -> Result<(), ClientError> {
         let session = self.session;
@@ -83,7 +83,7 @@ impl Execution<'_> {
         let directories: HashSet<InodeId> = directories.map(|item| item.then.inode()).collect();
         if !directories.is_empty() {
             for batch in self.reachable(held).chunks(IN_FLIGHT) {
-                let work = batch.iter().map(|item| step_out(session, item, &directories).boxed());
+                let work = batch.iter().map(|item| move_out_of(session, item, &directories).boxed());
                 self.note_parked(batch, join_all(work).await)?;
             }
         }
@@ -135,7 +135,7 @@ impl Execution<'_> {
                     let what = "it was changed in a folder with fewer readers, which is in the trash; restore that \
                                 folder first";
                     self.tally
-                        .leave_alone(&item.path, ClientError::Invalid { what: what.to_owned() });
+                        .record_failure(&item.path, ClientError::Invalid { what: what.to_owned() });
                     self.skip(item);
                 }
                 Err(error) => self.give_up(item, error)?,
@@ -179,7 +179,7 @@ async fn leave_trash(session: &Session, item: &Missing) -> Result<Parked, Client
 }
 
 /// Takes an item out of those `directories` that would carry it to more readers. Inside a restricted folder, it is safe.
-async fn step_out(
+async fn move_out_of(
     session: &Session,
     item: &Missing,
     directories: &HashSet<InodeId>,
@@ -208,7 +208,7 @@ async fn park(
                 Err(ClientError::NotFound { .. }) => break,
                 located => located?,
             };
-            let source = session.metadata.current(&item.was_in, &item.then).await?;
+            let source = session.metadata.current(&item.old_parent, &item.then).await?;
             if session.widens(&source.found, &session.audience(&located.parent.vault)) {
                 break;
             }

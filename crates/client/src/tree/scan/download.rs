@@ -8,12 +8,12 @@ use coffer_model::object::Kind;
 
 use crate::file::input::Source;
 use crate::file::upload::blocking;
-use crate::local::dir::{LocalDir, Seen};
+use crate::local::dir::{LocalDir, LocalStat};
 use crate::local::disk::DiskProfile;
 use crate::local::pairing::{LocalName, LocalNames, Pairing, Partner};
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::Listing;
-use crate::namespace::resolve::all_of_a_small_file;
+use crate::namespace::resolve::want_small_file;
 use crate::session::Session;
 use crate::tree::compare::{Comparison, Verdict};
 use crate::tree::get::PAGE;
@@ -33,13 +33,13 @@ pub(in crate::tree) struct DownloadScan {
 /// A selected remote entry, with its local target or the reason why it has none.
 pub(in crate::tree) struct Incoming {
     pub(in crate::tree) found: Found,
-    pub(in crate::tree) placed: Result<Placed, ClientError>,
+    pub(in crate::tree) placed: Result<LocalTarget, ClientError>,
 }
 
 /// The local name of a remote entry, and the local entry that currently has it.
-pub(in crate::tree) struct Placed {
+pub(in crate::tree) struct LocalTarget {
     pub(in crate::tree) spelling: OsString,
-    pub(in crate::tree) seen: Option<Seen>,
+    pub(in crate::tree) seen: Option<LocalStat>,
     /// Whether the two names differ in case.
     pub(in crate::tree) has_other_case: bool,
     pub(in crate::tree) disk: DiskProfile,
@@ -55,7 +55,7 @@ impl DownloadScan {
             Some(dir) => blocking(move || LocalNames::read(&dir)).await?,
             None => LocalNames::default(),
         };
-        let listing = Listing::of(remote, all_of_a_small_file(), false, PAGE);
+        let listing = Listing::of(remote, want_small_file(), false, PAGE);
         Ok(Self { listing, dir, pairing: Pairing::new(names), selection })
     }
 
@@ -65,12 +65,12 @@ impl DownloadScan {
         session: &Session,
     ) -> Result<Option<Vec<Incoming>>, ClientError> {
         let mut pairs = Vec::new();
-        match self.listing.next_page_of_any(&session.metadata).await? {
+        match self.listing.next_page_restarting(&session.metadata).await? {
             Some(mut page) => {
                 page.sort_by(|one, other| one.name.cmp(&other.name));
                 for found in page {
                     let name = found.name.clone();
-                    match self.takes(&name) {
+                    match self.includes(&name) {
                         true => pairs.extend(self.pairing.pair(&name, found)),
                         false => self.pairing.skip(&name),
                     }
@@ -85,7 +85,7 @@ impl DownloadScan {
         }
         for (_, partner) in &mut pairs {
             // An excluded local entry must not be replaced under another spelling.
-            if matches!(partner, Partner::Local(local) if !self.takes(&local.name)) {
+            if matches!(partner, Partner::Local(local) if !self.includes(&local.name)) {
                 *partner = Partner::Collision;
             }
         }
@@ -103,7 +103,7 @@ impl DownloadScan {
     pub(in crate::tree) fn unpaired(&self) -> (Vec<LocalName>, usize) {
         let local = &self.pairing.local;
         let names = || local.storable().chain(local.twins.iter().cloned());
-        let unpaired = names().filter(|it| self.pairing.is_unpaired(it) && self.takes(&it.name));
+        let unpaired = names().filter(|it| self.pairing.is_unpaired(it) && self.includes(&it.name));
         let count = names().filter(|it| !is_reserved(&it.spelling)).count();
         (unpaired.collect(), count + local.invalid.len())
     }
@@ -111,11 +111,11 @@ impl DownloadScan {
     /// Call after the last page. Returns additional local spellings of remote names, which are left unchanged.
     pub(in crate::tree) fn twins(&self) -> impl Iterator<Item = &LocalName> {
         let twins = self.pairing.local.twins.iter();
-        twins.filter(|twin| !self.pairing.is_unpaired(twin) && self.takes(&twin.name))
+        twins.filter(|twin| !self.pairing.is_unpaired(twin) && self.includes(&twin.name))
     }
 
-    fn takes(&self, name: &FileName) -> bool {
-        self.selection.as_ref().is_none_or(|(it, above)| it.takes(above, name.as_str()))
+    fn includes(&self, name: &FileName) -> bool {
+        self.selection.as_ref().is_none_or(|(it, above)| it.includes(above, name.as_str()))
     }
 }
 
@@ -125,9 +125,9 @@ fn place(
     selection: &Selection,
     name: &FileName,
     partner: Partner,
-) -> Result<Option<Placed>, ClientError> {
+) -> Result<Option<LocalTarget>, ClientError> {
     let disk = dir.map_or(DiskProfile::POSIX, LocalDir::disk);
-    let absent = Placed { spelling: name.as_str().into(), seen: None, has_other_case: false, disk };
+    let absent = LocalTarget { spelling: name.as_str().into(), seen: None, has_other_case: false, disk };
     let (dir, local) = match (dir, partner) {
         (_, Partner::Collision) => {
             let what = format!("a name that differs from {name} only in case");
@@ -136,15 +136,15 @@ fn place(
         (Some(dir), Partner::Local(local)) => (dir, local),
         _ => return Ok(Some(absent)),
     };
-    let Some(seen) = dir.look(&local.spelling)? else { return Ok(Some(absent)) };
+    let Some(seen) = dir.try_stat(&local.spelling)? else { return Ok(Some(absent)) };
     if seen.stat.kind == Kind::Directory && !selection.enters(seen.device, dir.device()) {
         return Ok(None);
     }
     let (disk, has_other_case) = (dir.disk_of(&local.spelling, &seen), local.name != *name);
-    Ok(Some(Placed { spelling: local.spelling, seen: Some(seen), has_other_case, disk }))
+    Ok(Some(LocalTarget { spelling: local.spelling, seen: Some(seen), has_other_case, disk }))
 }
 
-impl Placed {
+impl LocalTarget {
     /// Compares the local entry in `dir` with the remote one.
     pub(in crate::tree) async fn compare(
         &self,

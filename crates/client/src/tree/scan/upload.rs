@@ -18,7 +18,7 @@ use crate::local::pairing::{LocalName, LocalNames, NAMES_MAX, Pairing, Partner, 
 use crate::metadata::inode::{Directory, Found, nothing};
 use crate::metadata::verify::Listing;
 use crate::session::Session;
-use crate::tree::put::NAMES_AT_ONCE;
+use crate::tree::put::NAMES_PER_LOOKUP;
 use crate::types::error::ClientError;
 use crate::types::filter::Selection;
 use crate::types::stat::Stat;
@@ -80,13 +80,13 @@ impl UploadScan {
             Ok((Arc::clone(&dir), dir.disk(), LocalNames::read(&dir)?))
         })
         .await?;
-        let takes = |name: &str| selection.takes(above, name);
+        let takes = |name: &str| selection.includes(above, name);
         let mut pairing = Pairing::new(local);
         let (mut pairs, mut remote_count) = (Vec::new(), 0);
         // Otherwise looking up each local name finds all pairs.
         if let Some(remote) = remote.clone().filter(|_| finds_extra || disk.folds_case) {
             let mut listing = Listing::of(remote, nothing(), false, LIST_PAGE);
-            while let Some(page) = listing.next_page_of_any(&session.metadata).await? {
+            while let Some(page) = listing.next_page_restarting(&session.metadata).await? {
                 remote_count += page.len();
                 if remote_count > NAMES_MAX {
                     return Err(too_many_names());
@@ -112,14 +112,14 @@ impl UploadScan {
         extra.sort();
 
         let local = pairing.local;
-        let shown = |name: &OsStr| dir.path().join(name).display().to_string();
+        let display_path = |name: &OsStr| dir.path().join(name).display().to_string();
         let invalid = local.invalid.iter().filter(|(text, _)| takes(text)).map(|(text, why)| {
-            (shown(text.as_ref()), ClientError::invalid_name(text, why.clone()))
+            (display_path(text.as_ref()), ClientError::invalid_name(text, why.clone()))
         });
         let twins = local.twins.iter().filter(|twin| takes(twin.name.as_str())).map(|twin| {
             let what =
                 format!("{} (the same name in a different Unicode normalisation)", twin.name);
-            (shown(&twin.spelling), ClientError::Exists { what })
+            (display_path(&twin.spelling), ClientError::Exists { what })
         });
         let unusable = invalid.chain(twins).collect();
         let names: Vec<_> = local.storable().filter(|local| takes(local.name.as_str())).collect();
@@ -170,8 +170,8 @@ impl UploadScan {
         let remote_name =
             |local: &Local| self.other_case.get(&local.name).unwrap_or(&local.name).clone();
         let batches: Vec<Vec<_>> = locals
-            .chunks(NAMES_AT_ONCE)
-            .map(|some| some.iter().map(remote_name).collect())
+            .chunks(NAMES_PER_LOOKUP)
+            .map(|batch| batch.iter().map(remote_name).collect())
             .collect();
         let look_up = |names: Vec<_>| {
             let (session, remote) = (session.clone(), self.remote.clone());

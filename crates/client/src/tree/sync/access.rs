@@ -13,7 +13,7 @@ use coffer_model::name::{FileName, PATH_DEPTH_MAX, RemotePath};
 use coffer_model::object::Kind;
 
 use crate::file::upload::blocking;
-use crate::local::dir::{LocalDir, Seen};
+use crate::local::dir::{LocalDir, LocalStat};
 use crate::local::disk::DiskProfile;
 use crate::local::finder::{Finder, Reach};
 use crate::local::pairing::LocalNames;
@@ -67,14 +67,14 @@ impl AccessList {
 
 /// The remote items with an access list that are missing from the source.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct AccessSurvey {
     /// The error for every addition, if such an item is missing.
     missing: Option<ClientError>,
     /// The files that have left a restricted folder, by length and time, with that folder and their path.
     departed: BTreeMap<(u64, i64), (InodeId, String)>,
 }
 
-impl Survey {
+impl AccessSurvey {
     /// Compares the items with an access list below the top directory `remote` with the local tree.
     pub(super) async fn of(
         session: &Session,
@@ -83,7 +83,7 @@ impl Survey {
         options: &SyncOptions,
     ) -> Result<Self, ClientError> {
         let shares = match session.metadata.shares_below(remote.inode).await {
-            Err(ClientError::OtherRelease) => Vec::new(),
+            Err(ClientError::ReleaseMismatch) => Vec::new(),
             shares => shares?,
         };
         let (mut survey, selection) = (Self::default(), &options.selection);
@@ -96,7 +96,7 @@ impl Survey {
             let names = share.path.names();
             let mut names = names[names.len().saturating_sub(depth)..].iter().map(FileName::as_str);
             let select =
-                |above: String, name| selection.takes(&above, name).then(|| below(&above, name));
+                |above: String, name| selection.includes(&above, name).then(|| below(&above, name));
             let Some(path) = names.try_fold(String::new(), select) else { continue };
             // Without deletions, a shared item keeps its guests, and its copy discloses nothing.
             let list = AccessList::of(session, &found);
@@ -105,7 +105,7 @@ impl Survey {
                 continue;
             };
             let is_missing =
-                !lacking(root, selection, vec![(path.clone(), found.kind(), ())]).await?.is_empty();
+                !missing_locally(root, selection, vec![(path.clone(), found.kind(), ())]).await?.is_empty();
             if !is_missing && list == AccessList::Restricts {
                 survey.find_departed(session, (&found, &path), (root, at), selection).await?;
             }
@@ -132,13 +132,13 @@ impl Survey {
         {
             let (mut listing, mut files) =
                 (Listing::of(directory, attrs_and_head(), false, PAGE), Vec::new());
-            while let Some(page) = listing.next_page_of_any(&session.metadata).await? {
+            while let Some(page) = listing.next_page_restarting(&session.metadata).await? {
                 for found in page {
                     // A nested restricted folder is surveyed separately.
-                    let is_apart = found.is_closed()
+                    let is_separate = found.is_closed()
                         || found.kind() == Kind::Directory
                             && AccessList::of(session, &found) == Some(AccessList::Restricts);
-                    if is_apart || !selection.takes(&above, found.name.as_str()) {
+                    if is_separate || !selection.includes(&above, found.name.as_str()) {
                         continue;
                     }
                     let path = below(&above, found.name.as_str());
@@ -152,7 +152,7 @@ impl Survey {
                     }
                 }
             }
-            for (path, _, key) in lacking(root, selection, files).await? {
+            for (path, _, key) in missing_locally(root, selection, files).await? {
                 self.departed.insert(key, (folder.inode(), format!("{at}/{path}")));
             }
         }
@@ -176,7 +176,7 @@ impl Survey {
         let search = Search {
             survey: Arc::clone(self),
             selection: selection.clone(),
-            within: vault.counting().map(Vault::inode).collect(),
+            within: vault.effective_chain().map(Vault::inode).collect(),
         };
         if !local.is_entered {
             return search.file(&local.stat, local.disk);
@@ -188,7 +188,7 @@ impl Survey {
 
 /// A search of new local files for those that have left a restricted folder.
 struct Search {
-    survey: Arc<Survey>,
+    survey: Arc<AccessSurvey>,
     selection: Selection,
     /// The items whose access lists apply at the destination.
     within: Vec<InodeId>,
@@ -214,9 +214,9 @@ impl Search {
         let (Ok((names, dir)), ..=PATH_DEPTH_MAX) = (read, path.split('/').count()) else {
             return Ok(());
         };
-        for name in names.storable().filter(|it| self.selection.takes(path, it.name.as_str())) {
+        for name in names.storable().filter(|it| self.selection.includes(path, it.name.as_str())) {
             let spelling: &OsStr = &name.spelling;
-            let Ok(Seen { stat, device, .. }) = dir.seen(spelling) else { continue };
+            let Ok(LocalStat { stat, device, .. }) = dir.seen(spelling) else { continue };
             self.file(&stat, dir.disk())?;
             if stat.kind == Kind::Directory && self.selection.enters(device, dir.device()) {
                 self.directory(root, &local.join(spelling), &below(path, name.name.as_str()))?;
@@ -228,7 +228,7 @@ impl Search {
 
 /// Returns the paths at which the local tree has no entry of the given kind. Paths in unreadable or unselected
 /// directories do not count as missing.
-async fn lacking<T: Send + 'static>(
+async fn missing_locally<T: Send + 'static>(
     root: &Arc<LocalDir>,
     selection: &Selection,
     mut paths: Vec<(String, Kind, T)>,

@@ -15,12 +15,12 @@ use coffer_proto::QUERIES_PER_READ;
 use futures_util::future::try_join_all;
 
 use crate::metadata::inode::{Found, join, nothing};
-use crate::metadata::verify::Need;
+use crate::metadata::verify::CheckPolicy;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::tree::sync::remover::Remover;
 use crate::tree::sync::subtree::{Examined, Item, Location, Removal, examine};
-use crate::tree::sync::{Pass, ROOT, difference, in_the_way};
+use crate::tree::sync::{Pass, ROOT, difference, kind_conflict};
 use crate::types::error::ClientError;
 use crate::types::progress::{Difference, Step};
 use crate::types::stat::Stat;
@@ -79,7 +79,7 @@ impl Pass {
             } else if self.options.apply {
                 self.removals.has_overflowed = true;
             } else {
-                self.settle_now(deletion(&removal), async { Ok(()) }).await?;
+                self.apply_now(deletion(&removal), async { Ok(()) }).await?;
             }
         }
         Ok(removes_any)
@@ -93,7 +93,7 @@ impl Pass {
         stat: &Stat,
     ) -> Result<FileName, ClientError> {
         if !self.options.delete {
-            return Err(in_the_way(stat));
+            return Err(kind_conflict(stat));
         }
         let count = self.removals.replaced.len();
         if count >= REMOVALS_MAX {
@@ -102,12 +102,12 @@ impl Pass {
             );
             return Err(ClientError::Invalid { what });
         }
-        let whole = self.examine(path.to_owned(), item).await?.whole(path);
+        let whole = self.examine(path.to_owned(), item).await?.complete_removal(path);
         let removal = whole.ok_or_else(|| match stat.kind {
             Kind::Directory => ClientError::Exists {
                 what: "a directory with this name and skipped entries".to_owned(),
             },
-            _ => in_the_way(stat),
+            _ => kind_conflict(stat),
         })?;
         let staged = format!("{}{count}.new", self.removals.prefix);
         let staged: FileName = staged.parse().expect("a short ASCII name is valid");
@@ -130,7 +130,7 @@ impl Pass {
     ) -> Result<(), ClientError> {
         let connection = source.connection();
         let is_needed = !(self.removals.extra.is_empty() && self.removals.replaced.is_empty());
-        if !(is_needed && self.options.apply && self.all_is_well().await?) {
+        if !(is_needed && self.options.apply && self.join_without_failures().await?) {
             return Ok(());
         }
         let extra = self.removals.extra.iter().map(|it| (it.path.clone(), None));
@@ -138,24 +138,24 @@ impl Pass {
             self.removals.replaced.values().map(|(it, _)| (it.path.clone(), Some(it.kind)));
         let names: Vec<(String, Option<Kind>)> = extra.chain(replaced).collect();
         let guard = connection.members.cross_checks().then(|| connection.members.guard());
-        let returned = async {
-            let mut returned = Vec::new();
-            for some in names.chunks(QUERIES_PER_READ) {
-                let lookups = some.iter().map(|(below, _)| kind_at(source, root, below));
-                for ((below, kind), now) in some.iter().zip(try_join_all(lookups).await?) {
+        let reappeared = async {
+            let mut reappeared = Vec::new();
+            for batch in names.chunks(QUERIES_PER_READ) {
+                let lookups = batch.iter().map(|(below, _)| kind_at(source, root, below));
+                for ((below, kind), now) in batch.iter().zip(try_join_all(lookups).await?) {
                     if now.is_some_and(|now| kind.is_none_or(|kind| kind == now)) {
-                        returned.push(below.clone());
+                        reappeared.push(below.clone());
                     }
                 }
             }
-            Ok::<_, ClientError>(returned)
+            Ok::<_, ClientError>(reappeared)
         };
-        let returned = returned.await;
+        let reappeared = reappeared.await;
         // A contradiction explains an entry that has appeared, so it is reported first.
         if guard.is_some() {
-            connection.confirm(Need::Confirmation).await?;
+            connection.confirm(CheckPolicy::Confirmation).await?;
         }
-        for below in returned? {
+        for below in reappeared? {
             let what = format!("{root}/{below}");
             self.fail(below, ClientError::Conflict { what });
         }
@@ -172,7 +172,7 @@ impl Pass {
             return Ok(false);
         }
         let is_stored = match walked {
-            Ok(()) => self.all_is_well().await,
+            Ok(()) => self.join_without_failures().await,
             Err(error) => Err(error),
         };
         if !matches!(is_stored, Ok(true)) {
@@ -184,7 +184,7 @@ impl Pass {
         let removals = std::mem::replace(&mut self.removals, Removals::new());
         for (path, (removal, staged)) in removals.replaced {
             let replaced =
-                self.settle_now(deletion(&removal), remover.remove(&removal, Some(staged))).await;
+                self.apply_now(deletion(&removal), remover.remove(&removal, Some(staged))).await;
             self.record(&path, replaced)?;
         }
         if self.report.failed > 0 && !removals.extra.is_empty() {
@@ -195,7 +195,7 @@ impl Pass {
             // A local removal changes and restores its directory's mode, so those must not overlap.
             if matches!(removal.location, Location::Local { .. }) {
                 let removed =
-                    self.settle_now(deletion(&removal), remover.remove(&removal, None)).await;
+                    self.apply_now(deletion(&removal), remover.remove(&removal, None)).await;
                 self.record(&removal.path, removed)?;
             } else {
                 let (remover, deletion) = (Arc::clone(remover), deletion(&removal));
@@ -203,7 +203,7 @@ impl Pass {
                     let _permit = permit;
                     remover.remove(&removal, None).await
                 };
-                self.settle(deletion, work).await?;
+                self.apply_difference(deletion, work).await?;
                 self.reap()?;
             }
         }
@@ -212,7 +212,7 @@ impl Pass {
         }
         self.options.compare_content = false;
         self.first_walk.get_or_insert_with(|| self.report.clone());
-        self.all_is_well().await
+        self.join_without_failures().await
     }
 
     async fn discard_staged(&mut self, remover: &Remover, fatal: Option<&ClientError>) {

@@ -133,7 +133,7 @@ impl Remover {
 
     async fn expect_unchanged(&self, removal: &Removal, item: Item) -> Result<(), ClientError> {
         let now = examine(&self.session, &self.selection, removal.path.clone(), item).await?;
-        match now.whole(&removal.path) {
+        match now.complete_removal(&removal.path) {
             Some(now) if now.digest == removal.digest => Ok(()),
             _ => Err(ClientError::Conflict { what: removal.path.clone() }),
         }

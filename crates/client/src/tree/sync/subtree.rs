@@ -11,7 +11,7 @@ use coffer_model::object::Kind;
 use futures_util::future::BoxFuture;
 
 use crate::file::upload::blocking;
-use crate::local::dir::{LocalDir, Seen};
+use crate::local::dir::{LocalDir, LocalStat};
 use crate::local::pairing::{LocalName, LocalNames};
 use crate::metadata::inode::{Found, attrs_and_head, join};
 use crate::metadata::verify::Listing;
@@ -25,7 +25,7 @@ use crate::types::progress::{FAILURES_MAX, Note};
 /// An entry of the target.
 pub(super) enum Item {
     /// `directory` is the path of `dir` below the root of the sync.
-    Local { dir: Arc<LocalDir>, directory: PathBuf, name: OsString, seen: Box<Seen> },
+    Local { dir: Arc<LocalDir>, directory: PathBuf, name: OsString, seen: Box<LocalStat> },
     /// If the source cannot store symlinks, remote symlinks do not count as extra.
     Remote { directory: RemotePath, found: Box<Found>, source_has_symlinks: bool },
 }
@@ -56,7 +56,7 @@ pub(super) struct Examined {
 
 impl Examined {
     /// The removal of the item at `path`, if nothing in it is skipped.
-    pub(super) fn whole(mut self, path: &str) -> Option<Removal> {
+    pub(super) fn complete_removal(mut self, path: &str) -> Option<Removal> {
         self.removals.pop().filter(|removal| removal.path == path)
     }
 }
@@ -83,17 +83,17 @@ impl Examination<'_> {
     /// Returns whether the whole item can be removed.
     fn item(&mut self, path: String, item: Item) -> BoxFuture<'_, Result<bool, ClientError>> {
         Box::pin(async move {
-            if let Some(note) = item.reason_to_stay() {
+            if let Some(note) = item.skip_reason() {
                 if self.examined.notes.len() < FAILURES_MAX {
                     self.examined.notes.push((path, note));
                 }
                 return Ok(false);
             }
             let (first, mut hasher) = (self.examined.removals.len(), DefaultHasher::new());
-            let (is_whole, kind, location) = match item {
+            let (is_removable, kind, location) = match item {
                 Item::Local { dir, directory, name, seen } => {
                     let stat = &seen.stat;
-                    let is_whole = match stat.kind {
+                    let is_removable = match stat.kind {
                         Kind::Directory => {
                             self.local(&path, dir, directory.join(&name), name.clone()).await?
                         }
@@ -102,7 +102,7 @@ impl Examination<'_> {
                             true
                         }
                     };
-                    (is_whole, stat.kind, Location::Local { directory, name })
+                    (is_removable, stat.kind, Location::Local { directory, name })
                 }
                 Item::Remote { directory, found, source_has_symlinks } => {
                     let at = join(&directory, &found.name)?;
@@ -112,11 +112,11 @@ impl Examination<'_> {
                     // A directory's etag changes with its key.
                     (found.inode(), found.directory().is_none().then(|| found.etag()))
                         .hash(&mut hasher);
-                    let is_whole = self.remote(&path, &found, at, source_has_symlinks).await?;
-                    (is_whole, found.kind(), Location::Remote { directory, name: found.name })
+                    let is_removable = self.remote(&path, &found, at, source_has_symlinks).await?;
+                    (is_removable, found.kind(), Location::Remote { directory, name: found.name })
                 }
             };
-            if is_whole {
+            if is_removable {
                 // A sum does not depend on the order of a listing.
                 let below = self.examined.removals.drain(first..);
                 (&path, kind, below.fold(0u64, |sum, it| sum.wrapping_add(it.digest)))
@@ -128,7 +128,7 @@ impl Examination<'_> {
                     digest: hasher.finish(),
                 });
             }
-            Ok(is_whole)
+            Ok(is_removable)
         })
     }
 
@@ -143,13 +143,13 @@ impl Examination<'_> {
         if directory.iter().count() > PATH_DEPTH_MAX {
             return Err(ClientError::TooDeep { what: path.to_owned() });
         }
-        let (dir, entries, mut is_whole) = blocking(move || {
+        let (dir, entries, mut is_removable) = blocking(move || {
             let dir = Arc::new(parent.enter(&name)?);
             let names = LocalNames::read(&dir)?;
             let mut entries = Vec::new();
             for local in names.storable().chain(names.twins.iter().cloned()) {
                 if !is_reserved(&local.spelling) {
-                    entries.extend(dir.look(&local.spelling)?.map(|seen| (local, Box::new(seen))));
+                    entries.extend(dir.try_stat(&local.spelling)?.map(|seen| (local, Box::new(seen))));
                 }
             }
             // A name that cannot be stored may be the only copy of a file.
@@ -163,9 +163,9 @@ impl Examination<'_> {
                 name: spelling,
                 seen,
             };
-            is_whole &= self.child(path, &name, item).await?;
+            is_removable &= self.child(path, &name, item).await?;
         }
-        Ok(is_whole)
+        Ok(is_removable)
     }
 
     /// Examines the entries of a remote item, if it is a directory.
@@ -178,15 +178,15 @@ impl Examination<'_> {
     ) -> Result<bool, ClientError> {
         let Some(directory) = found.directory() else { return Ok(true) };
         let mut listing = Listing::of(Arc::clone(directory), attrs_and_head(), false, PAGE);
-        let mut is_whole = true;
-        while let Some(page) = listing.next_page_of_any(&self.session.metadata).await? {
+        let mut is_removable = true;
+        while let Some(page) = listing.next_page_restarting(&self.session.metadata).await? {
             for found in page {
                 let (name, found) = (found.name.clone(), Box::new(found));
                 let item = Item::Remote { directory: at.clone(), found, source_has_symlinks };
-                is_whole &= self.child(path, &name, item).await?;
+                is_removable &= self.child(path, &name, item).await?;
             }
         }
-        Ok(is_whole)
+        Ok(is_removable)
     }
 
     async fn child(
@@ -195,17 +195,17 @@ impl Examination<'_> {
         name: &FileName,
         item: Item,
     ) -> Result<bool, ClientError> {
-        Ok(self.selection.takes(above, name.as_str())
+        Ok(self.selection.includes(above, name.as_str())
             && self.item(below(above, name.as_str()), item).await?)
     }
 }
 
 impl Item {
-    fn reason_to_stay(&self) -> Option<Note> {
+    fn skip_reason(&self) -> Option<Note> {
         match self {
             Self::Local { dir, seen, .. } if dir.is_mount_point(seen) => Some(Note::MountPoint),
             Self::Local { seen, .. } => {
-                matches!(seen.stat.kind, Kind::Fifo | Kind::Device).then_some(Note::PassedOver)
+                matches!(seen.stat.kind, Kind::Fifo | Kind::Device).then_some(Note::SpecialFile)
             }
             Self::Remote { found, .. } if found.is_closed() => Some(Note::NotShared),
             Self::Remote { found, source_has_symlinks, .. } => {

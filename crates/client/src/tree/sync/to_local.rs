@@ -15,13 +15,13 @@ use crate::local::pairing::LocalName;
 use crate::metadata::inode::{Directory, Found};
 use crate::session::Session;
 use crate::tree::compare::{Comparison, Verdict};
-use crate::tree::fetch::{Fetcher, Filling};
+use crate::tree::fetch::{Fetcher, TargetDir};
 use crate::tree::get::WAITING_MAX;
-use crate::tree::put::NAMES_AT_ONCE;
-use crate::tree::scan::{DownloadScan, Incoming, Placed};
+use crate::tree::put::NAMES_PER_LOOKUP;
+use crate::tree::scan::{DownloadScan, Incoming, LocalTarget};
 use crate::tree::sync::remover::Remover;
 use crate::tree::sync::subtree::Item;
-use crate::tree::sync::{COMPARED_AT_ONCE, Pass, ROOT, SyncReport, difference};
+use crate::tree::sync::{COMPARE_CONCURRENCY, Pass, ROOT, SyncReport, difference};
 use crate::types::error::ClientError;
 use crate::types::filter::{TRASH, below};
 use crate::types::progress::{Difference, Note, Step};
@@ -29,12 +29,12 @@ use crate::types::stat::Stat;
 
 /// A remote directory with its local counterpart.
 struct Frame {
-    shown: String,
+    display_path: String,
     /// The local path below the root.
     path: PathBuf,
     directory: Arc<Directory>,
     /// None in a preview, if it does not exist.
-    into: Option<Arc<Filling>>,
+    into: Option<Arc<TargetDir>>,
     /// None before the first page and after the last.
     scan: Option<DownloadScan>,
     has_ended: bool,
@@ -43,7 +43,7 @@ struct Frame {
 
 /// A remote entry and how its local one differs.
 struct Compared {
-    placed: Placed,
+    placed: LocalTarget,
     remote: Stat,
     verdict: Verdict,
 }
@@ -92,7 +92,7 @@ async fn root(
     pass: &mut Pass,
     local: &Path,
     attributes: Option<(u32, i64)>,
-) -> Result<Option<Arc<Filling>>, ClientError> {
+) -> Result<Option<Arc<TargetDir>>, ClientError> {
     let exists = match std::fs::metadata(local) {
         Ok(found) if found.is_dir() => true,
         Ok(_) => return Err(ClientError::NotADirectory { what: local.display().to_string() }),
@@ -106,7 +106,7 @@ async fn root(
             (false, true) => LocalDir::make(&path, attributes.is_some())?,
             (false, false) => return Ok(None),
         };
-        Ok(Some((dir.itself()?.stat, Filling::begin(dir, attributes.filter(|_| apply), None)?)))
+        Ok(Some((dir.stat_self()?.stat, TargetDir::begin(dir, attributes.filter(|_| apply), None)?)))
     };
     let opened = blocking(open).await?;
     let mut step = (!exists).then_some(Step::Add);
@@ -119,19 +119,19 @@ async fn root(
         }
     }
     if let Some(step) = step {
-        pass.settle_now(difference(step, ROOT, Kind::Directory), async { Ok(()) }).await?;
+        pass.apply_now(difference(step, ROOT, Kind::Directory), async { Ok(()) }).await?;
     }
     Ok(opened.map(|(_, into)| into))
 }
 
 impl Frame {
     const fn new(
-        shown: String,
+        display_path: String,
         path: PathBuf,
         directory: Arc<Directory>,
-        into: Option<Arc<Filling>>,
+        into: Option<Arc<TargetDir>>,
     ) -> Self {
-        Self { shown, path, directory, into, scan: None, has_ended: false, waiting: Vec::new() }
+        Self { display_path, path, directory, into, scan: None, has_ended: false, waiting: Vec::new() }
     }
 
     fn dir(&self) -> Option<Arc<LocalDir>> {
@@ -139,7 +139,7 @@ impl Frame {
     }
 
     /// The local directory, for a step that is not part of a preview or concerns an existing entry.
-    fn filling(&self) -> Result<Arc<Filling>, ClientError> {
+    fn target_dir(&self) -> Result<Arc<TargetDir>, ClientError> {
         self.into.clone().ok_or(ClientError::Stopped)
     }
 }
@@ -162,7 +162,7 @@ impl Walk {
                 frames.extend([frame, below]);
             } else if let Some(into) = frame.into {
                 let closed = into.close().await;
-                self.pass.record(&frame.shown, closed)?;
+                self.pass.record(&frame.display_path, closed)?;
             }
         }
         Ok(())
@@ -171,7 +171,7 @@ impl Walk {
     /// Compares the next page of a directory and applies the differences. After the last page, schedules its removals.
     async fn next_page(&mut self, frame: &mut Frame) -> Result<(), ClientError> {
         let (session, dir) = (self.pass.session.clone(), frame.dir());
-        let selection = Some((self.pass.options.selection.clone(), frame.shown.clone()));
+        let selection = Some((self.pass.options.selection.clone(), frame.display_path.clone()));
         let (remote, scan) = (Arc::clone(&frame.directory), frame.scan.take());
         let read = async {
             let mut scan = match scan {
@@ -182,7 +182,7 @@ impl Walk {
         };
         let read = read.await;
         frame.has_ended = !matches!(read, Ok((Some(_), _)));
-        let page = match self.pass.record(&frame.shown, read)? {
+        let page = match self.pass.record(&frame.display_path, read)? {
             Some((Some(page), scan)) => {
                 frame.scan = Some(scan);
                 page
@@ -194,50 +194,50 @@ impl Walk {
         let checksum = self.pass.options.compare_content;
         let compare = |incoming| compare(session.clone(), dir.clone(), incoming, checksum);
         let page: Vec<_> =
-            stream::iter(page).map(compare).buffered(COMPARED_AT_ONCE).collect().await;
+            stream::iter(page).map(compare).buffered(COMPARE_CONCURRENCY).collect().await;
         for (found, compared) in page {
-            let shown = below(&frame.shown, found.name.as_str());
+            let display_path = below(&frame.display_path, found.name.as_str());
             if found.is_closed() {
-                self.pass.skip(&shown, Note::NotShared);
+                self.pass.skip(&display_path, Note::NotShared);
                 continue;
             }
-            let settled = async { self.settle(frame, found, compared?, &shown).await }.await;
-            frame.waiting.extend(self.pass.record(&shown, settled)?.flatten());
+            let settled = async { self.apply_difference(frame, found, compared?, &display_path).await }.await;
+            frame.waiting.extend(self.pass.record(&display_path, settled)?.flatten());
         }
         Ok(())
     }
 
     /// Applies the difference of one entry. Returns the subdirectory to descend into, if any.
-    async fn settle(
+    async fn apply_difference(
         &mut self,
         frame: &Frame,
         found: Found,
         Compared { placed, remote, mut verdict }: Compared,
-        shown: &str,
+        display_path: &str,
     ) -> Result<Option<Frame>, ClientError> {
-        let Placed { mut spelling, seen, has_other_case, disk } = placed;
+        let LocalTarget { mut spelling, seen, has_other_case, disk } = placed;
         let kind = remote.kind;
         if kind == Kind::Symlink && !disk.has_symlinks {
-            self.pass.skip(shown, Note::NoSymlinks);
+            self.pass.skip(display_path, Note::NoSymlinks);
             return Ok(None);
         }
         let is_newer = seen.as_ref().is_some_and(|seen| seen.stat.mtime_ns > remote.mtime_ns);
         let mut compared = None;
         if let Some(mut seen) = seen {
-            let dir = Arc::clone(&frame.filling()?.dir);
+            let dir = Arc::clone(&frame.target_dir()?.dir);
             if has_other_case {
                 let (dir, from, state) = (Arc::clone(&dir), spelling.clone(), seen.state);
                 let to = OsString::from(found.name.as_str());
                 let rename = blocking(move || Ok((dir.change_case(&from, &to, state)?, to)));
-                let change = difference(Step::Change("name"), shown, seen.stat.kind);
-                if let Some(renamed) = self.pass.settle_now(change, rename).await? {
+                let change = difference(Step::Change("name"), display_path, seen.stat.kind);
+                if let Some(renamed) = self.pass.apply_now(change, rename).await? {
                     (seen.state, spelling) = renamed;
                 }
             }
             if verdict == Verdict::OtherKind {
                 let (stat, directory) = (seen.stat.clone(), frame.path.clone());
                 let item = Item::Local { dir, directory, name: spelling, seen: Box::new(seen) };
-                spelling = self.pass.replace_later(shown, item, &stat).await?.as_str().into();
+                spelling = self.pass.replace_later(display_path, item, &stat).await?.as_str().into();
                 verdict = Verdict::Missing;
             } else {
                 compared = Some(seen.state);
@@ -250,12 +250,12 @@ impl Walk {
         };
         self.pass.report.unchanged += u64::from(step.is_none() && !has_other_case);
         if kind == Kind::Directory {
-            return self.directory(frame, (&found, spelling), shown, step).await.map(Some);
+            return self.directory(frame, (&found, spelling), display_path, step).await.map(Some);
         }
         let Some(step) = step else { return Ok(None) };
-        let (into, fetcher, path) = (frame.filling(), Arc::clone(&self.fetcher), shown.to_owned());
+        let (into, fetcher, path) = (frame.target_dir(), Arc::clone(&self.fetcher), display_path.to_owned());
         let keeps_content = compared.filter(|_| matches!(verdict, Verdict::Attributes(_)));
-        let mut change = difference(step, shown, kind);
+        let mut change = difference(step, display_path, kind);
         if keeps_content.is_none() {
             let bytes = if kind == Kind::File { remote.length } else { 0 };
             change = Difference { bytes, is_newer, ..change };
@@ -274,7 +274,7 @@ impl Walk {
             };
             done.and(into.close().await)
         };
-        self.pass.settle(change, work).await.map(|()| None)
+        self.pass.apply_difference(change, work).await.map(|()| None)
     }
 
     /// Creates or enters a local directory. It gets its mode and time when everything in it is done.
@@ -282,19 +282,19 @@ impl Walk {
         &mut self,
         frame: &Frame,
         (found, name): (&Found, OsString),
-        shown: &str,
+        display_path: &str,
         step: Option<Step>,
     ) -> Result<Frame, ClientError> {
         let directory = found.directory().cloned().ok_or(ClientError::Stopped)?;
         let (apply, is_new) = (self.pass.options.apply, step == Some(Step::Add));
         let attributes = self.pass.session.directory_attributes(found)?.filter(|_| apply);
         let into = match apply || !is_new {
-            true => Some(frame.filling()?.subdirectory(name.clone(), is_new, attributes).await?),
+            true => Some(frame.target_dir()?.subdirectory(name.clone(), is_new, attributes).await?),
             false => None,
         };
-        let below = Frame::new(shown.to_owned(), frame.path.join(&name), directory, into);
+        let below = Frame::new(display_path.to_owned(), frame.path.join(&name), directory, into);
         if let Some(step) = step {
-            let (parent, fetcher) = (frame.filling(), Arc::clone(&self.fetcher));
+            let (parent, fetcher) = (frame.target_dir(), Arc::clone(&self.fetcher));
             let work = |permit| async move {
                 let parent = parent?;
                 let flushed = match is_new {
@@ -303,7 +303,7 @@ impl Walk {
                 };
                 flushed.and(parent.close().await)
             };
-            self.pass.settle(difference(step, shown, Kind::Directory), work).await?;
+            self.pass.apply_difference(difference(step, display_path, Kind::Directory), work).await?;
         }
         Ok(below)
     }
@@ -312,24 +312,24 @@ impl Walk {
     async fn find_extra(&mut self, frame: &Frame, scan: &DownloadScan) -> Result<(), ClientError> {
         for twin in scan.twins() {
             self.pass
-                .skip(&below(&frame.shown, &twin.spelling.to_string_lossy()), Note::NameCollision);
+                .skip(&below(&frame.display_path, &twin.spelling.to_string_lossy()), Note::NameCollision);
         }
         let Some(dir) = frame.dir().filter(|_| self.pass.options.delete) else { return Ok(()) };
         let ((unpaired, count), mut removed) = (scan.unpaired(), 0);
-        for some in unpaired.chunks(NAMES_AT_ONCE) {
+        for batch in unpaired.chunks(NAMES_PER_LOOKUP) {
             // A listing omits some entries, such as the folder for messages.
-            let names: Vec<FileName> = some.iter().map(|local| local.name.clone()).collect();
+            let names: Vec<FileName> = batch.iter().map(|local| local.name.clone()).collect();
             let found = self.pass.session.metadata.look_up_all(&frame.directory, &names).await;
-            let Some(found) = self.pass.record(&frame.shown, found)? else { return Ok(()) };
-            for (local, found) in some.iter().zip(found) {
+            let Some(found) = self.pass.record(&frame.display_path, found)? else { return Ok(()) };
+            for (local, found) in batch.iter().zip(found) {
                 if !found.as_ref().is_some_and(Found::is_live) {
-                    let shown = below(&frame.shown, local.name.as_str());
-                    let removes = self.extra(frame, &dir, local, shown.clone()).await;
-                    removed += usize::from(self.pass.record(&shown, removes)? == Some(true));
+                    let display_path = below(&frame.display_path, local.name.as_str());
+                    let removes = self.extra(frame, &dir, local, display_path.clone()).await;
+                    removed += usize::from(self.pass.record(&display_path, removes)? == Some(true));
                 }
             }
         }
-        self.pass.report.note_emptied(&frame.shown, removed, count);
+        self.pass.report.note_emptied(&frame.display_path, removed, count);
         Ok(())
     }
 
@@ -338,15 +338,15 @@ impl Walk {
         frame: &Frame,
         dir: &Arc<LocalDir>,
         local: &LocalName,
-        shown: String,
+        display_path: String,
     ) -> Result<bool, ClientError> {
         let (dir, directory, name) = (Arc::clone(dir), frame.path.clone(), local.spelling.clone());
-        let look = move || {
-            let seen = dir.look(&name)?.map(Box::new);
+        let lookup = move || {
+            let seen = dir.try_stat(&name)?.map(Box::new);
             Ok(seen.map(|seen| Item::Local { dir, directory, name, seen }))
         };
-        match blocking(look).await? {
-            Some(item) => self.pass.remove_later(shown, item).await,
+        match blocking(lookup).await? {
+            Some(item) => self.pass.remove_later(display_path, item).await,
             None => Ok(false),
         }
     }

@@ -16,13 +16,13 @@ use crate::local::dir::LocalDir;
 use crate::metadata::inode::{Directory, Found, join};
 use crate::session::Session;
 use crate::tree::compare::{Comparison, Verdict};
-use crate::tree::put::{NAMES_AT_ONCE, open_root};
+use crate::tree::put::{NAMES_PER_LOOKUP, open_root};
 use crate::tree::scan::{Local, Page, UploadScan};
 use crate::tree::store::{Uploader, create_root, open_source};
-use crate::tree::sync::access::Survey;
+use crate::tree::sync::access::AccessSurvey;
 use crate::tree::sync::remover::Remover;
 use crate::tree::sync::subtree::Item;
-use crate::tree::sync::{COMPARED_AT_ONCE, Pass, ROOT, SyncReport, difference};
+use crate::tree::sync::{COMPARE_CONCURRENCY, Pass, ROOT, SyncReport, difference};
 use crate::types::error::ClientError;
 use crate::types::filter::below;
 use crate::types::options::Guards;
@@ -34,22 +34,22 @@ const READ_AHEAD: usize = 3;
 /// Pages that are read ahead, over all levels of the tree.
 const PAGES_MAX: usize = 16;
 /// The maximum age of a page that was read ahead. With a stale one, a file that was renamed meanwhile would not be uploaded.
-const FRESH_FOR: Duration = Duration::from_secs(1);
+const READ_AHEAD_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// A local directory with its remote counterpart.
 struct Frame {
     path: PathBuf,
-    shown: String,
+    display_path: String,
     at: RemotePath,
     /// None in a preview, if it does not exist.
     remote: Option<Arc<Directory>>,
     /// Whether this sync has created it, so that it is empty.
     is_new: bool,
-    names: Names,
+    names: ScanState,
 }
 
 /// How far a local directory has been read.
-enum Names {
+enum ScanState {
     Unread,
     /// The first page is being read ahead, since the given time.
     Ahead(Reading, Instant),
@@ -74,7 +74,7 @@ pub(super) async fn run(
     let (remote, is_new) = match session.directory(at).await {
         Err(ClientError::NotFound { .. }) => {
             let create = create_root(&session, at, (&stat, disk));
-            (pass.settle_now(difference(Step::Add, ROOT, Kind::Directory), create).await?, true)
+            (pass.apply_now(difference(Step::Add, ROOT, Kind::Directory), create).await?, true)
         }
         directory => (Some(directory?), false),
     };
@@ -88,17 +88,17 @@ pub(super) async fn run(
     {
         let update = uploader.update_attributes(at, (&stat, disk), &remote);
         let updated =
-            pass.settle_now(difference(Step::Change(why), ROOT, Kind::Directory), update).await;
+            pass.apply_now(difference(Step::Change(why), ROOT, Kind::Directory), update).await;
         pass.record(ROOT, updated)?;
     }
     let remover = Arc::new(Remover::new(&pass.session, &pass.options.selection, &root));
     let top = remote.clone().map(|remote| (remote, at.clone()));
     let mut walk = Walk { pass, uploader, root, top, survey: None };
     loop {
-        let (path, shown, at, remote) =
+        let (path, display_path, at, remote) =
             (local.to_owned(), String::new(), at.clone(), remote.clone());
         let walked =
-            walk.tree(Frame { path, shown, at, remote, is_new, names: Names::Unread }).await;
+            walk.tree(Frame { path, display_path, at, remote, is_new, names: ScanState::Unread }).await;
         if !walk.pass.remove_last(&remover, walked).await? {
             return walk.pass.finish().await;
         }
@@ -112,7 +112,7 @@ struct Walk {
     root: Arc<LocalDir>,
     top: Option<(Arc<Directory>, RemotePath)>,
     /// Computed lazily, before the first upload.
-    survey: Option<Result<Arc<Survey>, ClientError>>,
+    survey: Option<Result<Arc<AccessSurvey>, ClientError>>,
 }
 
 impl Walk {
@@ -120,27 +120,27 @@ impl Walk {
     async fn tree(&mut self, top: Frame) -> Result<(), ClientError> {
         let (mut frames, mut pages) = (vec![top], 0);
         while let Some(mut frame) = frames.pop() {
-            pages -= usize::from(matches!(frame.names, Names::Ahead(..)));
-            let reading = match replace(&mut frame.names, Names::Unread) {
-                Names::Ahead(reading, since) if since.elapsed() < FRESH_FOR => reading,
-                Names::Ahead(..) | Names::Unread => self.read(&frame, None),
-                Names::Begun(scan) if !scan.has_ended() => self.read(&frame, Some(scan)),
-                Names::Begun(scan) => {
+            pages -= usize::from(matches!(frame.names, ScanState::Ahead(..)));
+            let reading = match replace(&mut frame.names, ScanState::Unread) {
+                ScanState::Ahead(reading, since) if since.elapsed() < READ_AHEAD_AGE_MAX => reading,
+                ScanState::Ahead(..) | ScanState::Unread => self.read(&frame, None),
+                ScanState::Begun(scan) if !scan.has_ended() => self.read(&frame, Some(scan)),
+                ScanState::Begun(scan) => {
                     self.find_extra(&frame, &scan).await?;
                     continue;
                 }
             };
             for next in frames.iter_mut().rev().take(READ_AHEAD) {
-                if pages < PAGES_MAX && matches!(next.names, Names::Unread) {
+                if pages < PAGES_MAX && matches!(next.names, ScanState::Unread) {
                     (next.names, pages) =
-                        (Names::Ahead(self.read(next, None), Instant::now()), pages + 1);
+                        (ScanState::Ahead(self.read(next, None), Instant::now()), pages + 1);
                 }
             }
             let read = reading.await.map_err(|_| ClientError::Stopped)?;
             // A directory that cannot be listed is not empty: nothing in it is removed.
-            if let Some((scan, page)) = self.pass.record(&frame.shown, read)? {
+            if let Some((scan, page)) = self.pass.record(&frame.display_path, read)? {
                 let below = self.page(&frame, page).await?;
-                frames.push(Frame { names: Names::Begun(scan), ..frame });
+                frames.push(Frame { names: ScanState::Begun(scan), ..frame });
                 frames.extend(below.into_iter().rev());
             }
         }
@@ -150,14 +150,14 @@ impl Walk {
     /// Starts to read the first page of a directory, or the next one of its `scan`.
     fn read(&self, frame: &Frame, scan: Option<Box<UploadScan>>) -> Reading {
         let (session, root) = (self.pass.session.clone(), Arc::clone(&self.root));
-        let (path, shown) = (frame.path.clone(), frame.shown.clone());
+        let (path, display_path) = (frame.path.clone(), frame.display_path.clone());
         let remote = frame.remote.clone().filter(|_| !frame.is_new);
         let (selection, delete) = (self.pass.options.selection.clone(), self.pass.options.delete);
         AbortOnDropHandle::new(tokio::spawn(async move {
             let mut scan = match scan {
                 Some(scan) => scan,
                 None => Box::new(
-                    UploadScan::begin(&session, (root, path, &shown), remote, selection, delete)
+                    UploadScan::begin(&session, (root, path, &display_path), remote, selection, delete)
                         .await?,
                 ),
             };
@@ -170,42 +170,42 @@ impl Walk {
     async fn page(&mut self, frame: &Frame, page: Page) -> Result<Vec<Frame>, ClientError> {
         page.unusable.into_iter().for_each(|(path, error)| self.pass.fail(path, error));
         let (session, checksum) = (self.pass.session.clone(), self.pass.options.compare_content);
-        let (mut entries, mut deeper) = (page.entries.into_iter(), Vec::new());
+        let (mut entries, mut subdirectories) = (page.entries.into_iter(), Vec::new());
         while entries.len() > 0 {
-            let some: Vec<_> = entries.by_ref().take(NAMES_AT_ONCE).collect();
+            let batch: Vec<_> = entries.by_ref().take(NAMES_PER_LOOKUP).collect();
             let compare =
                 |(local, existing)| Pair { local, existing }.compare(session.clone(), checksum);
-            let some: Vec<_> =
-                stream::iter(some).map(compare).buffered(COMPARED_AT_ONCE).collect().await;
-            for (pair, compared) in some {
-                let shown = below(&frame.shown, pair.local.name.as_str());
+            let batch: Vec<_> =
+                stream::iter(batch).map(compare).buffered(COMPARE_CONCURRENCY).collect().await;
+            for (pair, compared) in batch {
+                let display_path = below(&frame.display_path, pair.local.name.as_str());
                 if pair.live().is_some_and(Found::is_closed) {
-                    self.pass.skip(&shown, Note::NotShared);
+                    self.pass.skip(&display_path, Note::NotShared);
                 } else if matches!(pair.local.stat.kind, Kind::Fifo | Kind::Device) {
-                    self.pass.skip(&shown, Note::PassedOver);
+                    self.pass.skip(&display_path, Note::SpecialFile);
                 } else {
-                    let settled = async { self.settle(frame, pair, compared?, &shown).await }.await;
-                    deeper.extend(self.pass.record(&shown, settled)?.flatten());
+                    let settled = async { self.apply_difference(frame, pair, compared?, &display_path).await }.await;
+                    subdirectories.extend(self.pass.record(&display_path, settled)?.flatten());
                 }
             }
         }
-        self.pass.reap().map(|()| deeper)
+        self.pass.reap().map(|()| subdirectories)
     }
 
     /// Applies the difference of one entry. Returns the subdirectory to descend into, if any.
-    async fn settle(
+    async fn apply_difference(
         &mut self,
         frame: &Frame,
         mut pair: Pair,
         (mut remote, mut verdict): (Option<Stat>, Verdict),
-        shown: &str,
+        display_path: &str,
     ) -> Result<Option<Frame>, ClientError> {
         if matches!(verdict, Verdict::Missing | Verdict::OtherKind | Verdict::Content(_)) {
-            self.check_access(frame, &pair, shown, verdict).await?;
+            self.check_access(frame, &pair, display_path, verdict).await?;
         }
         let has_other_case = pair.live().is_some_and(|found| found.name != pair.local.name);
         if has_other_case {
-            self.change_case(frame, &mut pair, shown).await?;
+            self.change_case(frame, &mut pair, display_path).await?;
         }
         let mut name = pair.existing.as_ref().map_or(&pair.local.name, |found| &found.name).clone();
         if verdict == Verdict::OtherKind
@@ -216,14 +216,14 @@ impl Walk {
             let source_has_symlinks = pair.local.disk.has_symlinks || stat.kind == Kind::Symlink;
             let item = Item::Remote { directory, found, source_has_symlinks };
             (name, verdict) =
-                (self.pass.replace_later(shown, item, &stat).await?, Verdict::Missing);
+                (self.pass.replace_later(display_path, item, &stat).await?, Verdict::Missing);
         }
         let at = join(&frame.at, &name)?;
         let Pair { local, existing } = pair;
         let (kind, uploader) = (local.stat.kind, Arc::clone(&self.uploader));
         let mut below = local.is_entered.then(|| Frame {
             path: local.path.clone(),
-            shown: shown.to_owned(),
+            display_path: display_path.to_owned(),
             at: at.clone(),
             remote: existing
                 .as_ref()
@@ -231,10 +231,10 @@ impl Walk {
                 .and_then(Found::directory)
                 .cloned(),
             is_new: remote.is_none(),
-            names: Names::Unread,
+            names: ScanState::Unread,
         });
         let is_newer = remote.as_ref().is_some_and(|remote| remote.mtime_ns > local.stat.mtime_ns);
-        let change = |step| Difference { is_newer, ..difference(step, shown, kind) };
+        let change = |step| Difference { is_newer, ..difference(step, display_path, kind) };
         let parent = frame.remote.clone().ok_or(ClientError::Stopped);
         match (verdict, remote) {
             (Verdict::Same | Verdict::OtherKind, _) => {
@@ -245,7 +245,7 @@ impl Walk {
                     let _permit = permit;
                     uploader.update_attributes(&at, (&local.stat, local.disk), &remote).await
                 };
-                self.pass.settle(change(Step::Change(why)), work).await?;
+                self.pass.apply_difference(change(Step::Change(why)), work).await?;
             }
             _ if kind == Kind::Directory => {
                 let create = async {
@@ -253,7 +253,7 @@ impl Walk {
                         uploader.begin_directory(&parent?, &local, &at, existing.as_ref()).await?;
                     uploader.finish_directory(new).await
                 };
-                let created = self.pass.settle_now(change(Step::Add), create).await?;
+                let created = self.pass.apply_now(change(Step::Add), create).await?;
                 if let (Some(below), Some((directory, is_empty))) = (&mut below, created) {
                     (below.remote, below.is_new) = (Some(directory), is_empty);
                 }
@@ -268,9 +268,9 @@ impl Walk {
                     let (_permit, path) = (permit, at.exact());
                     let target =
                         Target { parent: parent?, name: &name, found: existing, path: &path };
-                    uploader.put_one(&local, target, Some(compared)).await.map(drop)
+                    uploader.upload_entry(&local, target, Some(compared)).await.map(drop)
                 };
-                self.pass.settle(Difference { bytes, ..change(step) }, work).await?;
+                self.pass.apply_difference(Difference { bytes, ..change(step) }, work).await?;
             }
         }
         Ok(below)
@@ -281,7 +281,7 @@ impl Walk {
         &mut self,
         frame: &Frame,
         pair: &Pair,
-        shown: &str,
+        display_path: &str,
         verdict: Verdict,
     ) -> Result<(), ClientError> {
         // A new directory was checked with everything in it.
@@ -293,14 +293,14 @@ impl Walk {
         let survey = match &self.survey {
             Some(survey) => survey.clone()?,
             None => {
-                let survey = Box::pin(Survey::of(session, (top, at), &self.root, options)).await;
+                let survey = Box::pin(AccessSurvey::of(session, (top, at), &self.root, options)).await;
                 self.survey.insert(survey.map(Arc::new)).clone()?
             }
         };
         let updated = pair.live().filter(|_| matches!(verdict, Verdict::Content(_)));
         let vault = updated.map_or(&parent.vault, |found| &found.vault);
         survey
-            .check((&self.root, &options.selection), (&pair.local, shown), vault, updated.is_none())
+            .check((&self.root, &options.selection), (&pair.local, display_path), vault, updated.is_none())
             .await
     }
 
@@ -309,7 +309,7 @@ impl Walk {
         &mut self,
         frame: &Frame,
         pair: &mut Pair,
-        shown: &str,
+        display_path: &str,
     ) -> Result<(), ClientError> {
         let (Some(parent), Some(found)) = (&frame.remote, pair.live()) else { return Ok(()) };
         let (session, name) = (self.pass.session.clone(), &pair.local.name);
@@ -322,8 +322,8 @@ impl Walk {
             let renamed = renamed.filter(|it| it.is_live() && it.inode() == found.inode());
             renamed.ok_or_else(|| ClientError::Conflict { what: to.to_string() })
         };
-        let change = difference(Step::Change("name"), shown, found.kind());
-        if let Some(renamed) = self.pass.settle_now(change, rename).await? {
+        let change = difference(Step::Change("name"), display_path, found.kind());
+        if let Some(renamed) = self.pass.apply_now(change, rename).await? {
             pair.existing = Some(renamed);
         }
         Ok(())
@@ -333,23 +333,23 @@ impl Walk {
     async fn find_extra(&mut self, frame: &Frame, scan: &UploadScan) -> Result<(), ClientError> {
         let Some(remote) = &frame.remote else { return Ok(()) };
         for name in &scan.collisions {
-            self.pass.skip(&below(&frame.shown, name.as_str()), Note::NameCollision);
+            self.pass.skip(&below(&frame.display_path, name.as_str()), Note::NameCollision);
         }
         let (mut removed, source_has_symlinks) = (0, scan.disk.has_symlinks);
-        for names in scan.extra.chunks(NAMES_AT_ONCE) {
+        for names in scan.extra.chunks(NAMES_PER_LOOKUP) {
             let found = self.pass.session.metadata.look_up_all(remote, names).await;
-            let Some(found) = self.pass.record(&frame.shown, found)? else { return Ok(()) };
+            let Some(found) = self.pass.record(&frame.display_path, found)? else { return Ok(()) };
             for found in found.into_iter().flatten() {
                 if found.is_live() {
-                    let shown = below(&frame.shown, found.name.as_str());
+                    let display_path = below(&frame.display_path, found.name.as_str());
                     let (directory, found) = (frame.at.clone(), Box::new(found));
                     let item = Item::Remote { directory, found, source_has_symlinks };
-                    let removes = self.pass.remove_later(shown.clone(), item).await;
-                    removed += usize::from(self.pass.record(&shown, removes)? == Some(true));
+                    let removes = self.pass.remove_later(display_path.clone(), item).await;
+                    removed += usize::from(self.pass.record(&display_path, removes)? == Some(true));
                 }
             }
         }
-        self.pass.report.note_emptied(&frame.shown, removed, scan.remote_count);
+        self.pass.report.note_emptied(&frame.display_path, removed, scan.remote_count);
         Ok(())
     }
 }

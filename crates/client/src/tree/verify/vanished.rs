@@ -10,13 +10,13 @@ use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_proto::{NAMES_PER_ENDINGS, QUERIES_PER_READ};
 use futures_util::future::try_join_all;
 
-use super::{Fate, Folder, Verification};
+use super::{EntryStatus, Folder, Verification};
 use crate::file::upload::blocking;
 use crate::local::inventory::Record;
 use crate::metadata::inode::join;
 use crate::metadata::verify::SignedPurge;
 use crate::types::error::ClientError;
-use crate::types::stat::{Gone, How};
+use crate::types::stat::{Departure, DepartureKind};
 
 /// A key rotation replaces an entry without ending it. Each one takes another search.
 const ROTATIONS_MAX: usize = 256;
@@ -32,7 +32,7 @@ pub(super) struct Vanished {
     leaf: (LeafHash, u64),
     /// Whether it is still in the history.
     is_retained: bool,
-    fate: Option<Fate>,
+    status: Option<EntryStatus>,
 }
 
 impl Vanished {
@@ -43,7 +43,7 @@ impl Vanished {
         replacement: Option<Record>,
     ) -> Self {
         let leaf = (record.leaf, record.seen.revision);
-        Self { folder, tag, record, replacement, leaf, is_retained: false, fate: None }
+        Self { folder, tag, record, replacement, leaf, is_retained: false, status: None }
     }
 
     /// Whether a purge of `target` covers it. Guests do not know the directories above a share.
@@ -67,18 +67,18 @@ impl Verification {
     /// Determines the status of every vanished entry, and drops those that a user removed from the inventory.
     pub(super) async fn explain(&mut self) -> Result<(), ClientError> {
         let mut vanished = std::mem::take(&mut self.vanished);
-        for some in vanished.chunks_mut(QUERIES_PER_READ) {
-            try_join_all(some.iter_mut().map(|item| self.look_in_history(item))).await?;
+        for batch in vanished.chunks_mut(QUERIES_PER_READ) {
+            try_join_all(batch.iter_mut().map(|item| self.search_history(item))).await?;
         }
         let mut open: Vec<&mut Vanished> =
-            vanished.iter_mut().filter(|it| it.fate.is_none()).collect();
-        for some in open.chunks_mut(NAMES_PER_ENDINGS) {
-            self.search_log(some).await?;
+            vanished.iter_mut().filter(|it| it.status.is_none()).collect();
+        for batch in open.chunks_mut(NAMES_PER_ENDINGS) {
+            self.search_log(batch).await?;
         }
         let mut settled = BTreeMap::<InodeId, Vec<_>>::new();
-        for Vanished { folder, tag, record, replacement, fate, .. } in vanished {
-            let (cluster, fate) =
-                (self.session.connection().cluster, fate.unwrap_or(Fate::Missing));
+        for Vanished { folder, tag, record, replacement, status, .. } in vanished {
+            let (cluster, status) =
+                (self.session.connection().cluster, status.unwrap_or(EntryStatus::Missing));
             let name = folder.directory.open_sealed_name(
                 &cluster,
                 record.inode,
@@ -90,12 +90,12 @@ impl Verification {
                 |_| format!("{}/(inode {})", folder.path, record.inode),
                 |it| it.to_string(),
             );
-            if !fate.is_violation() {
-                let is_moved = matches!(fate, Fate::Ended(Gone { how: How::Moved, .. }));
+            if !status.is_violation() {
+                let is_moved = matches!(status, EntryStatus::Ended(Departure { how: DepartureKind::Moved, .. }));
                 let tree = (record.kind == Kind::Directory && !is_moved).then_some(record.inode);
                 settled.entry(folder.directory.inode).or_default().push((tag, replacement, tree));
             }
-            self.report.changes.push((path, fate));
+            self.report.changes.push((path, status));
         }
         let inventory = self.inventory.clone();
         blocking(move || {
@@ -113,16 +113,16 @@ impl Verification {
         .await
     }
 
-    async fn look_in_history(&self, item: &mut Vanished) -> Result<(), ClientError> {
+    async fn search_history(&self, item: &mut Vanished) -> Result<(), ClientError> {
         let history =
-            self.session.metadata.held(&item.folder.directory, item.tag, item.leaf.1).await?;
+            self.session.metadata.name_history(&item.folder.directory, item.tag, item.leaf.1).await?;
         // The name's last entry outlasts a purge.
         item.is_retained = history.iter().any(|held| held.found.inode() == item.record.inode)
             && !self.session.metadata.is_purged(item.record.inode).await?;
         let same = history.into_iter().find(|held| held.found.hash == item.record.leaf);
         // The history accepts a replacement without an op, for entries from before it was kept.
-        let gone = same.and_then(|held| held.ended).filter(|(_, gone)| gone.how != How::Replaced);
-        item.fate = gone.filter(|_| item.is_retained).map(|(_, gone)| Fate::Ended(gone));
+        let gone = same.and_then(|held| held.ended).filter(|(_, gone)| gone.how != DepartureKind::Replaced);
+        item.status = gone.filter(|_| item.is_retained).map(|(_, gone)| EntryStatus::Ended(gone));
         Ok(())
     }
 
@@ -136,13 +136,13 @@ impl Verification {
             let found = self.session.metadata.endings(&entries, from).await?;
             open.retain_mut(|item| match found.replaced.get(&item.leaf.0) {
                 Some((next, gone))
-                    if gone.how == How::Replaced && next.leaf.inode == item.record.inode =>
+                    if gone.how == DepartureKind::Replaced && next.leaf.inode == item.record.inode =>
                 {
                     item.leaf = (next.hash, next.sequence);
                     true
                 }
                 Some((_, gone)) => {
-                    item.fate = Some(self.fate_of_ended(item, *gone, &found.purges));
+                    item.status = Some(self.status_of_removed(item, *gone, &found.purges));
                     false
                 }
                 None => false,
@@ -151,17 +151,17 @@ impl Verification {
         Ok(())
     }
 
-    fn fate_of_ended(&self, item: &Vanished, gone: Gone, purges: &[SignedPurge]) -> Fate {
+    fn status_of_removed(&self, item: &Vanished, gone: Departure, purges: &[SignedPurge]) -> EntryStatus {
         // A moved item's history is at its new location.
-        if item.is_retained || gone.how == How::Moved {
-            return Fate::Ended(gone);
+        if item.is_retained || gone.how == DepartureKind::Moved {
+            return EntryStatus::Ended(gone);
         }
         let connection = self.session.connection();
         let owner = item.folder.directory.vault.owner();
         let is_group = owner.is_some_and(|owner| connection.verifier.founder(owner).is_some());
         let request = purges.iter().find(|SignedPurge { target, parts, author, at }| {
             // A replaced file is a version of its successor.
-            let is_version = gone.how == How::Replaced && item.record.kind != Kind::Directory;
+            let is_version = gone.how == DepartureKind::Replaced && item.record.kind != Kind::Directory;
             (parts.trash || parts.versions && is_version)
                 && item.is_covered_by(target)
                 && *at >= gone.at
@@ -170,9 +170,9 @@ impl Verification {
         let age_ms =
             (connection.transport.local_ms() + CLOCK_SKEW_MS_MAX).saturating_sub(gone.at.unix_ms());
         match request {
-            Some(request) => Fate::Purged(gone, request.author),
-            None if age_ms >= item.record.seen.retention_ms => Fate::Expired(gone),
-            None => Fate::PurgedEarly(gone),
+            Some(request) => EntryStatus::Purged(gone, request.author),
+            None if age_ms >= item.record.seen.retention_ms => EntryStatus::Expired(gone),
+            None => EntryStatus::PurgedEarly(gone),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coffer_chaos::{Cluster, coffer_binary};
-use coffer_client::{ClientError, PutOptions, Session, Silent};
+use coffer_client::{ClientError, PutOptions, Session, NoProgress};
 use coffer_model::name::RemotePath;
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ async fn put(session: &Session, to: &str, content: String) -> Result<u64, Client
     let reader = Box::new(std::io::Cursor::new(content.into_bytes()));
     let name = std::path::Path::new("-");
     let options = PutOptions::standard();
-    Ok(session.put(reader, name, &path(to), &options, &Silent).await?.version)
+    Ok(session.put(reader, name, &path(to), &options, &NoProgress).await?.version)
 }
 
 async fn names(session: &Session) -> BTreeSet<String> {

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use coffer_chaos::{Cluster, wait_for};
-use coffer_client::{ClientError, PutOptions, Session, Silent};
+use coffer_client::{ClientError, PutOptions, Session, NoProgress};
 use coffer_history::{Action, Numbers, Operation, check};
 use coffer_model::name::RemotePath;
 use rustix::process::Signal;
@@ -34,7 +34,7 @@ async fn write(session: &Session, register: usize, value: u64) -> Result<u64, Cl
     let source = Box::new(std::io::Cursor::new(content));
     let name = std::path::Path::new("-");
     let options = PutOptions::standard();
-    Ok(session.put(source, name, &path(register), &options, &Silent).await?.version)
+    Ok(session.put(source, name, &path(register), &options, &NoProgress).await?.version)
 }
 
 async fn read(

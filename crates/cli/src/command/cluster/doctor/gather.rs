@@ -151,7 +151,7 @@ impl Console {
         let server_name = self.global.server_name.clone().unwrap_or_default();
         match (&self.global.server, &self.global.ca, known) {
             (None, _, Some(state)) => {
-                let engine = Engine::of_session(state, StateDir::standard().ok()?).ok()?;
+                let engine = Engine::from_session(state, StateDir::standard().ok()?).ok()?;
                 let Pinned { authorities, server_name, .. } = engine.pinned().clone();
                 Some(Trust { authorities, server_name })
             }
@@ -167,7 +167,7 @@ impl Console {
     /// The expected cluster: the one given by `--server`, otherwise the session's.
     async fn pinned(&self, known: Option<SessionState>) -> Result<Pinned> {
         let from_session = |state: &SessionState| -> Result<Pinned> {
-            Ok(Engine::of_session(state, StateDir::standard()?)?.pinned().clone())
+            Ok(Engine::from_session(state, StateDir::standard()?)?.pinned().clone())
         };
         let (server, mut state) = match (&self.global.server, known) {
             (None, Some(state)) => return from_session(&state),

@@ -16,7 +16,7 @@ use crate::types::error::ClientError;
 
 /// How long a removed storage node's receipts stay valid. Uploads in flight, or routed by an older layout, still reach
 /// it.
-const LEAVING_FOR: Duration = Duration::from_secs(60);
+const REMOVED_NODE_GRACE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Descriptors {
     transport: Arc<dyn Transport>,
@@ -52,7 +52,7 @@ impl Descriptors {
     pub(crate) fn for_receipts(&self) -> Arc<Descriptor> {
         let mut descriptor = self.get();
         let mut leaving = self.leaving.lock();
-        leaving.retain(|(_, since)| since.elapsed() < LEAVING_FOR);
+        leaving.retain(|(_, since)| since.elapsed() < REMOVED_NODE_GRACE);
         for (node, _) in leaving.iter() {
             Arc::make_mut(&mut descriptor).nodes.push(node.clone());
         }
@@ -90,7 +90,7 @@ impl Descriptors {
     pub(crate) async fn knows_later(&self, number: u64) -> Result<bool, ClientError> {
         let known = self.get();
         if known.number <= number {
-            let later = pinning::later(&*self.transport, &self.cluster, Descriptor::clone(&known));
+            let later = pinning::fetch_successors(&*self.transport, &self.cluster, Descriptor::clone(&known));
             let (latest, signed) = later.await?;
             self.learn(latest, signed);
         }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::local::known_log::{ClaimId, KnownLog, id_of};
 use crate::local::state_dir::{Stamp, open_lock};
-use crate::types::clock::own_ms;
+use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 
 /// A round checks at least this many answers, and one in [`SAMPLE_EVERY`].
@@ -67,7 +67,7 @@ impl Item {
 
 /// The cross-check failures of guarded answers since the oldest guard was created.
 #[derive(Clone, Default)]
-pub(super) struct Doubt {
+pub(super) struct GuardStatus {
     /// An answer was contradicted, and no member confirmed it.
     pub(super) refuted: Option<ClientError>,
     /// An answer became too old to check.
@@ -86,8 +86,8 @@ pub(super) struct Ledger {
     guarded_since_round: usize,
     pub(super) guards: usize,
     /// The number of guards that require every member's confirmation.
-    pub(super) guards_of_all: usize,
-    pub(super) doubt: Doubt,
+    pub(super) unanimous_guards: usize,
+    pub(super) guard_status: GuardStatus,
     /// The first contradiction not yet reported to the user.
     pub(super) alarm: Option<ClientError>,
     /// Persistent contradictions that this process has already reported, with their errors.
@@ -95,7 +95,7 @@ pub(super) struct Ledger {
     /// A member that gave a false answer.
     pub(super) avoided: Option<MemberId>,
     /// The members that did not answer the last check in time.
-    pub(super) silent: BTreeSet<MemberId>,
+    pub(super) unresponsive: BTreeSet<MemberId>,
     file: Option<File>,
 }
 
@@ -130,7 +130,7 @@ impl Ledger {
         *is_new = false;
         let replaced = self.log.latest().map(|known| (known.request, 0));
         let claim = Claim { signed: signed.clone(), subject: Subject::Head };
-        self.log.push(claim, own_ms());
+        self.log.push(claim, wall_clock_ms());
         self.log.pending.retain(|claim| Some(id_of(claim)) != replaced);
     }
 
@@ -151,7 +151,7 @@ impl Ledger {
     }
 
     pub(super) fn add_write(&mut self, claim: Claim) {
-        self.log.push(claim, own_ms());
+        self.log.push(claim, wall_clock_ms());
     }
 
     /// Queues an answer. Returns whether the caller must wait for a round.
@@ -181,12 +181,12 @@ impl Ledger {
     /// Releases a guard. Its unchecked answers join the sample.
     pub(super) fn release(&mut self, needs_all: bool) {
         self.guards -= 1;
-        self.guards_of_all -= usize::from(needs_all);
+        self.unanimous_guards -= usize::from(needs_all);
         if self.guards == 0 {
             let left = self.guarded.drain(..).filter(|item| item.claim.subject != Subject::Head);
             self.answers.extend(left.map(|item| Item { is_guarded: false, ..item }));
             self.answers.drain(..self.answers.len().saturating_sub(ANSWERS_MAX));
-            (self.doubt, self.guarded_since_round) = (Doubt::default(), 0);
+            (self.guard_status, self.guarded_since_round) = (GuardStatus::default(), 0);
         }
     }
 
@@ -201,7 +201,7 @@ impl Ledger {
         let is_fresh = |item: &Item| item.arrived.elapsed() < CHECKABLE_FOR;
         let before = self.guarded.len();
         self.guarded.retain(is_fresh);
-        self.doubt.is_lost |= self.guarded.len() < before;
+        self.guard_status.is_lost |= self.guarded.len() < before;
         let is_open = |claim: &&Claim| self.raised.iter().all(|(id, _)| *id != id_of(claim));
         let pending = self.log.pending.iter().filter(is_open);
         let mut items: Vec<Item> = pending.cloned().map(Item::new).collect();
@@ -238,7 +238,7 @@ impl Ledger {
         self.guarded.retain(|item| !ids.contains(&id_of(&item.claim)));
         let has_lost_write = !self.raised.is_empty();
         if self.log.pending.len() < before && !has_lost_write {
-            self.log.pending_since_ms = own_ms();
+            self.log.pending_since_ms = wall_clock_ms();
         }
     }
 
@@ -248,7 +248,7 @@ impl Ledger {
         let id = id_of(&item.claim);
         self.guarded.retain(|other| id_of(&other.claim) != id);
         if item.is_guarded {
-            self.doubt.refuted.get_or_insert_with(|| error.clone());
+            self.guard_status.refuted.get_or_insert_with(|| error.clone());
         }
         let is_confirmed = self.log.confirmed.as_ref() == Some(&item.claim.signed);
         match item.claim.subject {
@@ -279,8 +279,8 @@ pub(super) fn sync_file(ledger: &Mutex<Ledger>, write: bool) -> Result<(), Clien
         file.path.clone()
     };
     let lock_path = path.with_extension("lock");
-    let turn = open_lock(&lock_path)?;
-    turn.lock().map_err(|error| ClientError::local("lock", &lock_path, error))?;
+    let file_lock = open_lock(&lock_path)?;
+    file_lock.lock().map_err(|error| ClientError::local("lock", &lock_path, error))?;
     let stored = KnownLog::read(&path)?;
     let merged = {
         let mut ledger = lock();

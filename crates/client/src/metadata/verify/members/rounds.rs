@@ -44,7 +44,7 @@ const PAGE_WEIGHT: usize = 4;
 
 /// What a step does if no second member answers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Need {
+pub(crate) enum CheckPolicy {
     /// Warn and continue, so that an attacker who blocks checks cannot block a revocation.
     Warn,
     /// Fail the step.
@@ -61,7 +61,7 @@ impl Guard<'_> {
     /// Whether every other member has confirmed every answer since the guard was created.
     pub(crate) fn is_complete(&self) -> bool {
         let ledger = self.members.ledger();
-        !(ledger.has_guarded() || ledger.doubt.is_lost || ledger.doubt.is_partial)
+        !(ledger.has_guarded() || ledger.guard_status.is_lost || ledger.guard_status.is_partial)
     }
 }
 
@@ -148,10 +148,10 @@ impl Members {
     }
 
     /// A guard under which rounds wait for every member.
-    pub(crate) fn guard_with_all(&self) -> Guard<'_> {
+    pub(crate) fn unanimous_guard(&self) -> Guard<'_> {
         let mut ledger = self.ledger();
         ledger.guards += 1;
-        ledger.guards_of_all += 1;
+        ledger.unanimous_guards += 1;
         Guard { members: self, needs_all: true }
     }
 
@@ -159,29 +159,29 @@ impl Members {
     pub(crate) async fn confirm(
         &self,
         session: Option<&Credentials>,
-        need: Need,
+        need: CheckPolicy,
     ) -> Result<(), ClientError> {
         let deadline = Instant::now() + RETRY_FOR;
         loop {
             let round = self.round(session, true).await;
-            let (doubt, has_guarded) = {
+            let (guard_status, has_guarded) = {
                 let ledger = self.ledger();
-                (ledger.doubt.clone(), ledger.has_guarded())
+                (ledger.guard_status.clone(), ledger.has_guarded())
             };
-            if let Some(error) = round.refuted.or(doubt.refuted) {
+            if let Some(error) = round.refuted.or(guard_status.refuted) {
                 // The caller reports it.
                 self.ledger().alarm = None;
                 return Err(error);
             }
             // Ignore answers that other calls have added meanwhile.
             let is_waiting = has_guarded && round.is_unconfirmed;
-            if need == Need::Warn || !(is_waiting || doubt.is_lost) {
+            if need == CheckPolicy::Warn || !(is_waiting || guard_status.is_lost) {
                 if round.is_unconfirmed {
                     Warning::Unconfirmed.raise();
                 }
                 return Ok(());
             }
-            if doubt.is_lost || Instant::now() >= deadline {
+            if guard_status.is_lost || Instant::now() >= deadline {
                 let detail = "no second metadata member confirmed the answers that this step relies on, so it was not \
                     carried out; check `coffer status` and try again";
                 return Err(ClientError::Unavailable { detail: detail.to_owned() });
@@ -240,7 +240,7 @@ impl Members {
         let size = known.head.size;
         let head = |signed| Item::new(Claim { signed, subject: Subject::Head });
         let items: Vec<Item> = [known].into_iter().chain(new).map(head).collect();
-        let _turn = self.turn.lock().await;
+        let _round_lock = self.round_lock.lock().await;
         let raised = {
             let mut ledger = self.ledger();
             ledger.log();
@@ -270,12 +270,12 @@ impl Members {
     }
 
     async fn round(&self, session: Option<&Credentials>, is_step: bool) -> Round {
-        let _turn = self.turn.lock().await;
+        let _round_lock = self.round_lock.lock().await;
         let (items, needs_all) = {
             let mut ledger = self.ledger();
             (
                 ledger.select(session.map(Credentials::certificate), is_step),
-                ledger.guards_of_all > 0,
+                ledger.unanimous_guards > 0,
             )
         };
         let grace = match (needs_all, is_step) {
@@ -325,12 +325,12 @@ impl Members {
             let confirms =
                 |index| opinions(items, index, &replies).any(|it| it.1 == Opinion::Confirms);
             if (0..items.len()).all(confirms) {
-                let is_silent = grace < CHECK_TIMEOUT && waiting.is_subset(&self.ledger().silent);
-                deadline = deadline.min(Instant::now() + if is_silent { GRACE } else { grace });
+                let only_unresponsive_left = grace < CHECK_TIMEOUT && waiting.is_subset(&self.ledger().unresponsive);
+                deadline = deadline.min(Instant::now() + if only_unresponsive_left { GRACE } else { grace });
             }
         }
         if grace > GRACE {
-            self.ledger().silent = waiting;
+            self.ledger().unresponsive = waiting;
         }
         replies
     }
@@ -375,7 +375,7 @@ impl Members {
                 ledger.alarm.get_or_insert_with(|| error.clone());
             }
             if confirming > 0 {
-                ledger.doubt.is_partial |= item.is_guarded && confirming < others;
+                ledger.guard_status.is_partial |= item.is_guarded && confirming < others;
                 confirmed.push(item);
             } else if let Some(error) = error {
                 if matches!(item.claim.subject, Subject::Read { .. }) {

@@ -18,7 +18,7 @@ use coffer_proto::v1::query::Query;
 
 use super::{Content, Record, Vault};
 use crate::metadata::connection::Connection;
-use crate::metadata::inode::Opened;
+use crate::metadata::inode::DecryptedKeys;
 use crate::metadata::verify::proofs::Proven;
 use crate::metadata::verify::record::role_of;
 use crate::metadata::verify::{KnownRecord, ensure, id_bytes, inode_id, wrong_answer};
@@ -199,7 +199,7 @@ impl Connection {
         record: Arc<KnownRecord>,
         answer: &pb::Vault,
         reached: Reached<'_>,
-    ) -> Result<(Arc<Vault>, Option<Opened>), ClientError> {
+    ) -> Result<(Arc<Vault>, Option<DecryptedKeys>), ClientError> {
         let parent = match &reached {
             Reached::Within(above) => above.named_parent(&record),
             Reached::Directly(_) => None,
@@ -229,7 +229,7 @@ impl Connection {
         record: Arc<KnownRecord>,
         answer: &pb::Vault,
         reached: Reached<'_>,
-        opened: Option<&Opened>,
+        opened: Option<&DecryptedKeys>,
     ) -> Result<Arc<Vault>, ClientError> {
         let (above, is_direct) = match reached {
             Reached::Within(above) => (Some(Arc::clone(above)), false),
@@ -250,7 +250,7 @@ impl Connection {
             inode: record.vault,
             hash: record.hash,
             above,
-            keys: opened.into_iter().flat_map(Opened::all).map(key).collect(),
+            keys: opened.into_iter().flat_map(DecryptedKeys::all).map(key).collect(),
             is_in_force: !answer.must_renew
                 && signed == actual
                 && !self.has_lost_member(&record, answer),

@@ -133,7 +133,7 @@ impl Session {
         let cited = {
             let previous = std::iter::successors(Some(vault), |vault| vault.signed_parent());
             let new =
-                enclosing.filter(|_| !restricted).into_iter().flat_map(|above| above.counting());
+                enclosing.filter(|_| !restricted).into_iter().flat_map(|above| above.effective_chain());
             Vault::cite(previous.chain(new))
         };
         self.metadata.changes()?.apply(PlannedOp::citing(cited, op, blobs)).await

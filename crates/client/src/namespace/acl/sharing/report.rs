@@ -69,7 +69,7 @@ impl Session {
     /// Who can open a file or directory, and by which list. The owner of a personal home comes first.
     #[boxed]
     pub async fn access(&self, path: &RemotePath) -> Result<Vec<AccessGrant>, ClientError> {
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let place = self.place(path, nothing()).await?;
         let (secret, mut vault) = place.opened(path)?;
         let inode = match place {
@@ -91,7 +91,7 @@ impl Session {
         }
         let mut above = path.clone();
         let records: Vec<Arc<KnownRecord>> =
-            vault.counting().filter_map(Vault::shared).cloned().collect();
+            vault.effective_chain().filter_map(Vault::shared).cloned().collect();
         for record in records {
             let mut through = None;
             if record.vault != inode {
@@ -114,7 +114,7 @@ impl Session {
     #[boxed]
     pub async fn role_at(&self, path: &RemotePath) -> Result<(Option<Role>, bool), ClientError> {
         let place = self.place(path, nothing()).await?;
-        if matches!(place, Place::Top | Place::Way(_)) {
+        if matches!(place, Place::Top | Place::ShareAncestor(_)) {
             return Ok((None, false));
         }
         let (_, vault) = place.opened(path)?;
@@ -129,7 +129,7 @@ impl Session {
     /// What others have shared with the user.
     #[boxed]
     pub async fn shared(&self) -> Result<Vec<SharedItem>, ClientError> {
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let roots = self.metadata.listed_roots().await?;
         self.items(roots.iter().filter(|root| !root.has_messages()).cloned().collect()).await
     }
@@ -137,7 +137,7 @@ impl Session {
     /// The shares administered by this user that another user can access, directly or through a group.
     #[boxed]
     pub async fn shared_with(&self, user: &UserName) -> Result<Vec<SharedItem>, ClientError> {
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let user = self.metadata.meet(user).await?.id;
         let mut roots = self.metadata.shares_of(user).await?;
         let administered = self.administered().await?;
@@ -166,7 +166,7 @@ impl Session {
     /// The shares that the user administers and that list other users, with their members.
     #[boxed]
     pub async fn shared_by_me(&self) -> Result<Vec<(RemotePath, Vec<AccessGrant>)>, ClientError> {
-        self.metadata.forget_shares();
+        self.metadata.invalidate_shares();
         let mut shared = Vec::new();
         for root in self.administered().await? {
             let mut grants = self.grants(root.vault.shared().ok_or(ClientError::Stopped)?).await?;
@@ -182,7 +182,7 @@ impl Session {
     /// Where a share is now, as far as the user can see.
     pub(crate) async fn current_path(&self, root: &SharedRoot) -> Result<RemotePath, ClientError> {
         match self.metadata.trace(root.vault.inode()).await {
-            Err(ClientError::OtherRelease | ClientError::Denied { .. }) => Ok(root.path.clone()),
+            Err(ClientError::ReleaseMismatch | ClientError::Denied { .. }) => Ok(root.path.clone()),
             traced => Ok(traced?.path),
         }
     }
@@ -270,7 +270,7 @@ impl Session {
                     return Ok(Some(above));
                 }
                 // A share's members cannot see the directories above it.
-                Ok(Place::Top | Place::Way(_)) | Err(ClientError::Denied { .. }) => {
+                Ok(Place::Top | Place::ShareAncestor(_)) | Err(ClientError::Denied { .. }) => {
                     return Ok(None);
                 }
                 // A stored path may contain names that no longer exist.

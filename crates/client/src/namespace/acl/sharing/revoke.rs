@@ -38,12 +38,12 @@ impl Session {
         }
         let (revocation, vaults) = match change {
             AccessChange::Restrict(_) => return Ok(None),
-            AccessChange::Give { .. } | AccessChange::Update { .. } => {
+            AccessChange::Grant { .. } | AccessChange::Update { .. } => {
                 let lists = self.connection().lists_at(found.inode(), found.vault.home()).await?;
                 check_same_terms(&lists, change, user, path)?;
                 (Revocation::Reinstates(user.id), vec![found.inode()])
             }
-            AccessChange::Take { .. } => (
+            AccessChange::Revoke { .. } => (
                 Revocation::Revokes(user.id),
                 self.lists_within(found.inode(), &found.vault, user.id).await?,
             ),
@@ -119,7 +119,7 @@ impl Session {
                 .changes()?
                 .apply(PlannedOp::citing(vec![record.hash, group.hash()], op, vec![list]))
                 .await?;
-            self.metadata.forget_shares();
+            self.metadata.invalidate_shares();
             match outcome {
                 Ok(_) => return Ok(members),
                 Err(Rejection::Invalid(Rule::SealedKeyLength)) => return Err(denied()),
@@ -137,9 +137,9 @@ fn check_same_terms(
     path: &RemotePath,
 ) -> Result<(), ClientError> {
     let (role, until) = match *change {
-        AccessChange::Give { role, until, .. } => (Some(role), until),
+        AccessChange::Grant { role, until, .. } => (Some(role), until),
         AccessChange::Update { role, until, .. } => (role, until),
-        AccessChange::Take { .. } | AccessChange::Restrict(_) => (None, None),
+        AccessChange::Revoke { .. } | AccessChange::Restrict(_) => (None, None),
     };
     let mut members = vault.shared().into_iter().flat_map(|record| &record.members);
     let revoked = members.find(|member| member.principal == user.id && member.is_revoked());

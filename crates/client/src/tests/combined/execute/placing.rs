@@ -9,13 +9,13 @@ use std::task::Poll;
 
 use coffer_model::name::RemotePath;
 
-use super::{Cluster, remote, worst};
+use super::{Cluster, remote, worst_failure};
 use crate::session::base::rebased;
 use crate::tests::combined::model::{Name, join};
-use crate::tests::combined::operations::Meanwhile;
+use crate::tests::combined::operations::ConcurrentChange;
 use crate::{
-    AccessEffect, ClientError, CopyOptions, Effects, Guards, Moment, Restored, Session, SetBack,
-    SetBackMode, Silent, Which,
+    AccessEffect, ClientError, CopyOptions, Effects, Guards, Moment, Restored, Session, RollbackReport,
+    RollbackMode, NoProgress, VersionSelector,
 };
 
 impl Cluster {
@@ -27,13 +27,13 @@ impl Cluster {
     ) -> Result<(), ClientError> {
         let planned = self.dry_run(session.preview_rename(from, to, &Guards::none())).await;
         let planned = planned.map(|effects| self.announce(effects).access);
-        agree(planned, session.rename(from, to).await?)
+        check_matches_dry_run(planned, session.rename(from, to).await?)
     }
 
     pub(super) async fn restore(
         &mut self,
         session: &Session,
-        (path, which): (&RemotePath, Which),
+        (path, which): (&RemotePath, VersionSelector),
         to: &RemotePath,
         if_etag: Option<&str>,
     ) -> Result<(), ClientError> {
@@ -41,7 +41,7 @@ impl Cluster {
         let planned = planned.map(|effects| self.announce(effects));
         let Restored { access, restricted, removed, .. } =
             session.restore_if(path, which, to, if_etag).await?;
-        agree(planned, Effects { access, restricted, removed, skipped: Vec::new() })
+        check_matches_dry_run(planned, Effects { access, restricted, removed, skipped: Vec::new() })
     }
 
     pub(super) async fn roll_back(
@@ -50,18 +50,18 @@ impl Cluster {
         path: &RemotePath,
         moment: Moment,
     ) -> Result<(), ClientError> {
-        let run = |mode| session.restore_tree(path, moment, mode, Arc::new(Silent));
-        let planned = self.dry_run(run(SetBackMode::Preview)).await;
+        let run = |mode| session.restore_tree(path, moment, mode, Arc::new(NoProgress));
+        let planned = self.dry_run(run(RollbackMode::Preview)).await;
         self.announced.extend(planned.iter().flat_map(|plan| plan.access.clone()));
-        let done = run(SetBackMode::Apply).await?;
-        let effects = |report: &SetBack| {
+        let done = run(RollbackMode::Apply).await?;
+        let effects = |report: &RollbackReport| {
             let (mut access, mut removed) = (report.access.clone(), report.removed.clone());
             access.sort_by_key(|effect| format!("{effect:?}"));
             removed.sort_by_key(RemotePath::exact);
             (access, removed)
         };
-        worst(done.failures.clone())?;
-        agree(planned.map(|plan| effects(&plan)), effects(&done))
+        worst_failure(done.failures.clone())?;
+        check_matches_dry_run(planned.map(|plan| effects(&plan)), effects(&done))
     }
 
     pub(super) async fn copy(
@@ -69,14 +69,14 @@ impl Cluster {
         session: &Session,
         from: &[Name],
         to: &[Name],
-        meanwhile: Option<Meanwhile>,
+        meanwhile: Option<ConcurrentChange>,
     ) -> Result<(), ClientError> {
         let (source, target, above) = (remote(from), remote(to), &to[..to.len() - 1]);
         let options = |dry_run| CopyOptions { recursive: true, guards: Guards::none(), dry_run };
         let (preview, apply) = (options(true), options(false));
-        let planned = self.dry_run(session.copy_with(&source, &target, &preview, &Silent)).await;
+        let planned = self.dry_run(session.copy_with(&source, &target, &preview, &NoProgress)).await;
         let planned = planned.map(|effects| self.announce(effects));
-        let mut copy = session.copy_with(&source, &target, &apply, &Silent);
+        let mut copy = session.copy_with(&source, &target, &apply, &NoProgress);
         let mut done = None;
         if let Some(meanwhile) = meanwhile
             && session.stat(&target).await.is_err()
@@ -87,8 +87,8 @@ impl Cluster {
             }
             match meanwhile {
                 _ if done.is_some() => {}
-                Meanwhile::Remove => session.remove(&remote(above), true).await?,
-                Meanwhile::Rename(name) => {
+                ConcurrentChange::Remove => session.remove(&remote(above), true).await?,
+                ConcurrentChange::Rename(name) => {
                     let renamed = remote(&join(&above[..above.len() - 1], name));
                     session.rename(&remote(above), &renamed).await?;
                     for AccessEffect { path, .. } in &mut self.announced {
@@ -101,7 +101,7 @@ impl Cluster {
             Some(done) => done?,
             None => copy.await?,
         };
-        agree(planned, done.clone())?;
+        check_matches_dry_run(planned, done.clone())?;
         done.require_complete()
     }
 
@@ -129,7 +129,7 @@ impl Cluster {
 }
 
 /// An operation that succeeds must have the effects of its dry run.
-fn agree<T: PartialEq + Debug>(
+fn check_matches_dry_run<T: PartialEq + Debug>(
     planned: Result<T, ClientError>,
     done: T,
 ) -> Result<(), ClientError> {

@@ -6,19 +6,19 @@ use coffer_model::object::Role;
 
 use super::{Change, Expect, require};
 use crate::tests::combined::model::{GROUPS, Id, List, Name, Place, join};
-use crate::tests::combined::operations::Meanwhile;
+use crate::tests::combined::operations::ConcurrentChange;
 
 impl Change<'_> {
     pub(super) fn copy_path(
         &mut self,
         from: &[Name],
         to: &[Name],
-        meanwhile: Option<Meanwhile>,
+        concurrent: Option<ConcurrentChange>,
     ) -> Option<Expect> {
         let now = self.history.now();
         let source = self.open(from, Role::Reader)?;
         require(!now.is_folder(source) || !to.starts_with(from))?;
-        let Some(meanwhile) = meanwhile else {
+        let Some(concurrent) = concurrent else {
             if now.is_folder(source) {
                 self.create_parents(to)?;
             }
@@ -32,13 +32,13 @@ impl Change<'_> {
         else {
             return Some(Expect::Unspecified);
         };
-        match meanwhile {
-            Meanwhile::Remove => {
+        match concurrent {
+            ConcurrentChange::Remove => {
                 self.state.create(parent, name);
                 self.state.remove(parent);
                 Some(Expect::Partial)
             }
-            Meanwhile::Rename(new) => {
+            ConcurrentChange::Rename(new) => {
                 let renamed = join(&above[..above.len() - 1], new);
                 let is_free = matches!(now.resolve(self.user, &renamed), Place::Missing(..));
                 if !is_free || self.rename(above, &renamed).is_none() {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use coffer_model::object::Role;
 
 use super::{Change, Expect, require};
-use crate::tests::combined::history::namesakes;
+use crate::tests::combined::history::possible_items;
 use crate::tests::combined::model::{Id, Name, PUBLIC, Place, State};
 
 impl Change<'_> {
@@ -14,8 +14,8 @@ impl Change<'_> {
         require(matches!(self.state.resolve(user, path), Place::Missing(..)))?;
         let (base, root) = history.now().start(user, path)?;
         let names = &path[base.len()..];
-        let (holders, namesakes) =
-            (history.holders(root, names), namesakes(&history.states, root, names));
+        let (holders, possible_items) =
+            (history.holders(root, names), possible_items(&history.states, root, names));
         // A trash entry also has this path if its folder was moved here later. Which of the two counts as the last is
         // unspecified.
         let now = history.now();
@@ -23,7 +23,7 @@ impl Change<'_> {
             let before = now.items[*id].removed.map(|time| &history.states[time - 1]);
             before.is_some_and(|state| state.descend(root, names) != Some(*id))
         };
-        if holders.len() != namesakes.len() || holders.len() > 1 && namesakes.iter().any(came_later)
+        if holders.len() != possible_items.len() || holders.len() > 1 && possible_items.iter().any(came_later)
         {
             return Some(Expect::Unspecified);
         }

@@ -92,9 +92,9 @@ impl Stage {
             let gateway = processes.iter().find(|it| it.name == "gateway");
             let gateway = gateway.context("the cluster has a gateway")?;
             state.reach(&format!("{PROXY}:{}", gateway.port), Some("127.0.0.1"));
-            let session = Session::resume(file_state(&file, &state)?, &StateDir::nowhere())?;
+            let session = Session::resume(file_state(&file, &state)?, &StateDir::in_memory())?;
             drop(state);
-            session.save_marks().await?;
+            session.save_watermarks().await?;
             anyhow::Ok(())
         })?;
         let token = runtime
@@ -239,7 +239,7 @@ impl Stage {
         let state = self.session.1.load()?;
         let memory = self.cluster.work_dir()?.join(client);
         let _context = self.runtime.enter();
-        Ok(Session::resume_by(state, &StateDir::at(memory), path)?)
+        Ok(Session::resume_with_route(state, &StateDir::at(memory), path)?)
     }
 
     /// A files API client for bob, through the proxies.

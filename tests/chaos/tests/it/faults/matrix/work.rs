@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coffer_client::{
-    ClientError, GetOptions, PutOptions, PutTreeOptions, Session, Silent, SyncOptions, WriteOptions,
+    ClientError, GetOptions, PutOptions, PutTreeOptions, Session, NoProgress, SyncOptions, WriteOptions,
 };
 use coffer_crypto::random::write_id;
 use coffer_history::Numbers;
@@ -150,7 +150,7 @@ impl Client {
     async fn put(&self, entry: &str, value: u64) -> Result<(), ClientError> {
         let options = PutOptions { mtime_ns: Some(value.cast_signed()), ..PutOptions::standard() };
         let source = Box::new(Cursor::new(piece(value)));
-        self.session.put(source, Path::new("-"), &path(entry), &options, &Silent).await.map(drop)
+        self.session.put(source, Path::new("-"), &path(entry), &options, &NoProgress).await.map(drop)
     }
 
     async fn write_sized(&self, entry: &str, size: Size) -> Option<u64> {
@@ -185,7 +185,7 @@ impl Client {
         write_local(&local, value).expect("the local write succeeds");
         let began = self.now();
         let options = PutOptions { class: size.class(), ..PutOptions::standard() };
-        let put = self.session.put_file(&local, &path(&entry), &options, &Silent).await;
+        let put = self.session.put_file(&local, &path(&entry), &options, &NoProgress).await;
         let done = self.wrote(&entry, value, began, put.map(drop));
         std::fs::remove_file(&local).expect("the local file can be removed");
         done?;
@@ -250,7 +250,7 @@ impl Client {
             files.insert(name, value);
         }
         let began = self.now();
-        let (remote, silent) = (path(&tree), Arc::new(Silent));
+        let (remote, silent) = (path(&tree), Arc::new(NoProgress));
         let failure = if syncs {
             let made = self.session.mkdir(&remote, false).await;
             self.answered(began, made)?;
@@ -273,7 +273,7 @@ impl Client {
         }
         let (began, back) = (self.now(), self.local.path().join(format!("{tree}-back")));
         let options = GetOptions::standard();
-        let got = self.session.get_tree(&remote, &back, &options, Arc::new(Silent)).await;
+        let got = self.session.get_tree(&remote, &back, &options, Arc::new(NoProgress)).await;
         let failure = got.and_then(|report| match report.failures.into_iter().next() {
             Some((_, error)) => Err(error),
             None => Ok(()),
@@ -301,7 +301,7 @@ impl Client {
         let (from, to) = (self.own("copied"), self.own("copy"));
         let value = self.write_sized(&from, Size::Several).await?;
         let began = self.now();
-        let copied = self.session.copy(&path(&from), &path(&to), false, &Silent).await;
+        let copied = self.session.copy(&path(&from), &path(&to), false, &NoProgress).await;
         self.wrote(&to, value, began, copied)?;
         self.pen.ledger.keep(&to, value);
         self.look(&to).await
@@ -367,7 +367,7 @@ impl Client {
     async fn get(&self, entry: &str) -> Option<()> {
         let (began, local) = (self.now(), self.local.path().join("got"));
         let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-        let seen = match self.session.get_file(&path(entry), &local, &options, &Silent).await {
+        let seen = match self.session.get_file(&path(entry), &local, &options, &NoProgress).await {
             Ok(_) => Ok(self.seen_locally(&local)),
             Err(ClientError::NotFound { .. }) => Ok(Act::Read(None)),
             Err(error) => Err(error),

@@ -12,36 +12,36 @@ use tonic::{Code, Status};
 use crate::types::error::SERVER;
 
 /// Minimum failed certificate checks before giving up, as the server may be renewing its certificate.
-pub(super) const DISTRUSTED_MIN: usize = 4;
+pub(super) const UNTRUSTED_ATTEMPTS_MIN: usize = 4;
 /// Interval between waiting notices.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before the first waiting notice.
-pub(super) const TELL_AFTER: Duration = Duration::from_secs(2);
+pub(super) const FIRST_NOTICE_AFTER: Duration = Duration::from_secs(2);
 
 type Listener = Box<dyn Fn(&str) + Send + Sync>;
 static LISTENER: OnceLock<Listener> = OnceLock::new();
-static TOLD: Mutex<Option<Instant>> = Mutex::new(None);
+static LAST_NOTICE: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Registers a listener for notices about long waits. Only the first registration takes effect.
-pub fn when_waiting(listener: impl Fn(&str) + Send + Sync + 'static) {
+pub fn on_waiting(listener: impl Fn(&str) + Send + Sync + 'static) {
     let _ = LISTENER.set(Box::new(listener));
 }
 
 /// Sends a waiting notice to the listener, subject to the rate limit.
-pub(super) fn tell(address: &str, failure: &Status) {
+pub(super) fn notify_waiting(address: &str, failure: &Status) {
     let Some(listener) = LISTENER.get() else { return };
-    let mut told = TOLD.lock();
-    if told.is_some_and(|told| told.elapsed() < TELL_EVERY) {
+    let mut last_notice = LAST_NOTICE.lock();
+    if last_notice.is_some_and(|last_notice| last_notice.elapsed() < NOTICE_INTERVAL) {
         return;
     }
-    *told = Some(Instant::now());
+    *last_notice = Some(Instant::now());
     listener(&format!("waiting for {address}: {}", cause_of(failure)));
 }
 
 /// Returns a permanent error with advice if the call failed certificate verification.
-pub(super) fn distrusted(address: &str, failure: &Status) -> Option<Status> {
+pub(super) fn untrusted_error(address: &str, failure: &Status) -> Option<Status> {
     let why = distrust(failure.source()?)?;
-    let text = format!("{why}; {}", way_out(&why));
+    let text = format!("{why}; {}", tls_advice(&why));
     Some(status(
         Code::FailedPrecondition,
         Reason::NotTrusted,
@@ -51,10 +51,10 @@ pub(super) fn distrusted(address: &str, failure: &Status) -> Option<Status> {
 }
 
 /// Adds the server's address to a connection failure or timeout. Other failures are returned unchanged.
-pub(super) fn named(address: &str, failure: Status) -> Status {
-    let is_silent = failure.source().is_some()
+pub(super) fn with_address(address: &str, failure: Status) -> Status {
+    let is_unreachable = failure.source().is_some()
         || failure.code() == Code::DeadlineExceeded && reason_of(&failure).is_none();
-    if !is_silent {
+    if !is_unreachable {
         return failure;
     }
     let metadata = [(SERVER, address.to_owned())];
@@ -62,7 +62,7 @@ pub(super) fn named(address: &str, failure: Status) -> Status {
 }
 
 /// Returns advice for fixing a TLS failure.
-pub fn way_out(why: &ShownError) -> &'static str {
+pub fn tls_advice(why: &ShownError) -> &'static str {
     match why {
         ShownError::Ended => {
             "renew the certificates (see docs/status.md); if other users can connect, check this machine's clock"

@@ -25,7 +25,7 @@ use crate::namespace::names::check_etag;
 use crate::types::error::ClientError;
 
 /// The file that an upload creates or updates.
-pub(super) enum Goal {
+pub(super) enum CommitTarget {
     /// A new file. `former` is the tombstone at its name, if any.
     New { inode: InodeId, former: Option<LeafHash>, versions_before: u64 },
     Existing(Box<Existing>),
@@ -40,7 +40,7 @@ pub(super) struct Existing {
     attrs: Option<crate::metadata::verify::Checked<AttrsLeaf>>,
 }
 
-impl Goal {
+impl CommitTarget {
     pub(super) fn at(target: &Target<'_>, content: &NewContent<'_>) -> Result<Self, ClientError> {
         let what = || target.path.to_owned();
         let Some(found) = target.found.as_ref().filter(|found| found.is_live()) else {
@@ -165,7 +165,7 @@ impl Goal {
         let head = HeadChange {
             change: Change { key: inode, expected, leaf },
             base: uploaded.base,
-            receipts_until: uploaded.promise.until(),
+            receipts_until: uploaded.lease.until(),
         };
         let object_key = Keys::File(&key);
         let (op, blobs) = match self {

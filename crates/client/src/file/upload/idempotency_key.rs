@@ -11,12 +11,12 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 
 /// Derives the request IDs of one upload from its idempotency key. Each rejection advances to the next ID.
-pub(super) struct NamedRequest {
+pub(super) struct IdempotentRequest {
     name: Option<WriteId>,
     attempt: u32,
 }
 
-impl NamedRequest {
+impl IdempotentRequest {
     pub(super) fn of(name: Option<WriteId>) -> Self {
         Self { name, attempt: 0 }
     }
@@ -29,23 +29,23 @@ impl NamedRequest {
     }
 
     /// The result of an earlier attempt, if it was applied and the members still remember it.
-    pub(super) async fn answered(
+    pub(super) async fn earlier_result(
         &mut self,
         session: &Session,
         path: &str,
     ) -> Result<Option<Committed>, ClientError> {
         while let Some(id) = self.id() {
-            let answer = match session.metadata.outcomes_of(id).await {
+            let response = match session.metadata.outcomes_of(id).await {
                 // The cluster's release does not remember outcomes.
-                Err(ClientError::OtherRelease) => {
+                Err(ClientError::ReleaseMismatch) => {
                     self.name = None;
                     return Ok(None);
                 }
-                answer => answer?,
+                response => response?,
             };
-            let Some((outcomes, revision)) = answer else { return Ok(None) };
+            let Some((outcomes, revision)) = response else { return Ok(None) };
             if outcomes.iter().all(Result::is_ok) {
-                return held(session, path, revision).await.map(Some);
+                return result_at_revision(session, path, revision).await.map(Some);
             }
             self.attempt += 1;
         }
@@ -54,7 +54,7 @@ impl NamedRequest {
 }
 
 /// Reconstructs an upload's result from the state of the path at its revision.
-async fn held(session: &Session, path: &str, revision: u64) -> Result<Committed, ClientError> {
+async fn result_at_revision(session: &Session, path: &str, revision: u64) -> Result<Committed, ClientError> {
     let path: RemotePath = path.parse().map_err(|why| ClientError::invalid_name(path, why))?;
     let stat = session.as_of(Moment::Revision(revision)).await?.stat(&path).await?;
     Ok(Committed { version: stat.version, length: stat.length, etag: stat.etag })

@@ -26,9 +26,9 @@ const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2), attempts: 256 };
 /// Shorter backoff during a leader election, which takes about a second. Longer waits would only add latency, and the
 /// members are idle.
-const ELECTION: Backoff = Backoff { max: Duration::from_millis(250), ..BACKOFF };
+const ELECTION_BACKOFF: Backoff = Backoff { max: Duration::from_millis(250), ..BACKOFF };
 /// Reason codes that indicate a leader election.
-const OF_ELECTIONS: [Reason; 3] = [Reason::NotLeader, Reason::NoQuorum, Reason::Stopping];
+const ELECTION_REASONS: [Reason; 3] = [Reason::NotLeader, Reason::NoQuorum, Reason::Stopping];
 
 pub(super) fn timed_out() -> Status {
     Status::deadline_exceeded("request timed out")
@@ -36,27 +36,27 @@ pub(super) fn timed_out() -> Status {
 
 fn backoff(status: &Status) -> &'static Backoff {
     match known_reason(status) {
-        Some(reason) if OF_ELECTIONS.contains(&reason) => &ELECTION,
+        Some(reason) if ELECTION_REASONS.contains(&reason) => &ELECTION_BACKOFF,
         _ => &BACKOFF,
     }
 }
 
 /// The retry policy of one transport.
-pub struct Repeats(Mutex<Jitter>);
+pub struct RetryPolicy(Mutex<Jitter>);
 
-impl Default for Repeats {
+impl Default for RetryPolicy {
     fn default() -> Self {
         Self(Mutex::new(Jitter::random()))
     }
 }
 
-impl Repeats {
+impl RetryPolicy {
     /// Retries a small call until it succeeds, fails permanently or runs out of time.
     pub async fn call<R, F>(&self, send: impl Fn() -> F) -> Result<R, Status>
     where
         F: Future<Output = Result<R, Status>>,
     {
-        self.within(CALL_TIMEOUT, send).await
+        self.call_with_timeout(CALL_TIMEOUT, send).await
     }
 
     /// Like [`Self::call`], with the longer timeout of chunk transfers.
@@ -64,10 +64,10 @@ impl Repeats {
     where
         F: Future<Output = Result<R, Status>>,
     {
-        self.within(CHUNK_TIMEOUT, send).await
+        self.call_with_timeout(CHUNK_TIMEOUT, send).await
     }
 
-    pub(crate) async fn within<R, F>(
+    pub(crate) async fn call_with_timeout<R, F>(
         &self,
         timeout: Duration,
         send: impl Fn() -> F,
@@ -78,17 +78,17 @@ impl Repeats {
         let attempt = || async {
             tokio::time::timeout(timeout, send()).await.unwrap_or_else(|_| Err(timed_out()))
         };
-        self.among(timeout, attempt, |_| false).await
+        self.call_with_failover(timeout, attempt, |_| false).await
     }
 
-    /// Like [`Self::within`], with failover. `fail_over` receives each failure, and returns whether to retry at once
+    /// Like [`Self::call_with_timeout`], with failover. `fail_over` receives each failure, and returns whether to retry at once
     /// because `send` has switched to a server that may accept the call. `send` applies its own timeout, and exceeds
     /// `timeout` only while it makes progress.
-    pub(crate) async fn among<R, F>(
+    pub(crate) async fn call_with_failover<R, F>(
         &self,
         timeout: Duration,
         send: impl Fn() -> F,
-        asks_another: impl Fn(&Status) -> bool,
+        fail_over: impl Fn(&Status) -> bool,
     ) -> Result<R, Status>
     where
         F: Future<Output = Result<R, Status>>,
@@ -96,31 +96,31 @@ impl Repeats {
         let (mut started, mut attempt, mut restarts) = (Instant::now(), 0, 0);
         loop {
             let sent = Instant::now();
-            let answer = match contained(send()).await {
-                Ok(answer) => return Ok(answer),
+            let result = match contained(send()).await {
+                Ok(result) => return Ok(result),
                 Err(status) => status,
             };
             if sent.elapsed() > timeout + PROGRESS_AFTER && restarts < RESTARTS_MAX {
                 (started, restarts) = (Instant::now(), restarts + 1);
             }
-            if asks_another(&answer) && started.elapsed() < RETRY_FOR {
+            if fail_over(&result) && started.elapsed() < RETRY_FOR {
                 continue;
             }
-            let asked = match Verdict::of(&answer) {
-                _ if is_snapshot_gone(&answer) => return Err(answer),
-                Verdict::GiveUp => return Err(answer),
+            let retry_after = match Verdict::of(&result) {
+                _ if is_snapshot_gone(&result) => return Err(result),
+                Verdict::GiveUp => return Err(result),
                 Verdict::TryAgain => Duration::ZERO,
                 Verdict::TryAgainAfter(delay) => delay,
             };
             let delay = {
                 let mut jitter = self.0.lock();
-                backoff(&answer).delay(attempt, &mut jitter)
+                backoff(&result).delay(attempt, &mut jitter)
             };
-            let Some(delay) = delay.map(|delay| delay.max(asked)) else { return Err(answer) };
+            let Some(delay) = delay.map(|delay| delay.max(retry_after)) else { return Err(result) };
             if started.elapsed() + delay > RETRY_FOR {
-                return Err(answer);
+                return Err(result);
             }
-            tracing::debug!(code = ?answer.code(), attempt, "retrying the call");
+            tracing::debug!(code = ?result.code(), attempt, "retrying the call");
             tokio::time::sleep(delay).await;
             attempt += 1;
         }
@@ -136,18 +136,18 @@ mod tests {
     /// Runs a call whose attempts time out after the given seconds. Returns the number of attempts and whether it
     /// succeeded.
     async fn attempts(seconds: &[u64]) -> (usize, bool) {
-        let made = Cell::new(0);
+        let count = Cell::new(0);
         let send = || async {
-            let Some(seconds) = seconds.get(made.replace(made.get() + 1)) else { return Ok(()) };
+            let Some(seconds) = seconds.get(count.replace(count.get() + 1)) else { return Ok(()) };
             tokio::time::sleep(Duration::from_secs(*seconds)).await;
             Err(timed_out())
         };
-        let answer = Repeats::default().among(CHUNK_TIMEOUT, send, |_| false).await;
-        (made.get(), answer.is_ok())
+        let result = RetryPolicy::default().call_with_failover(CHUNK_TIMEOUT, send, |_| false).await;
+        (count.get(), result.is_ok())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stall_after_progress_is_retried_a_few_times() {
+    async fn progress_extends_retry_period_within_limit() {
         assert_eq!(attempts(&[20, 20]).await, (2, false));
         assert_eq!(attempts(&[20, 40, 6, 6, 6]).await, (6, true));
         assert_eq!(attempts(&[40; 9]).await, (4, false));
