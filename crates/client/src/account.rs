@@ -16,7 +16,7 @@ use coffer_crypto::login::{
 };
 use coffer_crypto::padding::Padding;
 use coffer_crypto::random::{inode_id, principal_id};
-use coffer_crypto::session::{BearerToken, KeptSession, SessionSecrets};
+use coffer_crypto::session::{BearerToken, GatewaySession, SessionSecrets};
 use coffer_crypto::sign::SessionKey;
 use coffer_model::SUITE;
 use coffer_model::bundle::OpProof;
@@ -519,8 +519,8 @@ impl Engine {
         self.session_state(SessionOwner { name, principal, home, identity }, certificate, secrets).await
     }
 
-    async fn restore_session_state(&self, stored: KeptSession) -> Result<SessionState, ClientError> {
-        let KeptSession { name, home, identity, certificate, key, hpke, former } = stored;
+    async fn restore_session_state(&self, stored: GatewaySession) -> Result<SessionState, ClientError> {
+        let GatewaySession { name, home, identity, certificate, key, hpke, former } = stored;
         let principal = certificate.certificate.principal;
         let secrets = SessionSecrets { key, hpke, pins: Vec::new(), former };
         self.session_state(SessionOwner { name: &name, principal, home, identity }, certificate, secrets)

@@ -35,7 +35,7 @@ pub use account::{
 pub use admin::Administration;
 pub use admin::audit::{AuditEvent, AuditEvents, LogCheck, LogReport};
 pub use admin::recovery::{Losses, LostChange};
-pub use coffer_crypto::session::{BearerToken, TokenCheck};
+pub use coffer_crypto::session::{BearerToken, TokenDigest};
 pub use file::copy::CopyOptions;
 pub use file::input::PieceStream;
 pub use file::reader::FileReader;

@@ -49,7 +49,7 @@ fn text(prefix: &str, key: &[u8; 32], public: &Recipient) -> Zeroizing<String> {
 }
 
 /// The key after `prefix`. Its checksum is not checked.
-fn key_in(text: &str, prefix: &str) -> Result<Zeroizing<[u8; 32]>, KeyTextError> {
+fn parse_hex_key(text: &str, prefix: &str) -> Result<Zeroizing<[u8; 32]>, KeyTextError> {
     let digits = text.get(prefix.len()..prefix.len() + 64).ok_or(KeyTextError::Invalid)?;
     let mut key = Zeroizing::new([0; 32]);
     hex::decode_to_slice(digits, key.as_mut_slice()).map_err(|_| KeyTextError::Invalid)?;
@@ -80,15 +80,15 @@ impl fmt::Display for Recipient {
 impl FromStr for Recipient {
     type Err = KeyTextError;
 
-    fn from_str(typed: &str) -> Result<Self, KeyTextError> {
-        let typed = trimmed(typed);
-        if typed.contains(SECRET_PREFIX) {
+    fn from_str(input: &str) -> Result<Self, KeyTextError> {
+        let input = trimmed(input);
+        if input.contains(SECRET_PREFIX) {
             return Err(KeyTextError::IsSecret);
         }
-        let recipient = Self::from_bytes(*key_in(typed, PUBLIC_PREFIX)?);
+        let recipient = Self::from_bytes(*parse_hex_key(input, PUBLIC_PREFIX)?);
         recipient
             .to_string()
-            .eq_ignore_ascii_case(typed)
+            .eq_ignore_ascii_case(input)
             .then_some(recipient)
             .ok_or(KeyTextError::Invalid)
     }
@@ -111,12 +111,12 @@ impl BackupKey {
     pub fn parse(file: &str) -> Result<Self, KeyTextError> {
         let mut lines =
             file.lines().map(trimmed).filter(|it| !it.is_empty() && !it.starts_with('#'));
-        let typed = lines.next().ok_or(KeyTextError::Invalid)?;
-        if typed.starts_with(PUBLIC_PREFIX) {
+        let input = lines.next().ok_or(KeyTextError::Invalid)?;
+        if input.starts_with(PUBLIC_PREFIX) {
             return Err(KeyTextError::IsPublic);
         }
-        let key = Self(HpkeSecret::from_secret_bytes(&*key_in(typed, SECRET_PREFIX)?));
-        let is_valid = key.to_text().eq_ignore_ascii_case(typed) && lines.next().is_none();
+        let key = Self(HpkeSecret::from_secret_bytes(&*parse_hex_key(input, SECRET_PREFIX)?));
+        let is_valid = key.to_text().eq_ignore_ascii_case(input) && lines.next().is_none();
         is_valid.then_some(key).ok_or(KeyTextError::Invalid)
     }
 
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_as_people_save_them_and_typing_errors_are_caught() {
+    fn key_parsing_tolerates_formatting_and_detects_typos() {
         let key = BackupKey::generate();
         let (secret, public) = (key.to_text().to_string(), key.recipient().to_string());
         let saved = format!("\u{feff}# a note\r\n\r\n  {} \r\n", secret.to_uppercase());

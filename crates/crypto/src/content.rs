@@ -129,15 +129,15 @@ impl Attrs {
     }
 
     pub fn decode(plaintext: &Plaintext) -> Result<Self, CryptoError> {
-        const REFUSED: CryptoError = CryptoError::Malformed("attributes");
-        let fields: AttrsFields = unframe(plaintext).ok_or(REFUSED)?;
+        const MALFORMED: CryptoError = CryptoError::Malformed("attributes");
+        let fields: AttrsFields = unframe(plaintext).ok_or(MALFORMED)?;
         let ascending = fields.xattrs.windows(2).all(|pair| pair[0].0 < pair[1].0);
         if fields.mode & !Mode::MASK != 0 || !ascending {
-            return Err(REFUSED);
+            return Err(MALFORMED);
         }
         let mut xattrs = Xattrs::default();
         for (name, value) in &fields.xattrs {
-            xattrs.insert(name, value).map_err(|_| REFUSED)?;
+            xattrs.insert(name, value).map_err(|_| MALFORMED)?;
         }
         Ok(Self { mode: Mode(fields.mode), mtime_ns: fields.mtime_ns, xattrs })
     }
@@ -161,11 +161,11 @@ impl VersionInfo {
     }
 
     pub fn decode(plaintext: &Plaintext) -> Result<Self, CryptoError> {
-        const REFUSED: CryptoError = CryptoError::Malformed("version");
-        let fields: VersionFields = unframe(plaintext).ok_or(REFUSED)?;
+        const MALFORMED: CryptoError = CryptoError::Malformed("version");
+        let fields: VersionFields = unframe(plaintext).ok_or(MALFORMED)?;
         let VersionFields { length, mtime_ns, inline } = fields;
         let version = Self { length, mtime_ns, inline: inline.map(Plaintext::from) };
-        if version.is_consistent() { Ok(version) } else { Err(REFUSED) }
+        if version.is_consistent() { Ok(version) } else { Err(MALFORMED) }
     }
 
     fn is_consistent(&self) -> bool {

@@ -11,7 +11,7 @@ use crate::error::CryptoError;
 pub(crate) const TAG_BYTES: usize = 16;
 /// Shorter messages have a single frame.
 const BULK_BYTES_MIN: usize = 16 << 10;
-const SHORT_ENOUGH: &str = "a frame is far shorter than the limit of AES-GCM";
+const FRAME_WITHIN_LIMIT: &str = "a frame is far shorter than the limit of AES-GCM";
 
 /// The cipher of one message. The caller must give each frame its own nonce.
 #[expect(clippy::large_enum_variant, reason = "it lives on the stack, for one message")]
@@ -35,7 +35,7 @@ impl Gcm {
         match self {
             Self::Small(cipher) => cipher
                 .encrypt_inout_detached(&nonce.into(), &[], frame.into())
-                .expect(SHORT_ENOUGH)
+                .expect(FRAME_WITHIN_LIMIT)
                 .into(),
             Self::Bulk(cipher) => {
                 let tag = cipher.seal_in_place_separate_tag(
@@ -43,7 +43,7 @@ impl Gcm {
                     Aad::empty(),
                     frame,
                 );
-                tag.expect(SHORT_ENOUGH).as_ref().try_into().expect("a tag has 16 bytes")
+                tag.expect(FRAME_WITHIN_LIMIT).as_ref().try_into().expect("a tag has 16 bytes")
             }
         }
     }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_implementation_decrypts_the_other_and_rejects_a_wrong_tag() {
+    fn implementations_interoperate_and_reject_wrong_tag() {
         let [small, bulk] = [0, BULK_BYTES_MIN].map(|bytes| Gcm::new(&[1; 32], bytes));
         assert!(matches!((&small, &bulk), (Gcm::Small(_), Gcm::Bulk(_))));
         for length in [0, 1, 16, 4097, BULK_BYTES_MIN] {

@@ -120,8 +120,8 @@ impl VaultKeyContext {
 
 impl VaultKeyContext {
     /// The context for encrypting to the parent vault, whose ID replaces the member's.
-    pub const fn of_parent(cluster: ClusterId, vault: InodeId, epoch: u32, above: InodeId) -> Self {
-        Self { cluster, vault, epoch, principal: PrincipalId::from_bytes(*above.as_bytes()) }
+    pub const fn of_parent(cluster: ClusterId, vault: InodeId, epoch: u32, parent: InodeId) -> Self {
+        Self { cluster, vault, epoch, principal: PrincipalId::from_bytes(*parent.as_bytes()) }
     }
 }
 
@@ -154,9 +154,9 @@ pub(crate) fn seal_key(
     info: &[u8],
     secret: &[u8],
 ) -> Result<Vec<u8>, CryptoError> {
-    const REFUSED: CryptoError = CryptoError::Malformed("public key");
+    const MALFORMED: CryptoError = CryptoError::Malformed("public key");
     let recipient =
-        <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(&recipient.0).map_err(|_| REFUSED)?;
+        <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(&recipient.0).map_err(|_| MALFORMED)?;
     let (encapsulated, ciphertext) = single_shot_seal::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
         &OpModeS::Base,
         &recipient,
@@ -164,7 +164,7 @@ pub(crate) fn seal_key(
         secret,
         &[],
     )
-    .map_err(|_| REFUSED)?;
+    .map_err(|_| MALFORMED)?;
     Ok([encapsulated.to_bytes().as_slice(), &ciphertext].concat())
 }
 

@@ -32,7 +32,7 @@ use crate::padding::Padding;
 use crate::plaintext::Plaintext;
 use crate::random::random_bytes;
 use crate::sign::IdentityKey;
-use crate::siv::{Purpose, Slot};
+use crate::siv::{Purpose, SivContext};
 
 mod recovery;
 
@@ -280,7 +280,7 @@ impl SealedKeyring {
         keyring: &Keyring,
         wraps: Vec<KeyringWrap>,
     ) -> Result<Self, CryptoError> {
-        if !wraps_are_sound(&wraps) {
+        if !wraps_are_valid(&wraps) {
             return Err(CryptoError::Malformed("keyring"));
         }
         let plaintext = keyring.to_plaintext()?;
@@ -290,15 +290,15 @@ impl SealedKeyring {
 
     /// Decodes the blob that accompanies the user record.
     pub fn decode(blob: &[u8]) -> Result<Self, CryptoError> {
-        const REFUSED: CryptoError = CryptoError::Malformed("keyring");
+        const MALFORMED: CryptoError = CryptoError::Malformed("keyring");
         if blob.len() > KEYRING_BYTES_MAX {
-            return Err(REFUSED);
+            return Err(MALFORMED);
         }
-        let sealed: Self = decode("keyring", blob).map_err(|_| REFUSED)?;
-        if sealed.suite == SUITE && wraps_are_sound(&sealed.wraps) {
+        let sealed: Self = decode("keyring", blob).map_err(|_| MALFORMED)?;
+        if sealed.suite == SUITE && wraps_are_valid(&sealed.wraps) {
             Ok(sealed)
         } else {
-            Err(REFUSED)
+            Err(MALFORMED)
         }
     }
 
@@ -430,11 +430,11 @@ impl WrapKeys {
         &self,
         owner: &KeyringOwner,
         id: &[u8; 16],
-        with: impl FnOnce(&Slot<'_>) -> T,
+        with: impl FnOnce(&SivContext<'_>) -> T,
     ) -> T {
         let key = Zeroizing::new(*self.derived.first_chunk().expect("96 bytes begin with 64"));
         let place = [&owner.cluster.as_bytes()[..], owner.principal.as_bytes(), id];
-        with(&Slot { key, purpose: self.purpose, place: &place })
+        with(&SivContext { key, purpose: self.purpose, place: &place })
     }
 }
 
@@ -442,11 +442,11 @@ fn with_keyring_slot<T>(
     owner: &KeyringOwner,
     epoch: u64,
     key: &KeyringKey,
-    with: impl FnOnce(&Slot<'_>) -> T,
+    with: impl FnOnce(&SivContext<'_>) -> T,
 ) -> T {
     let epoch = epoch.to_le_bytes();
     let place = [&owner.cluster.as_bytes()[..], owner.principal.as_bytes(), &epoch];
-    with(&Slot {
+    with(&SivContext {
         key: derive(&key.0, Label::Keyring, &[]),
         purpose: Purpose::Keyring,
         place: &place,
@@ -454,7 +454,7 @@ fn with_keyring_slot<T>(
 }
 
 /// Allows at most one wrap per secret, so that a server cannot add a second password.
-fn wraps_are_sound(wraps: &[KeyringWrap]) -> bool {
+fn wraps_are_valid(wraps: &[KeyringWrap]) -> bool {
     let count = |kind| wraps.iter().filter(|wrap| wrap.kind == kind).count();
     wraps.len() <= WRAPS_MAX && count(WrapKind::Password) <= 1 && count(WrapKind::Recovery) <= 1
 }

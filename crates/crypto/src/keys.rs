@@ -314,7 +314,7 @@ pub(crate) mod tests {
     ];
 
     #[test]
-    fn every_use_of_a_key_has_a_key_of_its_own() {
+    fn labels_derive_distinct_subkeys() {
         let texts: BTreeSet<_> = ALL.iter().map(|label| label.text()).collect();
         let keys: BTreeSet<[u8; 32]> =
             ALL.iter().map(|label| *derive(&[7; 32], *label, &[])).collect();
@@ -325,7 +325,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_document_lists_every_label() {
+    fn spec_lists_every_label() {
         let document = include_str!("../../../docs/formats/keys-and-sealing.md");
         for (label, _) in LABELS {
             assert!(document.contains(&format!("`{label}`")), "{label} is not in the document");
@@ -333,49 +333,49 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_a_write_creates_depends_on_the_write_and_the_directory_only() {
+    fn child_keys_derive_from_directory_and_write() {
         let (write, other) = (WriteId::from_bytes([1; 16]), WriteId::from_bytes([2; 16]));
-        let here = directory(1);
-        assert!(here.file_key_for(&write).0 == directory(1).file_key_for(&write).0);
-        assert!(here.directory_for(&write).key == directory(1).directory_for(&write).key);
-        assert_eq!(here.inode_for(&write), directory(1).inode_for(&write));
+        let parent = directory(1);
+        assert!(parent.file_key_for(&write).0 == directory(1).file_key_for(&write).0);
+        assert!(parent.directory_for(&write).key == directory(1).directory_for(&write).key);
+        assert_eq!(parent.inode_for(&write), directory(1).inode_for(&write));
 
-        let child = here.directory_for(&write);
+        let child = parent.directory_for(&write);
         let derived: BTreeSet<[u8; 32]> = [
-            here.file_key_for(&write).0,
-            here.file_key_for(&other).0,
+            parent.file_key_for(&write).0,
+            parent.file_key_for(&other).0,
             directory(2).file_key_for(&write).0,
             child.key,
             child.tag_key,
-            here.directory_for(&other).key,
+            parent.directory_for(&other).key,
         ]
         .into_iter()
         .collect();
         assert_eq!(derived.len(), 6);
-        assert_ne!(here.inode_for(&write), here.inode_for(&other));
-        assert_ne!(here.inode_for(&write), directory(2).inode_for(&write));
+        assert_ne!(parent.inode_for(&write), parent.inode_for(&other));
+        assert_ne!(parent.inode_for(&write), directory(2).inode_for(&write));
     }
 
     #[test]
-    fn a_commitment_fits_one_key_in_one_place_only() {
+    fn commitment_binds_key_and_context() {
         let (cluster, vault) = (ClusterId::from_bytes([1; 32]), InodeId::from_bytes([2; 16]));
         let secret = directory(3);
         let commitment = secret.commitment(&cluster, &vault, 4);
         assert_eq!(secret.verify_commitment(&cluster, &vault, 4, &commitment), Ok(()));
 
         let other_tag_key = DirectorySecret { key: [3; 32], tag_key: [9; 32] };
-        let refused = [
+        let results = [
             directory(4).verify_commitment(&cluster, &vault, 4, &commitment),
             other_tag_key.verify_commitment(&cluster, &vault, 4, &commitment),
             secret.verify_commitment(&ClusterId::from_bytes([9; 32]), &vault, 4, &commitment),
             secret.verify_commitment(&cluster, &InodeId::from_bytes([9; 16]), 4, &commitment),
             secret.verify_commitment(&cluster, &vault, 5, &commitment),
         ];
-        assert!(refused.iter().all(|result| *result == Err(CryptoError::KeyMismatch)));
+        assert!(results.iter().all(|result| *result == Err(CryptoError::KeyMismatch)));
     }
 
     #[test]
-    fn a_renewed_directory_keeps_its_tag_key_only() {
+    fn directory_rotation_keeps_only_tag_key() {
         let renewed = directory(1).renewed();
         assert!(renewed.tag_key == directory(1).tag_key && renewed.key != directory(1).key);
     }

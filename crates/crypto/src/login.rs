@@ -74,19 +74,19 @@ pub struct LoginState(ClientLogin<Suite>);
 
 impl Password {
     /// Normalises a password and checks its length.
-    pub fn new(typed: &str) -> Result<Self, CryptoError> {
+    pub fn new(input: &str) -> Result<Self, CryptoError> {
         const TOO_LONG: CryptoError =
             CryptoError::TooLong { what: "a password", bytes_max: PASSWORD_BYTES_MAX };
-        if typed.is_empty() {
+        if input.is_empty() {
             return Err(CryptoError::Malformed("password: it is empty"));
         }
-        if typed.len() > PASSWORD_BYTES_MAX {
+        if input.len() > PASSWORD_BYTES_MAX {
             return Err(TOO_LONG);
         }
         // NFC expands text at most threefold, so the string never reallocates and leaves no copy.
-        let mut normal = Self(String::with_capacity(typed.len() * 3));
-        normal.0.extend(typed.nfc());
-        if normal.0.len() > PASSWORD_BYTES_MAX { Err(TOO_LONG) } else { Ok(normal) }
+        let mut normalised = Self(String::with_capacity(input.len() * 3));
+        normalised.0.extend(input.nfc());
+        if normalised.0.len() > PASSWORD_BYTES_MAX { Err(TOO_LONG) } else { Ok(normalised) }
     }
 }
 
@@ -118,17 +118,17 @@ pub fn registration_finish(
     response: &[u8],
     identity: &LoginIdentity,
 ) -> Result<(Vec<u8>, ExportKey), CryptoError> {
-    const REFUSED: CryptoError = CryptoError::Malformed("answer to a registration");
-    let response = RegistrationResponse::deserialize(response).map_err(|_| REFUSED)?;
+    const MALFORMED: CryptoError = CryptoError::Malformed("answer to a registration");
+    let response = RegistrationResponse::deserialize(response).map_err(|_| MALFORMED)?;
     let server = server_identifier(&identity.cluster);
     let identifiers =
         Identifiers { client: Some(client_identifier(&identity.name)), server: Some(&server) };
-    let stretching = Stretching;
+    let stretching = KeyStretching;
     let parameters = ClientRegistrationFinishParameters::new(identifiers, Some(&stretching));
     let mut finished = state
         .0
         .finish(&mut OsRandom, password.0.as_bytes(), response, parameters)
-        .map_err(|_| REFUSED)?;
+        .map_err(|_| MALFORMED)?;
     let export_key = ExportKey::take(&mut finished.export_key);
     Ok((finished.message.serialize().to_vec(), export_key))
 }
@@ -147,18 +147,18 @@ pub fn login_finish(
     response: &[u8],
     identity: &LoginIdentity,
 ) -> Result<(Vec<u8>, ExportKey), CryptoError> {
-    const REFUSED: CryptoError = CryptoError::Malformed("answer to a login");
-    let response = CredentialResponse::deserialize(response).map_err(|_| REFUSED)?;
+    const MALFORMED: CryptoError = CryptoError::Malformed("answer to a login");
+    let response = CredentialResponse::deserialize(response).map_err(|_| MALFORMED)?;
     let server = server_identifier(&identity.cluster);
     let identifiers =
         Identifiers { client: Some(client_identifier(&identity.name)), server: Some(&server) };
-    let stretching = Stretching;
+    let stretching = KeyStretching;
     let parameters =
         ClientLoginFinishParameters::new(Some(CONTEXT), identifiers, Some(&stretching));
     let finished = state.0.finish(&mut OsRandom, password.0.as_bytes(), response, parameters);
     let mut finished = finished.map_err(|error| match error {
         ProtocolError::InvalidLoginError => CryptoError::WrongPassword,
-        _ => REFUSED,
+        _ => MALFORMED,
     })?;
     finished.session_key.as_mut_slice().zeroize();
     let export_key = ExportKey::take(&mut finished.export_key);
@@ -171,15 +171,15 @@ struct Suite;
 impl CipherSuite for Suite {
     type OprfCs = Ristretto255;
     type KeyExchange = TripleDh<Ristretto255, sha2_v10::Sha512>;
-    type Ksf = Stretching;
+    type Ksf = KeyStretching;
 }
 
 /// Argon2id with fixed costs that neither a server nor configuration can change. The salt is all zeros, as in RFC 9807:
 /// the input is already unique per user.
 #[derive(Default)]
-struct Stretching;
+struct KeyStretching;
 
-impl Ksf for Stretching {
+impl Ksf for KeyStretching {
     fn hash<L: ArrayLength<u8>>(
         &self,
         input: GenericArray<u8, L>,

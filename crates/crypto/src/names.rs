@@ -14,7 +14,7 @@ use subtle::ConstantTimeEq;
 use crate::error::CryptoError;
 use crate::keys::{DirectorySecret, Label};
 use crate::plaintext::Plaintext;
-use crate::siv::{Purpose, SIV_BYTES, Slot};
+use crate::siv::{Purpose, SIV_BYTES, SivContext};
 
 const RANDOM_BYTES: usize = 16;
 /// The sizes to which a name and its length byte are padded.
@@ -68,11 +68,11 @@ impl DirectorySecret {
         &self,
         context: &NameContext,
         random: &[u8; 16],
-        with: impl FnOnce(&Slot<'_>) -> T,
+        with: impl FnOnce(&SivContext<'_>) -> T,
     ) -> T {
         let NameContext { cluster, directory, inode } = context;
         let place = [&cluster.as_bytes()[..], directory.as_bytes(), inode.as_bytes(), random];
-        with(&Slot { key: self.derive(Label::Name), purpose: Purpose::Name, place: &place })
+        with(&SivContext { key: self.derive(Label::Name), purpose: Purpose::Name, place: &place })
     }
 }
 

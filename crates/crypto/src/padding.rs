@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_holds_its_length_wastes_little_and_is_its_own_bucket() {
+    fn padme_is_bounded_and_idempotent() {
         for length in (0..70_000).chain([usize::MAX / 2, usize::MAX - 1, usize::MAX]) {
             let padded = padme(length);
             assert!(padded >= length && padded - length <= length / 8, "{length} → {padded}");
@@ -72,15 +72,15 @@ mod tests {
 
     /// Hashes what servers see of a directory: types and stored lengths, without names. Appends each file's length to
     /// `lengths`.
-    fn seen(directory: &Path, lengths: &mut Vec<usize>) -> [u8; 32] {
+    fn fingerprint(directory: &Path, lengths: &mut Vec<usize>) -> [u8; 32] {
         let mut entries = Vec::new();
         for entry in std::fs::read_dir(directory).unwrap() {
             let entry = entry.unwrap();
-            let found = entry.metadata().unwrap();
-            entries.push(if found.is_dir() {
-                seen(&entry.path(), lengths)
+            let metadata = entry.metadata().unwrap();
+            entries.push(if metadata.is_dir() {
+                fingerprint(&entry.path(), lengths)
             } else {
-                let length = usize::try_from(found.len()).unwrap();
+                let length = usize::try_from(metadata.len()).unwrap();
                 lengths.push(length);
                 let stored = [length / SLOT, padded_len(length % SLOT, SLOT)];
                 *blake3::hash(&stored.map(usize::to_le_bytes).concat()).as_bytes()
@@ -91,16 +91,16 @@ mod tests {
     }
 
     /// Counts the values that occur exactly once.
-    fn alone<T: Ord>(values: impl IntoIterator<Item = T>) -> usize {
-        let mut crowds = BTreeMap::<T, usize>::new();
+    fn count_unique<T: Ord>(values: impl IntoIterator<Item = T>) -> usize {
+        let mut counts = BTreeMap::<T, usize>::new();
         for value in values {
-            *crowds.entry(value).or_default() += 1;
+            *counts.entry(value).or_default() += 1;
         }
-        crowds.values().filter(|crowd| **crowd == 1).count()
+        counts.values().filter(|count| **count == 1).count()
     }
 
     /// The directory names of this workspace's third-party crates.
-    fn foreign_crates() -> BTreeSet<String> {
+    fn third_party_crates() -> BTreeSet<String> {
         let lock = include_str!("../../../Cargo.lock");
         let value = |line: &str| line.split('"').nth(1).unwrap().to_owned();
         let named = lock.split("[[package]]").filter(|package| package.contains("\nsource = "));
@@ -115,26 +115,26 @@ mod tests {
     /// Stored lengths rarely identify a known file. The corpus is the source of all third-party crates. Whole trees
     /// remain identifiable by shape, as the threat model states.
     #[test]
-    fn a_known_file_is_one_of_many() {
+    fn padded_length_rarely_identifies_file() {
         let cargo = std::env::var_os("CARGO_HOME").map(PathBuf::from);
         let cargo = cargo.or_else(|| std::env::home_dir().map(|home| home.join(".cargo"))).unwrap();
-        let (known, mut lengths, mut trees) = (foreign_crates(), Vec::new(), Vec::new());
+        let (known, mut lengths, mut trees) = (third_party_crates(), Vec::new(), Vec::new());
         for registry in std::fs::read_dir(cargo.join("registry/src")).unwrap() {
             for tree in std::fs::read_dir(registry.unwrap().path()).unwrap() {
                 let tree = tree.unwrap();
                 // Skip the crates of other projects, which are often near duplicates.
                 if known.contains(tree.file_name().to_str().unwrap()) {
-                    trees.push(seen(&tree.path(), &mut lengths));
+                    trees.push(fingerprint(&tree.path(), &mut lengths));
                 }
             }
         }
         let files = lengths.len();
         assert!(files > 10_000, "{files} files are too few to compare");
-        let padded = alone(lengths.iter().map(|it| (it / SLOT, padded_len(it % SLOT, SLOT))));
-        let plain = alone(lengths);
-        let (count, told) = (trees.len(), alone(trees));
+        let padded = count_unique(lengths.iter().map(|it| (it / SLOT, padded_len(it % SLOT, SLOT))));
+        let plain = count_unique(lengths);
+        let (count, identified) = (trees.len(), count_unique(trees));
         println!(
-            "{files} files: {padded} are told by length, {plain} without padding; {told} of {count} trees"
+            "{files} files: {padded} are told by length, {plain} without padding; {identified} of {count} trees"
         );
         // docs/threat-model.md relies on this bound.
         assert!(padded * 500 < files, "{padded} of {files}");

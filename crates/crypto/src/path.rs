@@ -13,7 +13,7 @@ use crate::content::{frame, unframe};
 use crate::error::CryptoError;
 use crate::keys::{Label, ObjectKey};
 use crate::padding::Padding;
-use crate::siv::{Purpose, Slot};
+use crate::siv::{Purpose, SivContext};
 
 const RANDOM_BYTES: usize = 16;
 
@@ -59,10 +59,10 @@ fn slot<T>(
     root: ObjectKey<'_>,
     context: &PathContext,
     random: &[u8; RANDOM_BYTES],
-    with: impl FnOnce(&Slot<'_>) -> T,
+    with: impl FnOnce(&SivContext<'_>) -> T,
 ) -> T {
     let place = [&context.cluster.as_bytes()[..], context.vault.as_bytes(), random];
-    with(&Slot { key: root.derive(Label::Path), purpose: Purpose::Path, place: &place })
+    with(&SivContext { key: root.derive(Label::Path), purpose: Purpose::Path, place: &place })
 }
 
 #[cfg(test)]
@@ -71,7 +71,7 @@ mod tests {
     use crate::keys::tests::{directory, file};
 
     #[test]
-    fn a_path_is_bound_to_its_vault() {
+    fn path_is_bound_to_vault_and_key() {
         let context = PathContext {
             cluster: ClusterId::from_bytes([1; 32]),
             vault: InodeId::from_bytes([2; 16]),

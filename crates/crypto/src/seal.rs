@@ -11,7 +11,7 @@ use coffer_model::id::{ClusterId, InodeId, WriteId};
 use crate::error::CryptoError;
 use crate::keys::{FileKey, Label, ObjectKey};
 use crate::plaintext::Plaintext;
-use crate::siv::{Purpose, SIV_BYTES, Slot};
+use crate::siv::{Purpose, SIV_BYTES, SivContext};
 
 const RANDOM_BYTES: usize = 16;
 /// Ciphertext overhead of attributes.
@@ -44,7 +44,7 @@ pub fn seal_attrs(
     plaintext: &[u8],
 ) -> Vec<u8> {
     let place = [&context.cluster.as_bytes()[..], context.inode.as_bytes(), random];
-    Slot { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &place }
+    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &place }
         .seal(random, plaintext)
 }
 
@@ -56,14 +56,14 @@ pub fn open_attrs(
 ) -> Result<Plaintext, CryptoError> {
     let (random, body) = sealed.split_first_chunk::<RANDOM_BYTES>().ok_or(CryptoError::Tampered)?;
     let place = [&context.cluster.as_bytes()[..], context.inode.as_bytes(), random];
-    Slot { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &place }.open(body)
+    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &place }.open(body)
 }
 
 /// Encrypts version metadata. Deterministic for a given write.
 pub fn seal_version(key: &FileKey, context: &VersionContext, plaintext: &[u8]) -> Vec<u8> {
     let VersionContext { cluster, inode, write } = context;
     let place = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
-    Slot { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }
+    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }
         .seal(&[], plaintext)
 }
 
@@ -75,7 +75,7 @@ pub fn open_version(
 ) -> Result<Plaintext, CryptoError> {
     let VersionContext { cluster, inode, write } = context;
     let place = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
-    Slot { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }.open(sealed)
+    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }.open(sealed)
 }
 
 #[cfg(test)]

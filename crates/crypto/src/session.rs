@@ -30,7 +30,7 @@ use crate::padding::Padding;
 use crate::plaintext::Plaintext;
 use crate::random::random_bytes;
 use crate::sign::SessionKey;
-use crate::siv::{Purpose, Slot};
+use crate::siv::{Purpose, SivContext};
 
 const TOKEN_PREFIX: &str = "coffer_";
 const TOKEN_KEY_BYTES: usize = 32;
@@ -60,10 +60,10 @@ pub struct BearerToken {
 }
 
 /// A one-way digest of a token, by which a gateway authenticates calls to a cached session.
-pub struct TokenCheck(Zeroizing<[u8; 32]>);
+pub struct TokenDigest(Zeroizing<[u8; 32]>);
 
 /// A decrypted session in gateway custody. It excludes the cluster ID.
-pub struct KeptSession {
+pub struct GatewaySession {
     pub name: UserName,
     /// The root of the user's home.
     pub home: InodeId,
@@ -89,7 +89,7 @@ struct SecretFields {
 }
 
 #[derive(BorshDeserialize, Zeroize, ZeroizeOnDrop)]
-struct KeptFields {
+struct GatewaySessionFields {
     key: [u8; 32],
     hpke: [u8; 32],
     #[zeroize(skip)]
@@ -113,10 +113,10 @@ impl SessionSecrets {
 
     /// The inverse of [`Self::to_secret_bytes`].
     pub fn from_secret_bytes(bytes: &[u8]) -> Result<Self, CryptoError> {
-        const REFUSED: CryptoError = CryptoError::Malformed("session");
-        let mut fields: SecretFields = unframe(bytes).ok_or(REFUSED)?;
+        const MALFORMED: CryptoError = CryptoError::Malformed("session");
+        let mut fields: SecretFields = unframe(bytes).ok_or(MALFORMED)?;
         if fields.pins.len() > PINS_MAX {
-            return Err(REFUSED);
+            return Err(MALFORMED);
         }
         Ok(Self {
             key: SessionKey::from_secret_bytes(&Zeroizing::new(fields.key)),
@@ -127,7 +127,7 @@ impl SessionSecrets {
     }
 }
 
-impl KeptSession {
+impl GatewaySession {
     /// Copies the parts of a session that a gateway needs.
     pub fn of(
         secrets: &SessionSecrets,
@@ -150,7 +150,7 @@ impl KeptSession {
     }
 
     fn from_plaintext(plaintext: &Plaintext) -> Option<Self> {
-        let fields: KeptFields = unframe(plaintext)?;
+        let fields: GatewaySessionFields = unframe(plaintext)?;
         Some(Self {
             name: fields.name.clone(),
             home: fields.home,
@@ -185,14 +185,14 @@ impl BearerToken {
     }
 
     pub fn parse(text: &str) -> Result<Self, CryptoError> {
-        const REFUSED: CryptoError = CryptoError::Malformed("bearer token");
-        let digits = text.strip_prefix(TOKEN_PREFIX).ok_or(REFUSED)?.as_bytes();
+        const MALFORMED: CryptoError = CryptoError::Malformed("bearer token");
+        let digits = text.strip_prefix(TOKEN_PREFIX).ok_or(MALFORMED)?.as_bytes();
         if digits.len() != 2 * TOKEN_BYTES {
-            return Err(REFUSED);
+            return Err(MALFORMED);
         }
         let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            let (high, low) = (digit(pair[0]).ok_or(REFUSED)?, digit(pair[1]).ok_or(REFUSED)?);
+            let (high, low) = (hex_digit(pair[0]).ok_or(MALFORMED)?, hex_digit(pair[1]).ok_or(MALFORMED)?);
             *byte = high << 4 | low;
         }
         let session = *bytes.first_chunk().expect("64 bytes begin with 32");
@@ -201,47 +201,47 @@ impl BearerToken {
     }
 
     /// Derives the digest by which a gateway recognises this token.
-    pub fn check(&self) -> TokenCheck {
-        TokenCheck(derive(&self.key, Label::SessionId, &[]))
+    pub fn check(&self) -> TokenDigest {
+        TokenDigest(derive(&self.key, Label::SessionId, &[]))
     }
 
     /// Encrypts a session under this token.
-    pub fn seal(&self, cluster: &ClusterId, kept: &KeptSession) -> Vec<u8> {
-        let plaintext = kept.to_plaintext();
+    pub fn seal(&self, cluster: &ClusterId, session: &GatewaySession) -> Vec<u8> {
+        let plaintext = session.to_plaintext();
         self.with_slot(cluster, |slot| slot.seal(&[FORMAT], &plaintext))
     }
 
     /// Decrypts a session and checks that it is this token's.
-    pub fn open(&self, cluster: &ClusterId, sealed: &[u8]) -> Result<KeptSession, CryptoError> {
+    pub fn open(&self, cluster: &ClusterId, sealed: &[u8]) -> Result<GatewaySession, CryptoError> {
         let (format, sealed) = sealed.split_first().ok_or(CryptoError::Tampered)?;
         if *format != FORMAT {
             return Err(CryptoError::Malformed("session of another version"));
         }
         let opened = self.with_slot(cluster, |slot| slot.open(sealed))?;
-        let kept = KeptSession::from_plaintext(&opened);
-        let kept = kept.ok_or(CryptoError::Malformed("session"))?;
-        let certificate = &kept.certificate.certificate;
-        if certificate.hash() != self.session || certificate.key != kept.key.public_key() {
+        let session = GatewaySession::from_plaintext(&opened);
+        let session = session.ok_or(CryptoError::Malformed("session"))?;
+        let certificate = &session.certificate.certificate;
+        if certificate.hash() != self.session || certificate.key != session.key.public_key() {
             return Err(CryptoError::KeyMismatch);
         }
-        Ok(kept)
+        Ok(session)
     }
 
-    fn with_slot<T>(&self, cluster: &ClusterId, with: impl FnOnce(&Slot<'_>) -> T) -> T {
+    fn with_slot<T>(&self, cluster: &ClusterId, with: impl FnOnce(&SivContext<'_>) -> T) -> T {
         let place = [&cluster.as_bytes()[..], self.session.as_hash().as_bytes()];
         let key = derive(&self.key, Label::Session, &[]);
-        with(&Slot { key, purpose: Purpose::Session, place: &place })
+        with(&SivContext { key, purpose: Purpose::Session, place: &place })
     }
 }
 
-impl TokenCheck {
+impl TokenDigest {
     /// Whether this is the digest of `token`. Constant time.
     pub fn is_of(&self, token: &BearerToken) -> bool {
         self.0.ct_eq(&*token.check().0).into()
     }
 }
 
-fn digit(character: u8) -> Option<u8> {
+fn hex_digit(character: u8) -> Option<u8> {
     match character {
         b'0'..=b'9' => Some(character - b'0'),
         b'a'..=b'f' => Some(character - b'a' + 10),

@@ -69,22 +69,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signatures_verify_for_their_purpose_cluster_and_bytes_only() {
-        let (here, there) = (ClusterId::from_bytes([1; 32]), ClusterId::from_bytes([2; 32]));
+    fn signature_binds_domain_cluster_and_message() {
+        let (cluster, other_cluster) = (ClusterId::from_bytes([1; 32]), ClusterId::from_bytes([2; 32]));
         let (identity, session) = (IdentityKey::generate(), SessionKey::generate());
-        let signature = identity.sign(Domain::Session, &here, b"certificate");
+        let signature = identity.sign(Domain::Session, &cluster, b"certificate");
         let key = identity.public_key();
-        key.verify(Domain::Session, &here, b"certificate", &signature).unwrap();
-        assert!(key.verify(Domain::Bundle, &here, b"certificate", &signature).is_err());
-        assert!(key.verify(Domain::Session, &there, b"certificate", &signature).is_err());
-        assert!(key.verify(Domain::Session, &here, b"other", &signature).is_err());
+        key.verify(Domain::Session, &cluster, b"certificate", &signature).unwrap();
+        assert!(key.verify(Domain::Bundle, &cluster, b"certificate", &signature).is_err());
+        assert!(key.verify(Domain::Session, &other_cluster, b"certificate", &signature).is_err());
+        assert!(key.verify(Domain::Session, &cluster, b"other", &signature).is_err());
         let other = session.public_key();
-        assert!(other.verify(Domain::Session, &here, b"certificate", &signature).is_err());
+        assert!(other.verify(Domain::Session, &cluster, b"certificate", &signature).is_err());
 
         let again = SessionKey::from_secret_bytes(&session.to_secret_bytes());
         assert_eq!(again.public_key(), other);
         other
-            .verify(Domain::Bundle, &here, b"x", &again.sign(Domain::Bundle, &here, b"x"))
+            .verify(Domain::Bundle, &cluster, b"x", &again.sign(Domain::Bundle, &cluster, b"x"))
             .unwrap();
     }
 }

@@ -49,13 +49,13 @@ impl Purpose {
 }
 
 /// A derived key with the associated data of one value.
-pub(crate) struct Slot<'a> {
+pub(crate) struct SivContext<'a> {
     pub(crate) key: Zeroizing<[u8; 64]>,
     pub(crate) purpose: Purpose,
     pub(crate) place: &'a [&'a [u8]],
 }
 
-impl Slot<'_> {
+impl SivContext<'_> {
     fn headers(&self) -> impl Iterator<Item = &[u8]> {
         const SUITE_BYTES: [u8; 2] = SUITE.to_le_bytes();
         [SUITE_BYTES.as_slice(), self.purpose.text().as_bytes()]
@@ -128,8 +128,8 @@ mod tests {
 
     /// Purposes are separated even under the same key and context.
     #[test]
-    fn no_purpose_opens_what_another_sealed() {
-        let slot = |purpose| Slot { key: Zeroizing::new([1; 64]), purpose, place: &[b"place"] };
+    fn purposes_are_domain_separated() {
+        let slot = |purpose| SivContext { key: Zeroizing::new([1; 64]), purpose, place: &[b"place"] };
         for sealed_for in PURPOSES {
             let sealed = slot(sealed_for).seal(&[], b"secret");
             for opened_for in PURPOSES {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_lists_every_purpose() {
+    fn spec_lists_every_purpose() {
         let document = include_str!("../../../docs/formats/keys-and-sealing.md");
         for purpose in PURPOSES {
             assert!(document.contains(&format!("`{}`", purpose.text())), "{purpose:?}");
@@ -153,8 +153,8 @@ mod tests {
 
     /// Headers are separate strings, not one concatenation.
     #[test]
-    fn headers_do_not_run_into_each_other() {
-        let slot = |place| Slot { key: Zeroizing::new([1; 64]), purpose: Purpose::Name, place };
+    fn header_boundaries_are_authenticated() {
+        let slot = |place| SivContext { key: Zeroizing::new([1; 64]), purpose: Purpose::Name, place };
         let sealed = slot(&[b"ab", b"c"]).seal(&[], b"secret");
         assert!(slot(&[b"a", b"bc"]).open(&sealed).is_err());
         assert!(slot(&[b"abc"]).open(&sealed).is_err());

@@ -151,7 +151,7 @@ fn sealed_vault_key() -> Value {
 }
 
 #[test]
-fn formats_stay_as_they_are() {
+fn formats_match_vectors() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/coffer_v1.json");
     let text = std::fs::read_to_string(&path).unwrap();
     let file: Value = serde_json::from_str(&text).unwrap();
@@ -169,7 +169,7 @@ fn formats_stay_as_they_are() {
 }
 
 #[test]
-fn a_vault_key_that_was_sealed_once_opens_for_ever() {
+fn stored_vault_key_still_decrypts() {
     let file: Value = serde_json::from_str(include_str!("../testdata/coffer_v1.json")).unwrap();
     let sealed = hex::decode(file["expected"]["sealed_vault_key"].as_str().unwrap()).unwrap();
     let parent = directory(DIRECTORY_KEY);

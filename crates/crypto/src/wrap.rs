@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use crate::error::CryptoError;
 use crate::keys::{ChildSecret, DirectorySecret, FileKey, Label, ObjectKey};
-use crate::siv::{Purpose, SIV_BYTES, Slot};
+use crate::siv::{Purpose, SIV_BYTES, SivContext};
 
 /// Bytes of a directory's wrap.
 pub const DIRECTORY_WRAP_BYTES: usize = SIV_BYTES + DirectorySecret::BYTES;
@@ -130,25 +130,25 @@ impl ChildSecret {
     }
 }
 
-type Place<'a> = (&'a ClusterId, &'a InodeId, &'a InodeId, u32);
+type Binding<'a> = (&'a ClusterId, &'a InodeId, &'a InodeId, u32);
 
-fn seal(key: Zeroizing<[u8; 64]>, purpose: Purpose, place: Place<'_>, plaintext: &[u8]) -> Vec<u8> {
+fn seal(key: Zeroizing<[u8; 64]>, purpose: Purpose, place: Binding<'_>, plaintext: &[u8]) -> Vec<u8> {
     let (cluster, wrapping, child, generation) = place;
     let place =
         [&cluster.as_bytes()[..], wrapping.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
-    Slot { key, purpose, place: &place }.seal(&[], plaintext)
+    SivContext { key, purpose, place: &place }.seal(&[], plaintext)
 }
 
 fn open(
     key: Zeroizing<[u8; 64]>,
     purpose: Purpose,
-    place: Place<'_>,
+    place: Binding<'_>,
     wrap: &[u8],
 ) -> Result<crate::plaintext::Plaintext, CryptoError> {
     let (cluster, wrapping, child, generation) = place;
     let place =
         [&cluster.as_bytes()[..], wrapping.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
-    Slot { key, purpose, place: &place }.open(wrap)
+    SivContext { key, purpose, place: &place }.open(wrap)
 }
 
 #[cfg(test)]

@@ -107,7 +107,7 @@ fn directory() -> DirectorySecret {
     open_vault_key(&hpke(), &context, &commitment(), &sealed).unwrap()
 }
 
-fn first<K, L>(key: K, leaf: L) -> Change<K, L> {
+fn initial<K, L>(key: K, leaf: L) -> Change<K, L> {
     Change { key, expected: None, leaf }
 }
 
@@ -278,7 +278,7 @@ impl Store {
     }
 }
 
-struct Made {
+struct FixtureFile {
     entry: String,
     head: String,
     head_former: Option<String>,
@@ -289,7 +289,7 @@ struct Made {
     pages: Vec<String>,
 }
 
-impl Made {
+impl FixtureFile {
     fn file(&self) -> Value {
         json!({
             "entry": self.entry,
@@ -304,7 +304,7 @@ impl Made {
     }
 }
 
-fn with(mut file: Value, field: &str, value: Value) -> Value {
+fn with_field(mut file: Value, field: &str, value: Value) -> Value {
     file[field] = value;
     file
 }
@@ -313,10 +313,10 @@ fn create(entry: (EntryKey, EntryLeaf), attrs: AttrsLeaf, head: HeadLeaf) -> Op 
     let inode = entry.1.inode;
     let has_chunks = head.root.is_some();
     Op::Create {
-        entry: first(entry.0, entry.1),
-        attrs: first(inode, attrs),
+        entry: initial(entry.0, entry.1),
+        attrs: initial(inode, attrs),
         head: Some(HeadChange {
-            change: first(inode, head),
+            change: initial(inode, head),
             base: Base::Empty,
             receipts_until: has_chunks.then(|| time(3600)),
         }),
@@ -342,7 +342,7 @@ fn build() -> Value {
 
     // A user with a home, and a session.
     let register = Op::Register {
-        user: first(
+        user: initial(
             "alice".parse().unwrap(),
             UserLeaf {
                 principal: PRINCIPAL,
@@ -356,7 +356,7 @@ fn build() -> Value {
                 invite: None,
             },
         ),
-        vault: first(
+        vault: initial(
             HOME,
             VaultLeaf {
                 home: HOME,
@@ -372,15 +372,15 @@ fn build() -> Value {
                 padding: true,
             },
         ),
-        attrs: first(HOME, AttrsLeaf { payload: payload_hash(b"home"), generation: 0 }),
+        attrs: initial(HOME, AttrsLeaf { payload: payload_hash(b"home"), generation: 0 }),
     };
     let open_session = Op::OpenSession {
-        session: first(
+        session: initial(
             certificate().hash(),
             SessionLeaf { certificate: certificate().sign(&identity()), closed: false },
         ),
     };
-    let arrival = bundle(Author::Identity, &identity(), 1, &[register, open_session]);
+    let registration = bundle(Author::Identity, &identity(), 1, &[register, open_session]);
 
     // 150,000 bytes in three slots, of which the middle one is a hole.
     let large = Item::new(&directory, 0x31, Kind::File);
@@ -477,12 +477,12 @@ fn build() -> Value {
                         ..draft_leaf.clone()
                     },
                 },
-                to: first(sparse_key, sparse_leaf),
+                to: initial(sparse_key, sparse_leaf),
             },
         ],
     );
 
-    let large_made = Made {
+    let large_file = FixtureFile {
         entry: proof(&creation, 0),
         head: proof(&creation, 0),
         head_former: None,
@@ -492,7 +492,7 @@ fn build() -> Value {
         version: large_version,
         pages: store.pages_of(&large_head),
     };
-    let sparse_made = Made {
+    let sparse_file = FixtureFile {
         entry: proof(&change, 1),
         head: proof(&change, 0),
         head_former: Some(proof(&creation, 1)),
@@ -502,7 +502,7 @@ fn build() -> Value {
         version: sparse_version,
         pages: store.pages_of(&sparse_head),
     };
-    let link_made = Made {
+    let link_file = FixtureFile {
         entry: proof(&creation, 2),
         head: proof(&creation, 2),
         head_former: None,
@@ -515,33 +515,33 @@ fn build() -> Value {
 
     // Negative cases: validly signed but inconsistent data, and a wrong signer.
     let (_, _, other_name) = large.entry(&directory, "another name");
-    let lying_leaf = EntryLeaf { name: payload_hash(&other_name), ..large_leaf.clone() };
+    let wrong_name_leaf = EntryLeaf { name: payload_hash(&other_name), ..large_leaf.clone() };
     let swapped: Vec<(u64, Slot)> = vec![(0, large_slots[1].1), (2, large_slots[0].1)];
     let swapped_root = store.manifest((None, 0), 3, &swapped);
     let swapped_head = HeadLeaf { root: swapped_root, ..large_head.clone() };
-    let lies = bundle(
+    let inconsistent = bundle(
         author,
         &session(),
         4,
         &[
-            create((large_key, lying_leaf), large_attrs.clone(), large_head.clone()),
+            create((large_key, wrong_name_leaf), large_attrs.clone(), large_head.clone()),
             create((large_key, large_leaf.clone()), large_attrs.clone(), swapped_head.clone()),
         ],
     );
     let stranger = Key(SigningKey::from_bytes(&[9; 32]));
     let by_stranger =
         bundle(author, &stranger, 5, &[create((large_key, large_leaf), large_attrs, large_head)]);
-    let lying_name = with(
-        with(large_made.file(), "entry", json!(proof(&lies, 0))),
+    let wrong_name = with_field(
+        with_field(large_file.file(), "entry", json!(proof(&inconsistent, 0))),
         "name",
         json!(hex::encode(&other_name)),
     );
-    let swapped_slots = with(
-        with(large_made.file(), "head", json!(proof(&lies, 1))),
+    let swapped_slots = with_field(
+        with_field(large_file.file(), "head", json!(proof(&inconsistent, 1))),
         "pages",
         json!(store.pages_of(&swapped_head)),
     );
-    let unknown_author = with(large_made.file(), "entry", json!(proof(&by_stranger, 0)));
+    let unknown_author = with_field(large_file.file(), "entry", json!(proof(&by_stranger, 0)));
 
     let mut sparse_content = vec![0; 99 * CLASS_BYTES];
     sparse_content.extend_from_slice(&tail);
@@ -565,17 +565,17 @@ fn build() -> Value {
             "directory_key": hex::encode(DIRECTORY_KEY),
             "directory_tag_key": hex::encode(DIRECTORY_TAG_KEY),
         },
-        "user": proof(&arrival, 0),
-        "session": proof(&arrival, 1),
+        "user": proof(&registration, 0),
+        "session": proof(&registration, 1),
         "chunks": store.chunks(),
-        "files": [large_made.file(), sparse_made.file(), link_made.file()],
+        "files": [large_file.file(), sparse_file.file(), link_file.file()],
         "expected": [
             expected("Übergröße.bin", "file", "0640", &large_content),
             expected("sparse", "file", "0600", &sparse_content),
             expected("link", "symlink", "0777", &target),
         ],
         "refused": [
-            {"why": "name", "what": "the sealed name of another entry, well signed", "file": lying_name},
+            {"why": "name", "what": "the sealed name of another entry, well signed", "file": wrong_name},
             {"why": "chunk", "what": "two chunks in each other's slots, well signed", "file": swapped_slots},
             {"why": "author", "what": "signed by a key that is not the session's", "file": unknown_author},
         ],
@@ -587,15 +587,15 @@ fn path() -> PathBuf {
 }
 
 #[test]
-fn the_decoder_s_fixture_is_what_the_engine_makes() {
+fn decoder_fixture_is_up_to_date() {
     let built = build();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path(), serde_json::to_string_pretty(&built).unwrap() + "\n").unwrap();
         return;
     }
-    let kept: Value = serde_json::from_str(&std::fs::read_to_string(path()).unwrap()).unwrap();
+    let stored: Value = serde_json::from_str(&std::fs::read_to_string(path()).unwrap()).unwrap();
     for field in ["keys", "user", "session", "files", "expected"] {
-        assert_eq!(built[field], kept[field], "{field}");
+        assert_eq!(built[field], stored[field], "{field}");
     }
-    assert!(built == kept, "the files differ; nothing signed or sealed may change");
+    assert!(built == stored, "the files differ; nothing signed or sealed may change");
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use coffer_client::{
-    BearerToken, ClientError, Engine, Session, SessionFile, SessionState, TokenCheck,
+    BearerToken, ClientError, Engine, Session, SessionFile, SessionState, TokenDigest,
 };
 use coffer_model::hash::Hash;
 use coffer_model::session::CertificateHash;
@@ -33,7 +33,7 @@ pub(crate) struct LocalLogin {
 }
 
 struct Token {
-    check: TokenCheck,
+    check: TokenDigest,
     login: Option<CertificateHash>,
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use coffer_client::{
     AccountOptions, BearerToken, ClientError, CustodySession, Engine, Registered, Session,
-    TokenCheck,
+    TokenDigest,
 };
 use coffer_model::name::UserName;
 use coffer_model::session::{CertificateHash, SESSION_MS_MAX};
@@ -46,7 +46,7 @@ pub(crate) enum Host<'a> {
 
 struct Open {
     session: Session,
-    check: TokenCheck,
+    check: TokenDigest,
     times: Times,
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use coffer_crypto::hpke::{VaultKeyContext, open_vault_key};
 use coffer_crypto::local::LocalKey;
-use coffer_crypto::session::{BearerToken, KeptSession};
+use coffer_crypto::session::{BearerToken, GatewaySession};
 use coffer_crypto::sign::SessionKey;
 use coffer_model::hash::payload_hash;
 use coffer_model::id::{ClusterId, InodeId, NameTag};
@@ -185,7 +185,7 @@ impl Session {
     pub(crate) async fn keep(
         &self,
         token: &BearerToken,
-        kept: &KeptSession,
+        kept: &GatewaySession,
     ) -> Result<(), ClientError> {
         let sealed = token.seal(&self.connection().cluster, kept);
         let leaf = SealedSessionLeaf { payload: payload_hash(&sealed) };

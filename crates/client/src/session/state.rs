@@ -13,7 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use coffer_crypto::session::{KeptSession, SessionSecrets};
+use coffer_crypto::session::{GatewaySession, SessionSecrets};
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_model::object::{LeafHash, VaultLeaf};
@@ -97,9 +97,9 @@ impl SessionState {
     }
 
     /// The part of the session that is stored for gateway custody.
-    pub(crate) fn to_kept(&self) -> KeptSession {
+    pub(crate) fn to_kept(&self) -> GatewaySession {
         let (name, certificate) = (self.name.clone(), self.certificate.clone());
-        KeptSession::of(&self.secrets, name, self.home, self.identity, certificate)
+        GatewaySession::of(&self.secrets, name, self.home, self.identity, certificate)
     }
 
     fn encode(&self) -> Zeroizing<Vec<u8>> {

@@ -31,7 +31,7 @@ fn sealed(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn chunks_come_back_at_every_frame_boundary() {
+fn chunks_round_trip_at_frame_boundaries() {
     for length in [
         0,
         1,
@@ -54,7 +54,7 @@ fn chunks_come_back_at_every_frame_boundary() {
 
 /// A18: a retried upload produces the same chunk; different plaintext or context produces different keys.
 #[test]
-fn sealing_depends_on_the_write_and_the_bytes_only() {
+fn encryption_is_deterministic_per_context_and_plaintext() {
     assert_eq!(sealed(100_000), sealed(100_000));
     let other = InodeId::from_bytes([9; 16]);
     let mut salts = BTreeSet::new();
@@ -76,22 +76,22 @@ fn sealing_depends_on_the_write_and_the_bytes_only() {
 
 /// A06, A33: a chunk of another file, write, slot or cluster.
 #[test]
-fn a_chunk_opens_in_its_place_only() {
+fn wrong_context_or_key_is_rejected() {
     let chunk = seal_chunk(&file(1), &context(), b"content").unwrap();
-    for elsewhere in [
+    for wrong_context in [
         ChunkContext { cluster: ClusterId::from_bytes([9; 32]), ..context() },
         ChunkContext { inode: InodeId::from_bytes([9; 16]), ..context() },
         ChunkContext { write: WriteId::from_bytes([9; 16]), ..context() },
         ChunkContext { slot: 5, ..context() },
     ] {
-        assert_eq!(open_chunk(&file(1), &elsewhere, &chunk).err(), Some(CryptoError::Tampered));
+        assert_eq!(open_chunk(&file(1), &wrong_context, &chunk).err(), Some(CryptoError::Tampered));
     }
     assert_eq!(open_chunk(&file(2), &context(), &chunk).err(), Some(CryptoError::Tampered));
 }
 
 /// A05: one bit of salt, commitment, body and tag of the first, a middle and the last frame.
 #[test]
-fn a_flipped_bit_is_refused() {
+fn flipped_bit_is_rejected() {
     let sealed = sealed(2 * FRAME_BYTES + 100);
     let frame = |number: usize| HEADER_BYTES + number * SEALED_FRAME_BYTES;
     for position in [
@@ -117,26 +117,26 @@ fn a_flipped_bit_is_refused() {
 
 /// A06: truncated, swapped, repeated and appended frames, and a full last frame.
 #[test]
-fn rearranged_frames_are_refused() {
+fn rearranged_frames_are_rejected() {
     let sealed = sealed(2 * FRAME_BYTES + 100);
     let (header, frames) = sealed.split_at(HEADER_BYTES);
     let frames: Vec<&[u8]> = frames.chunks(SEALED_FRAME_BYTES).collect();
-    let refused = |order: &[&[u8]]| {
+    let rejected = |order: &[&[u8]]| {
         let bytes = [header, &order.concat()].concat();
         open(bytes).err() == Some(CryptoError::Tampered)
     };
     let [first, second, last] = frames[..] else { panic!("three frames") };
-    assert!(!refused(&[first, second, last]));
-    assert!(refused(&[second, first, last]));
-    assert!(refused(&[first, last]));
-    assert!(refused(&[second, last]));
-    assert!(refused(&[first, first, second, last]));
-    assert!(refused(&[first, second]));
-    assert!(refused(&[first, second, last, last]));
-    assert!(refused(&[first, second, &last[..last.len() - 1]]));
-    assert!(refused(&[first, second, &last[..TAG_BYTES]]));
-    assert!(refused(&[first, second, &last[..TAG_BYTES - 1]]));
-    assert!(refused(&[]));
+    assert!(!rejected(&[first, second, last]));
+    assert!(rejected(&[second, first, last]));
+    assert!(rejected(&[first, last]));
+    assert!(rejected(&[second, last]));
+    assert!(rejected(&[first, first, second, last]));
+    assert!(rejected(&[first, second]));
+    assert!(rejected(&[first, second, last, last]));
+    assert!(rejected(&[first, second, &last[..last.len() - 1]]));
+    assert!(rejected(&[first, second, &last[..TAG_BYTES]]));
+    assert!(rejected(&[first, second, &last[..TAG_BYTES - 1]]));
+    assert!(rejected(&[]));
     for length in [0, SALT_BYTES, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + TAG_BYTES - 1] {
         assert_eq!(open(sealed[..length].to_vec()).err(), Some(CryptoError::Tampered));
     }
@@ -144,7 +144,7 @@ fn rearranged_frames_are_refused() {
 
 /// A header from one message and frames from another, of equal length.
 #[test]
-fn spliced_messages_are_refused() {
+fn spliced_messages_are_rejected() {
     let (one, other) = (sealed(FRAME_BYTES + 5), {
         let other = ChunkContext { slot: 5, ..context() };
         seal_chunk(&file(1), &other, &content(FRAME_BYTES + 5)).unwrap().into_bytes()
@@ -156,7 +156,7 @@ fn spliced_messages_are_refused() {
 }
 
 /// An independent implementation of the specification, with a different AES-GCM library.
-fn seal_again(
+fn reference_seal(
     key: &[u8; 32],
     context: &[u8],
     salt: &[u8; SALT_BYTES],
@@ -193,7 +193,7 @@ proptest! {
     ) {
         let plaintext = content(length);
         let sealed = seal_message(&key, &context, &salt, &plaintext);
-        prop_assert!(sealed == seal_again(&key, &context, &salt, &plaintext));
+        prop_assert!(sealed == reference_seal(&key, &context, &salt, &plaintext));
         prop_assert_eq!(&*open_message(&key, &context, &sealed).unwrap(), plaintext.as_slice());
     }
 
@@ -266,7 +266,7 @@ fn chunked_encryption_agrees_with_wycheproof() {
 /// A31: plain AES-GCM decrypts this ciphertext to two different files under two keys. The key commitment rejects it
 /// before any frame is decrypted.
 #[test]
-fn a_ciphertext_that_opens_under_two_keys_is_refused() {
+fn key_commitment_rejects_two_key_ciphertext() {
     let file: Value =
         serde_json::from_str(include_str!("../../testdata/gcm_two_keys.json")).unwrap();
     let bytes = |field| hex::decode(text(&file, field)).unwrap();

@@ -20,7 +20,7 @@ fn version(length: usize) -> VersionInfo {
 }
 
 #[test]
-fn attributes_come_back() {
+fn attributes_round_trip() {
     let attrs = attrs(&[(b"user.b", b"2"), (b"user.a", b"1"), (b"user.b", b"3")]);
     assert_eq!(attrs.mode.bits(), 0o644);
     let pairs: Vec<_> = attrs.xattrs.iter().collect();
@@ -31,7 +31,7 @@ fn attributes_come_back() {
 }
 
 #[test]
-fn a_version_comes_back() {
+fn version_round_trips() {
     for length in [0, 1, INLINE_BYTES_MAX] {
         let plaintext = version(length).encode(Padding::Bucket).unwrap();
         let opened = VersionInfo::decode(&plaintext).unwrap();
@@ -46,9 +46,9 @@ fn a_version_comes_back() {
 }
 
 #[test]
-fn an_inline_version_has_the_length_it_says() {
-    let lying = VersionInfo { length: 3, ..version(2) };
-    assert_eq!(lying.encode(Padding::None).err(), Some(CryptoError::Malformed("version")));
+fn inline_length_mismatch_is_rejected() {
+    let mismatched = VersionInfo { length: 3, ..version(2) };
+    assert_eq!(mismatched.encode(Padding::None).err(), Some(CryptoError::Malformed("version")));
     let plaintext = frame(&encode(&(3u64, 5i64, Some(vec![7u8; 2]))), Padding::None);
     assert!(VersionInfo::decode(&plaintext).is_err());
     let too_long = version(INLINE_BYTES_MAX + 1).encode(Padding::None).err();
@@ -79,7 +79,7 @@ fn extended_attributes_have_bounds() {
 
 /// Non-canonical encodings, which only a malicious writer would produce.
 #[test]
-fn attributes_in_another_form_are_refused() {
+fn non_canonical_attributes_are_rejected() {
     let plaintext = |mode: u32, names: &[&str]| {
         let xattrs = names.iter().map(|name| (name.as_bytes().to_vec(), Vec::new())).collect();
         frame(&encode(&AttrsFields { mode, mtime_ns: 0, xattrs }), Padding::Bucket)

@@ -14,7 +14,7 @@ fn commitment(secret: &DirectorySecret) -> Hash {
     secret.commitment(&context().cluster, &context().vault, context().epoch)
 }
 
-fn refusal(
+fn open_error(
     recipient: &HpkeSecret,
     context: &VaultKeyContext,
     commitment: &Hash,
@@ -24,7 +24,7 @@ fn refusal(
 }
 
 #[test]
-fn a_member_opens_the_vault_key() {
+fn member_decrypts_vault_key() {
     let member = HpkeSecret::generate();
     let sealed = seal_vault_key(&member.public_key(), &context(), &directory(7)).unwrap();
     assert_eq!(sealed.len(), SEALED_VAULT_KEY_BYTES);
@@ -33,43 +33,43 @@ fn a_member_opens_the_vault_key() {
 }
 
 #[test]
-fn a_vault_key_opens_for_its_member_and_place_only() {
+fn vault_key_is_bound_to_recipient_and_context() {
     let member = HpkeSecret::generate();
     let expected = commitment(&directory(7));
     let sealed = seal_vault_key(&member.public_key(), &context(), &directory(7)).unwrap();
-    for elsewhere in [
+    for wrong_context in [
         VaultKeyContext { cluster: ClusterId::from_bytes([9; 32]), ..context() },
         VaultKeyContext { vault: InodeId::from_bytes([9; 16]), ..context() },
         VaultKeyContext { epoch: 4, ..context() },
         VaultKeyContext { principal: PrincipalId::from_bytes([9; 16]), ..context() },
     ] {
-        assert_eq!(refusal(&member, &elsewhere, &expected, &sealed), Some(CryptoError::Tampered));
+        assert_eq!(open_error(&member, &wrong_context, &expected, &sealed), Some(CryptoError::Tampered));
     }
     let stranger = HpkeSecret::generate();
-    assert_eq!(refusal(&stranger, &context(), &expected, &sealed), Some(CryptoError::Tampered));
+    assert_eq!(open_error(&stranger, &context(), &expected, &sealed), Some(CryptoError::Tampered));
     for position in 0..sealed.len() {
         let mut changed = sealed.clone();
         changed[position] ^= 1;
-        assert_eq!(refusal(&member, &context(), &expected, &changed), Some(CryptoError::Tampered));
+        assert_eq!(open_error(&member, &context(), &expected, &changed), Some(CryptoError::Tampered));
     }
     for length in [0, 31, 32, 48, sealed.len() - 1] {
         let short = &sealed[..length];
-        assert_eq!(refusal(&member, &context(), &expected, short), Some(CryptoError::Tampered));
+        assert_eq!(open_error(&member, &context(), &expected, short), Some(CryptoError::Tampered));
     }
 }
 
 /// A17: anyone can encrypt a key to a member, so only the key that the vault record commits to is accepted.
 #[test]
-fn another_key_than_the_committed_one_is_refused() {
+fn uncommitted_key_is_rejected() {
     let member = HpkeSecret::generate();
-    let planted = seal_vault_key(&member.public_key(), &context(), &directory(8)).unwrap();
+    let forged = seal_vault_key(&member.public_key(), &context(), &directory(8)).unwrap();
     let expected = commitment(&directory(7));
-    assert_eq!(refusal(&member, &context(), &expected, &planted), Some(CryptoError::KeyMismatch));
+    assert_eq!(open_error(&member, &context(), &expected, &forged), Some(CryptoError::KeyMismatch));
 }
 
 /// A15: small-order points yield a predictable shared secret.
 #[test]
-fn points_of_small_order_are_refused() {
+fn small_order_points_are_rejected() {
     let member = HpkeSecret::generate();
     let sealed = seal_vault_key(&member.public_key(), &context(), &directory(7)).unwrap();
     let field = "ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff7f";
@@ -88,17 +88,17 @@ fn points_of_small_order_are_refused() {
             let mut point = point;
             point[31] |= high_bit;
             let key = HpkePublicKey::from_bytes(point);
-            let refused = seal_vault_key(&key, &context(), &directory(7)).err();
-            assert_eq!(refused, Some(CryptoError::Malformed("public key")));
-            let planted = [&point[..], &sealed[32..]].concat();
-            let refused = refusal(&member, &context(), &commitment(&directory(7)), &planted);
-            assert_eq!(refused, Some(CryptoError::Tampered));
+            let error = seal_vault_key(&key, &context(), &directory(7)).err();
+            assert_eq!(error, Some(CryptoError::Malformed("public key")));
+            let forged = [&point[..], &sealed[32..]].concat();
+            let error = open_error(&member, &context(), &commitment(&directory(7)), &forged);
+            assert_eq!(error, Some(CryptoError::Tampered));
         }
     }
 }
 
 #[test]
-fn the_public_half_follows_from_the_secret() {
+fn public_key_matches_rfc_7748() {
     // RFC 7748, section 6.1.
     let secret = "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb";
     let public = "de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f";

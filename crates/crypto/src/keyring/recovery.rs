@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_is_read_however_it_is_typed() {
+    fn parsing_tolerates_case_spacing_and_lookalikes() {
         let code = RecoveryCode::generate();
         let text = code.to_text();
         assert_eq!(text.len(), 44);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn typing_errors_are_found() {
+    fn checksum_detects_typos() {
         let text = RecoveryCode::generate().to_text().replace('-', "");
         let mut typed = text.clone().into_bytes();
         let mut missed = 0;

@@ -40,7 +40,7 @@ fn sealed(keyring: &Keyring, code: &RecoveryCode) -> SealedKeyring {
 }
 
 #[test]
-fn a_keyring_opens_with_the_password_and_with_the_recovery_code() {
+fn password_and_recovery_code_unlock_keyring() {
     let mut keyring = Keyring::generate();
     keyring.pins = vec![pin("bob"), pin("carol")];
     let code = RecoveryCode::generate();
@@ -56,59 +56,59 @@ fn a_keyring_opens_with_the_password_and_with_the_recovery_code() {
         assert_eq!(open.verify(&identity, &hpke), Ok(()));
         assert_eq!(open.keyring.pins, keyring.pins);
     }
-    let refused = [
+    let rejected = [
         read.open_with_password(&owner(), &export_key(2)).err(),
         read.open_with_recovery(&owner(), &RecoveryCode::generate()).err(),
     ];
-    assert_eq!(refused, [Some(CryptoError::Tampered); 2]);
+    assert_eq!(rejected, [Some(CryptoError::Tampered); 2]);
 }
 
 /// A01: a server substitutes its own keyring.
 #[test]
-fn another_keyring_is_not_taken_for_ones_own() {
-    let (mine, planted) = (Keyring::generate(), Keyring::generate());
-    let sealed = sealed(&planted, &RecoveryCode::generate());
+fn substituted_keyring_fails_verification() {
+    let (mine, forged) = (Keyring::generate(), Keyring::generate());
+    let sealed = sealed(&forged, &RecoveryCode::generate());
     let open = sealed.open_with_password(&owner(), &export_key(1)).unwrap();
     let (identity, hpke) = mine.public_keys();
-    let (planted_identity, planted_hpke) = planted.public_keys();
+    let (forged_identity, forged_hpke) = forged.public_keys();
     assert_eq!(open.verify(&identity, &hpke), Err(CryptoError::KeyMismatch));
-    assert_eq!(open.verify(&planted_identity, &hpke), Err(CryptoError::KeyMismatch));
-    assert_eq!(open.verify(&identity, &planted_hpke), Err(CryptoError::KeyMismatch));
-    assert_eq!(open.verify(&planted_identity, &planted_hpke), Ok(()));
+    assert_eq!(open.verify(&forged_identity, &hpke), Err(CryptoError::KeyMismatch));
+    assert_eq!(open.verify(&identity, &forged_hpke), Err(CryptoError::KeyMismatch));
+    assert_eq!(open.verify(&forged_identity, &forged_hpke), Ok(()));
 }
 
 /// A01, A11, A12: parts from another keyring, owner or epoch.
 #[test]
-fn swapped_parts_are_refused() {
+fn swapped_parts_are_rejected() {
     let code = RecoveryCode::generate();
     let (one, two) = (sealed(&Keyring::generate(), &code), sealed(&Keyring::generate(), &code));
-    let refused = |keyring: &SealedKeyring, owner: &KeyringOwner| {
+    let rejected = |keyring: &SealedKeyring, owner: &KeyringOwner| {
         keyring.open_with_password(owner, &export_key(1)).err() == Some(CryptoError::Tampered)
             && keyring.open_with_recovery(owner, &code).err() == Some(CryptoError::Tampered)
     };
-    assert!(!refused(&one, &owner()));
-    assert!(refused(&SealedKeyring { sealed: two.sealed.clone(), ..one.clone() }, &owner()));
-    assert!(refused(&SealedKeyring { epoch: 2, ..one.clone() }, &owner()));
-    assert!(refused(&one, &KeyringOwner { cluster: ClusterId::from_bytes([9; 32]), ..owner() }));
-    assert!(refused(
+    assert!(!rejected(&one, &owner()));
+    assert!(rejected(&SealedKeyring { sealed: two.sealed.clone(), ..one.clone() }, &owner()));
+    assert!(rejected(&SealedKeyring { epoch: 2, ..one.clone() }, &owner()));
+    assert!(rejected(&one, &KeyringOwner { cluster: ClusterId::from_bytes([9; 32]), ..owner() }));
+    assert!(rejected(
         &one,
         &KeyringOwner { principal: PrincipalId::from_bytes([9; 16]), ..owner() }
     ));
-    assert!(refused(&SealedKeyring { wraps: Vec::new(), ..one.clone() }, &owner()));
+    assert!(rejected(&SealedKeyring { wraps: Vec::new(), ..one.clone() }, &owner()));
 
     let mut crossed = one.clone();
     crossed.wraps[0].kind = WrapKind::Recovery;
     crossed.wraps[1].kind = WrapKind::Password;
-    assert!(refused(&crossed, &owner()));
+    assert!(rejected(&crossed, &owner()));
     let mut crossed = one.clone();
     crossed.wraps[0].id = [0; 16];
     crossed.wraps[1].id = [0; 16];
-    assert!(refused(&crossed, &owner()));
+    assert!(rejected(&crossed, &owner()));
 }
 
 /// A11: every byte of the blob matters.
 #[test]
-fn a_changed_blob_is_refused() {
+fn modified_blob_is_rejected() {
     let code = RecoveryCode::generate();
     let blob = sealed(&Keyring::generate(), &code).encode();
     for position in 0..blob.len() {
@@ -128,7 +128,7 @@ fn a_changed_blob_is_refused() {
 
 /// A32: a keyring that accepted two passwords would let its creator learn which one was used.
 #[test]
-fn a_keyring_has_one_password() {
+fn second_password_wrap_is_rejected() {
     let (keyring, key) = (Keyring::generate(), KeyringKey::generate());
     let wraps = vec![
         key.wrap_for_password(&owner(), &export_key(1)),
@@ -151,7 +151,7 @@ fn a_keyring_has_one_password() {
 }
 
 #[test]
-fn a_changed_password_raises_the_epoch_and_keeps_the_recovery_code() {
+fn password_change_bumps_epoch_and_keeps_recovery_code() {
     let code = RecoveryCode::generate();
     let first = sealed(&Keyring::generate(), &code);
     let open = first.open_with_password(&owner(), &export_key(1)).unwrap();
@@ -174,7 +174,7 @@ fn a_changed_password_raises_the_epoch_and_keeps_the_recovery_code() {
 }
 
 #[test]
-fn a_full_keyring_fits_its_bound() {
+fn full_keyring_fits_size_limit() {
     let mut keyring = Keyring::generate();
     let longest = pin(&"x".repeat(32));
     keyring.pins = vec![longest.clone(); PINS_MAX];

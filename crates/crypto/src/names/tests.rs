@@ -16,7 +16,7 @@ fn name(text: &str) -> FileName {
 }
 
 #[test]
-fn a_name_opens_and_its_length_falls_into_a_bucket() {
+fn names_round_trip_with_bucketed_lengths() {
     let secret = directory(1);
     for (length, sealed_bytes) in
         [(1, 64), (31, 64), (32, 96), (63, 96), (64, 160), (127, 160), (128, 288), (255, 288)]
@@ -32,7 +32,7 @@ fn a_name_opens_and_its_length_falls_into_a_bucket() {
 
 /// A36: a server cannot link equal names in different directories.
 #[test]
-fn equal_names_do_not_show() {
+fn equal_names_are_unlinkable() {
     let (here, there) = (directory(1), directory(2));
     let report = name("report.pdf");
     assert_eq!(here.name_tag(&report), here.name_tag(&report));
@@ -51,7 +51,7 @@ fn equal_names_do_not_show() {
 
 /// A07: a name decrypts only in its own context and under its own tag.
 #[test]
-fn a_moved_or_swapped_name_is_refused() {
+fn moved_or_swapped_name_is_rejected() {
     let secret = directory(1);
     let (mine, other) = (name("mine"), name("other"));
     let sealed = secret.seal_name(&context(), &[5; 16], &mine);
@@ -66,14 +66,14 @@ fn a_moved_or_swapped_name_is_refused() {
         assert_eq!(secret.open_name(&context, &sealed, &tag), Err(CryptoError::Tampered));
     }
     let tag_of_other = secret.name_tag(&other);
-    let refused = secret.open_name(&context(), &sealed, &tag_of_other);
-    assert_eq!(refused, Err(CryptoError::Tampered));
+    let result = secret.open_name(&context(), &sealed, &tag_of_other);
+    assert_eq!(result, Err(CryptoError::Tampered));
     assert_eq!(directory(2).open_name(&context(), &sealed, &tag), Err(CryptoError::Tampered));
 }
 
 /// Non-canonical encodings, which only a malicious writer would produce.
 #[test]
-fn a_name_sealed_in_another_form_is_refused() {
+fn non_canonical_name_is_rejected() {
     let secret = directory(1);
     let mine = name("mine");
     let seal = |plaintext: &[u8]| {

@@ -14,12 +14,12 @@ fn version() -> VersionContext {
     VersionContext { cluster, inode, write: WriteId::from_bytes([3; 16]) }
 }
 
-fn refused(opened: Result<Plaintext, CryptoError>) -> bool {
+fn is_rejected(opened: Result<Plaintext, CryptoError>) -> bool {
     opened.err() == Some(CryptoError::Tampered)
 }
 
 #[test]
-fn attributes_open_under_the_key_of_their_object() {
+fn attributes_are_bound_to_key_and_context() {
     let (directory, file) = (directory(1), file(2));
     for key in [ObjectKey::from(&directory), ObjectKey::from(&file)] {
         let sealed = seal_attrs(key, &attrs(), &[5; 16], PLAINTEXT);
@@ -29,27 +29,27 @@ fn attributes_open_under_the_key_of_their_object() {
         assert_ne!(sealed[16..], again[16..]);
     }
     let sealed = seal_attrs((&file).into(), &attrs(), &[5; 16], PLAINTEXT);
-    assert!(refused(open_attrs((&directory).into(), &attrs(), &sealed)));
-    let elsewhere = AttrsContext { inode: InodeId::from_bytes([9; 16]), ..attrs() };
-    assert!(refused(open_attrs((&file).into(), &elsewhere, &sealed)));
-    let elsewhere = AttrsContext { cluster: ClusterId::from_bytes([9; 32]), ..attrs() };
-    assert!(refused(open_attrs((&file).into(), &elsewhere, &sealed)));
+    assert!(is_rejected(open_attrs((&directory).into(), &attrs(), &sealed)));
+    let wrong_context = AttrsContext { inode: InodeId::from_bytes([9; 16]), ..attrs() };
+    assert!(is_rejected(open_attrs((&file).into(), &wrong_context, &sealed)));
+    let wrong_context = AttrsContext { cluster: ClusterId::from_bytes([9; 32]), ..attrs() };
+    assert!(is_rejected(open_attrs((&file).into(), &wrong_context, &sealed)));
 }
 
 #[test]
-fn a_version_opens_in_its_place_only_and_is_sealed_the_same_again() {
+fn version_encryption_is_deterministic_and_context_bound() {
     let sealed = seal_version(&file(1), &version(), PLAINTEXT);
     assert_eq!(sealed, seal_version(&file(1), &version(), PLAINTEXT));
     assert_eq!(sealed.len(), PLAINTEXT.len() + VERSION_OVERHEAD_BYTES);
     assert!(*open_version(&file(1), &version(), &sealed).unwrap() == *PLAINTEXT);
-    for elsewhere in [
+    for wrong_context in [
         VersionContext { cluster: ClusterId::from_bytes([9; 32]), ..version() },
         VersionContext { inode: InodeId::from_bytes([9; 16]), ..version() },
         VersionContext { write: WriteId::from_bytes([9; 16]), ..version() },
     ] {
-        assert!(refused(open_version(&file(1), &elsewhere, &sealed)));
+        assert!(is_rejected(open_version(&file(1), &wrong_context, &sealed)));
     }
-    assert!(refused(open_version(&file(2), &version(), &sealed)));
+    assert!(is_rejected(open_version(&file(2), &version(), &sealed)));
 }
 
 /// A version's write ID has the same header position as the random bytes of attributes, yet neither decrypts as the
@@ -59,9 +59,9 @@ fn attributes_and_versions_are_not_interchangeable() {
     let key = file(1);
     let random = *version().write.as_bytes();
     let attributes = seal_attrs((&key).into(), &attrs(), &random, PLAINTEXT);
-    assert!(refused(open_version(&key, &version(), &attributes[16..])));
+    assert!(is_rejected(open_version(&key, &version(), &attributes[16..])));
     let sealed = seal_version(&key, &version(), PLAINTEXT);
-    assert!(refused(open_attrs((&key).into(), &attrs(), &[&random[..], &sealed].concat())));
+    assert!(is_rejected(open_attrs((&key).into(), &attrs(), &[&random[..], &sealed].concat())));
 }
 
 proptest! {
@@ -71,9 +71,9 @@ proptest! {
         let sealed = seal_attrs((&key).into(), &attrs(), &[5; 16], PLAINTEXT);
         let mut changed = sealed.clone();
         changed[position] ^= flip;
-        prop_assert!(refused(open_attrs((&key).into(), &attrs(), &changed)));
-        prop_assert!(refused(open_attrs((&key).into(), &attrs(), &sealed[..length])));
+        prop_assert!(is_rejected(open_attrs((&key).into(), &attrs(), &changed)));
+        prop_assert!(is_rejected(open_attrs((&key).into(), &attrs(), &sealed[..length])));
         let sealed = seal_version(&key, &version(), PLAINTEXT);
-        prop_assert!(refused(open_version(&key, &version(), &sealed[..length.min(sealed.len() - 1)])));
+        prop_assert!(is_rejected(open_version(&key, &version(), &sealed[..length.min(sealed.len() - 1)])));
     }
 }

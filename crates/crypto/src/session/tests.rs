@@ -12,12 +12,12 @@ const CLUSTER: ClusterId = ClusterId::from_bytes([1; 32]);
 
 /// A deterministic encrypted session.
 pub(crate) fn vector(cluster: ClusterId, principal: PrincipalId) -> Vec<u8> {
-    let kept = kept(cluster, principal, SessionKey::from_secret_bytes(&Zeroizing::new([0xbb; 32])));
-    let session = kept.certificate.certificate.hash();
-    BearerToken { session, key: [0xcc; 32] }.seal(&cluster, &kept)
+    let stored = gateway_session(cluster, principal, SessionKey::from_secret_bytes(&Zeroizing::new([0xbb; 32])));
+    let session = stored.certificate.certificate.hash();
+    BearerToken { session, key: [0xcc; 32] }.seal(&cluster, &stored)
 }
 
-fn kept(cluster: ClusterId, principal: PrincipalId, key: SessionKey) -> KeptSession {
+fn gateway_session(cluster: ClusterId, principal: PrincipalId, key: SessionKey) -> GatewaySession {
     let identity = IdentityKey::from_seed(&[0x66; 32]);
     let issued = LogTime::from_unix_ms(1_800_000_000_000);
     let certificate = Certificate {
@@ -29,7 +29,7 @@ fn kept(cluster: ClusterId, principal: PrincipalId, key: SessionKey) -> KeptSess
         issued,
         expires: issued.plus_ms(SESSION_MS_MAX),
     };
-    KeptSession {
+    GatewaySession {
         name: "bob".parse().unwrap(),
         home: InodeId::from_bytes([0xdd; 16]),
         identity: identity.public_key(),
@@ -54,7 +54,7 @@ fn public(secrets: &SessionSecrets) -> impl PartialEq + std::fmt::Debug + use<> 
 }
 
 #[test]
-fn a_session_file_comes_back() {
+fn session_file_round_trips() {
     let secrets = secrets();
     let bytes = secrets.to_secret_bytes();
     assert_eq!(public(&SessionSecrets::from_secret_bytes(&bytes).unwrap()), public(&secrets));
@@ -63,50 +63,50 @@ fn a_session_file_comes_back() {
 }
 
 #[test]
-fn a_kept_session_opens_with_its_token_only() {
-    let mut kept = kept(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
-    kept.former = secrets().former;
-    let session = kept.certificate.certificate.hash();
+fn gateway_session_requires_its_token() {
+    let mut stored = gateway_session(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
+    stored.former = secrets().former;
+    let session = stored.certificate.certificate.hash();
     let (token, other) = (BearerToken::generate(session), BearerToken::generate(session));
-    let sealed = token.seal(&CLUSTER, &kept);
+    let sealed = token.seal(&CLUSTER, &stored);
     let presented = BearerToken::parse(&token.to_text()).unwrap();
     let opened = presented.open(&CLUSTER, &sealed).unwrap();
-    assert_eq!(opened.key.public_key(), kept.key.public_key());
-    assert_eq!(opened.hpke.public_key(), kept.hpke.public_key());
-    assert_eq!((&opened.name, opened.home), (&kept.name, kept.home));
-    assert_eq!(opened.former[0].hpke.public_key(), kept.former[0].hpke.public_key());
-    assert!(opened.certificate == kept.certificate && opened.identity == kept.identity);
+    assert_eq!(opened.key.public_key(), stored.key.public_key());
+    assert_eq!(opened.hpke.public_key(), stored.hpke.public_key());
+    assert_eq!((&opened.name, opened.home), (&stored.name, stored.home));
+    assert_eq!(opened.former[0].hpke.public_key(), stored.former[0].hpke.public_key());
+    assert!(opened.certificate == stored.certificate && opened.identity == stored.identity);
     assert!(token.check().is_of(&presented) && !token.check().is_of(&other));
 
-    let refused = |token: &BearerToken, cluster, sealed: &[u8]| token.open(cluster, sealed).err();
-    assert_eq!(refused(&other, &CLUSTER, &sealed), Some(CryptoError::Tampered));
+    let open_error = |token: &BearerToken, cluster, sealed: &[u8]| token.open(cluster, sealed).err();
+    assert_eq!(open_error(&other, &CLUSTER, &sealed), Some(CryptoError::Tampered));
     let elsewhere = ClusterId::from_bytes([9; 32]);
-    assert_eq!(refused(&token, &elsewhere, &sealed), Some(CryptoError::Tampered));
+    assert_eq!(open_error(&token, &elsewhere, &sealed), Some(CryptoError::Tampered));
     let renamed = BearerToken {
         session: CertificateHash::from_hash(Hash::from_bytes([7; 32])),
         key: token.key,
     };
-    assert_eq!(refused(&renamed, &CLUSTER, &sealed), Some(CryptoError::Tampered));
+    assert_eq!(open_error(&renamed, &CLUSTER, &sealed), Some(CryptoError::Tampered));
     for at in [1, 20, sealed.len() - 1] {
         let mut changed = sealed.clone();
         changed[at] ^= 1;
-        assert_eq!(refused(&token, &CLUSTER, &changed), Some(CryptoError::Tampered));
+        assert_eq!(open_error(&token, &CLUSTER, &changed), Some(CryptoError::Tampered));
     }
-    assert_eq!(refused(&token, &CLUSTER, &[]), Some(CryptoError::Tampered));
+    assert_eq!(open_error(&token, &CLUSTER, &[]), Some(CryptoError::Tampered));
     let later = [&[2], &sealed[1..]].concat();
-    assert!(matches!(refused(&token, &CLUSTER, &later), Some(CryptoError::Malformed(_))));
+    assert!(matches!(open_error(&token, &CLUSTER, &later), Some(CryptoError::Malformed(_))));
 }
 
 #[test]
-fn a_kept_session_of_another_certificate_is_refused() {
-    let kept = kept(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
+fn certificate_mismatch_is_rejected() {
+    let stored = gateway_session(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
     let token = BearerToken::generate(CertificateHash::from_hash(Hash::from_bytes([7; 32])));
-    let sealed = token.seal(&CLUSTER, &kept);
+    let sealed = token.seal(&CLUSTER, &stored);
     assert_eq!(token.open(&CLUSTER, &sealed).err(), Some(CryptoError::KeyMismatch));
 }
 
 #[test]
-fn text_that_is_no_token_is_refused() {
+fn malformed_token_is_rejected() {
     let session = CertificateHash::from_hash(Hash::from_bytes([7; 32]));
     let text = BearerToken::generate(session).to_text();
     for bad in

@@ -29,7 +29,7 @@ fn bytes_of(secret: Result<ChildSecret, CryptoError>) -> Result<Vec<u8>, CryptoE
 }
 
 #[test]
-fn a_wrap_opens_to_what_was_wrapped() {
+fn wraps_round_trip() {
     let parent = directory(1);
     for (child, length) in [
         (ChildSecret::Directory(directory(2)), DIRECTORY_WRAP_BYTES),
@@ -49,23 +49,23 @@ fn a_wrap_opens_to_what_was_wrapped() {
 }
 
 #[test]
-fn a_wrap_opens_in_its_own_place_only() {
+fn wrap_is_bound_to_context() {
     let wrap = directory(1).wrap(&context(), &ChildSecret::File(file(2)));
     let other = InodeId::from_bytes([9; 16]);
-    for elsewhere in [
+    for wrong_context in [
         WrapContext { cluster: ClusterId::from_bytes([9; 32]), ..context() },
         WrapContext { directory: other, ..context() },
         WrapContext { child: other, ..context() },
         WrapContext { generation: 5, ..context() },
         WrapContext { directory: context().child, child: context().directory, ..context() },
     ] {
-        assert_eq!(bytes_of(directory(1).unwrap(&elsewhere, &wrap)), Err(CryptoError::Tampered));
+        assert_eq!(bytes_of(directory(1).unwrap(&wrong_context, &wrap)), Err(CryptoError::Tampered));
     }
     assert_eq!(bytes_of(directory(2).unwrap(&context(), &wrap)), Err(CryptoError::Tampered));
 }
 
 #[test]
-fn a_wrap_of_another_form_is_of_a_newer_version() {
+fn unknown_wrap_length_reports_newer_version() {
     for length in [0, FILE_WRAP_BYTES + 1] {
         let opened = directory(1).unwrap(&context(), &vec![1; length]);
         assert_eq!(bytes_of(opened), Err(CryptoError::Newer));
@@ -74,7 +74,7 @@ fn a_wrap_of_another_form_is_of_a_newer_version() {
 
 /// A12: tries every kind of wrap as every other kind, with equal raw keys and contexts.
 #[test]
-fn no_wrap_opens_in_another_slot() {
+fn wrap_kinds_are_not_interchangeable() {
     let (parent, key) = (directory(1), file(1));
     let same = InodeId::from_bytes([2; 16]);
     let context = WrapContext { directory: same, child: same, ..context() };
