@@ -106,11 +106,11 @@ impl Recent {
 
     /// Forgets a key, and returns whether it was counted within the span.
     pub(crate) fn remove(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
-        let is_there = self.contains(key, time_ms, span_ms);
-        if is_there {
+        let is_present = self.contains(key, time_ms, span_ms);
+        if is_present {
             *self.slot(key) = (0, 0);
         }
-        is_there
+        is_present
     }
 
     pub(crate) fn contains(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_covers_at_least_its_span() {
+    fn window_covers_at_least_its_span() {
         let mut window = Window::default();
         assert_eq!(window.add(10_000, 1_000_999, 5), 5);
         assert_eq!(window.add(10_000, 1_010_999, 1), 6);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_table_keeps_what_is_in_use() {
+    fn full_table_keeps_recently_used_keys() {
         let mut table = Table::<u32, u32>::new(100);
         for key in 1..10_000 {
             *table.entry(0) += 1;

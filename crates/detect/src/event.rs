@@ -185,7 +185,7 @@ impl Event {
     pub fn parse(line: &[u8]) -> Result<Self, LineError> {
         let line: Line<'_> = serde_json::from_slice(line).map_err(LineError)?;
         // A port means a direct connection. If a server made it, the address is the server's and not the user's.
-        let is_servers = line.process.is_some() && line.from.0.parse::<SocketAddr>().is_ok();
+        let is_server_address = line.process.is_some() && line.from.0.parse::<SocketAddr>().is_ok();
         let kind = line.kind();
         // A submission names its author before the session is checked.
         let is_proven = line.reason.0 != "SESSION_PROOF_INVALID";
@@ -195,7 +195,7 @@ impl Event {
             kind,
             // An administrator's key is longer than an ID, and is not a user.
             user: user.or_else(|| line.principal.0.parse().ok()).filter(|_| is_proven),
-            network: if is_servers { None } else { line.from.0.parse().ok() },
+            network: if is_server_address { None } else { line.from.0.parse().ok() },
             home: line.home,
             count: u32::try_from(line.count.unwrap_or(1)).unwrap_or(u32::MAX),
             trace: line.trace_id,
@@ -215,7 +215,7 @@ impl Line<'_> {
             return self.server_fault(Rule::WrongChunk);
         }
         // Trust only events from members, so that another server's stolen certificate cannot poison the detector.
-        let is_of_member = match &*self.instance.0 {
+        let is_from_member = match &*self.instance.0 {
             "" => self.role.0 == "metadata",
             instance => instance.starts_with("coffer://metadata/"),
         };
@@ -226,7 +226,7 @@ impl Line<'_> {
                 Kind::Information
             }
             _ if self.decision.0 == "denied" && PROBING.contains(&reason) => Kind::Denied,
-            _ if !is_of_member => Kind::Information,
+            _ if !is_from_member => Kind::Information,
             _ if self.detail.0 == marks::REVOKED => Kind::RevokedUsed,
             "login_unfinished" => Kind::LoginFailed(self.account()),
             "finish_login" if reason == "WRONG_PASSWORD" => Kind::LoginFailed(self.account()),

@@ -93,7 +93,7 @@ fn denial(reason: &str) -> Value {
 }
 
 #[test]
-fn rates_fire_at_their_thresholds_and_not_below() {
+fn rate_rules_fire_at_threshold() {
     let overloaded = json!({"action": "read", "decision": "failed", "reason": "OVERLOADED"});
     let shared = json!({"action": "share", "granted": [{"principal": id(9), "role": "reader"}]});
     let removed = json!({"action": "remove", "what": "directory", "ids": [id(8)], "aged": 1000});
@@ -117,7 +117,7 @@ fn rates_fire_at_their_thresholds_and_not_below() {
 }
 
 #[test]
-fn single_events_fire_by_their_network() {
+fn single_event_rules_depend_on_network() {
     let server = format!("server {}", id(7));
     let revoked = json!({"action": "list", "decision": "denied", "principal": "", "account": id(ALICE), "detail": "revoked"});
     for (rule, severity, is_remote_only, fields) in [
@@ -171,7 +171,7 @@ fn harmless_events_raise_nothing() {
 }
 
 #[test]
-fn a_guessed_password_is_found_whichever_event_arrives_first() {
+fn guessed_password_detected_in_any_order() {
     for failures_before in [5, 2, 0] {
         let mut log = Log::new();
         let mut raised = log.repeat(failures_before, 5000, ELSEWHERE, &failure(ALICE));
@@ -186,7 +186,7 @@ fn a_guessed_password_is_found_whichever_event_arrives_first() {
 }
 
 #[test]
-fn typing_errors_behind_one_address_are_not_an_attack_on_many_accounts() {
+fn typos_behind_shared_address_raise_nothing() {
     let mut log = Log::new();
     for user in 100..400 {
         let mut events = [failure(user), json!({"action": "open_session", "principal": id(user)})];
@@ -203,7 +203,7 @@ fn typing_errors_behind_one_address_are_not_an_attack_on_many_accounts() {
 }
 
 #[test]
-fn a_weekly_backup_becomes_the_baseline_but_hides_no_thief() {
+fn backup_baseline_does_not_mask_theft() {
     let mut log = Log::new();
     for week in 0..5 {
         log.now_ms = START_MS + week * 7 * DAY_MS;
@@ -223,7 +223,7 @@ fn a_weekly_backup_becomes_the_baseline_but_hides_no_thief() {
 }
 
 #[test]
-fn a_slow_copy_is_found_by_its_daily_sum() {
+fn daily_sum_detects_slow_copy() {
     let mut log = Log::new();
     assert_eq!(log.bulk("read", 19_900, 5 * MINUTE_MS, OFFICE), []);
     assert_eq!(log.bulk("read", 200, 5 * MINUTE_MS, OFFICE), [(Rule::MassRead, Warning)]);
@@ -236,7 +236,7 @@ fn a_slow_copy_is_found_by_its_daily_sum() {
 }
 
 #[test]
-fn events_join_a_finding_for_three_hours() {
+fn events_join_finding_for_three_hours() {
     let mut log = Log::new();
     assert_eq!(log.bulk("commit", 1500, 1000, OFFICE), [(Rule::MassChange, Warning)]);
     let finding = log.only_finding();
@@ -254,7 +254,7 @@ fn events_join_a_finding_for_three_hours() {
 }
 
 #[test]
-fn an_expectation_covers_one_network_until_it_ends() {
+fn expectation_covers_one_network_until_expiry() {
     let mut log = Log::new();
     log.repeat(40, 10, OFFICE, &denial("DENIED"));
     let finding = log.only_finding();
@@ -268,7 +268,7 @@ fn an_expectation_covers_one_network_until_it_ends() {
 }
 
 #[test]
-fn a_report_is_critical_once_another_network_confirms_it() {
+fn confirmed_report_becomes_critical() {
     let mut log = Log::new();
     let report =
         |user| json!({"action": "report_finding", "detail": "rolled_back", "principal": id(user)});
@@ -278,7 +278,7 @@ fn a_report_is_critical_once_another_network_confirms_it() {
 }
 
 #[test]
-fn a_flood_of_findings_displaces_no_other_rule() {
+fn finding_flood_spares_other_rules() {
     let mut log = Log::new();
     log.add(OFFICE, json!({"action": "watch_file", "ids": [id(5)]}));
     assert_eq!(
@@ -308,7 +308,7 @@ fn records(detector: &Detector) -> Vec<String> {
 }
 
 #[test]
-fn a_new_leader_continues_from_the_records_in_any_order() {
+fn records_merge_in_any_order() {
     let mut log = Log::new();
     for file in [5, 6] {
         log.add(OFFICE, json!({"action": "watch_file", "ids": [id(file)]}));
@@ -350,7 +350,7 @@ fn stored_records_stay_readable() {
 }
 
 #[test]
-fn the_assessment_repeats_and_notices_bad_thresholds() {
+fn assessment_is_deterministic_and_flags_bad_thresholds() {
     let plan = Plan { seed: 7, users: 60, weeks: 4, attacks: 3 };
     let standard = assess(plan, Thresholds::STANDARD, 0).unwrap();
     assert_eq!(assess(plan, Thresholds::STANDARD, 0).unwrap(), standard);
@@ -359,13 +359,13 @@ fn the_assessment_repeats_and_notices_bad_thresholds() {
         "{standard:?}"
     );
     assert!(standard.below_thresholds.iter().all(|it| it.missed == it.incidents), "{standard:?}");
-    let nervous =
+    let oversensitive =
         assess(plan, Thresholds { mass_read_files: 100, mass_change_files: 20 }, 0).unwrap();
-    assert!(nervous.false_alarm_rate.low > standard.false_alarm_rate.high, "{nervous:?}");
+    assert!(oversensitive.false_alarm_rate.low > standard.false_alarm_rate.high, "{oversensitive:?}");
 }
 
 #[test]
-fn every_rule_is_documented_and_has_a_runbook_entry() {
+fn every_rule_has_docs_and_runbook() {
     let (manual, runbook) = (
         include_str!("../../../docs/detection.md"),
         include_str!("../../../docs/runbooks/findings.md"),

@@ -17,10 +17,10 @@ pub struct Estimate {
 
 impl Estimate {
     /// A share, with the Wilson score interval.
-    pub(super) fn of_share(part: u32, whole: u32) -> Self {
-        let whole = f64::from(whole.max(1));
-        let (value, widening) = (f64::from(part) / whole, Z * Z / whole);
-        let margin = Z * ((value * (1.0 - value) + widening / 4.0) / whole).sqrt();
+    pub(super) fn of_share(part: u32, total: u32) -> Self {
+        let total = f64::from(total.max(1));
+        let (value, widening) = (f64::from(part) / total, Z * Z / total);
+        let margin = Z * ((value * (1.0 - value) + widening / 4.0) / total).sqrt();
         let end =
             |margin: f64| ((value + widening / 2.0 + margin) / (1.0 + widening)).clamp(0.0, 1.0);
         Self { value, low: end(-margin), high: end(margin) }
