@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 /// Poll interval for address changes.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The kind of network behind an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Use {
+pub enum InterfaceKind {
     /// A physical network, or loopback.
     Network,
     /// A bridge to local containers or virtual machines.
@@ -17,24 +17,24 @@ pub enum Use {
     Tunnel,
 }
 
-const OF_CONTAINERS: [&str; 6] = ["docker", "br-", "podman", "virbr", "lxc", "cni"];
-const OF_TUNNELS: [&str; 5] = ["tun", "tap", "wg", "tailscale", "zt"];
+const CONTAINER_PREFIXES: [&str; 6] = ["docker", "br-", "podman", "virbr", "lxc", "cni"];
+const TUNNEL_PREFIXES: [&str; 5] = ["tun", "tap", "wg", "tailscale", "zt"];
 
 /// An address of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
     pub address: IpAddr,
-    pub used_for: Use,
+    pub used_for: InterfaceKind,
 }
 
 impl Interface {
     /// Classifies an address by the name of its interface.
     pub fn new(name: &str, address: IpAddr) -> Self {
-        let begins = |with: &[&str]| with.iter().any(|start| name.starts_with(start));
+        let has_prefix = |with: &[&str]| with.iter().any(|start| name.starts_with(start));
         let used_for = match () {
-            () if begins(&OF_CONTAINERS) => Use::Containers,
-            () if begins(&OF_TUNNELS) => Use::Tunnel,
-            () => Use::Network,
+            () if has_prefix(&CONTAINER_PREFIXES) => InterfaceKind::Containers,
+            () if has_prefix(&TUNNEL_PREFIXES) => InterfaceKind::Tunnel,
+            () => InterfaceKind::Network,
         };
         Self { address, used_for }
     }
@@ -49,15 +49,15 @@ pub fn interfaces() -> Vec<Interface> {
 /// Waits until this machine's addresses differ from `before`. IPv6 link-local addresses are ignored, since every
 /// container adds one.
 pub async fn network_changed(before: &[Interface]) {
-    let counts =
+    let is_relevant =
         |it: &&Interface| !matches!(it.address, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    while interfaces().iter().filter(counts).eq(before.iter().filter(counts)) {
-        tokio::time::sleep(LOOK_EVERY).await;
+    while interfaces().iter().filter(is_relevant).eq(before.iter().filter(is_relevant)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The local address that routes to `address`. Sends no packets.
-pub fn leading_to(address: SocketAddr) -> Option<IpAddr> {
+pub fn source_address_for(address: SocketAddr) -> Option<IpAddr> {
     let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(address).ok()?;

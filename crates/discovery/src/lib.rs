@@ -18,7 +18,7 @@ use coffer_model::id::ClusterId;
 use mdns_sd::{IfKind, ServiceDaemon, ServiceEvent, ServiceInfo, TxtProperties};
 use tokio::time::{Instant, timeout_at};
 
-pub use interfaces::{Interface, Use, interfaces, leading_to, network_changed};
+pub use interfaces::{Interface, InterfaceKind, interfaces, source_address_for, network_changed};
 
 const SERVICE: &str = "_coffer._tcp.local.";
 const VERSION: &str = "1";
@@ -51,13 +51,13 @@ pub struct Found {
 }
 
 /// An active announcement, withdrawn on drop.
-pub struct Announcing {
+pub struct AnnouncementGuard {
     daemon: ServiceDaemon,
     /// Its random instance name.
     pub instance: String,
 }
 
-impl Drop for Announcing {
+impl Drop for AnnouncementGuard {
     fn drop(&mut self) {
         // Shutdown sends the mDNS goodbye. If it fails, the records expire by their TTL.
         let _ = self.daemon.shutdown();
@@ -74,12 +74,12 @@ pub enum Reach {
 }
 
 /// Announces a cluster.
-pub fn announce(what: &Announcement, reach: &Reach) -> Result<Announcing, DiscoveryError> {
-    let port = what.at.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0);
-    let is_here = what.at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
+pub fn announce(announcement: &Announcement, reach: &Reach) -> Result<AnnouncementGuard, DiscoveryError> {
+    let port = announcement.at.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0);
+    let is_loopback = announcement.at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     let daemon = ServiceDaemon::new()?;
     let kinds = match reach {
-        _ if is_here => vec![IfKind::LoopbackV4],
+        _ if is_loopback => vec![IfKind::LoopbackV4],
         Reach::Everywhere => {
             let others = interfaces().into_iter().filter(|it| !it.address.is_loopback());
             others.map(|it| IfKind::Addr(it.address)).collect()
@@ -89,16 +89,16 @@ pub fn announce(what: &Announcement, reach: &Reach) -> Result<Announcing, Discov
     daemon.disable_interface(IfKind::All)?;
     daemon.enable_interface(kinds.clone())?;
     let instance = instance();
-    let id = what.cluster.to_string();
-    let name = what.server_name.iter().map(|name| ("name", name.as_str()));
+    let id = announcement.cluster.to_string();
+    let name = announcement.server_name.iter().map(|name| ("name", name.as_str()));
     let text: Vec<(&str, &str)> =
-        [("txtvers", VERSION), ("id", &id), ("at", &what.at)].into_iter().chain(name).collect();
+        [("txtvers", VERSION), ("id", &id), ("at", &announcement.at)].into_iter().chain(name).collect();
     let host = format!("{instance}.local.");
     let mut service = ServiceInfo::new(SERVICE, &instance, &host, "", port, &text[..])?;
     service = service.enable_addr_auto();
     service.set_interfaces(kinds);
     daemon.register(service)?;
-    Ok(Announcing { daemon, instance })
+    Ok(AnnouncementGuard { daemon, instance })
 }
 
 /// Collects announcements for the duration `within`. Known clusters have a separate limit, so that a flood of others
@@ -161,7 +161,7 @@ mod tests {
 
     /// Untrusted announcements must not inject terminal escapes or extra addresses. Each case corrupts one field.
     #[test]
-    fn what_is_no_announcement_is_passed_over() {
+    fn malformed_announcements_are_ignored() {
         let id = ClusterId::from_bytes([7; 32]).to_string();
         let good = [("txtvers", "1"), ("id", id.as_str()), ("at", "box.lan:7420"), ("name", "box")];
         let expected = Announcement {

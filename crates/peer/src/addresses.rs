@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use coffer_client::transport::is_private_network;
-use coffer_discovery::{Interface, Use, interfaces};
+use coffer_discovery::{Interface, InterfaceKind, interfaces};
 use coffer_proto::ADDRESSES_PER_PEER;
 
 /// The addresses to advertise. Loopback is included only if the gateway is on loopback too.
@@ -22,7 +22,7 @@ fn chosen(interfaces: &[Interface], listen: SocketAddr, with_loopback: bool) -> 
     };
     let mut found: Vec<&Interface> = interfaces.iter().filter(fits).collect();
     // Tunnels and container bridges are reachable by few peers, so they go last.
-    found.sort_by_key(|interface| (interface.used_for != Use::Network, interface.address));
+    found.sort_by_key(|interface| (interface.used_for != InterfaceKind::Network, interface.address));
     let address = |it: &Interface| SocketAddr::new(it.address, listen.port()).to_string();
     found.into_iter().take(ADDRESSES_PER_PEER).map(address).collect()
 }

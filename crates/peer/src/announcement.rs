@@ -5,7 +5,7 @@ use std::time::Duration;
 use coffer_client::Session;
 use coffer_client::transport::is_private_network;
 use coffer_discovery::{
-    Announcement, Announcing, Reach, Use, announce, browse, interfaces, leading_to, network_changed,
+    Announcement, AnnouncementGuard, Reach, InterfaceKind, announce, browse, interfaces, source_address_for, network_changed,
 };
 use coffer_service::process::shutdown::Shutdown;
 use tokio::net::lookup_host;
@@ -36,7 +36,7 @@ async fn in_one_network(session: &Session) {
     while !matches!(timeout(ANSWER_WITHIN, session.status()).await, Ok(Ok(_))) {
         sleep(ANSWER_WITHIN).await;
     }
-    let mut own: Option<(Announcement, Announcing)> = None;
+    let mut own: Option<(Announcement, AnnouncementGuard)> = None;
     loop {
         if let Some((announcement, reach)) = what_to_announce(session).await {
             // The session may have failed over to another gateway.
@@ -69,8 +69,8 @@ async fn what_to_announce(session: &Session) -> Option<(Announcement, Reach)> {
     let (server, server_name) = session.gateway();
     // Resolve the name only to check that it is on this network; receivers resolve it themselves.
     let address = lookup_host(&server).await.ok()?.next()?;
-    let own = leading_to(address).filter(|_| is_private_network(address.ip()))?;
-    let containers = interfaces().into_iter().filter(|it| it.used_for == Use::Containers);
+    let own = source_address_for(address).filter(|_| is_private_network(address.ip()))?;
+    let containers = interfaces().into_iter().filter(|it| it.used_for == InterfaceKind::Containers);
     let reach = containers.map(|it| it.address).chain([own]).collect();
     let announcement = Announcement { cluster: session.cluster(), at: server, server_name };
     Some((announcement, Reach::Only(reach)))

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use coffer_client::{Authority, Endpoint, Engine, SessionFile, StateDir};
-use coffer_discovery::{Announcement, Announcing, Reach, announce as announce_cluster};
+use coffer_discovery::{Announcement, AnnouncementGuard, Reach, announce as announce_cluster};
 use coffer_proto::v1::GetStatusRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_service::grpc::channel::{ChannelOptions, connect_lazy};
@@ -164,7 +164,7 @@ fn lock(dir: &Path) -> Result<File> {
 }
 
 /// Announces the cluster over mDNS so that `coffer login` finds it. Failure is not fatal.
-fn start_mdns(spec: &ClusterSpec) -> Option<Announcing> {
+fn start_mdns(spec: &ClusterSpec) -> Option<AnnouncementGuard> {
     let gateway = spec.gateway().filter(|gateway| gateway.ip().is_loopback())?;
     let cluster = spec.cluster.to_string().parse().ok()?;
     let what = Announcement { cluster, at: gateway.to_string(), server_name: None };
