@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coffer_files_api::Served;
+use coffer_files_api::TrafficCounters;
 use coffer_model::chunk::{ChunkError, SEALED_BYTES_MAX, SealedChunk};
 use coffer_model::id::ChunkId;
 use coffer_proto::v1::chunk_service_server::ChunkService;
@@ -38,7 +38,7 @@ pub(crate) struct Chunks {
     authenticator: Arc<Authenticator>,
     in_flight: Arc<Semaphore>,
     untaken: Arc<Semaphore>,
-    served: Arc<Served>,
+    served: Arc<TrafficCounters>,
     shutdown: Shutdown,
 }
 
@@ -47,7 +47,7 @@ impl Chunks {
         cluster: Arc<Cluster>,
         authenticator: Arc<Authenticator>,
         in_flight_bytes: u64,
-        served: Arc<Served>,
+        served: Arc<TrafficCounters>,
         shutdown: Shutdown,
     ) -> Self {
         let permits = usize::try_from(in_flight_bytes).unwrap_or(Semaphore::MAX_PERMITS);
@@ -171,7 +171,7 @@ impl ChunkService for Chunks {
             Err(failure) => return Err(self.refused(failure).await),
         };
         if is_remote {
-            self.served.give(found.iter().map(|chunk| chunk.len()).sum());
+            self.served.add_sent(found.iter().map(|chunk| chunk.len()).sum());
         }
         let fetched = chunk_ids
             .into_iter()

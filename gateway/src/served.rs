@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coffer_files_api::Served;
+use coffer_files_api::TrafficCounters;
 use coffer_service::observe::metrics::{Metrics, MetricsError, Sample};
 
 #[derive(Clone, Default)]
 pub(crate) struct AllServed {
     /// Encrypted chunks.
-    pub(crate) sealed: Arc<Served>,
+    pub(crate) sealed: Arc<TrafficCounters>,
     /// Plaintext content of the files API.
-    pub(crate) files: Arc<Served>,
+    pub(crate) files: Arc<TrafficCounters>,
 }
 
 impl AllServed {
@@ -22,10 +22,10 @@ impl AllServed {
         let help = "Content bytes received and sent, by API";
         metrics.counted("coffer_gateway_bytes_total", help, &["api", "direction"], move || {
             let bytes = [
-                ("sealed", "in", &shown.sealed.taken),
-                ("sealed", "out", &shown.sealed.given),
-                ("files", "in", &shown.files.taken),
-                ("files", "out", &shown.files.given),
+                ("sealed", "in", &shown.sealed.received),
+                ("sealed", "out", &shown.sealed.sent),
+                ("files", "in", &shown.files.received),
+                ("files", "out", &shown.files.sent),
             ];
             let sample = |(api, direction, bytes): (&str, &str, &AtomicU64)| Sample {
                 labels: vec![api.to_owned(), direction.to_owned()],

@@ -10,7 +10,7 @@ use coffer_service::observe::audit::{Note, note_of};
 use tonic::{Code, Request, Response, Status};
 use zeroize::Zeroizing;
 
-use crate::answers::{invite_of, refusal, timestamp_ms, user_name};
+use crate::convert::{invite_of, error_status, timestamp_ms, user_name};
 use crate::limits::network;
 use crate::sessions::IDLE_MAX;
 use crate::{Call, Files};
@@ -20,16 +20,16 @@ fn take(secret: &mut String) -> Zeroizing<String> {
 }
 
 /// Builds the token response for a new session, and attributes the call to it in the audit log.
-fn token_of(begun: &CustodySession, about: &Note) -> pb::SessionToken {
-    about.user(begun.session.name().as_str());
-    about.add(|subject| {
-        subject.session = Some(begun.token.session().as_hash().to_string());
-        subject.principal = Some(begun.session.principal().to_string());
+fn token_of(login: &CustodySession, audit_note: &Note) -> pb::SessionToken {
+    audit_note.user(login.session.name().as_str());
+    audit_note.add(|subject| {
+        subject.session = Some(login.token.session().as_hash().to_string());
+        subject.principal = Some(login.session.principal().to_string());
     });
     let idle = i64::try_from(IDLE_MAX.as_secs()).unwrap_or_default();
     pb::SessionToken {
-        token: begun.token.to_text().to_string(),
-        expires_at: Some(timestamp_ms(begun.session.expires().unix_ms())),
+        token: login.token.to_text().to_string(),
+        expires_at: Some(timestamp_ms(login.session.expires().unix_ms())),
         idle_timeout: Some(prost_types::Duration { seconds: idle, nanos: 0 }),
     }
 }
@@ -55,12 +55,12 @@ impl Files {
         let name = user_name(&request.get_ref().name)?;
         self.sessions.check_login_as(&host, &name).await?;
         let _login = self.limits.login(network(&request)).await?;
-        let about = note_of(&request);
+        let audit_note = note_of(&request);
         let invite = invite_of(&request.into_inner().invite)?;
-        let made = self.sessions.register(host, &name, &password, invite).await;
-        let (registered, begun) = made.map_err(|error| refusal(&error))?;
+        let result = self.sessions.register(host, &name, &password, invite).await;
+        let (registered, login) = result.map_err(|error| error_status(&error))?;
         Ok(pb::RegisterResponse {
-            session: begun.map(|begun| token_of(&begun, &about)),
+            session: login.map(|login| token_of(&login, &audit_note)),
             recovery_code: registered.recovery_code.to_text().to_string(),
         })
     }
@@ -74,9 +74,9 @@ impl Files {
         let name = user_name(&request.get_ref().name)?;
         self.sessions.check_login_as(&host, &name).await?;
         let _login = self.limits.login(network(&request)).await?;
-        let begun = self.sessions.login(host, &name, &password).await;
-        let begun = begun.map_err(|error| refusal(&error))?;
-        Ok(pb::LoginResponse { session: Some(token_of(&begun, &note_of(&request))) })
+        let login = self.sessions.login(host, &name, &password).await;
+        let login = login.map_err(|error| error_status(&error))?;
+        Ok(pb::LoginResponse { session: Some(token_of(&login, &note_of(&request))) })
     }
 
     pub(crate) async fn log_out(
@@ -88,7 +88,7 @@ impl Files {
         let closed = call.session.close().await;
         // The machine's keys are erased even if the cluster cannot be reached.
         if let Some(local) = self.sessions.local() {
-            local.wipe().await.map_err(|error| refusal(&error))?;
+            local.wipe().await.map_err(|error| error_status(&error))?;
         }
         closed.map_err(|error| self.refused(&call.hash, &error))?;
         self.sessions.forget(&call.hash);
@@ -101,20 +101,20 @@ impl Files {
     ) -> Result<pb::ChangePasswordResponse, Status> {
         let old = take(&mut request.get_mut().old_password);
         let new = take(&mut request.get_mut().new_password);
-        let (about, from, host) =
+        let (audit_note, from, host) =
             (note_of(&request), network(&request), self.sessions.host(&request)?);
         // On a gateway, a valid token proves gateway custody, so the gateway may see this password.
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         let _login = self.limits.login(from).await?;
-        let (name, refused) = (session.name(), |error| self.refused(&hash, &error));
+        let (name, to_status) = (session.name(), |error| self.refused(&hash, &error));
         let open = if message.keep_sessions { OpenSessions::Keep } else { OpenSessions::End };
-        self.sessions.engine().change_password(name, &old, &new, open).await.map_err(refused)?;
-        let begun = self.sessions.login(host, name, &new).await.map_err(refused)?;
+        self.sessions.engine().change_password(name, &old, &new, open).await.map_err(to_status)?;
+        let login = self.sessions.login(host, name, &new).await.map_err(to_status)?;
         if open == OpenSessions::End {
             self.end_transfers(&hash);
             self.sessions.forget(&hash);
         }
-        Ok(pb::ChangePasswordResponse { session: Some(token_of(&begun, &about)) })
+        Ok(pb::ChangePasswordResponse { session: Some(token_of(&login, &audit_note)) })
     }
 
     /// Whether this is a gateway and the user is in local custody, so that their keys must not be unlocked here.
@@ -122,7 +122,7 @@ impl Files {
         if self.sessions.local().is_some() {
             return Ok(false);
         }
-        self.sessions.engine().has_local_custody(name).await.map_err(|error| refusal(&error))
+        self.sessions.engine().has_local_custody(name).await.map_err(|error| error_status(&error))
     }
 }
 
@@ -132,7 +132,7 @@ impl AccountService for Files {
         &self,
         request: Request<pb::GetAccountRequest>,
     ) -> Result<Response<pb::GetAccountResponse>, Status> {
-        let Call { hash, session, place: _place, .. } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, .. } = self.admit(request).await?;
         let at_gateway = session.is_in_gateway_custody().await;
         Ok(Response::new(pb::GetAccountResponse {
             name: session.name().to_string(),
@@ -193,15 +193,15 @@ impl AccountService for Files {
             .await;
         let recovered = recovered.map_err(|error| match error {
             ClientError::NotFound { .. } => {
-                refusal(&ClientError::UnknownUser { name: String::new() })
+                error_status(&ClientError::UnknownUser { name: String::new() })
             }
-            ClientError::Invalid { .. } => refusal(&ClientError::WrongRecoveryCode),
-            error => refusal(&error),
+            ClientError::Invalid { .. } => error_status(&ClientError::WrongRecoveryCode),
+            error => error_status(&error),
         })?;
         // The new recovery code is not stored anywhere, so a failed login must not fail the call.
-        let begun = self.sessions.login(host, &name, &password).await.ok();
+        let login = self.sessions.login(host, &name, &password).await.ok();
         Ok(Response::new(pb::RecoverResponse {
-            session: begun.map(|begun| token_of(&begun, &note_of(&request))),
+            session: login.map(|login| token_of(&login, &note_of(&request))),
             recovery_code: recovered.recovery_code.to_text().to_string(),
         }))
     }
@@ -210,7 +210,7 @@ impl AccountService for Files {
         &self,
         request: Request<pb::ListSessionsRequest>,
     ) -> Result<Response<pb::ListSessionsResponse>, Status> {
-        let Call { hash, session, place: _place, .. } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, .. } = self.admit(request).await?;
         let open = session.open_sessions().await.map_err(|error| self.refused(&hash, &error))?;
         Ok(Response::new(pb::ListSessionsResponse {
             sessions: open.into_iter().map(open_session).collect(),
@@ -221,14 +221,14 @@ impl AccountService for Files {
         &self,
         request: Request<pb::EndSessionRequest>,
     ) -> Result<Response<pb::EndSessionResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let refused = |error| self.refused(&hash, &error);
-        let open = session.open_sessions().await.map_err(refused)?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let to_status = |error| self.refused(&hash, &error);
+        let open = session.open_sessions().await.map_err(to_status)?;
         let ended = open.iter().find(|it| it.id.as_hash().to_string() == message.id);
         let text = "you have no open session with this ID";
         let ended =
             ended.ok_or_else(|| status(Code::NotFound, Reason::SessionUnknown, text, &[]))?;
-        session.end_session(ended).await.map_err(refused)?;
+        session.end_session(ended).await.map_err(to_status)?;
         self.end_transfers(&ended.id);
         self.sessions.forget(&ended.id);
         Ok(Response::new(pb::EndSessionResponse {}))

@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use crate::READ_AHEAD_BYTES;
-use crate::answers::{refusal, report};
+use crate::convert::{error_status, report};
 use crate::download::{Content, SLOW_AFTER};
 
 /// The central directory stays in memory until the end. This bounds it, and allows for about 500,000 entries.
@@ -42,7 +42,7 @@ pub(crate) struct Archive(mpsc::Receiver<Piece>);
 
 impl Content for Archive {
     async fn next(&mut self) -> Piece {
-        self.0.recv().await.unwrap_or_else(|| Err(refusal(&ClientError::Stopped)))
+        self.0.recv().await.unwrap_or_else(|| Err(error_status(&ClientError::Stopped)))
     }
 
     /// A no-op: the writer task pauses its own read-ahead under backpressure.
@@ -138,7 +138,7 @@ fn entry_name(visit: &Visit) -> String {
     kept.iter().map(|name| escaped(name)).collect::<Vec<_>>().join("/")
 }
 
-fn broken(_: impl std::error::Error) -> Status {
+fn zip_error(_: impl std::error::Error) -> Status {
     status(
         Code::FailedPrecondition,
         Reason::ArchiveTooLarge,
@@ -148,9 +148,9 @@ fn broken(_: impl std::error::Error) -> Status {
 }
 
 async fn write(session: &Session, paths: Vec<RemotePath>, output: &Output) -> Result<(), Status> {
-    let refused = |error: ClientError| {
+    let to_status = |error: ClientError| {
         report(session, &error);
-        refusal(&error)
+        error_status(&error)
     };
     let walks = stream::iter(paths).then(|path| async move {
         let (first, walk) = match session.walk_tree(&path, usize::MAX).await {
@@ -180,7 +180,7 @@ async fn write(session: &Session, paths: Vec<RemotePath>, output: &Output) -> Re
     let (mut skipped, mut skipped_name, mut directory_bytes) =
         (String::new(), "SKIPPED.txt".to_owned(), 0);
     let mut roots = Vec::new();
-    while let Some((item, visit)) = items.try_next().await.map_err(refused)? {
+    while let Some((item, visit)) = items.try_next().await.map_err(to_status)? {
         let (name, mode) = (entry_name(&visit), visit.stat.mode & 0o777);
         let time = UtcDateTime::from_unix(visit.stat.mtime_ns.div_euclid(1_000_000_000));
         directory_bytes += ENTRY_BYTES + name.len();
@@ -196,28 +196,28 @@ async fn write(session: &Session, paths: Vec<RemotePath>, output: &Output) -> Re
                     .last_modified(time)
                     .unix_permissions(0o40_000 | mode)
                     .create()
-                    .map_err(broken)?;
+                    .map_err(zip_error)?;
             }
             Item::File(first, mut rest) => {
                 let file = zip
                     .new_file(name.as_str())
                     .last_modified(time)
                     .unix_permissions(0o100_000 | mode);
-                let (mut entry, config) = file.start().map_err(broken)?;
+                let (mut entry, config) = file.start().map_err(zip_error)?;
                 let mut data = config.wrap(&mut entry);
-                data.write_all(&first).map_err(broken)?;
+                data.write_all(&first).map_err(zip_error)?;
                 while let Some(reader) = &mut rest
-                    && let Some(piece) = reader.next().await.map_err(refused)?
+                    && let Some(piece) = reader.next().await.map_err(to_status)?
                 {
-                    data.write_all(&piece).map_err(broken)?;
+                    data.write_all(&piece).map_err(zip_error)?;
                     let mut sent = pin!(output.send_at_least(FLUSH_BYTES));
                     if timeout(SLOW_AFTER, &mut sent).await.is_err() {
                         reader.pause();
                         sent.await;
                     }
                 }
-                let (_, descriptor) = data.finish().map_err(broken)?;
-                entry.finish(descriptor).map_err(broken)?;
+                let (_, descriptor) = data.finish().map_err(zip_error)?;
+                entry.finish(descriptor).map_err(zip_error)?;
             }
         }
         roots.extend((visit.depth == 0).then_some(name));
@@ -227,13 +227,13 @@ async fn write(session: &Session, paths: Vec<RemotePath>, output: &Output) -> Re
         while roots.contains(&skipped_name) {
             skipped_name.insert(0, '_');
         }
-        let (mut entry, config) = zip.new_file(skipped_name.as_str()).start().map_err(broken)?;
+        let (mut entry, config) = zip.new_file(skipped_name.as_str()).start().map_err(zip_error)?;
         let mut data = config.wrap(&mut entry);
-        data.write_all(skipped.as_bytes()).map_err(broken)?;
-        let (_, descriptor) = data.finish().map_err(broken)?;
-        entry.finish(descriptor).map_err(broken)?;
+        data.write_all(skipped.as_bytes()).map_err(zip_error)?;
+        let (_, descriptor) = data.finish().map_err(zip_error)?;
+        entry.finish(descriptor).map_err(zip_error)?;
     }
-    zip.finish().map_err(broken)?;
+    zip.finish().map_err(zip_error)?;
     output.send_at_least(1).await;
     Ok(())
 }
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_leave_the_archive_or_collide() {
+    fn escaped_names_are_safe_and_distinct() {
         assert_eq!(escaped("..\\x"), "..%5Cx");
         assert_eq!(escaped("100% done"), "100% done");
         let names = ["a:b", "a%3Ab", "a%253Ab", "a%:b", "a%25:b", "a\\b", "a%5Cb"];

@@ -11,7 +11,7 @@ use coffer_service::grpc::status::Reason;
 use coffer_service::observe::audit::Decision;
 use tonic::{Request, Response, Status};
 
-use super::answers::{invalid, remote_path, user_name};
+use super::convert::{invalid, remote_path, user_name};
 use super::{Call, Files, page_size};
 
 /// Maximum number of paths resolved per event.
@@ -35,19 +35,19 @@ impl Files {
         &self,
         request: Request<pb::ListEventsRequest>,
     ) -> Result<Response<pb::ListEventsResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let refused = |error: ClientError| self.refused(&hash, &error);
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let to_status = |error: ClientError| self.refused(&hash, &error);
         let mut query = query_of(&message)?;
         if !message.path.is_empty() {
             query.inodes =
-                session.audited_inodes(&remote_path(&message.path)?).await.map_err(refused)?;
+                session.audited_inodes(&remote_path(&message.path)?).await.map_err(to_status)?;
         }
         let page = match message.newest_first {
             true => newest_first(&session, query, &message).await,
             false => oldest_first(&session, query, &message).await,
         };
-        let Page { events, next_page_token, unreachable } = page.map_err(refused)?;
-        let paths = session.paths_in(&events, PATHS_PER_EVENT).await.map_err(refused)?;
+        let Page { events, next_page_token, unreachable } = page.map_err(to_status)?;
+        let paths = session.paths_in(&events, PATHS_PER_EVENT).await.map_err(to_status)?;
         Ok(Response::new(pb::ListEventsResponse {
             records: events.iter().map(|event| record(event, &paths)).collect(),
             names: events.iter().flat_map(|event| event.names.clone()).collect(),
@@ -63,10 +63,10 @@ impl Files {
         &self,
         request: Request<pb::ListFindingsRequest>,
     ) -> Result<Response<pb::ListFindingsResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let refused = |error: ClientError| self.refused(&hash, &error);
-        let mut page = session.findings(message).await.map_err(refused)?;
-        session.add_paths(&mut page.findings).await.map_err(refused)?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let to_status = |error: ClientError| self.refused(&hash, &error);
+        let mut page = session.findings(message).await.map_err(to_status)?;
+        session.add_paths(&mut page.findings).await.map_err(to_status)?;
         Ok(Response::new(page))
     }
 
@@ -75,7 +75,7 @@ impl Files {
         &self,
         request: Request<pb::WatchFileRequest>,
     ) -> Result<Response<pb::WatchFileResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         let watched = session.watch_file(&remote_path(&message.path)?).await;
         watched.map_err(|error| {
             self.rejected_by(&hash, &error, "this home or the cluster has too many decoys")

@@ -15,9 +15,9 @@ pub(crate) fn sha256_of(bytes: &[u8]) -> Bytes {
 
 /// An incremental SHA-256. Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct PassingDigest(Arc<Mutex<Sha256>>);
+pub(crate) struct StreamingDigest(Arc<Mutex<Sha256>>);
 
-impl PassingDigest {
+impl StreamingDigest {
     /// Wraps a stream so that each piece is hashed as it passes.
     pub(crate) fn of(&self, pieces: PieceStream) -> PieceStream {
         let digest = self.clone();
@@ -29,7 +29,7 @@ impl PassingDigest {
     }
 
     /// The digest of the bytes hashed so far.
-    pub(crate) fn so_far(&self) -> Bytes {
+    pub(crate) fn current_digest(&self) -> Bytes {
         let digest = self.0.lock().clone();
         Bytes::copy_from_slice(&digest.finalize())
     }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc::{self, Permit, Sender};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::answers::{refusal, report};
+use super::convert::{error_status, report};
 
 /// Bytes per message. Small, so that a slow client still shows progress.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
@@ -21,7 +21,7 @@ const MESSAGES_AHEAD: usize = 4;
 /// Read-ahead stops if the client accepts no message for this long.
 pub(crate) const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// The download fails after this further time without progress. At 1 KiB/s, one message takes less.
-const UNTAKEN_MAX: Duration = Duration::from_secs(5 * 60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// A source of download bytes.
 pub(crate) trait Content: Send + 'static {
@@ -35,7 +35,7 @@ pub(crate) trait Content: Send + 'static {
 impl Content for (FileReader, Session) {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let piece = self.0.next().await.inspect_err(|error| report(&self.1, error));
-        let piece = piece.map_err(|error| refusal(&error))?;
+        let piece = piece.map_err(|error| error_status(&error))?;
         Ok(piece.map(|piece| Bytes::from(piece.into_vec())))
     }
 
@@ -50,13 +50,13 @@ type Message = Result<Option<Bytes>, Status>;
 /// Streams `content` as messages. `permit` is released when the download completes or is abandoned.
 pub(crate) fn messages(
     content: impl Content,
-    place: impl Send + 'static,
+    permit: impl Send + 'static,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
-    let (to, messages) = mpsc::channel(MESSAGES_AHEAD);
+    let (sender, messages) = mpsc::channel(MESSAGES_AHEAD);
     tokio::spawn(for_present_caller(async move {
         // An early return means that the client is gone or too slow; the closed channel signals that.
-        let _ = send(content, &to).await;
-        drop(place);
+        let _ = send(content, &sender).await;
+        drop(permit);
     }));
     let next = |mut messages: mpsc::Receiver<Message>| async move {
         let message = messages.recv().await.unwrap_or_else(|| Err(too_slow()))?;
@@ -65,33 +65,33 @@ pub(crate) fn messages(
     stream::try_unfold(messages, next).boxed()
 }
 
-async fn send(mut content: impl Content, to: &Sender<Message>) -> Option<()> {
+async fn send(mut content: impl Content, sender: &Sender<Message>) -> Option<()> {
     loop {
         let next = tokio::select! {
             next = content.next() => next,
-            () = to.closed() => return None,
+            () = sender.closed() => return None,
         };
         let Ok(Some(mut bytes)) = next else {
-            room(&mut content, to).await?.send(next);
+            reserve_capacity(&mut content, sender).await?.send(next);
             return Some(());
         };
         while !bytes.is_empty() {
             let message = bytes.split_to(bytes.len().min(MESSAGE_BYTES_MAX));
-            room(&mut content, to).await?.send(Ok(Some(message)));
+            reserve_capacity(&mut content, sender).await?.send(Ok(Some(message)));
         }
     }
 }
 
 /// Waits for channel capacity, pausing read-ahead if the client is slow. `None` if it is gone or stalled.
-async fn room<'a>(
+async fn reserve_capacity<'a>(
     content: &mut impl Content,
-    to: &'a Sender<Message>,
+    sender: &'a Sender<Message>,
 ) -> Option<Permit<'a, Message>> {
-    if let Ok(room) = timeout(SLOW_AFTER, to.reserve()).await {
-        return room.ok();
+    if let Ok(slot) = timeout(SLOW_AFTER, sender.reserve()).await {
+        return slot.ok();
     }
     content.pause();
-    timeout(UNTAKEN_MAX, to.reserve()).await.ok()?.ok()
+    timeout(STALL_TIMEOUT, sender.reserve()).await.ok()?.ok()
 }
 
 fn too_slow() -> Status {
@@ -130,50 +130,50 @@ mod tests {
 
     /// Read-ahead is paused for a client that reads one message per minute, and not for a fast one.
     #[tokio::test(start_paused = true)]
-    async fn a_slow_client_gets_everything_and_holds_little() {
-        for (each, is_slow) in [(Duration::from_secs(60), true), (Duration::ZERO, false)] {
-            let (pauses, place) = (Arc::new(AtomicUsize::new(0)), Arc::new(()));
+    async fn slow_client_completes_without_read_ahead() {
+        for (interval, is_slow) in [(Duration::from_secs(60), true), (Duration::ZERO, false)] {
+            let (pauses, permit) = (Arc::new(AtomicUsize::new(0)), Arc::new(()));
             let content = Pieces { left: 5, pauses: Arc::clone(&pauses) };
-            let mut messages = messages(content, Arc::clone(&place));
+            let mut messages = messages(content, Arc::clone(&permit));
             let mut bytes = 0;
             while let Some(message) = messages.next().await {
                 bytes += message.unwrap().len();
-                tokio::time::sleep(each).await;
+                tokio::time::sleep(interval).await;
             }
             assert_eq!(bytes, 5 * PIECE_BYTES);
             assert_eq!(pauses.load(Ordering::Relaxed) > 0, is_slow);
             tokio::task::yield_now().await;
-            assert_eq!(Arc::strong_count(&place), 1, "the permit is released");
+            assert_eq!(Arc::strong_count(&permit), 1, "the permit is released");
         }
     }
 
     /// A stalled client loses its permit, and then gets an error instead of a truncated file.
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_loses_its_place() {
-        let place = Arc::new(());
+    async fn stalled_client_times_out() {
+        let permit = Arc::new(());
         let content = Pieces { left: 5, pauses: Arc::default() };
-        let mut messages = messages(content, Arc::clone(&place));
+        let mut messages = messages(content, Arc::clone(&permit));
         messages.next().await.unwrap().unwrap();
-        tokio::time::sleep(UNTAKEN_MAX / 2).await;
-        assert_eq!(Arc::strong_count(&place), 2, "the permit is still held");
-        tokio::time::sleep(UNTAKEN_MAX).await;
-        assert_eq!(Arc::strong_count(&place), 1, "the permit is released");
+        tokio::time::sleep(STALL_TIMEOUT / 2).await;
+        assert_eq!(Arc::strong_count(&permit), 2, "the permit is still held");
+        tokio::time::sleep(STALL_TIMEOUT).await;
+        assert_eq!(Arc::strong_count(&permit), 1, "the permit is released");
         let rest: Vec<_> = messages.collect().await;
         let (last, before) = rest.split_last().unwrap();
         assert!(before.iter().all(Result::is_ok));
-        let refused = last.as_ref().unwrap_err();
-        assert_eq!(refused.code(), Code::DeadlineExceeded);
-        assert_eq!(reason_of(refused).unwrap().code, "TOO_SLOW");
+        let error = last.as_ref().unwrap_err();
+        assert_eq!(error.code(), Code::DeadlineExceeded);
+        assert_eq!(reason_of(error).unwrap().code, "TOO_SLOW");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_is_gone_holds_nothing() {
-        let place = Arc::new(());
+    async fn disconnected_client_releases_permit() {
+        let permit = Arc::new(());
         let content = Pieces { left: 5, pauses: Arc::default() };
-        let mut messages = messages(content, Arc::clone(&place));
+        let mut messages = messages(content, Arc::clone(&permit));
         messages.next().await.unwrap().unwrap();
         drop(messages);
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert_eq!(Arc::strong_count(&place), 1);
+        assert_eq!(Arc::strong_count(&permit), 1);
     }
 }

@@ -7,24 +7,24 @@ use coffer_proto::v1::find_request::Matching;
 use coffer_service::grpc::status::Reason;
 use tonic::Status;
 
-use super::answers::{entry, invalid, refusal, report};
+use super::convert::{entry, invalid, error_status, report};
 
 /// Maximum number of names scanned per call.
 const NAMES_MAX: usize = 20_000;
 /// The longest pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256;
 
-pub(crate) struct Wanted {
+pub(crate) struct NameFilter {
     pattern: Pattern,
     ignores_case: bool,
 }
 
 enum Pattern {
     Contains(String),
-    Like(Vec<char>),
+    Glob(Vec<char>),
 }
 
-impl Wanted {
+impl NameFilter {
     pub(crate) fn parse(matching: Option<Matching>, ignores_case: bool) -> Result<Self, Status> {
         let (text, is_glob) = match matching {
             Some(Matching::Contains(part)) => (part, false),
@@ -36,7 +36,7 @@ impl Wanted {
         }
         let text = if ignores_case { text.to_lowercase() } else { text };
         let pattern =
-            if is_glob { Pattern::Like(text.chars().collect()) } else { Pattern::Contains(text) };
+            if is_glob { Pattern::Glob(text.chars().collect()) } else { Pattern::Contains(text) };
         Ok(Self { pattern, ignores_case })
     }
 
@@ -45,13 +45,13 @@ impl Wanted {
         let name = lower.as_deref().unwrap_or(name);
         match &self.pattern {
             Pattern::Contains(part) => name.contains(part),
-            Pattern::Like(pattern) => is_like(pattern, &name.chars().collect::<Vec<_>>()),
+            Pattern::Glob(pattern) => glob_matches(pattern, &name.chars().collect::<Vec<_>>()),
         }
     }
 }
 
 /// Glob match: `*` matches any characters, `?` one. Backtracks only to the last `*`, so the cost is O(pattern × name).
-fn is_like(pattern: &[char], name: &[char]) -> bool {
+fn glob_matches(pattern: &[char], name: &[char]) -> bool {
     let (mut at, mut from) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
     while from < name.len() {
@@ -79,13 +79,13 @@ fn is_like(pattern: &[char], name: &[char]) -> bool {
 pub(crate) async fn find(
     session: &Session,
     below: &RemotePath,
-    wanted: &Wanted,
+    wanted: &NameFilter,
     limit: usize,
     token: Option<&str>,
 ) -> Result<(Vec<pb::File>, Option<String>), Status> {
     let limits = FindLimits { found: limit, looked_at: NAMES_MAX };
     let page = session.find_page(below, &|name| wanted.matches(name), limits, token).await;
-    let page = page.inspect_err(|error| report(session, error)).map_err(|error| refusal(&error))?;
+    let page = page.inspect_err(|error| report(session, error)).map_err(|error| error_status(&error))?;
     let files = page.items.into_iter().map(|hit| entry(&hit.directory, hit.entry));
     Ok((files.collect::<Result<_, _>>()?, page.next))
 }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_like_patterns() {
+    fn glob_patterns_match_names() {
         let rows = [
             ("*", "", true),
             ("*", "a", true),
@@ -114,7 +114,7 @@ mod tests {
         for (pattern, name, expected) in rows {
             let pattern_chars: Vec<char> = pattern.chars().collect();
             let name_chars: Vec<char> = name.chars().collect();
-            assert_eq!(is_like(&pattern_chars, &name_chars), expected, "{pattern} {name}");
+            assert_eq!(glob_matches(&pattern_chars, &name_chars), expected, "{pattern} {name}");
         }
     }
 }

@@ -6,7 +6,7 @@
 //! and their queues in [`semaphore`]. Passwords, tokens, paths and content never appear in logs, errors or metrics.
 
 mod account;
-mod answers;
+mod convert;
 mod archive;
 mod audit;
 mod digest;
@@ -19,7 +19,7 @@ mod paging;
 mod peers;
 mod permissions;
 mod placement;
-mod places;
+mod semaphore;
 mod random;
 mod retention;
 mod sessions;
@@ -51,26 +51,26 @@ use prost::Message;
 use tonic::{Code, Request, Response, Status, Streaming};
 use zeroize::Zeroizing;
 
-use crate::answers::{
-    Names, entry, file, invalid, moment_of, nanoseconds, refusal, remote_path, report, trash_item,
+use crate::convert::{
+    Names, entry, file, invalid, moment_of, nanoseconds, error_status, remote_path, report, trash_item,
     verification_failures, version, written,
 };
-use crate::digest::{PassingDigest, sha256_of};
-use crate::find::{Wanted, find};
+use crate::digest::{StreamingDigest, sha256_of};
+use crate::find::{NameFilter, find};
 use crate::limits::Limits;
 use crate::links::Links;
 use crate::local_login::LocalLogin;
-use crate::placement::based;
-use crate::places::Place;
+use crate::placement::with_base_directory;
+use crate::semaphore::FairPermit;
 use crate::sessions::Sessions;
-pub use crate::traffic::Served;
+pub use crate::traffic::TrafficCounters;
 pub use crate::transfers::{Content, Download};
 use crate::uploads::{Owner, Uploads};
 
 /// Default page size.
 const PAGE_SIZE: u32 = 200;
 /// How often idle sessions, uploads and links are expired.
-const SWEEP_EVERY: Duration = Duration::from_secs(20);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum pause between two messages of an upload stream; the same as for a multipart upload.
 const PAUSE_MAX: Duration = uploads::IDLE_MAX;
 /// Read-ahead per download: enough to keep the client busy without exhausting the session's memory budget.
@@ -89,21 +89,21 @@ pub struct Files {
     links: Links,
     serves_links: bool,
     limits: Limits,
-    served: Arc<Served>,
+    served: Arc<TrafficCounters>,
 }
 
 /// An authenticated request that holds a concurrency permit.
 struct Call<M> {
     hash: CertificateHash,
     session: Session,
-    place: Place<PrincipalId>,
+    permit: FairPermit<PrincipalId>,
     message: M,
 }
 
 impl Files {
     /// Serves users in gateway custody, and counts their traffic in `served`. `serves_links` says whether the gateway
     /// serves [`Self::download`] over HTTP.
-    pub fn at_gateway(engine: Engine, served: Arc<Served>, serves_links: bool) -> Self {
+    pub fn at_gateway(engine: Engine, served: Arc<TrafficCounters>, serves_links: bool) -> Self {
         Self::new(Sessions::new(engine, None), served, serves_links)
     }
 
@@ -112,14 +112,14 @@ impl Files {
         Self::new(Sessions::new(engine, Some(LocalLogin::new(file))), Arc::default(), true)
     }
 
-    fn new(sessions: Sessions, served: Arc<Served>, serves_links: bool) -> Self {
+    fn new(sessions: Sessions, served: Arc<TrafficCounters>, serves_links: bool) -> Self {
         let (uploads, limits) = (Uploads::new(), Limits::new());
         Self { sessions, uploads, links: Links::default(), serves_links, limits, served }
     }
 
     /// A one-time code for `OpenConsole`.
     pub fn launch_code(&self) -> Result<Zeroizing<String>, Status> {
-        let local = self.sessions.local().ok_or_else(|| refusal(&ClientError::Stopped))?;
+        let local = self.sessions.local().ok_or_else(|| error_status(&ClientError::Stopped))?;
         local.new_code(Instant::now())
     }
 
@@ -128,9 +128,9 @@ impl Files {
     pub async fn save_state(&self) {
         let Some(local) = self.sessions.local() else { return };
         let current = local.current(self.sessions.engine()).await;
-        let is_over = |id: &CertificateHash| current.as_ref().is_none_or(|it| it.0 != *id);
-        self.uploads.abort_of(is_over);
-        self.links.revoke(|link| is_over(&link.owner.session));
+        let is_stale = |id: &CertificateHash| current.as_ref().is_none_or(|it| it.0 != *id);
+        self.uploads.abort_sessions(is_stale);
+        self.links.revoke(|link| is_stale(&link.owner.session));
         if let Some((_, session)) = &current {
             local_login::save_watermarks(session).await;
         }
@@ -142,7 +142,7 @@ impl Files {
         request: Request<pb::GetHealthRequest>,
     ) -> Result<Response<pb::GetHealthResponse>, Status> {
         self.sessions.host(&request)?;
-        let status = self.sessions.engine().status().await.map_err(|error| refusal(&error))?;
+        let status = self.sessions.engine().status().await.map_err(|error| error_status(&error))?;
         Ok(Response::new(coffer_health::report(status)))
     }
 
@@ -161,7 +161,7 @@ impl Files {
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(SWEEP_EVERY) => {}
+                () = tokio::time::sleep(SWEEP_INTERVAL) => {}
             }
             let now = Instant::now();
             self.uploads.sweep(now);
@@ -180,26 +180,26 @@ impl Files {
         bytes: usize,
     ) -> Result<(CertificateHash, Session), Status> {
         let (hash, session) = self.sessions.of(request, bytes, &self.limits).await?;
-        session.take_contradiction().map_or(Ok((hash, session)), |error| Err(refusal(&error)))
+        session.take_contradiction().map_or(Ok((hash, session)), |error| Err(error_status(&error)))
     }
 
     /// Authenticates a unary call and waits for a permit.
     async fn admit<M: Message>(&self, request: Request<M>) -> Result<Call<M>, Status> {
         let bytes = request.get_ref().encoded_len();
         let (hash, session) = self.session_of(&request, bytes).await?;
-        let place = self.limits.calls.wait(session.principal(), bytes).await?;
-        Ok(Call { hash, session, place, message: request.into_inner() })
+        let permit = self.limits.calls.acquire(session.principal(), bytes).await?;
+        Ok(Call { hash, session, permit, message: request.into_inner() })
     }
 
     /// Authenticates a long-running call and takes a stream permit without waiting.
     async fn admit_stream<M>(&self, request: Request<M>) -> Result<Call<M>, Status> {
         let (hash, session) = self.session_of(&request, 0).await?;
-        let place = self.limits.streams.enter(session.principal())?;
-        Ok(Call { hash, session, place, message: request.into_inner() })
+        let permit = self.limits.streams.try_acquire(session.principal())?;
+        Ok(Call { hash, session, permit, message: request.into_inner() })
     }
 
     /// The status for a failed put, with the details that the caller needs to retry.
-    async fn put_refused(
+    async fn put_error_status(
         &self,
         hash: &CertificateHash,
         session: &Session,
@@ -210,22 +210,22 @@ impl Files {
         match error {
             ClientError::NotFound { .. } if if_version.unwrap_or(0) == 0 => {
                 let text = "the parent directory does not exist; create it, or set `parents` (which never re-creates `base`)";
-                let facts = [("missing", "directory".to_owned())];
-                status(Code::NotFound, Reason::FileNotFound, text, &facts)
+                let details = [("missing", "directory".to_owned())];
+                status(Code::NotFound, Reason::FileNotFound, text, &details)
             }
             ClientError::Conflict { .. } => {
                 // Best effort: without the current version, return the plain error.
-                let Ok(now) = session.stat(path).await else { return refusal(error) };
+                let Ok(now) = session.stat(path).await else { return error_status(error) };
                 if if_version == Some(0) {
-                    return refusal(&ClientError::Exists { what: String::new() });
+                    return error_status(&ClientError::Exists { what: String::new() });
                 }
-                let facts = [
+                let details = [
                     ("current_version", now.version.to_string()),
                     ("current_etag", now.etag.unwrap_or_default()),
                 ];
                 let text =
                     "the item was modified concurrently; check its current state and try again";
-                status(Code::Aborted, Reason::VersionConflict, text, &facts)
+                status(Code::Aborted, Reason::VersionConflict, text, &details)
             }
             _ => self.refused(hash, error),
         }
@@ -238,10 +238,10 @@ impl Files {
         hash: &CertificateHash,
         session: Session,
         at: Option<Moment>,
-        is_named: bool,
+        selects_history: bool,
     ) -> Result<Session, Status> {
         let Some(at) = at else { return Ok(session) };
-        if is_named {
+        if selects_history {
             return Err(invalid(
                 Reason::ArgumentInvalid,
                 "`at` cannot be combined with a version or with deleted entries",
@@ -265,7 +265,7 @@ impl Files {
         {
             report(&session, error);
         }
-        refusal(error)
+        error_status(error)
     }
 
     /// As [`Self::refused`], but explains an invalid argument with `rule`: the engine's own text may contain names.
@@ -278,7 +278,7 @@ impl Files {
 
     /// Cancels a session's uploads and revokes its download links.
     fn end_transfers(&self, hash: &CertificateHash) {
-        self.uploads.abort_of(|it| it == hash);
+        self.uploads.abort_sessions(|it| it == hash);
         self.links.revoke(|link| link.owner.session == *hash);
     }
 
@@ -293,10 +293,10 @@ impl Files {
     }
 }
 
-fn page_size(asked: u32) -> u32 {
-    match asked {
+fn page_size(requested: u32) -> u32 {
+    match requested {
         0 => PAGE_SIZE,
-        asked => asked.min(PAGE_SIZE_MAX),
+        requested => requested.min(PAGE_SIZE_MAX),
     }
 }
 
@@ -305,12 +305,12 @@ fn page_token(token: &str) -> Option<&str> {
 }
 
 /// The validated options of a put, and whether to create missing parents.
-struct Choices {
+struct PutParams {
     options: PutOptions,
     parents: bool,
 }
 
-impl Choices {
+impl PutParams {
     fn of(start: &pb::StartUploadRequest) -> Result<Self, Status> {
         let pb::StartUploadRequest { mode, if_version, if_etag, modified_at, parents, .. } = start;
         if mode.is_some_and(|mode| mode > MODE_MAX) {
@@ -337,7 +337,7 @@ async fn make_parents(session: &Session, path: &RemotePath) -> Result<(), Client
     }
 }
 
-fn content_fits(bytes: usize) -> Result<(), Status> {
+fn check_content_size(bytes: usize) -> Result<(), Status> {
     if bytes <= CONTENT_BYTES_MAX {
         return Ok(());
     }
@@ -347,7 +347,7 @@ fn content_fits(bytes: usize) -> Result<(), Status> {
 
 /// Derives a put's write ID from its idempotency key, path and content. A key that is reused by mistake therefore
 /// creates a second version instead of losing a write.
-fn write_of(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId>, Status> {
+fn derive_write_id(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId>, Status> {
     if request_id.is_empty() {
         return Ok(None);
     }
@@ -355,11 +355,11 @@ fn write_of(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId
         return Err(invalid(Reason::RequestIdTooLong, "the request ID must be at most 64 bytes"));
     }
     const DOMAIN: &str = "coffer/v1/gateway/put";
-    let mut named = Vec::with_capacity(32 * 3);
+    let mut input = Vec::with_capacity(32 * 3);
     for part in [request_id.as_bytes(), path.as_bytes(), bytes] {
-        named.extend_from_slice(Hash::of(DOMAIN, part).as_bytes());
+        input.extend_from_slice(Hash::of(DOMAIN, part).as_bytes());
     }
-    let hash = Hash::of(DOMAIN, &named);
+    let hash = Hash::of(DOMAIN, &input);
     let id = hash.as_bytes().first_chunk().copied().unwrap_or_default();
     Ok(Some(WriteId::from_bytes(id)))
 }
@@ -371,7 +371,7 @@ type Fault = Arc<Mutex<Option<Status>>>;
 fn pieces_of(
     parts: Streaming<pb::PutStreamRequest>,
     fault: &Fault,
-    served: &Arc<Served>,
+    served: &Arc<TrafficCounters>,
 ) -> PieceStream {
     use pb::put_stream_request::Part;
     let start = (parts, Arc::clone(fault), Arc::clone(served));
@@ -438,7 +438,7 @@ impl FilesService for Files {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let pb::PutRequest { path: text, content, request_id, .. } = message;
         let path = remote_path(&text)?;
         let start = pb::StartUploadRequest {
@@ -451,8 +451,8 @@ impl FilesService for Files {
             parents: message.parents,
             base: message.base,
         };
-        let Choices { options, parents } = Choices::of(&start)?;
-        let session = based(session, start.base.as_ref(), &path)?;
+        let PutParams { options, parents } = PutParams::of(&start)?;
+        let session = with_base_directory(session, start.base.as_ref(), &path)?;
         let bytes = match content {
             Some(pb::put_request::Content::Data(bytes)) => bytes,
             Some(pb::put_request::Content::Text(text)) => Bytes::from(text),
@@ -462,9 +462,9 @@ impl FilesService for Files {
                 return Err(invalid(Reason::ContentMissing, text));
             }
         };
-        content_fits(bytes.len())?;
+        check_content_size(bytes.len())?;
         self.served.take(bytes.len());
-        let write_id = write_of(&request_id, &text, &bytes)?;
+        let write_id = derive_write_id(&request_id, &text, &bytes)?;
         let options = PutOptions { write_id, ..options };
         let put = async {
             if parents {
@@ -478,7 +478,7 @@ impl FilesService for Files {
                 Ok(Response::new(pb::PutResponse { file }))
             }
             Err(error) => {
-                Err(self.put_refused(&hash, &session, &path, options.if_version, &error).await)
+                Err(self.put_error_status(&hash, &session, &path, options.if_version, &error).await)
             }
         }
     }
@@ -487,7 +487,7 @@ impl FilesService for Files {
         &self,
         request: Request<pb::GetRequest>,
     ) -> Result<Response<pb::GetResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let pb::GetRequest { path, version, offset, length, as_text, at, at_revision } = message;
         let at = moment_of(at, at_revision)?;
         let path = remote_path(&path)?;
@@ -504,14 +504,14 @@ impl FilesService for Files {
         let (version, file_length) = (reader.version(), reader.length());
         if length == 0 && file_length.saturating_sub(offset) > content_max {
             let text = "the rest of the file exceeds 4 MiB; request a range, or use a stream";
-            let facts = [("file_length", file_length.to_string())];
-            return Err(status(Code::OutOfRange, Reason::ContentTooLarge, text, &facts));
+            let details = [("file_length", file_length.to_string())];
+            return Err(status(Code::OutOfRange, Reason::ContentTooLarge, text, &details));
         }
         let mut bytes = Vec::new();
         while let Some(piece) = reader.next().await.map_err(|error| self.refused(&hash, &error))? {
             bytes.extend_from_slice(&piece);
         }
-        self.served.give(bytes.len());
+        self.served.add_sent(bytes.len());
         use pb::get_response::Content;
         let content = match String::from_utf8(bytes) {
             Ok(text) if as_text => Content::Text(text),
@@ -527,9 +527,9 @@ impl FilesService for Files {
     ) -> Result<Response<pb::StartUploadResponse>, Status> {
         let call = self.admit(request).await?;
         let path = remote_path(&call.message.path)?;
-        let Choices { options, parents } = Choices::of(&call.message)?;
+        let PutParams { options, parents } = PutParams::of(&call.message)?;
         let owner = Owner { session: call.hash, user: call.session.principal() };
-        let session = based(call.session, call.message.base.as_ref(), &path)?;
+        let session = with_base_directory(call.session, call.message.base.as_ref(), &path)?;
         let name = path.names().last().map(|name| name.as_str().to_owned()).unwrap_or_default();
         let put = |pieces| async move {
             if parents {
@@ -549,7 +549,7 @@ impl FilesService for Files {
     ) -> Result<Response<pb::WriteUploadResponse>, Status> {
         let call = self.admit(request).await?;
         let pb::WriteUploadRequest { upload_id, offset, data } = call.message;
-        content_fits(data.len())?;
+        check_content_size(data.len())?;
         self.served.take(data.len());
         let next_offset = self.uploads.write(&call.hash, &upload_id, offset, data).await?;
         Ok(Response::new(pb::WriteUploadResponse { next_offset }))
@@ -581,7 +581,7 @@ impl FilesService for Files {
     ) -> Result<Response<pb::PutStreamResponse>, Status> {
         use pb::put_stream_request::Part;
         allow_pauses(&request, PAUSE_MAX);
-        let Call { hash, session, place: _place, message: mut parts } =
+        let Call { hash, session, permit: _permit, message: mut parts } =
             self.admit_stream(request).await?;
         let first = parts.message().await.map_err(stream_fault)?;
         let start = match first.and_then(|first| first.part) {
@@ -589,9 +589,9 @@ impl FilesService for Files {
             _ => return Err(malformed("the first message must describe the file")),
         };
         let path = remote_path(&start.path)?;
-        let Choices { options, parents } = Choices::of(&start)?;
-        let session = based(session, start.base.as_ref(), &path)?;
-        let (fault, digest) = (Fault::default(), PassingDigest::default());
+        let PutParams { options, parents } = PutParams::of(&start)?;
+        let session = with_base_directory(session, start.base.as_ref(), &path)?;
+        let (fault, digest) = (Fault::default(), StreamingDigest::default());
         let pieces = digest.of(pieces_of(parts, &fault, &self.served));
         let put = async {
             if parents {
@@ -601,7 +601,7 @@ impl FilesService for Files {
         };
         let error = match put.await {
             Ok(report) => {
-                let file = Some(written(&report, digest.so_far()));
+                let file = Some(written(&report, digest.current_digest()));
                 return Ok(Response::new(pb::PutStreamResponse { file }));
             }
             Err(error) => error,
@@ -609,7 +609,7 @@ impl FilesService for Files {
         let fault = fault.lock().take();
         match fault {
             Some(fault) => Err(fault),
-            None => Err(self.put_refused(&hash, &session, &path, options.if_version, &error).await),
+            None => Err(self.put_error_status(&hash, &session, &path, options.if_version, &error).await),
         }
     }
 
@@ -620,7 +620,7 @@ impl FilesService for Files {
         request: Request<pb::GetStreamRequest>,
     ) -> Result<Response<Self::GetStreamStream>, Status> {
         use pb::get_stream_response::Part;
-        let Call { hash, session, place, message } = self.admit_stream(request).await?;
+        let Call { hash, session, permit, message } = self.admit_stream(request).await?;
         let pb::GetStreamRequest { path, version, offset, length, at, at_revision } = message;
         let at = moment_of(at, at_revision)?;
         let path = remote_path(&path)?;
@@ -632,9 +632,9 @@ impl FilesService for Files {
         let start = pb::GetStreamStart { version: reader.version(), file_length: reader.length() };
         let first = Ok(pb::GetStreamResponse { part: Some(Part::Start(start)) });
         let served = Arc::clone(&self.served);
-        let rest = download::messages((reader.with_read_ahead(READ_AHEAD_BYTES), session), place);
+        let rest = download::messages((reader.with_read_ahead(READ_AHEAD_BYTES), session), permit);
         let rest = rest.map_ok(move |bytes| {
-            served.give(bytes.len());
+            served.add_sent(bytes.len());
             pb::GetStreamResponse { part: Some(Part::Data(bytes)) }
         });
         Ok(Response::new(stream::once(async { first }).chain(rest).boxed()))
@@ -644,12 +644,12 @@ impl FilesService for Files {
         &self,
         request: Request<pb::FilesServiceListRequest>,
     ) -> Result<Response<pb::FilesServiceListResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
         let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
         if path.home().is_none() && token.is_some() {
             // All homes fit on one page, so no token is valid here.
-            return Err(refusal(&ClientError::WrongPageToken));
+            return Err(error_status(&ClientError::WrongPageToken));
         }
         let session = self
             .as_of(
@@ -679,25 +679,25 @@ impl FilesService for Files {
             true => self.admit_stream(request).await?,
             false => self.admit(request).await?,
         };
-        let Call { hash, session, place: _place, message } = call;
+        let Call { hash, session, permit: _permit, message } = call;
         let path = remote_path(&message.path)?;
         let at = moment_of(message.at, message.at_revision)?;
         let session = self.as_of(&hash, session, at, false).await?;
-        let refused = |error: ClientError| self.refused(&hash, &error);
-        let mut file = file(&path, session.stat(&path).await.map_err(refused)?);
+        let to_status = |error: ClientError| self.refused(&hash, &error);
+        let mut file = file(&path, session.stat(&path).await.map_err(to_status)?);
         if with_sha256 && file.kind() == pb::FileKind::File {
             // A past view has exactly one version, and does not accept a version number.
             let version = Some(file.version).filter(|_| at.is_none());
-            let reader = session.open_range(&path, version, 0, u64::MAX).await.map_err(refused)?;
+            let reader = session.open_range(&path, version, 0, u64::MAX).await.map_err(to_status)?;
             let mut reader = reader.with_read_ahead(READ_AHEAD_BYTES).with_download_of(None);
-            let digest = PassingDigest::default();
-            while let Some(piece) = reader.next().await.map_err(refused)? {
+            let digest = StreamingDigest::default();
+            while let Some(piece) = reader.next().await.map_err(to_status)? {
                 digest.take(&piece);
             }
-            file.sha256 = digest.so_far();
+            file.sha256 = digest.current_digest();
         }
         let (role, restricted) = match message.with_access {
-            true => session.role_at(&path).await.map_err(refused)?,
+            true => session.role_at(&path).await.map_err(to_status)?,
             false => (None, false),
         };
         let role = role.filter(|_| at.is_none());
@@ -713,11 +713,11 @@ impl FilesService for Files {
         &self,
         request: Request<pb::MakeDirectoryRequest>,
     ) -> Result<Response<pb::MakeDirectoryResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
-        let session = based(session, message.base.as_ref(), &path)?;
-        let made = session.mkdir(&path, message.parents).await;
-        made.map_err(|error| self.refused(&hash, &error))?;
+        let session = with_base_directory(session, message.base.as_ref(), &path)?;
+        let result = session.mkdir(&path, message.parents).await;
+        result.map_err(|error| self.refused(&hash, &error))?;
         Ok(Response::new(pb::MakeDirectoryResponse {}))
     }
 
@@ -725,15 +725,15 @@ impl FilesService for Files {
         &self,
         request: Request<pb::MakeSymlinkRequest>,
     ) -> Result<Response<pb::MakeSymlinkResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let (path, target) = (remote_path(&message.path)?, message.target.as_bytes());
         if target.is_empty() || target.len() > LINK_TARGET_BYTES_MAX || target.contains(&0) {
             let text = "a symlink target must be 1 to 4,095 bytes and contain no NUL byte";
             return Err(invalid(Reason::ArgumentInvalid, text));
         }
-        let session = based(session, message.base.as_ref(), &path)?;
-        let made = session.symlink(&path, target).await;
-        made.map_err(|error| self.refused(&hash, &error))?;
+        let session = with_base_directory(session, message.base.as_ref(), &path)?;
+        let result = session.symlink(&path, target).await;
+        result.map_err(|error| self.refused(&hash, &error))?;
         Ok(Response::new(pb::MakeSymlinkResponse {}))
     }
 
@@ -755,7 +755,7 @@ impl FilesService for Files {
         &self,
         request: Request<pb::RemoveRequest>,
     ) -> Result<Response<pb::RemoveResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
         let removed = match &message.if_etag {
             Some(etag) => session.remove_if(&path, message.recursive, etag).await,
@@ -782,7 +782,7 @@ impl FilesService for Files {
         &self,
         request: Request<pb::ListTrashRequest>,
     ) -> Result<Response<pb::ListTrashResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
         let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
         let page = session.trash_page(&path, message.replaced, size, token).await;
@@ -812,7 +812,7 @@ impl FilesService for Files {
         &self,
         request: Request<pb::FilesServiceListVersionsRequest>,
     ) -> Result<Response<pb::FilesServiceListVersionsResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
         let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
         let page = session.versions_page(&path, size, token).await;
@@ -829,14 +829,14 @@ impl FilesService for Files {
         &self,
         request: Request<pb::FindRequest>,
     ) -> Result<Response<pb::FindResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let session =
             self.as_of(&hash, session, moment_of(message.at, message.at_revision)?, false).await?;
         let path = remote_path(&message.path)?;
-        let wanted = Wanted::parse(message.matching, message.ignore_case)?;
+        let filter = NameFilter::parse(message.matching, message.ignore_case)?;
         let limit = usize::try_from(page_size(message.limit)).unwrap_or_default();
         let token = page_token(&message.page_token);
-        let (files, next) = find(&session, &path, &wanted, limit, token).await?;
+        let (files, next) = find(&session, &path, &filter, limit, token).await?;
         let complete = next.is_none();
         let next_page_token = next.unwrap_or_default();
         Ok(Response::new(pb::FindResponse { files, complete, next_page_token }))
@@ -846,7 +846,7 @@ impl FilesService for Files {
         &self,
         request: Request<pb::GetQuotaRequest>,
     ) -> Result<Response<pb::GetQuotaResponse>, Status> {
-        let Call { hash, session, place: _place, .. } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, .. } = self.admit(request).await?;
         // Usage is not signed by the cluster, so it is only advisory.
         let usage = session.usage().await.map_err(|error| self.refused(&hash, &error))?;
         let (used_bytes, limit_bytes) = (usage.used_bytes, usage.quota_bytes);
@@ -894,14 +894,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_that_ends_early_is_told_why() {
+    fn stream_error_keeps_transport_reason() {
         let slow = status(Code::DeadlineExceeded, Reason::TooSlow, "silent", &[]);
         for (broken, code, reason) in [
             (slow, Code::DeadlineExceeded, "TOO_SLOW"),
             (Status::internal("no protobuf"), Code::InvalidArgument, "STREAM_MALFORMED"),
         ] {
-            let told = stream_fault(broken);
-            assert_eq!((told.code(), reason_of(&told).unwrap().code.as_str()), (code, reason));
+            let mapped = stream_fault(broken);
+            assert_eq!((mapped.code(), reason_of(&mapped).unwrap().code.as_str()), (code, reason));
         }
     }
 }

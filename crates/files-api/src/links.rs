@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::places::overloaded;
+use crate::semaphore::overloaded;
 use crate::random::random_bytes;
 use crate::uploads::Owner;
 
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_displaces_only_own_idle_links_and_idle_links_expire() {
+    fn eviction_is_per_user_and_idle_links_expire() {
         let links = Links::default();
         let [other, running, idle] = [2, 1, 1].map(|user| links.insert(link(user)).unwrap());
         links.find(&running).unwrap().advance(1, &RouteStats::default(), &RouteStats::default());

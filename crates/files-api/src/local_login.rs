@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use crate::answers::{refusal, unauthenticated};
+use crate::convert::{error_status, unauthenticated};
 use crate::random::random_bytes;
 
 const CODE_LIFETIME: Duration = Duration::from_secs(120);
@@ -29,7 +29,7 @@ pub(crate) struct LocalLogin {
     /// Hashes of unused codes, and when each expires.
     codes: Mutex<VecDeque<(Hash, Instant)>>,
     tokens: Mutex<VecDeque<Token>>,
-    current: tokio::sync::Mutex<Option<Current>>,
+    current: tokio::sync::Mutex<Option<CurrentLogin>>,
 }
 
 struct Token {
@@ -38,7 +38,7 @@ struct Token {
 }
 
 /// The login in the session file.
-struct Current {
+struct CurrentLogin {
     /// Its first certificate, which identifies it across renewals.
     id: CertificateHash,
     expires: LogTime,
@@ -106,8 +106,8 @@ impl LocalLogin {
     ) -> Result<(CertificateHash, Session), Status> {
         let login = self.check(token)?;
         let current = self.current(engine).await.filter(|(id, _)| Some(*id) == login);
-        let (id, session) = current.ok_or_else(|| refusal(&ClientError::SessionExpired))?;
-        session.load_watermarks().await.map_err(|error| refusal(&error))?;
+        let (id, session) = current.ok_or_else(|| error_status(&ClientError::SessionExpired))?;
+        session.load_watermarks().await.map_err(|error| error_status(&error))?;
         Ok((id, session))
     }
 
@@ -132,7 +132,7 @@ impl LocalLogin {
             Some(known) => known.expires = expires,
             None => {
                 close(current.take()).await;
-                *current = load().and_then(|state| Current::of(engine, state).ok());
+                *current = load().and_then(|state| CurrentLogin::of(engine, state).ok());
             }
         }
         current.as_ref().map(|it| (it.id, it.session.clone()))
@@ -148,7 +148,7 @@ impl LocalLogin {
         let mut current = self.current.lock().await;
         self.file.save(&state)?;
         close(current.take()).await;
-        let new = current.insert(Current::of(engine, state)?);
+        let new = current.insert(CurrentLogin::of(engine, state)?);
         if let Some(token) = self.tokens.lock().iter_mut().find(|it| it.check.is_of(token)) {
             token.login = Some(new.id);
         }
@@ -176,13 +176,13 @@ pub(crate) async fn save_watermarks(session: &Session) {
     }
 }
 
-async fn close(login: Option<Current>) {
+async fn close(login: Option<CurrentLogin>) {
     if let Some(login) = login {
         save_watermarks(&login.session).await;
     }
 }
 
-impl Current {
+impl CurrentLogin {
     fn of(engine: &Engine, state: SessionState) -> Result<Self, ClientError> {
         let session = engine.session(state)?;
         Ok(Self { id: session.certificate(), expires: session.expires(), session })
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_works_once_and_for_two_minutes() {
+    fn code_is_single_use_and_expires() {
         let (login, now) = (LocalLogin::new(SessionFile::at("unused")), Instant::now());
         let [first, second] = [(); 2].map(|()| login.new_code(now).unwrap());
         assert!(login.spend("", now).is_err());

@@ -5,7 +5,7 @@ use coffer_client::ClientError;
 use coffer_model::name::RemotePath;
 use tonic::Status;
 
-use super::answers::refusal;
+use super::convert::error_status;
 
 /// Returns up to `size` items after `token`, and the next token. Items with the same path stay on one page, even beyond `size`.
 pub(super) fn page_by_path<T>(
@@ -15,7 +15,7 @@ pub(super) fn page_by_path<T>(
     token: &str,
 ) -> Result<(Vec<T>, String), Status> {
     if !token.is_empty() && !token.parse().is_ok_and(|it: RemotePath| it.home().is_some()) {
-        return Err(refusal(&ClientError::WrongPageToken));
+        return Err(error_status(&ClientError::WrongPageToken));
     }
     items.retain(|item| path(item).exact().as_str() > token);
     items.sort_by_cached_key(|item| path(item).exact());
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_give_everything_once() {
+    fn pages_return_each_item_once() {
         let path = |name| format!("/alice/{name}").parse::<RemotePath>().unwrap();
         let all = ["c", "b", "a b", "a", "b", "a.d"].map(path);
         for size in 1..=7 {

@@ -8,7 +8,7 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::{Reason, status};
 use tonic::{Code, Request, Response, Status};
 
-use super::answers::{invalid, kind, remote_path, timestamp_ms, user_name, verification_failures};
+use super::convert::{invalid, kind, remote_path, timestamp_ms, user_name, verification_failures};
 use super::paging::page_by_path;
 use super::{Call, Files, page_size};
 
@@ -74,7 +74,7 @@ impl Files {
         &self,
         request: Request<pb::PublishRequest>,
     ) -> Result<Response<pb::PublishResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
         let about = Some(message.about).filter(|about| message.clear_about || !about.is_empty());
         let options = PublishOptions { about, moves: message.r#move, replace: message.replace };
@@ -107,8 +107,8 @@ impl Files {
         request: Request<pb::UnpublishRequest>,
     ) -> Result<Response<pb::UnpublishResponse>, Status> {
         let call = self.admit(request).await?;
-        let gone = call.session.unpublish(&call.message.path).await;
-        gone.map_err(|error| self.refused(&call.hash, &error))?;
+        let result = call.session.unpublish(&call.message.path).await;
+        result.map_err(|error| self.refused(&call.hash, &error))?;
         Ok(Response::new(pb::UnpublishResponse {}))
     }
 
@@ -137,8 +137,8 @@ impl Files {
         request: Request<pb::SendMessageRequest>,
     ) -> Result<Response<pb::SendMessageResponse>, Status> {
         use pb::send_message_request::Content;
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let refused = |error: ClientError| self.refused(&hash, &error);
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let to_status = |error: ClientError| self.refused(&hash, &error);
         let to = user_name(&message.to)?;
         let path;
         let mut restricted = Vec::new();
@@ -146,7 +146,7 @@ impl Files {
             Some(Content::Text(text)) => Outgoing::Text(text),
             Some(Content::Path(text)) => {
                 path = remote_path(text)?;
-                restricted.extend(session.restricted_content(&path).await.map_err(refused)?);
+                restricted.extend(session.restricted_content(&path).await.map_err(to_status)?);
                 if message.recursive {
                     Outgoing::StoredTree(&path)
                 } else {
@@ -157,7 +157,7 @@ impl Files {
         };
         let number = match message.dry_run {
             true => 0,
-            false => session.send(&to, what, &NoProgress).await.map_err(refused)?,
+            false => session.send(&to, what, &NoProgress).await.map_err(to_status)?,
         };
         Ok(Response::new(pb::SendMessageResponse { number, restricted }))
     }
@@ -167,7 +167,7 @@ impl Files {
         &self,
         request: Request<pb::MarkReadRequest>,
     ) -> Result<Response<pb::MarkReadResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         let group = Some(&message.group[..])
             .filter(|group| !group.is_empty())
             .map(user_name)

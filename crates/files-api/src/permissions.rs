@@ -15,7 +15,7 @@ use coffer_service::grpc::status::{Reason, status};
 use futures_util::stream::{self, StreamExt};
 use tonic::{Code, Request, Response, Status};
 
-use super::answers::{
+use super::convert::{
     exact, invalid, invite_of, kind, log_time, remote_path, timestamp_ms, user_name,
     verification_failures,
 };
@@ -300,7 +300,7 @@ impl PermissionsService for Files {
         &self,
         request: Request<pb::ListSharedRequest>,
     ) -> Result<Response<pb::ListSharedResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         let session = session.tolerant();
         if message.by_me {
             return self.shared_by_me(&hash, &session, &message).await.map(Response::new);
@@ -330,8 +330,8 @@ impl PermissionsService for Files {
     ) -> Result<Response<pb::CreateGroupResponse>, Status> {
         let call = self.admit(request).await?;
         let (name, invite) = (user_name(&call.message.name)?, invite_of(&call.message.invite)?);
-        let made = call.session.create_group(&name, invite).await;
-        made.map_err(|error| self.refused(&call.hash, &error))?;
+        let result = call.session.create_group(&name, invite).await;
+        result.map_err(|error| self.refused(&call.hash, &error))?;
         Ok(Response::new(pb::CreateGroupResponse { home: RemotePath::of_home(name).to_string() }))
     }
 

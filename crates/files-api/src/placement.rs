@@ -12,22 +12,22 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::Reason;
 use tonic::{Request, Status};
 
-use crate::answers::{access_effects, exact, file, invalid, moment_of, refusal, remote_path};
+use crate::convert::{access_effects, exact, file, invalid, moment_of, error_status, remote_path};
 use crate::{Call, Files};
 
 /// The session for writing `path`. With a base, the base's path resolves to that directory's ID, even if it has moved.
-pub(crate) fn based(
+pub(crate) fn with_base_directory(
     session: Session,
     base: Option<&pb::BaseDirectory>,
     path: &RemotePath,
 ) -> Result<Session, Status> {
     let Some(base) = base else { return Ok(session) };
-    let rejected = |field, rule| refusal(&ClientError::InvalidArgument { field, rule });
+    let rejected = |field, rule| error_status(&ClientError::InvalidArgument { field, rule });
     let directory = remote_path(&base.path)?;
     if directory.home().is_none() || directory == *path || !directory.contains(path) {
         return Err(rejected("base.path", "must be a directory above the destination"));
     }
-    let id = base.id.parse().map_err(|error| refusal(&error))?;
+    let id = base.id.parse().map_err(|error| error_status(&error))?;
     Ok(session.within(&directory, id))
 }
 
@@ -36,7 +36,7 @@ impl Files {
         &self,
         request: Request<pb::MoveRequest>,
     ) -> Result<pb::MoveResponse, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let effects = if message.dry_run {
@@ -54,16 +54,16 @@ impl Files {
         &self,
         request: Request<pb::CopyRequest>,
     ) -> Result<pb::CopyResponse, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
-        let session = based(session, message.base.as_ref(), &to)?;
+        let session = with_base_directory(session, message.base.as_ref(), &to)?;
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let options =
             CopyOptions { recursive: message.recursive, guards, dry_run: message.dry_run };
         let effects = session.copy_with(&from, &to, &options, &NoProgress).await;
         let effects = effects.map_err(|error| self.refused(&hash, &error))?;
         if !message.dry_run && !effects.skipped.is_empty() {
-            return Err(refusal(&ClientError::Denied { what: String::new() }));
+            return Err(error_status(&ClientError::Denied { what: String::new() }));
         }
         Ok(pb::CopyResponse {
             access: access_effects(&effects.access),
@@ -102,14 +102,14 @@ impl Files {
         // Undeleting never replaces an item that is created at the path meanwhile.
         let is_undelete = matches!(which, VersionSelector::Last) && message.to.is_empty();
         let if_etag = message.if_etag.as_deref().or(is_undelete.then_some(""));
-        let refused = |error: ClientError| self.refused(hash, &error);
+        let to_status = |error: ClientError| self.refused(hash, &error);
         let (stat, access, restricted, removed) = if message.dry_run {
             let Effects { access, restricted, removed, .. } =
-                session.preview_restore(&path, which, &to, if_etag).await.map_err(refused)?;
+                session.preview_restore(&path, which, &to, if_etag).await.map_err(to_status)?;
             (None, access, restricted, removed)
         } else {
             let Restored { stat, access, restricted, removed } =
-                session.restore_if(&path, which, &to, if_etag).await.map_err(refused)?;
+                session.restore_if(&path, which, &to, if_etag).await.map_err(to_status)?;
             (Some(stat), access, restricted, removed)
         };
         Ok(pb::RestoreResponse {
@@ -139,26 +139,26 @@ impl Files {
             (false, 0) => RollbackMode::Apply,
             (false, revision) => RollbackMode::ApplyPreviewed(revision),
         };
-        let refused = |error: ClientError| self.refused(hash, &error);
-        let back = session.restore_tree(path, at, mode, Arc::new(NoProgress)).await.map_err(refused)?;
-        if let Some((_, error)) = back.failures.iter().find(|(_, it)| it.is_verification_failure())
+        let to_status = |error: ClientError| self.refused(hash, &error);
+        let report = session.restore_tree(path, at, mode, Arc::new(NoProgress)).await.map_err(to_status)?;
+        if let Some((_, error)) = report.failures.iter().find(|(_, it)| it.is_verification_failure())
         {
             return Err(self.refused(hash, error));
         }
         let stat = match message.dry_run {
             true => None,
-            false => Some(session.stat(path).await.map_err(refused)?),
+            false => Some(session.stat(path).await.map_err(to_status)?),
         };
         Ok(pb::RestoreResponse {
             file: stat.map(|stat| file(path, stat)),
-            added: back.added,
-            changed: back.changed,
-            deleted: back.deleted,
-            kept: back.failures.into_iter().map(|(path, _)| path).collect(),
-            revision_before: back.revision,
-            revision_after: back.revision_after,
-            access: access_effects(&back.access),
-            removed: exact(&back.removed),
+            added: report.added,
+            changed: report.changed,
+            deleted: report.deleted,
+            kept: report.failures.into_iter().map(|(path, _)| path).collect(),
+            revision_before: report.revision,
+            revision_after: report.revision_after,
+            access: access_effects(&report.access),
+            removed: exact(&report.removed),
             restricted: Vec::new(),
         })
     }

@@ -20,7 +20,7 @@ use coffer_service::observe::audit::note;
 use parking_lot::Mutex;
 use tonic::{Code, Request, Status};
 
-use super::answers::{refusal, unauthenticated};
+use super::convert::{error_status, unauthenticated};
 use super::limits::Limits;
 use super::local_login::LocalLogin;
 
@@ -33,7 +33,7 @@ const SESSIONS_MAX: usize = 1024;
 
 pub(crate) struct Sessions {
     engine: Engine,
-    open: Mutex<HashMap<CertificateHash, Open>>,
+    open: Mutex<HashMap<CertificateHash, CachedSession>>,
     local: Option<LocalLogin>,
 }
 
@@ -44,20 +44,20 @@ pub(crate) enum Host<'a> {
     Local(&'a LocalLogin, BearerToken),
 }
 
-struct Open {
+struct CachedSession {
     session: Session,
     check: TokenDigest,
-    times: Times,
+    times: SessionTimes,
 }
 
 /// When a session was cached, and when it was last used.
 #[derive(Clone, Copy)]
-struct Times {
+struct SessionTimes {
     opened: Instant,
     used: Instant,
 }
 
-impl Times {
+impl SessionTimes {
     fn is_stale(self, now: Instant) -> bool {
         now.duration_since(self.used) >= IDLE_MAX || now.duration_since(self.opened) >= OPEN_MAX
     }
@@ -106,9 +106,9 @@ impl Sessions {
     ) -> Result<CustodySession, ClientError> {
         match host {
             Host::Gateway => {
-                let begun = self.engine.login_in_custody(name, password).await?;
-                self.keep(&begun.token, begun.session.clone());
-                Ok(begun)
+                let login = self.engine.login_in_custody(name, password).await?;
+                self.keep(&login.token, login.session.clone());
+                Ok(login)
             }
             Host::Local(local, token) => {
                 let state = self.engine.login(name, password).await?;
@@ -127,10 +127,10 @@ impl Sessions {
         invite: Option<Vec<u8>>,
     ) -> Result<(Registered, Option<CustodySession>), ClientError> {
         if let Host::Gateway = host {
-            let (registered, begun) =
+            let (registered, login) =
                 self.engine.register_in_custody(name, password, invite).await?;
-            self.keep(&begun.token, begun.session.clone());
-            return Ok((registered, Some(begun)));
+            self.keep(&login.token, login.session.clone());
+            return Ok((registered, Some(login)));
         }
         let options = AccountOptions { invite, ..AccountOptions::standard() };
         let registered = self.engine.register(name, password, &options).await?;
@@ -164,13 +164,13 @@ impl Sessions {
         let session = match self.open_session(&token)? {
             Some(session) => session,
             None => {
-                let _room = limits.take_up(request, bytes).await?;
+                let _permit = limits.take_up(request, bytes).await?;
                 // A concurrent call may have loaded the session meanwhile.
                 match self.open_session(&token)? {
                     Some(session) => session,
                     None => {
                         let session = self.engine.take_up(&token).await;
-                        let session = session.map_err(|error| refusal(&error))?;
+                        let session = session.map_err(|error| error_status(&error))?;
                         self.keep(&token, session.clone());
                         session
                     }
@@ -189,7 +189,7 @@ impl Sessions {
         let mut open = self.open.lock();
         let Some(found) = open.get_mut(&token.session()) else { return Ok(None) };
         if !found.check.is_of(token) {
-            return Err(refusal(&ClientError::WrongToken));
+            return Err(error_status(&ClientError::WrongToken));
         }
         if found.times.is_stale(now) {
             open.remove(&token.session());
@@ -206,8 +206,8 @@ impl Sessions {
             let oldest = open.iter().min_by_key(|(_, open)| open.times.used).map(|(hash, _)| *hash);
             oldest.map(|hash| open.remove(&hash));
         }
-        let kept = Open { session, check: token.check(), times: Times { opened: now, used: now } };
-        open.insert(token.session(), kept);
+        let entry = CachedSession { session, check: token.check(), times: SessionTimes { opened: now, used: now } };
+        open.insert(token.session(), entry);
     }
 
     /// Looks up the session of a call that was already admitted.
@@ -262,10 +262,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_is_wiped_when_nobody_uses_it_and_when_it_ends() {
+    fn idle_or_expired_session_is_stale() {
         let start = Instant::now();
         let at = |minutes: u64| start + Duration::from_secs(60 * minutes);
-        let used = |minutes| Times { opened: start, used: at(minutes) };
+        let used = |minutes| SessionTimes { opened: start, used: at(minutes) };
         for (used, now, stale) in [
             (used(0), at(14), false),
             (used(0), at(15), true),
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_told_apart_from_no_token_and_never_repeated() {
+    fn token_errors_are_distinct_and_redacted() {
         let rows = [
             (None, "TOKEN_REQUIRED"),
             (Some("Basic canary-secret"), "TOKEN_REQUIRED"),
@@ -291,10 +291,10 @@ mod tests {
             if let Some(value) = header.and_then(|header| header.parse().ok()) {
                 request.metadata_mut().insert("authorization", value);
             }
-            let refused = bearer_token(&request).err();
-            let reason = refused.as_ref().and_then(reason_of).map(|reason| reason.code);
+            let rejected = bearer_token(&request).err();
+            let reason = rejected.as_ref().and_then(reason_of).map(|reason| reason.code);
             assert_eq!(reason.as_deref(), Some(expected));
-            assert!(!format!("{refused:?}").contains("canary"));
+            assert!(!format!("{rejected:?}").contains("canary"));
         }
     }
 }

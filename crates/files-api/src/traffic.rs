@@ -4,19 +4,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Content bytes received and sent by one API.
 #[derive(Default)]
-pub struct Served {
-    pub taken: AtomicU64,
-    pub given: AtomicU64,
+pub struct TrafficCounters {
+    pub received: AtomicU64,
+    pub sent: AtomicU64,
 }
 
-impl Served {
+impl TrafficCounters {
     /// Counts received bytes.
     pub fn take(&self, bytes: usize) {
-        self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.received.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Counts sent bytes.
-    pub fn give(&self, bytes: usize) {
-        self.given.fetch_add(bytes as u64, Ordering::Relaxed);
+    pub fn add_sent(&self, bytes: usize) {
+        self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }

@@ -16,7 +16,7 @@ use coffer_service::observe::audit::note;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tonic::{Code, Request, Response, Status};
 
-use crate::answers::{invalid, moment_of, remote_path};
+use crate::convert::{invalid, moment_of, remote_path};
 use crate::links::{Link, Target};
 use crate::uploads::Owner;
 use crate::{Call, Files, READ_AHEAD_BYTES, archive, download};
@@ -39,9 +39,9 @@ pub struct Download {
 }
 
 /// Marks the transfer as cancelled if its stream is dropped early.
-struct Sending(Arc<Link>);
+struct TransferGuard(Arc<Link>);
 
-impl Drop for Sending {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
         self.0.end(State::Cancelled);
     }
@@ -89,11 +89,11 @@ impl Files {
         let content =
             self.open(&link, &session, range).await.inspect_err(|error| link.fail(error))?;
         link.advance(offset, &before, &before);
-        let state = (content, offset, Sending(link), session, Arc::clone(&self.served));
+        let state = (content, offset, TransferGuard(link), session, Arc::clone(&self.served));
         let counted = stream::try_unfold(
             state,
-            move |(mut content, offset, sending, session, served)| async move {
-                let link = &sending.0;
+            move |(mut content, offset, guard, session, served)| async move {
+                let link = &guard.0;
                 let next = tokio::select! {
                     biased;
                     () = link.cancel.cancelled() => {
@@ -106,9 +106,9 @@ impl Files {
                     return Ok(None);
                 };
                 let offset = offset + bytes.len() as u64;
-                served.give(bytes.len());
+                served.add_sent(bytes.len());
                 link.advance(offset, &before, &session.ways());
-                Ok(Some((bytes, (content, offset, sending, session, served))))
+                Ok(Some((bytes, (content, offset, guard, session, served))))
             },
         );
         Ok(counted.boxed())
@@ -120,30 +120,30 @@ impl Files {
         session: &Session,
         range: Option<Range<u64>>,
     ) -> Result<Content, Status> {
-        let refused = |error| self.refused(&link.owner.session, &error);
-        let place = self.limits.streams.enter(link.owner.user)?;
+        let to_status = |error| self.refused(&link.owner.session, &error);
+        let permit = self.limits.streams.try_acquire(link.owner.user)?;
         let session = match link.revision {
-            Some(revision) => session.as_of(Moment::Revision(revision)).await.map_err(refused)?,
+            Some(revision) => session.as_of(Moment::Revision(revision)).await.map_err(to_status)?,
             None => session.clone(),
         };
         let (path, stat) = match &link.target {
             Target::File(path, stat) => (path, stat),
             Target::Archive(paths) => {
-                let places = (place, self.limits.archives.enter(link.owner.user)?);
-                session.stat(&paths[0]).await.map_err(refused)?;
-                return Ok(download::messages(archive::start(session, paths.clone()), places));
+                let permits = (permit, self.limits.archives.try_acquire(link.owner.user)?);
+                session.stat(&paths[0]).await.map_err(to_status)?;
+                return Ok(download::messages(archive::start(session, paths.clone()), permits));
             }
         };
         let reader = match range {
             Some(range) => session.open_range(path, None, range.start, range.end).await,
             None => session.open(path, None).await,
         };
-        let reader = reader.map_err(refused)?.with_read_ahead(READ_AHEAD_BYTES);
+        let reader = reader.map_err(to_status)?.with_read_ahead(READ_AHEAD_BYTES);
         // Etags are never reused, so a match now means that the file was unchanged when opened.
-        if link.revision.is_none() && session.stat(path).await.map_err(refused)?.etag != stat.etag {
-            return Err(refused(ClientError::Conflict { what: String::new() }));
+        if link.revision.is_none() && session.stat(path).await.map_err(to_status)?.etag != stat.etag {
+            return Err(to_status(ClientError::Conflict { what: String::new() }));
         }
-        Ok(download::messages((reader, session), place))
+        Ok(download::messages((reader, session), permit))
     }
 }
 
@@ -153,7 +153,7 @@ impl TransferService for Files {
         &self,
         request: Request<pb::CreateDownloadRequest>,
     ) -> Result<Response<pb::CreateDownloadResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
         if !self.serves_links {
             let text = "this gateway serves no links; set `console = true`, or use `GetStream`";
             return Err(status(Code::FailedPrecondition, Reason::ConsoleDisabled, text, &[]));
@@ -173,13 +173,13 @@ impl TransferService for Files {
         let name = Some(&message.name).filter(|name| !name.is_empty());
         let name = name.map(|name| FileName::from_bytes(name.as_bytes())).transpose();
         let name = name.map_err(|why| invalid(Reason::PathInvalid, &why.to_string()))?;
-        let (owner, refused) = (Owner { session: hash, user: session.principal() }, |error| {
+        let (owner, to_status) = (Owner { session: hash, user: session.principal() }, |error| {
             self.refused(&hash, &error)
         });
         let session =
             self.as_of(&hash, session, moment_of(message.at, message.at_revision)?, false).await?;
-        let session = session.snapshot(&paths[0]).await.map_err(refused)?;
-        let stat = session.stat(&paths[0]).await.map_err(refused)?;
+        let session = session.snapshot(&paths[0]).await.map_err(to_status)?;
+        let stat = session.stat(&paths[0]).await.map_err(to_status)?;
         let (default_name, target) = match (&paths[..], stat.kind) {
             ([path], Kind::File) => (name_of(path), Target::File(path.clone(), stat)),
             ([_], Kind::Directory) | ([_, _, ..], _) => {
@@ -208,7 +208,7 @@ impl TransferService for Files {
         &self,
         request: Request<pb::CancelTransferRequest>,
     ) -> Result<Response<pb::CancelTransferResponse>, Status> {
-        let Call { hash, place: _place, message, .. } = self.admit(request).await?;
+        let Call { hash, permit: _place, message, .. } = self.admit(request).await?;
         let revoked = self
             .links
             .revoke(|link| link.owner.session == hash && link.transfer().id == message.id);

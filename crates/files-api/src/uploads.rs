@@ -25,32 +25,32 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
-use super::answers::refusal;
-use super::digest::PassingDigest;
-use super::places::{Bounds, Place, Places, Queue};
+use super::convert::error_status;
+use super::digest::StreamingDigest;
+use super::semaphore::{Bounds, FairPermit, FairSemaphore, Queue};
 use super::random::random_bytes;
 
 /// Idle timeout of an upload.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 /// Limits on uploads in flight, per user.
-const OF_USER: Bounds = Bounds {
+const USER_LIMITS: Bounds = Bounds {
     what: "uploads",
     all: 256,
-    one: 32,
+    per_key: 32,
     share: 4,
-    pause: Duration::from_secs(5),
+    retry_delay: Duration::from_secs(5),
     // No queue, because an upload can last indefinitely.
     queue: Queue::NONE,
 };
 /// Limits on uploads in flight, per session.
-const OF_SESSION: Bounds = Bounds { one: 8, share: 1, ..OF_USER };
+const SESSION_LIMITS: Bounds = Bounds { per_key: 8, share: 1, ..USER_LIMITS };
 /// Maximum number of finished uploads whose result is kept, at a few hundred bytes each.
 const ENDED_MAX: usize = 16 * 1024;
 
 pub(crate) struct Uploads {
     known: Mutex<HashMap<String, Upload>>,
-    of_users: Arc<Places<PrincipalId>>,
-    of_sessions: Arc<Places<CertificateHash>>,
+    user_permits: Arc<FairSemaphore<PrincipalId>>,
+    session_permits: Arc<FairSemaphore<CertificateHash>>,
 }
 
 /// The session and user that own an upload.
@@ -61,15 +61,15 @@ pub(crate) struct Owner {
 }
 
 /// The permits that an upload holds while in flight.
-struct Seat {
-    of_user: Place<PrincipalId>,
-    of_session: Place<CertificateHash>,
+struct UploadPermit {
+    user: FairPermit<PrincipalId>,
+    session: FairPermit<CertificateHash>,
 }
 
-impl Seat {
-    fn give_back(&self) {
-        self.of_user.give_back();
-        self.of_session.give_back();
+impl UploadPermit {
+    fn release(&self) {
+        self.user.release();
+        self.session.release();
     }
 }
 
@@ -79,7 +79,7 @@ struct Upload {
     /// Bytes received.
     bytes: u64,
     used: Instant,
-    seat: Arc<Seat>,
+    permits: Arc<UploadPermit>,
     /// The lock serialises the calls for one upload.
     state: Arc<tokio::sync::Mutex<State>>,
 }
@@ -87,7 +87,7 @@ struct Upload {
 impl Drop for Upload {
     fn drop(&mut self) {
         // Release now, because the task may take a moment to stop.
-        self.seat.give_back();
+        self.permits.release();
     }
 }
 
@@ -97,7 +97,7 @@ enum State {
         next_offset: u64,
         pieces: mpsc::Sender<Piece>,
         put: JoinHandle<Put>,
-        digest: PassingDigest,
+        digest: StreamingDigest,
     },
     /// Committed. Kept for a while, in case the response is lost.
     Finished(Report, Bytes),
@@ -114,13 +114,13 @@ enum Piece {
 
 impl Uploads {
     pub(crate) fn new() -> Self {
-        let (of_users, of_sessions) = (Places::new(OF_USER), Places::new(OF_SESSION));
-        Self { known: Mutex::default(), of_users, of_sessions }
+        let (user_permits, session_permits) = (FairSemaphore::new(USER_LIMITS), FairSemaphore::new(SESSION_LIMITS));
+        Self { known: Mutex::default(), user_permits, session_permits }
     }
 
     /// Registers the number of uploads in flight as a metric.
     pub(crate) fn show_in(&self, metrics: &Metrics) {
-        let uploads = Arc::clone(&self.of_users);
+        let uploads = Arc::clone(&self.user_permits);
         metrics.limit("uploads", move || uploads.usage());
     }
 
@@ -134,29 +134,29 @@ impl Uploads {
     where
         F: Future<Output = Put> + Send + 'static,
     {
-        let of_session = self.of_sessions.enter(owner.session)?;
-        let seat = Arc::new(Seat { of_user: self.of_users.enter(owner.user)?, of_session });
+        let session_permit = self.session_permits.try_acquire(owner.session)?;
+        let permits = Arc::new(UploadPermit { user: self.user_permits.try_acquire(owner.user)?, session: session_permit });
         // The ID is not a secret: only the owning session can use it.
         let id = hex::encode(random_bytes::<16>()?);
-        let (pieces, coming) = mpsc::channel(1);
-        let digest = PassingDigest::default();
-        let (put, taken) = (put(digest.of(pieces_until_end(coming))), Arc::clone(&seat));
+        let (pieces, receiver) = mpsc::channel(1);
+        let digest = StreamingDigest::default();
+        let (put, task_permits) = (put(digest.of(pieces_until_end(receiver))), Arc::clone(&permits));
         let put = tokio::spawn(for_present_caller(async move {
             let done = put.await;
-            taken.give_back();
+            task_permits.release();
             done
         }));
         let state =
             Arc::new(tokio::sync::Mutex::new(State::Open { next_offset: 0, pieces, put, digest }));
         let mut uploads = self.lock();
-        if uploads.len() >= OF_USER.all + ENDED_MAX
-            && let Some(id) = least_needed(&uploads)
+        if uploads.len() >= USER_LIMITS.all + ENDED_MAX
+            && let Some(id) = eviction_candidate(&uploads)
         {
             uploads.remove(&id);
         }
         uploads.insert(
             id.clone(),
-            Upload { owner, name, bytes: 0, used: Instant::now(), seat, state },
+            Upload { owner, name, bytes: 0, used: Instant::now(), permits, state },
         );
         Ok(id)
     }
@@ -179,25 +179,25 @@ impl Uploads {
         }
         if offset > *next_offset {
             let text = "this part would leave a gap; resume at `next_offset`";
-            let facts = [("next_offset", next_offset.to_string())];
-            return Err(status(Code::OutOfRange, Reason::UploadGap, text, &facts));
+            let details = [("next_offset", next_offset.to_string())];
+            return Err(status(Code::OutOfRange, Reason::UploadGap, text, &details));
         }
         if bytes.is_empty() {
             return Ok(*next_offset);
         }
         // Reserve capacity first, so that a call cancelled while waiting has no effect.
-        if let Ok(room) = pieces.reserve().await {
+        if let Ok(slot) = pieces.reserve().await {
             *next_offset += u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-            room.send(Piece::Bytes(bytes));
+            slot.send(Piece::Bytes(bytes));
             if let Some(upload) = self.lock().get_mut(id) {
                 upload.bytes = *next_offset;
             }
             return Ok(*next_offset);
         }
         let failed = failure(put.await);
-        let refused = refusal(&failed);
+        let rejected = error_status(&failed);
         *state = State::Failed(failed);
-        Err(refused)
+        Err(rejected)
     }
 
     /// Commits an upload. Also returns the SHA-256 of its content.
@@ -211,12 +211,12 @@ impl Uploads {
         let mut state = state.lock().await;
         let (pieces, put, digest) = match &mut *state {
             State::Finished(report, sha256) => return Ok((report.clone(), sha256.clone())),
-            State::Failed(error) => return Err(refusal(error)),
+            State::Failed(error) => return Err(error_status(error)),
             State::Open { next_offset, pieces, put, digest } => {
                 if length.is_some_and(|length| length != *next_offset) {
                     let text = "the declared length does not match the bytes received";
-                    let facts = [("next_offset", next_offset.to_string())];
-                    return Err(status(Code::OutOfRange, Reason::UploadIncomplete, text, &facts));
+                    let details = [("next_offset", next_offset.to_string())];
+                    return Err(status(Code::OutOfRange, Reason::UploadIncomplete, text, &details));
                 }
                 (pieces, put, digest)
             }
@@ -225,15 +225,15 @@ impl Uploads {
         let _ = pieces.send(Piece::End).await;
         match put.await {
             Ok(Ok(report)) => {
-                let sha256 = digest.so_far();
+                let sha256 = digest.current_digest();
                 *state = State::Finished(report.clone(), sha256.clone());
                 Ok((report, sha256))
             }
             other => {
                 let failed = failure(other);
-                let refused = refusal(&failed);
+                let rejected = error_status(&failed);
                 *state = State::Failed(failed);
-                Err(refused)
+                Err(rejected)
             }
         }
     }
@@ -248,7 +248,7 @@ impl Uploads {
     pub(crate) fn transfers_of(&self, hash: &CertificateHash) -> Vec<pb::Transfer> {
         let uploads = self.lock();
         let open =
-            uploads.iter().filter(|(_, it)| it.owner.session == *hash && it.seat.of_user.is_held());
+            uploads.iter().filter(|(_, it)| it.owner.session == *hash && it.permits.user.is_held());
         let transfer = |(id, upload): (&String, &Upload)| pb::Transfer {
             id: id.clone(),
             upload: true,
@@ -261,8 +261,8 @@ impl Uploads {
     }
 
     /// Aborts all uploads of the matching sessions.
-    pub(crate) fn abort_of(&self, is_over: impl Fn(&CertificateHash) -> bool) {
-        self.lock().retain(|_, upload| !is_over(&upload.owner.session));
+    pub(crate) fn abort_sessions(&self, matches: impl Fn(&CertificateHash) -> bool) {
+        self.lock().retain(|_, upload| !matches(&upload.owner.session));
     }
 
     /// Removes idle uploads.
@@ -293,22 +293,22 @@ impl Uploads {
 }
 
 /// The finished upload to evict: the oldest of the user who has the most.
-fn least_needed(uploads: &HashMap<String, Upload>) -> Option<String> {
-    let ended = || uploads.iter().filter(|(_, upload)| !upload.seat.of_user.is_held());
+fn eviction_candidate(uploads: &HashMap<String, Upload>) -> Option<String> {
+    let ended = || uploads.iter().filter(|(_, upload)| !upload.permits.user.is_held());
     let mut counts: HashMap<PrincipalId, usize> = HashMap::new();
     for (_, upload) in ended() {
         *counts.entry(upload.owner.user).or_default() += 1;
     }
     let (user, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    let of_user = ended().filter(|(_, upload)| upload.owner.user == user);
-    of_user.min_by_key(|(_, upload)| upload.used).map(|(id, _)| id.clone())
+    let user_uploads = ended().filter(|(_, upload)| upload.owner.user == user);
+    user_uploads.min_by_key(|(_, upload)| upload.used).map(|(id, _)| id.clone())
 }
 
-fn pieces_until_end(coming: mpsc::Receiver<Piece>) -> PieceStream {
-    stream::unfold(Some(coming), |coming| async move {
-        let mut coming = coming?;
-        match coming.recv().await {
-            Some(Piece::Bytes(bytes)) => Some((Ok(bytes), Some(coming))),
+fn pieces_until_end(receiver: mpsc::Receiver<Piece>) -> PieceStream {
+    stream::unfold(Some(receiver), |receiver| async move {
+        let mut receiver = receiver?;
+        match receiver.recv().await {
+            Some(Piece::Bytes(bytes)) => Some((Ok(bytes), Some(receiver))),
             Some(Piece::End) => None,
             // Aborted: fail the put, or it would commit a truncated file.
             None => Some((Err(ClientError::Stopped), None)),
@@ -326,7 +326,7 @@ fn failure(ended: Result<Put, tokio::task::JoinError>) -> ClientError {
 
 fn ended(state: &State) -> Status {
     match state {
-        State::Failed(error) => refusal(error),
+        State::Failed(error) => error_status(error),
         State::Finished(..) | State::Open { .. } => {
             let text = "the upload is already finished";
             status(Code::FailedPrecondition, Reason::UploadFinished, text, &[])
@@ -358,21 +358,21 @@ mod tests {
         Ok(Report { version: 1, length, etag: None, transfer: Transfer::default() })
     }
 
-    async fn refuse(_: PieceStream) -> Put {
+    async fn reject(_: PieceStream) -> Put {
         Err(ClientError::QuotaExceeded { owner: None })
     }
 
     /// Finished and failed uploads hold no permit, and a repeated finish returns the same result.
     #[tokio::test]
-    async fn what_has_ended_takes_no_place() {
+    async fn finished_uploads_hold_no_permit() {
         let uploads = Uploads::new();
         let alice = owner(1, 1);
         let mut ended = Vec::new();
-        for number in 0..OF_SESSION.one * 3 {
+        for number in 0..SESSION_LIMITS.per_key * 3 {
             let fails = number % 2 == 1;
             let id = match fails {
                 false => uploads.start(alice, String::new(), count).unwrap(),
-                true => uploads.start(alice, String::new(), refuse).unwrap(),
+                true => uploads.start(alice, String::new(), reject).unwrap(),
             };
             let finished = uploads.finish(&alice.session, &id, None).await;
             assert_eq!(finished.is_err(), fails);
@@ -383,21 +383,21 @@ mod tests {
             assert_eq!(again.is_err(), *fails, "a retry returns the original result");
         }
         uploads.sweep(Instant::now() + IDLE_MAX);
-        let refused = uploads.finish(&alice.session, &ended[0].0, None).await.unwrap_err();
-        assert_eq!(reason_of(&refused).unwrap().code, "UPLOAD_UNKNOWN");
+        let rejected = uploads.finish(&alice.session, &ended[0].0, None).await.unwrap_err();
+        assert_eq!(reason_of(&rejected).unwrap().code, "UPLOAD_UNKNOWN");
     }
 
     /// The limits apply per session and per user, and an abort frees a permit immediately.
     #[tokio::test]
-    async fn what_is_under_way_is_bounded() {
+    async fn uploads_in_flight_are_limited() {
         let uploads = Uploads::new();
         let mut ids = Vec::new();
-        for session in 0..u8::try_from(OF_USER.one / OF_SESSION.one).unwrap() {
-            for _ in 0..OF_SESSION.one {
+        for session in 0..u8::try_from(USER_LIMITS.per_key / SESSION_LIMITS.per_key).unwrap() {
+            for _ in 0..SESSION_LIMITS.per_key {
                 ids.push(uploads.start(owner(1, session), String::new(), count).unwrap());
             }
-            let refused = uploads.start(owner(1, session), String::new(), count).unwrap_err();
-            assert_eq!(reason_of(&refused).unwrap().code, "OVERLOADED");
+            let rejected = uploads.start(owner(1, session), String::new(), count).unwrap_err();
+            assert_eq!(reason_of(&rejected).unwrap().code, "OVERLOADED");
         }
         let next = owner(1, 100);
         assert!(
@@ -411,19 +411,19 @@ mod tests {
 
     /// One user's many finished uploads do not evict another user's result.
     #[tokio::test]
-    async fn what_is_remembered_is_bounded() {
+    async fn retained_results_are_limited() {
         let uploads = Uploads::new();
         let (alice, bob) = (owner(1, 1), owner(2, 2));
-        let of_bob = uploads.start(bob, String::new(), count).unwrap();
-        uploads.finish(&bob.session, &of_bob, None).await.unwrap();
+        let bob_upload = uploads.start(bob, String::new(), count).unwrap();
+        uploads.finish(&bob.session, &bob_upload, None).await.unwrap();
         let mut first = None;
-        for _ in 0..OF_USER.all + ENDED_MAX {
+        for _ in 0..USER_LIMITS.all + ENDED_MAX {
             let id = uploads.start(alice, String::new(), count).unwrap();
             uploads.finish(&alice.session, &id, None).await.unwrap();
             first.get_or_insert(id);
         }
-        assert_eq!(uploads.lock().len(), OF_USER.all + ENDED_MAX);
-        uploads.finish(&bob.session, &of_bob, None).await.unwrap();
+        assert_eq!(uploads.lock().len(), USER_LIMITS.all + ENDED_MAX);
+        uploads.finish(&bob.session, &bob_upload, None).await.unwrap();
         assert!(uploads.finish(&alice.session, &first.unwrap(), None).await.is_err());
     }
 }

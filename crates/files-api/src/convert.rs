@@ -21,9 +21,9 @@ use prost_types::Timestamp;
 use tonic::{Code, Status};
 
 /// Retry hint when the cluster is unavailable.
-const CLUSTER_PAUSE: Duration = Duration::from_secs(1);
+const CLUSTER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Retry hint after too many login attempts, which are counted per minute.
-const ATTEMPTS_PAUSE: Duration = Duration::from_secs(30);
+const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(crate) fn invalid(reason: Reason, message: &str) -> Status {
     status(Code::InvalidArgument, reason, message, &[])
@@ -42,7 +42,7 @@ pub(crate) fn user_name(text: &str) -> Result<UserName, Status> {
 }
 
 /// Maps an engine error to a gRPC status with a reason code.
-pub(crate) fn refusal(error: &ClientError) -> Status {
+pub(crate) fn error_status(error: &ClientError) -> Status {
     use ClientError as E;
     let (code, reason, message) = match error {
         E::NotFound { .. } => (Code::NotFound, Reason::FileNotFound, "no such file or directory"),
@@ -75,12 +75,12 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
         E::InvalidName { why, .. } => return invalid(Reason::PathInvalid, &why.to_string()),
         E::Invalid { .. } => (Code::InvalidArgument, Reason::ArgumentInvalid, "invalid argument"),
         E::InvalidArgument { field, .. } => {
-            let facts = [("field", (*field).to_owned())];
+            let details = [("field", (*field).to_owned())];
             return status(
                 Code::InvalidArgument,
                 Reason::ArgumentInvalid,
                 &error.to_string(),
-                &facts,
+                &details,
             );
         }
         E::CrossHome { .. } => (
@@ -148,7 +148,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
         E::TooManyAttempts => {
             let text = "too many login attempts for this user name; try again later";
             let code = Code::ResourceExhausted;
-            return status_with_retry(code, Reason::TooManyAttempts, text, &[], ATTEMPTS_PAUSE);
+            return status_with_retry(code, Reason::TooManyAttempts, text, &[], LOGIN_RETRY_DELAY);
         }
         E::WrongPageToken => (
             Code::InvalidArgument,
@@ -172,7 +172,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
                 "the cluster is unavailable or has too few storage nodes; try again"
             };
             let code = Code::Unavailable;
-            return status_with_retry(code, Reason::ClusterUnavailable, text, &[], CLUSTER_PAUSE);
+            return status_with_retry(code, Reason::ClusterUnavailable, text, &[], CLUSTER_RETRY_DELAY);
         }
         E::Tampered { .. }
         | E::WrongCluster { .. }
@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_refusal_repeats_what_it_is_about() {
+    fn errors_do_not_echo_names() {
         let what = || "/alice/canary".to_owned();
         let errors = [
             ClientError::NotFound { what: what() },
@@ -410,23 +410,23 @@ mod tests {
             ClientError::NameTaken { name: what() },
         ];
         for error in errors {
-            let refused = refusal(&error);
-            assert!(reason_of(&refused).is_some(), "{refused:?}");
-            assert!(!format!("{refused:?}").contains("canary"), "{refused:?}");
+            let rejected = error_status(&error);
+            assert!(reason_of(&rejected).is_some(), "{rejected:?}");
+            assert!(!format!("{rejected:?}").contains("canary"), "{rejected:?}");
         }
         assert!(!format!("{:?}", remote_path("canary").err()).contains("canary"));
     }
 
     #[test]
-    fn a_full_disk_is_named_and_keeps_its_reason() {
+    fn full_disk_reports_out_of_space() {
         let full = status(Code::ResourceExhausted, Reason::DiskFull, "full", &[]);
-        let refused = refusal(&ClientError::of_status(&full));
-        assert!(refused.message().starts_with("the cluster is out of space"), "{refused:?}");
-        assert!(reason_of(&refused).is_some_and(|reason| reason.code == "CLUSTER_UNAVAILABLE"));
+        let rejected = error_status(&ClientError::of_status(&full));
+        assert!(rejected.message().starts_with("the cluster is out of space"), "{rejected:?}");
+        assert!(reason_of(&rejected).is_some_and(|reason| reason.code == "CLUSTER_UNAVAILABLE"));
     }
 
     #[test]
-    fn times_before_the_epoch_are_times() {
+    fn timestamps_before_epoch_round_trip() {
         let before = timestamp(-1);
         assert_eq!((before.seconds, before.nanos), (-1, 999_999_999));
         let after = timestamp_ms(1_500);
