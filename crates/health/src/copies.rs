@@ -8,15 +8,15 @@ use coffer_proto::v1::{GetStatusResponse, NodeStatus};
 use super::Finding;
 
 /// The default heartbeat interval of storage nodes.
-const REPORTED_EVERY_MS: u64 = 3000;
+const REPORT_INTERVAL_MS: u64 = 3000;
 /// A node reports any progress within this time.
-const REPORTED_WITHIN_MS: u64 = 4000;
+const REPORT_DELAY_MS_MAX: u64 = 4000;
 
 /// Findings for missing and lost replicas.
 pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
     let fix = match source(status) {
         Source::Others => "repair is automatic; follow it with `coffer repair status`",
-        Source::Silent => {
+        Source::Unreachable => {
             "restart the unreachable nodes that hold the other replicas; repair is then automatic"
         }
         Source::Doubtful => {
@@ -52,7 +52,7 @@ enum Source {
     /// Another reachable node.
     Others,
     /// Possibly only an unreachable node.
-    Silent,
+    Unreachable,
     /// Possibly nowhere: all nodes are reachable, and as many lack chunks as there are replicas.
     Doubtful,
 }
@@ -61,19 +61,19 @@ enum Source {
 fn source(status: &GetStatusResponse) -> Source {
     let holders = || status.nodes.iter().filter(|node| node.in_layout);
     let copies = usize::from(REPLICAS).min(holders().count().max(1));
-    let lacking =
+    let incomplete =
         holders().filter(|node| node.reachable && node.missing_chunks > node.lost_chunks).count();
-    let silent = holders().filter(|node| !node.reachable).count();
-    match silent {
-        _ if lacking + silent < copies => Source::Others,
+    let unreachable = holders().filter(|node| !node.reachable).count();
+    match unreachable {
+        _ if incomplete + unreachable < copies => Source::Others,
         0 => Source::Doubtful,
-        _ => Source::Silent,
+        _ => Source::Unreachable,
     }
 }
 
 /// A node's repair rate, estimated from two status samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct RepairRate {
     pub chunks_per_second: u64,
     pub seconds_left: u64,
 }
@@ -85,14 +85,14 @@ fn fetched(before: &NodeStatus, now: &NodeStatus) -> u64 {
 }
 
 /// The repair rate between two samples; `None` if there was no progress or nothing is missing.
-fn pace(before: &NodeStatus, now: &NodeStatus, elapsed_ms: u64) -> Option<Pace> {
+fn pace(before: &NodeStatus, now: &NodeStatus, elapsed_ms: u64) -> Option<RepairRate> {
     let done = fetched(before, now);
     if done == 0 || now.missing_chunks == 0 || elapsed_ms == 0 {
         return None;
     }
     let left_ms = now.missing_chunks.saturating_mul(elapsed_ms).div_ceil(done);
     let chunks_per_second = done.saturating_mul(1000).div_ceil(elapsed_ms);
-    Some(Pace { chunks_per_second, seconds_left: left_ms.div_ceil(1000) })
+    Some(RepairRate { chunks_per_second, seconds_left: left_ms.div_ceil(1000) })
 }
 
 /// Estimates each node's repair rate from successive status samples. Nodes report only periodically, so consecutive
@@ -100,7 +100,7 @@ fn pace(before: &NodeStatus, now: &NodeStatus, elapsed_ms: u64) -> Option<Pace> 
 pub struct Progress {
     first: Vec<NodeStatus>,
     /// Each node's rate, from the first sample that showed progress.
-    paces: BTreeMap<String, Pace>,
+    paces: BTreeMap<String, RepairRate>,
 }
 
 impl Progress {
@@ -110,21 +110,21 @@ impl Progress {
     }
 
     /// Whether another sample could add information, `elapsed_ms` after the first.
-    pub fn is_worth_a_look(&self, latest: &GetStatusResponse, elapsed_ms: u64) -> bool {
-        let is_open = |node: &NodeStatus| {
+    pub fn needs_another_sample(&self, latest: &GetStatusResponse, elapsed_ms: u64) -> bool {
+        let is_unmeasured = |node: &NodeStatus| {
             node.missing_chunks > 0 && node.reachable && !self.paces.contains_key(&node.id)
         };
-        elapsed_ms < REPORTED_WITHIN_MS && latest.nodes.iter().any(is_open)
+        elapsed_ms < REPORT_DELAY_MS_MAX && latest.nodes.iter().any(is_unmeasured)
     }
 
     /// Records a sample taken `elapsed_ms` after the first.
-    pub fn see(&mut self, now: &GetStatusResponse, elapsed_ms: u64) {
+    pub fn add_sample(&mut self, now: &GetStatusResponse, elapsed_ms: u64) {
         for node in &now.nodes {
             let Some(before) = self.first.iter().find(|before| before.id == node.id) else {
                 continue;
             };
             // A report covers the progress of a whole reporting interval.
-            let pace = pace(before, node, elapsed_ms.max(REPORTED_EVERY_MS));
+            let pace = pace(before, node, elapsed_ms.max(REPORT_INTERVAL_MS));
             if let (Some(pace), false) = (pace, self.paces.contains_key(&node.id)) {
                 self.paces.insert(node.id.clone(), pace);
             }
@@ -132,7 +132,7 @@ impl Progress {
     }
 
     /// A node's repair rate; `None` if it has made no progress.
-    pub fn pace(&self, node: &NodeStatus) -> Option<Pace> {
+    pub fn pace(&self, node: &NodeStatus) -> Option<RepairRate> {
         self.paces.get(&node.id).copied()
     }
 }

@@ -12,7 +12,7 @@ mod processes;
 pub mod samples;
 mod space;
 
-pub use copies::{Pace, Progress, copies};
+pub use copies::{RepairRate, Progress, copies};
 pub use processes::{
     CLOCKS_DIFFER_MS, Process, Role, ahead_text, certificates, clock, clock_finding, clocks,
     processes, span_text,
@@ -115,23 +115,23 @@ const UNCHECKED_SECONDS_MAX: u64 = 60;
 /// Findings for members with a high replication lag.
 pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {
     let slow = status.members.iter().filter(|it| it.reachable && it.behind > BEHIND_MAX);
-    let told = slow.map(|it| {
+    let findings = slow.map(|it| {
         let what = format!("metadata member {} is {} log entries behind", it.id, it.behind);
         Finding::problem(
             what,
             "wait for it to catch up; if the lag grows, check its disk and network",
         )
     });
-    told.collect()
+    findings.collect()
 }
 
 /// Findings for storage nodes that are unreachable, read-only or have seen a different log.
 pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
-    let here = status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
-    if here < WRITE_QUORUM {
+    let writable = status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
+    if writable < WRITE_QUORUM {
         let what = format!(
-            "{here} storage nodes are writable, but {WRITE_QUORUM} are required; writes are blocked"
+            "{writable} storage nodes are writable, but {WRITE_QUORUM} are required; writes are blocked"
         );
         found.push(Finding::problem(what, "fix the storage nodes listed below"));
     }
@@ -145,7 +145,7 @@ pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
         } else if !fault.is_empty() {
             found.push(Finding::problem(
                 format!("storage node {id}{at} is read-only: {fault}"),
-                way_out(fault, status.retention_ms),
+                remedy_for(fault, status.retention_ms),
             ));
         }
         if *reachable && *other_log {
@@ -163,13 +163,13 @@ pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
 }
 
 /// The remedy for a read-only node. Its fault is free text, which is matched only to choose this advice.
-fn way_out(fault: &str, retention_ms: u64) -> String {
-    let tells = |words: &[&str]| words.iter().any(|word| fault.contains(word));
-    if tells(&["restart"]) {
+fn remedy_for(fault: &str, retention_ms: u64) -> String {
+    let mentions = |words: &[&str]| words.iter().any(|word| fault.contains(word));
+    if mentions(&["restart"]) {
         "check its disk, then restart it".to_owned()
-    } else if tells(&["full", "capacity", "No space"]) {
+    } else if mentions(&["full", "capacity", "No space"]) {
         format!("{}; writes resume automatically", how_to_free_space(retention_ms))
-    } else if tells(&["files"]) {
+    } else if mentions(&["files"]) {
         "writes resume automatically; if this recurs, raise its open file limit (`LimitNOFILE=`, `ulimit -n`)"
             .to_owned()
     } else {
@@ -179,17 +179,17 @@ fn way_out(fault: &str, retention_ms: u64) -> String {
 
 /// Storage nodes that have not yet reported to a new leader. For the first seconds, the leader lists them as reachable
 /// with no other data.
-pub fn unheard(status: &GetStatusResponse) -> Vec<&NodeStatus> {
+pub fn unreported_nodes(status: &GetStatusResponse) -> Vec<&NodeStatus> {
     // If no member reports a process status, the servers predate that field.
-    let do_they_tell = status.members.iter().any(|member| member.process.is_some());
-    let told_nothing = |node: &&NodeStatus| {
+    let reports_processes = status.members.iter().any(|member| member.process.is_some());
+    let has_no_report = |node: &&NodeStatus| {
         let NodeStatus { process, chunks, used_bytes, missing_chunks, fault, .. } = node;
         process.is_none()
             && [*chunks, *used_bytes, *missing_chunks] == [0; 3]
             && fault.is_empty()
             && node.reachable
     };
-    status.nodes.iter().filter(|_| do_they_tell).filter(told_nothing).collect()
+    status.nodes.iter().filter(|_| reports_processes).filter(has_no_report).collect()
 }
 
 /// All findings, most severe first.
@@ -235,11 +235,11 @@ pub enum Layout {
 
 /// The rollout state of the current layout.
 pub fn layout(status: &GetStatusResponse) -> Layout {
-    let share: Vec<_> = status.nodes.iter().filter(|node| node.in_layout).collect();
-    let proven = share.iter().filter(|node| has_proven(status, node)).count();
-    let told = status.nodes.iter().any(|node| node.proven_layout > 0);
-    match share.len() {
-        _ if status.layout_version == 0 || !told => Layout::Unknown,
+    let holders: Vec<_> = status.nodes.iter().filter(|node| node.in_layout).collect();
+    let proven = holders.iter().filter(|node| has_proven(status, node)).count();
+    let is_reported = status.nodes.iter().any(|node| node.proven_layout > 0);
+    match holders.len() {
+        _ if status.layout_version == 0 || !is_reported => Layout::Unknown,
         0 => Layout::Unknown,
         nodes if proven == nodes && status.former_layouts == 0 => Layout::Proven { nodes },
         nodes => Layout::Moving { proven, nodes },
@@ -259,10 +259,10 @@ pub fn headline(status: &GetStatusResponse) -> String {
     if problems > 0 {
         return counted(problems, warnings);
     }
-    let unheard = unheard(status).len();
-    let well = match layout(status) {
-        _ if unheard > 0 => format!(
-            "no known problems; {unheard} of {} storage nodes have not reported to the new metadata leader yet",
+    let unreported = unreported_nodes(status).len();
+    let summary = match layout(status) {
+        _ if unreported > 0 => format!(
+            "no known problems; {unreported} of {} storage nodes have not reported to the new metadata leader yet",
             status.nodes.len()
         ),
         Layout::Proven { .. } => "healthy: every node has verified its data".to_owned(),
@@ -272,8 +272,8 @@ pub fn headline(status: &GetStatusResponse) -> String {
         }
     };
     match warnings {
-        0 => well,
-        _ => format!("{well}. Needs attention: {}", counted(0, warnings)),
+        0 => summary,
+        _ => format!("{summary}. Needs attention: {}", counted(0, warnings)),
     }
 }
 
@@ -306,12 +306,12 @@ pub fn counted(problems: usize, warnings: usize) -> String {
 }
 
 /// The percentage, rounded down; `None` if the total is zero.
-pub fn percent(part: u64, whole: u64) -> Option<u64> {
-    part.saturating_mul(100).checked_div(whole)
+pub fn percent(part: u64, total: u64) -> Option<u64> {
+    part.saturating_mul(100).checked_div(total)
 }
 
 /// Joins names with commas, abbreviating a long list.
-fn listed(names: &[String]) -> String {
+fn join_names(names: &[String]) -> String {
     let shown = names.len().min(if names.len() > NAMES_MAX { NAMES_MAX - 1 } else { NAMES_MAX });
     let mut text = names[..shown].join(", ");
     if shown < names.len() {

@@ -5,7 +5,7 @@ use coffer_model::time::utc_text;
 use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
 use coffer_service::grpc::channel::host_of;
 
-use super::{Finding, Level, listed};
+use super::{Finding, Level, join_names};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -17,13 +17,13 @@ const WARN_BEFORE_MS: u64 = 30 * DAY_MS;
 /// Warning period before an automatically renewed certificate expires.
 const WARN_RENEWED_BEFORE_MS: u64 = 10 * DAY_MS;
 /// Automatic renewal happens before only 1/N of the lifetime remains.
-const RENEWED_BEFORE_PART: u64 = 3;
+const RENEWAL_DIVISOR: u64 = 3;
 /// Certificates are backdated by this much, to tolerate slow clocks.
 const BACKDATED_MS: u64 = HOUR_MS;
 /// Time allowed for a renewal.
 const RENEWING_MS: u64 = 60_000;
 /// In the last 1/N of the warning period, the warning becomes a problem.
-const PRESSING_PART: u64 = 4;
+const URGENT_DIVISOR: u64 = 4;
 
 /// Clock skew above which a finding is raised.
 pub const CLOCKS_DIFFER_MS: u64 = 60_000;
@@ -80,7 +80,7 @@ pub fn processes(status: &GetStatusResponse) -> Vec<Process> {
         .filter_map(|node| Some(Process::new(Role::Node, &node.address, &node.id, node.process?)));
     // The gateway does not report its address; the caller knows it.
     let gateway =
-        status.gateway.iter().map(|told| Process::new(Role::Gateway, "", "in use", *told));
+        status.gateway.iter().map(|reported| Process::new(Role::Gateway, "", "in use", *reported));
     members.chain(nodes).chain(gateway).collect()
 }
 
@@ -89,42 +89,42 @@ pub fn processes(status: &GetStatusResponse) -> Vec<Process> {
 pub fn clock(status: &GetStatusResponse) -> u64 {
     match status.clock_ms {
         0 => status.log_time_ms,
-        leader => leader.saturating_add_signed(middle_offset_ms(&processes(status))),
+        leader => leader.saturating_add_signed(median_offset_ms(&processes(status))),
     }
 }
 
 /// Findings for expired or expiring certificates, grouped by expiry day.
 pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
-    struct Ending {
+    struct Expiry {
         end_ms: u64,
         level: Level,
         is_renewed: bool,
         names: Vec<String>,
     }
-    let mut endings: Vec<Ending> = Vec::new();
+    let mut expiries: Vec<Expiry> = Vec::new();
     for Process { name, status, .. } in processes {
         let (start_ms, end_ms) = (status.certificate_start_ms, status.certificate_expiry_ms);
         let is_renewed = end_ms.saturating_sub(start_ms) <= RENEWED_LIFE_MS_MAX;
-        let Some(level) = ending_level(start_ms, end_ms, now_ms) else { continue };
-        let same = |it: &&mut Ending| {
+        let Some(level) = expiry_level(start_ms, end_ms, now_ms) else { continue };
+        let same = |it: &&mut Expiry| {
             (it.end_ms / DAY_MS, it.level, it.is_renewed) == (end_ms / DAY_MS, level, is_renewed)
         };
-        match endings.iter_mut().find(same) {
-            Some(ending) => {
-                ending.end_ms = ending.end_ms.min(end_ms);
-                ending.names.push(name.clone());
+        match expiries.iter_mut().find(same) {
+            Some(expiry) => {
+                expiry.end_ms = expiry.end_ms.min(end_ms);
+                expiry.names.push(name.clone());
             }
-            None => endings.push(Ending { end_ms, level, is_renewed, names: vec![name.clone()] }),
+            None => expiries.push(Expiry { end_ms, level, is_renewed, names: vec![name.clone()] }),
         }
     }
-    let told = endings.into_iter().map(|Ending { end_ms, level, is_renewed, names }| {
+    let findings = expiries.into_iter().map(|Expiry { end_ms, level, is_renewed, names }| {
         let when = match end_ms.checked_sub(now_ms) {
             Some(left_ms) if left_ms > 0 => format!("expires in {}", span_text(left_ms)),
             _ => format!("expired {} ago", span_text(now_ms - end_ms)),
         };
         let what = format!(
             "the certificate of {} {when} ({}); a server cannot connect to the cluster without a valid certificate",
-            listed(&names),
+            join_names(&names),
             utc_text(i64::try_from(end_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000))
         );
         let fix = if is_renewed {
@@ -134,22 +134,22 @@ pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
         };
         Finding { level, what, fix: fix.to_owned() }
     });
-    told.collect()
+    findings.collect()
 }
 
 /// The severity of a certificate's expiry; `None` if it is distant or not reported.
-fn ending_level(start_ms: u64, end_ms: u64, now_ms: u64) -> Option<Level> {
+fn expiry_level(start_ms: u64, end_ms: u64, now_ms: u64) -> Option<Level> {
     let life_ms = end_ms.saturating_sub(start_ms);
     let warn_before_ms = if life_ms > RENEWED_LIFE_MS_MAX {
         WARN_BEFORE_MS
     } else {
-        let last_part_ms = life_ms.saturating_sub(BACKDATED_MS) / RENEWED_BEFORE_PART;
+        let last_part_ms = life_ms.saturating_sub(BACKDATED_MS) / RENEWAL_DIVISOR;
         WARN_RENEWED_BEFORE_MS.min(last_part_ms).saturating_sub(RENEWING_MS)
     };
     match end_ms.saturating_sub(now_ms) {
         _ if end_ms == 0 => None,
         0 => Some(Level::Problem),
-        left_ms if left_ms < warn_before_ms / PRESSING_PART => Some(Level::Problem),
+        left_ms if left_ms < warn_before_ms / URGENT_DIVISOR => Some(Level::Problem),
         left_ms if left_ms < warn_before_ms => Some(Level::Warning),
         _ => None,
     }
@@ -157,10 +157,10 @@ fn ending_level(start_ms: u64, end_ms: u64, now_ms: u64) -> Option<Level> {
 
 /// Findings for clocks that deviate from the median, grouped by host.
 pub fn clocks(processes: &[Process]) -> Vec<Finding> {
-    let middle_ms = middle_offset_ms(processes);
-    let mut wrong: Vec<(&str, i64, Vec<String>)> = Vec::new();
+    let median_ms = median_offset_ms(processes);
+    let mut skewed: Vec<(&str, i64, Vec<String>)> = Vec::new();
     for process in processes {
-        let ahead_ms = offset_ms(process).map_or(0, |offset| offset.saturating_sub(middle_ms));
+        let ahead_ms = offset_ms(process).map_or(0, |offset| offset.saturating_sub(median_ms));
         if ahead_ms.unsigned_abs() <= CLOCKS_DIFFER_MS {
             continue;
         }
@@ -168,23 +168,23 @@ pub fn clocks(processes: &[Process]) -> Vec<Finding> {
         let same = |(other, ahead, _): &&mut (&str, i64, Vec<String>)| {
             *other == host && !host.is_empty() && (*ahead > 0) == (ahead_ms > 0)
         };
-        match wrong.iter_mut().find(same) {
+        match skewed.iter_mut().find(same) {
             Some((_, _, names)) => names.push(process.name.clone()),
-            None => wrong.push((host, ahead_ms, vec![process.name.clone()])),
+            None => skewed.push((host, ahead_ms, vec![process.name.clone()])),
         }
     }
-    let told = wrong.into_iter().map(|(_, ahead_ms, names)| {
+    let findings = skewed.into_iter().map(|(_, ahead_ms, names)| {
         let what =
-            format!("the clock of {} is {} the others'", listed(&names), ahead_text(ahead_ms));
+            format!("the clock of {} is {} the others'", join_names(&names), ahead_text(ahead_ms));
         clock_finding(what, ahead_ms)
     });
-    told.collect()
+    findings.collect()
 }
 
 /// A finding for a clock skew of `ahead_ms`.
 pub fn clock_finding(what: String, ahead_ms: i64) -> Finding {
-    let is_shut_out = ahead_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX;
-    let level = if is_shut_out { Level::Problem } else { Level::Warning };
+    let exceeds_limit = ahead_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX;
+    let level = if exceeds_limit { Level::Problem } else { Level::Warning };
     Finding {
         level,
         what,
@@ -206,7 +206,7 @@ fn offset_ms(process: &Process) -> Option<i64> {
 
 /// The median clock offset from the leader, whose own clock may be wrong. For an even count, the value between the
 /// middle two that is nearest to the leader's.
-fn middle_offset_ms(processes: &[Process]) -> i64 {
+fn median_offset_ms(processes: &[Process]) -> i64 {
     let mut offsets: Vec<i64> = processes.iter().filter_map(offset_ms).collect();
     if !processes.iter().any(|process| process.role == Role::Leader) {
         offsets.push(0);

@@ -7,7 +7,7 @@ pub(crate) const DAY_MS: u64 = 86_400_000;
 pub const NOW: u64 = 1_800_000_000_000;
 
 /// A healthy cluster whose servers report everything except their process status.
-pub fn well() -> GetStatusResponse {
+pub fn healthy() -> GetStatusResponse {
     let member = |id: u64| MemberStatus {
         id: id.to_string(),
         address: format!("m{id}:1"),
@@ -50,11 +50,11 @@ pub fn process(size: u64, free: u64) -> ProcessStatus {
 }
 
 /// A healthy cluster in which every server reports its process status.
-pub fn well_and_telling() -> GetStatusResponse {
-    let mut status = GetStatusResponse { clock_ms: NOW, ..well() };
-    let told = Some(process(100 << 30, 60 << 30));
-    status.members.iter_mut().for_each(|member| member.process = told);
-    status.nodes.iter_mut().for_each(|node| node.process = told);
+pub fn healthy_with_processes() -> GetStatusResponse {
+    let mut status = GetStatusResponse { clock_ms: NOW, ..healthy() };
+    let reported = Some(process(100 << 30, 60 << 30));
+    status.members.iter_mut().for_each(|member| member.process = reported);
+    status.nodes.iter_mut().for_each(|node| node.process = reported);
     status.gateway =
         Some(ProcessStatus { volume_size_bytes: 0, volume_free_bytes: 0, ..process(0, 0) });
     status

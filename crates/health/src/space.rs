@@ -5,7 +5,7 @@ use coffer_proto::v1::{GetStatusResponse, NodeStatus};
 use coffer_service::config::units::size_text;
 
 use super::processes::span_text;
-use super::{Finding, Level, Process, Role, listed, percent};
+use super::{Finding, Level, Process, Role, join_names, percent};
 
 /// Free space, in per cent, below which a warning is raised.
 const LOW_PERCENT: u64 = 15;
@@ -35,8 +35,8 @@ pub fn space_of_node(node: &NodeStatus) -> Option<Space> {
     let volume = process.filter(|process| process.volume_size_bytes > 0);
     let on_volume = volume.map(|volume| volume.volume_free_bytes);
     let is_set = ![0, CAPACITY_NOT_SET].contains(capacity_bytes);
-    let of_capacity = is_set.then(|| capacity_bytes.saturating_sub(*used_bytes));
-    let free_bytes = on_volume.into_iter().chain(of_capacity).min()?;
+    let by_capacity = is_set.then(|| capacity_bytes.saturating_sub(*used_bytes));
+    let free_bytes = on_volume.into_iter().chain(by_capacity).min()?;
     Some(Space { bytes: used_bytes.saturating_add(free_bytes), free_bytes })
 }
 
@@ -68,13 +68,13 @@ pub fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
             None => low.push((level, vec![process])),
         }
     }
-    let told = low.into_iter().map(|(level, of)| {
+    let findings = low.into_iter().map(|(level, of)| {
         let names: Vec<String> = of.iter().map(|process| process.name.clone()).collect();
         let least = of.iter().map(|it| it.status.volume_free_bytes).min().unwrap_or(0);
         let size = of.first().map_or(0, |it| it.status.volume_size_bytes);
         let what = format!(
             "the volume of {} has {} free, {}% of {}",
-            listed(&names),
+            join_names(&names),
             size_text(least),
             percent(least, size).unwrap_or(0),
             size_text(size)
@@ -91,13 +91,13 @@ pub fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
         };
         Finding { level, what, fix }
     });
-    told.collect()
+    findings.collect()
 }
 
 /// The severity of a volume's fill level; `None` if it is fine or not reported.
 fn volume_level(size: u64, free: u64) -> Option<Level> {
-    let least = |part: u64, bytes: u64, of_small: u64| {
-        (size / 100).saturating_mul(part).max(bytes.min(size / of_small))
+    let least = |part: u64, bytes: u64, cap_divisor: u64| {
+        (size / 100).saturating_mul(part).max(bytes.min(size / cap_divisor))
     };
     match free {
         _ if size == 0 => None,
@@ -128,7 +128,7 @@ pub fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
             size_text(*capacity_bytes)
         );
         let fix =
-            format!("increase its `capacity`, or {}", ways_without_volume(status.retention_ms));
+            format!("increase its `capacity`, or {}", other_remedies(status.retention_ms));
         found.push(Finding { level, what, fix });
     }
     found
@@ -136,10 +136,10 @@ pub fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
 
 /// How to free space on a storage node.
 pub fn how_to_free_space(retention_ms: u64) -> String {
-    format!("enlarge its volume, or {}", ways_without_volume(retention_ms))
+    format!("enlarge its volume, or {}", other_remedies(retention_ms))
 }
 
-fn ways_without_volume(retention_ms: u64) -> String {
+fn other_remedies(retention_ms: u64) -> String {
     let when = match retention_ms {
         0 => "later".to_owned(),
         RETENTION_SUSPENDED_MS => "once purging is resumed".to_owned(),

@@ -1,12 +1,12 @@
 use super::*;
 use crate::samples::*;
 
-type Harm = fn(&mut GetStatusResponse);
+type Fault = fn(&mut GetStatusResponse);
 
 /// Injects a fault into a healthy status, and checks each finding's level and substrings of its description and remedy.
 #[track_caller]
-pub(crate) fn check(harm: Harm, expected: &[(Level, &str, &str)]) {
-    let mut status = well_and_telling();
+pub(crate) fn check(inject: Fault, expected: &[(Level, &str, &str)]) {
+    let mut status = healthy_with_processes();
     harm(&mut status);
     let found = findings(&status);
     assert_eq!(found.len(), expected.len(), "{found:#?}");
@@ -18,12 +18,12 @@ pub(crate) fn check(harm: Harm, expected: &[(Level, &str, &str)]) {
 }
 
 #[test]
-fn what_is_wrong_is_said_in_plain_words() {
+fn each_fault_has_its_finding() {
     use Level::Problem;
-    type Row = (Harm, &'static [(Level, &'static str, &'static str)]);
+    type Row = (Fault, &'static [(Level, &'static str, &'static str)]);
     let rows: &[Row] = &[
         (|_| {}, &[]),
-        (|it| *it = well(), &[]),
+        (|it| *it = healthy(), &[]),
         (
             |it| {
                 *it = GetStatusResponse {
@@ -57,14 +57,14 @@ fn what_is_wrong_is_said_in_plain_words() {
             ],
         ),
     ];
-    for (harm, expected) in rows {
-        check(*harm, expected);
+    for (inject, expected) in rows {
+        check(*inject, expected);
     }
 }
 
 /// A node that recovers by itself must not get the advice to restart.
 #[test]
-fn only_a_node_that_needs_it_is_to_be_started_again() {
+fn restart_is_advised_only_when_needed() {
     let rows = [
         ("this storage node's disk is full", "enlarge its volume", false),
         ("this storage node's capacity is used up", "delete files", false),
@@ -77,21 +77,21 @@ fn only_a_node_that_needs_it_is_to_be_started_again() {
         ),
     ];
     for (fault, fix, is_restarted) in rows {
-        let mut status = well_and_telling();
+        let mut status = healthy_with_processes();
         status.nodes.iter_mut().for_each(|node| node.fault = fault.to_owned());
         let found = findings(&status);
         assert_eq!(found.len(), 4, "{found:?}");
         for finding in &found[1..] {
             assert!(finding.what.contains(fault) && finding.fix.contains(fix), "{finding:?}");
         }
-        let told = found.iter().any(|finding| finding.fix.contains("start"));
-        assert_eq!(told, is_restarted, "{found:?}");
+        let advises_restart = found.iter().any(|finding| finding.fix.contains("start"));
+        assert_eq!(advises_restart, is_restarted, "{found:?}");
     }
 }
 
 #[test]
-fn green_only_when_every_node_has_proven_its_share() {
-    let mut status = well();
+fn healthy_requires_verified_layout() {
+    let mut status = healthy();
     assert_eq!(layout(&status), Layout::Proven { nodes: 3 });
     assert!(headline(&status).starts_with("healthy"));
     status.nodes[1].proven_layout = 1;
@@ -111,20 +111,20 @@ fn green_only_when_every_node_has_proven_its_share() {
 
 /// Scripts that match "healthy" still succeed if there is only a warning.
 #[test]
-fn a_warning_is_no_problem_yet() {
-    let mut status = well_and_telling();
+fn warning_keeps_headline_healthy() {
+    let mut status = healthy_with_processes();
     let process = status.nodes[0].process.as_mut().unwrap();
     process.volume_free_bytes = 10 << 30;
-    let told = headline(&status);
-    assert!(told.starts_with("healthy: ") && told.ends_with("1 warning"), "{told}");
+    let text = headline(&status);
+    assert!(text.starts_with("healthy: ") && text.ends_with("1 warning"), "{text}");
     status.nodes[1].reachable = false;
     assert_eq!(headline(&status), "1 problem, 1 warning");
 }
 
 /// Such a node counts as neither healthy nor unreachable. Older servers, which report no process status, are exempt.
 #[test]
-fn a_node_that_a_new_leader_has_not_heard_is_neither_there_nor_lost() {
-    let mut status = well_and_telling();
+fn unreported_node_has_unknown_health() {
+    let mut status = healthy_with_processes();
     let NodeStatus { id, address, .. } = status.nodes[2].clone();
     status.nodes[2] = NodeStatus {
         id,
@@ -134,14 +134,14 @@ fn a_node_that_a_new_leader_has_not_heard_is_neither_there_nor_lost() {
         in_layout: true,
         ..NodeStatus::default()
     };
-    assert_eq!(unheard(&status).len(), 1);
+    assert_eq!(unreported_nodes(&status).len(), 1);
     assert_eq!(findings(&status), []);
-    let told = headline(&status);
+    let text = headline(&status);
     assert!(
-        !told.contains("healthy") && told.contains("1 of 3 storage nodes have not reported"),
-        "{told}"
+        !text.contains("healthy") && text.contains("1 of 3 storage nodes have not reported"),
+        "{text}"
     );
     status.members.iter_mut().for_each(|member| member.process = None);
-    assert!(unheard(&status).is_empty());
+    assert!(unreported_nodes(&status).is_empty());
     assert!(headline(&status).starts_with("healthy"));
 }

@@ -1,11 +1,11 @@
 use super::*;
-use crate::samples::{NOW, process, well_and_telling};
+use crate::samples::{NOW, process, healthy_with_processes};
 use crate::tests::check;
 
 /// Rows are (lifetime, remaining) in days. An automatically renewed certificate is reported only once renewal is
 /// overdue, and an unknown expiry never.
 #[test]
-fn certificates_are_warned_of_in_time() {
+fn certificate_expiry_thresholds() {
     use Level::{Problem, Warning};
     let rows = [
         (365, 31, None),
@@ -26,18 +26,18 @@ fn certificates_are_warned_of_in_time() {
     ];
     for (life, left, expected) in rows {
         let end_ms = NOW + left * DAY_MS;
-        let found = ending_level(end_ms - life * DAY_MS, end_ms, NOW);
+        let found = expiry_level(end_ms - life * DAY_MS, end_ms, NOW);
         assert_eq!(found, expected, "{left} of {life} days");
     }
-    assert_eq!(ending_level(0, 0, NOW), None);
-    assert_eq!(ending_level(NOW - 39_000, NOW + 1000, NOW), None, "it is being renewed");
-    assert_eq!(ending_level(NOW - 41_000, NOW - 1000, NOW), Some(Problem), "it was not renewed");
-    assert_eq!(ending_level(NOW - 400 * DAY_MS, NOW - 35 * DAY_MS, NOW), Some(Problem));
+    assert_eq!(expiry_level(0, 0, NOW), None);
+    assert_eq!(expiry_level(NOW - 39_000, NOW + 1000, NOW), None, "it is being renewed");
+    assert_eq!(expiry_level(NOW - 41_000, NOW - 1000, NOW), Some(Problem), "it was not renewed");
+    assert_eq!(expiry_level(NOW - 400 * DAY_MS, NOW - 35 * DAY_MS, NOW), Some(Problem));
 }
 
 /// Certificates issued together give one finding, whose remedy depends on how they are renewed.
 #[test]
-fn certificates_that_end_together_are_told_together() {
+fn expiring_certificates_are_grouped() {
     check(
         |it| {
             let all = it.members.iter_mut().map(|it| &mut it.process);
@@ -69,7 +69,7 @@ fn certificates_that_end_together_are_told_together() {
 /// Rows are clock offsets in minutes from the leader, for three members (the leader first) and three nodes. Only the
 /// skewed server is reported, with the amount and direction.
 #[test]
-fn the_wrong_clock_is_named() {
+fn skewed_clock_is_identified() {
     use Level::{Problem, Warning};
     type Row = ([i64; 6], &'static [(Level, &'static str)]);
     let rows: [Row; 7] = [
@@ -83,7 +83,7 @@ fn the_wrong_clock_is_named() {
         ([0, 60, 0, 60, 0, 0], &[(Problem, "member m2:1 is"), (Problem, "node n1:1 is")]),
     ];
     for (minutes, expected) in rows {
-        let mut status = well_and_telling();
+        let mut status = healthy_with_processes();
         status.gateway = None;
         let members = status.members.iter_mut().map(|it| &mut it.process);
         let all = members.chain(status.nodes.iter_mut().map(|it| &mut it.process)).flatten();
@@ -100,7 +100,7 @@ fn the_wrong_clock_is_named() {
 }
 
 #[test]
-fn processes_of_one_machine_have_one_clock() {
+fn clock_skew_is_grouped_by_host() {
     let at = |role, address: &str, clock_offset_ms| {
         let status = ProcessStatus { clock_offset_ms, ..process(0, 0) };
         Process::new(role, address, "", status)
@@ -121,8 +121,8 @@ fn processes_of_one_machine_have_one_clock() {
 
 /// One wrong clock does not affect the result, even the leader's.
 #[test]
-fn the_time_is_that_of_most_clocks() {
-    let mut status = well_and_telling();
+fn cluster_time_is_median_of_clocks() {
+    let mut status = healthy_with_processes();
     assert_eq!(clock(&status), NOW + 3);
     let hour_ms = 3_600_000;
     status.clock_ms = NOW - hour_ms;

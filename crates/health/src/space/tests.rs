@@ -1,5 +1,5 @@
 use super::*;
-use crate::samples::{process, well, well_and_telling};
+use crate::samples::{process, healthy, healthy_with_processes};
 use crate::tests::check;
 
 const MIB: u64 = 1 << 20;
@@ -8,7 +8,7 @@ const GIB: u64 = 1 << 30;
 /// Rows are (size, free). A small volume must be reported before a node stops writing at 128 MiB free, but not while it
 /// is nearly empty.
 #[test]
-fn a_volume_is_warned_of_before_it_is_full() {
+fn volume_fill_thresholds() {
     use Level::{Problem, Warning};
     let rows = [
         (0, 0, None),
@@ -30,7 +30,7 @@ fn a_volume_is_warned_of_before_it_is_full() {
 }
 
 #[test]
-fn the_way_out_of_a_full_volume_fits_who_writes_to_it() {
+fn full_volume_remedy_depends_on_role() {
     check(
         |it| it.nodes[2].process = Some(process(100 * GIB, 10 * GIB)),
         &[(
@@ -54,7 +54,7 @@ fn the_way_out_of_a_full_volume_fits_who_writes_to_it() {
 }
 
 #[test]
-fn one_volume_of_several_processes_is_one_matter() {
+fn shared_volume_gives_one_finding() {
     check(
         |it| {
             for (at, member) in it.members.iter_mut().enumerate() {
@@ -75,17 +75,17 @@ fn one_volume_of_several_processes_is_one_matter() {
 
 /// A configured capacity below the volume's size has its own thresholds.
 #[test]
-fn what_a_node_offers_runs_out_as_well() {
+fn low_configured_capacity_is_reported() {
     let rows = [(840, None), (870, Some(Level::Warning)), (960, Some(Level::Problem))];
     for (used, expected) in rows {
-        for mut status in [well(), well_and_telling()] {
+        for mut status in [healthy(), healthy_with_processes()] {
             status.nodes[2].used_bytes = used;
             let found = capacities(&status);
             assert_eq!(found.first().map(|finding| finding.level), expected, "{used}: {found:?}");
         }
     }
     // The volume is the tighter limit, and has its own finding.
-    let mut status = well_and_telling();
+    let mut status = healthy_with_processes();
     (status.nodes[0].capacity_bytes, status.nodes[0].used_bytes) = (100 * GIB, 90 * GIB);
     status.nodes[0].process = Some(process(100 * GIB, 9 * GIB));
     assert_eq!(capacities(&status), []);
@@ -93,7 +93,7 @@ fn what_a_node_offers_runs_out_as_well() {
 
 /// Rows are capacity, used bytes and free space on a volume of 500 bytes.
 #[test]
-fn space_is_what_can_be_held() {
+fn space_is_limited_by_capacity_and_volume() {
     let space = |bytes, free_bytes| Some(Space { bytes, free_bytes });
     let rows = [
         (CAPACITY_NOT_SET, 100, Some(300), space(400, 300)),

@@ -84,12 +84,12 @@ fn line(what: &str, all: &str, used: &str, free: &str, percent: &str) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use coffer_health::samples::{process, well};
+    use coffer_health::samples::{process, healthy};
 
     /// One node's volume is smaller than its configured capacity, and another node does not report its volume.
     #[test]
     fn space_reflects_volume_size() {
-        let mut status = well();
+        let mut status = healthy();
         let node = &mut status.nodes[0];
         (node.capacity_bytes, node.used_bytes) = (1 << 40, 100 << 20);
         node.process = Some(process(400 << 20, 300 << 20));

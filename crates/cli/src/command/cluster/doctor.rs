@@ -125,7 +125,7 @@ fn checks(facts: &Facts) -> Vec<Check> {
         }),
         ("replication", |_, status| findings_or(health::lag(status), "all members are up to date")),
         ("storage nodes", |_, status| {
-            let (all, unreported) = (status.nodes.len(), health::unheard(status).len());
+            let (all, unreported) = (status.nodes.len(), health::unreported_nodes(status).len());
             let passed = match unreported {
                 0 => format!("all {all} reachable"),
                 _ => format!("{} of {all} have reported to the new leader so far", all - unreported),

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::context::Console;
 use crate::ui::args::PathArg;
 use crate::ui::output::{self, size_text};
-use coffer_health::{self as health, Finding, Layout, Level, Pace, Progress, Space, span_text};
+use coffer_health::{self as health, Finding, Layout, Level, RepairRate, Progress, Space, span_text};
 
 /// Interval between the samples that measure repair speed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ const BAR_WIDTH: u64 = 30;
 /// The latest cluster status, with each node's repair rate.
 struct StatusReport {
     status: GetStatusResponse,
-    paces: Vec<Option<Pace>>,
+    paces: Vec<Option<RepairRate>>,
     /// The configured route and the reachability of the nodes; `None` if not probed.
     path: Option<(PathArg, Option<Reach>)>,
 }
@@ -33,10 +33,10 @@ impl Console {
         let (mut status, started) = (self.cluster_status().await?, Instant::now());
         let elapsed_ms = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut progress = Progress::new(&status);
-        while progress.is_worth_a_look(&status, elapsed_ms()) {
+        while progress.needs_another_sample(&status, elapsed_ms()) {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             status = self.cluster_status().await?;
-            progress.see(&status, elapsed_ms());
+            progress.add_sample(&status, elapsed_ms());
         }
         let paces = status.nodes.iter().map(|node| progress.pace(node)).collect();
         Ok(StatusReport { status, paces, path: None })
@@ -369,7 +369,7 @@ fn member_line(member: &MemberStatus) -> String {
 }
 
 fn node_line(status: &GetStatusResponse, node: &NodeStatus) -> String {
-    if health::unheard(status).iter().any(|unheard| unheard.id == node.id) {
+    if health::unreported_nodes(status).iter().any(|unheard| unheard.id == node.id) {
         return format!("{}  {:<21} has not reported to the new leader yet", node.id, node.address);
     }
     let state = match (node.reachable, node.fault.is_empty()) {
@@ -441,7 +441,7 @@ fn waiting_json(WaitingNode { id, public_key, address, zone }: &WaitingNode) -> 
     json!({ "id": id, "public_key": public_key, "address": address, "zone": zone })
 }
 
-fn node_json(node: &NodeStatus, pace: Option<Pace>) -> Value {
+fn node_json(node: &NodeStatus, pace: Option<RepairRate>) -> Value {
     let space = health::space_of_node(node);
     json!({
         "id": node.id,
@@ -482,11 +482,11 @@ fn bar(used: u64, all: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use coffer_health::samples::well;
+    use coffer_health::samples::healthy;
 
     #[test]
     fn problems_are_printed_first() {
-        let mut status = well();
+        let mut status = healthy();
         let page = |status: &GetStatusResponse, pace| {
             let paces = vec![pace; status.nodes.len()];
             StatusReport { status: status.clone(), paces, path: None }.text()
@@ -495,7 +495,7 @@ mod tests {
         assert!(text.starts_with("healthy"), "{text}");
         assert!(text.contains("[###---------------------------] 10%"), "{text}");
         status.nodes[1].missing_chunks = 500;
-        let pace = Some(Pace { chunks_per_second: 4, seconds_left: 125 });
+        let pace = Some(RepairRate { chunks_per_second: 4, seconds_left: 125 });
         let text = page(&status, pace);
         assert!(text.starts_with("1 problem\n! storage node 2 is missing 500 chunks\n"), "{text}");
         assert!(text.contains("> storage node 2: 500 to fetch, 4 per second, about 2 min left"));

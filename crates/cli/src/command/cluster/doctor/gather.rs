@@ -278,7 +278,7 @@ async fn status_of(gateway: &GatewayTransport) -> Result<TimedStatus, String> {
     loop {
         let status = gateway.get_status(None, GetStatusRequest {}).await;
         let status = status.map_err(|status| one_line(status.message()).into_owned())?;
-        if health::unheard(&status).is_empty() || started.elapsed() > HEARTBEAT_WAIT {
+        if health::unreported_nodes(&status).is_empty() || started.elapsed() > HEARTBEAT_WAIT {
             return Ok((status, now_ms()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

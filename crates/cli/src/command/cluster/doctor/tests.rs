@@ -1,5 +1,5 @@
 use super::*;
-use coffer_health::samples::{NOW, process, well_and_telling};
+use coffer_health::samples::{NOW, process, healthy_with_processes};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -22,7 +22,7 @@ fn healthy_facts() -> Facts {
     Facts {
         version: "1.2.3",
         servers: ["one:1", "two:1", "three:1"].map(server).into(),
-        status: Some(Ok(well_and_telling())),
+        status: Some(Ok(healthy_with_processes())),
         now_ms: NOW,
         session: Login::LoggedIn("alice".to_owned(), NOW + DAY_MS),
         session_accepted: Some(Ok(())),
