@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_join::token::JoinToken;
-use coffer_join::{Asking, JoinError, Newcomer};
+use coffer_join::{JoinParams, JoinError, Newcomer};
 use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;
 use coffer_model::signing::Signer;
@@ -179,7 +179,7 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
     }
     let token = token.map(|file| JoinToken::read(file)).transpose()?;
     let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required)?;
-    let asking = Asking {
+    let asking = JoinParams {
         cluster: records.cluster,
         tls: &tls,
         newcomer: Newcomer::Member { id: member_id(&identity), replaces },

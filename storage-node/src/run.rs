@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use coffer_join::token::{JoinToken, TokenError};
-use coffer_join::{Asking, JoinError, Newcomer};
+use coffer_join::{JoinParams, JoinError, Newcomer};
 use coffer_model::descriptor::{Descriptor, DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, NodeId};
@@ -197,7 +197,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
         return Ok(true);
     }
     let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required).map_err(Error::Tls)?;
-    let asking = Asking {
+    let asking = JoinParams {
         cluster,
         tls: &tls,
         newcomer: Newcomer::Node {

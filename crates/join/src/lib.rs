@@ -79,17 +79,17 @@ pub enum JoinError {
 /// Retries until the cluster admits this server. Returns the signed descriptors after the first; the last one lists the
 /// server.
 pub async fn join(
-    asking: Asking<'_>,
+    params: JoinParams<'_>,
     first: Descriptor,
     shutdown: &Shutdown,
 ) -> Result<Vec<Vec<u8>>, JoinError> {
     let (description, serving) = (Description::default(), shutdown.child());
-    let Newcomer::Node { listen, .. } = asking.newcomer else {
-        return ask_until_named(asking, first, description, shutdown).await;
+    let Newcomer::Node { listen, .. } = params.newcomer else {
+        return retry_until_admitted(params, first, description, shutdown).await;
     };
-    let served = description.clone().serve(listen, Arc::clone(asking.tls), &serving);
+    let served = description.clone().serve(listen, Arc::clone(params.tls), &serving);
     let asked = async {
-        let joined = ask_until_named(asking, first, description, shutdown).await;
+        let joined = retry_until_admitted(params, first, description, shutdown).await;
         serving.cancel();
         joined
     };
@@ -97,32 +97,32 @@ pub async fn join(
     tokio::join!(asked, served).0
 }
 
-async fn ask_until_named(
-    asking: Asking<'_>,
+async fn retry_until_admitted(
+    params: JoinParams<'_>,
     first: Descriptor,
     description: Description,
     shutdown: &Shutdown,
 ) -> Result<Vec<Vec<u8>>, JoinError> {
-    let mut round = Round {
+    let mut round = Joiner {
         description,
         channels: ChannelPool::new(
-            asking.tls,
+            params.tls,
             ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() },
             CHANNELS_MAX,
         ),
-        was_named: false,
+        was_listed: false,
         requested: None,
         followed: Followed::new(first),
         successors: Vec::new(),
-        asking,
+        asking: params,
     };
-    let (mut jitter, mut attempt, mut said) = (Jitter::random(), 0, String::new());
+    let (mut jitter, mut attempt, mut last_reason) = (Jitter::random(), 0, String::new());
     loop {
-        let tried = tokio::select! {
+        let result = tokio::select! {
             () = shutdown.cancelled() => return Err(JoinError::Stopped),
-            tried = round.attempt() => tried,
+            result = round.attempt() => result,
         };
-        let refusal = match tried {
+        let error = match result {
             Ok(true) => {
                 if let Some(lost) = &round.requested {
                     let number = round.followed.descriptor.number;
@@ -131,13 +131,13 @@ async fn ask_until_named(
                 return Ok(round.successors);
             }
             Ok(false) => return Err(JoinError::Dismissed),
-            Err(refusal) => refusal,
+            Err(error) => error,
         };
-        let reason = reason_of(&refusal).map(|reason| reason.code).unwrap_or_default();
+        let reason = reason_of(&error).map(|reason| reason.code).unwrap_or_default();
         if reason == Reason::Dismissed {
             return Err(JoinError::Dismissed);
         }
-        if reason != said {
+        if reason != last_reason {
             // Log once per reason, because the wait can be long. An administrator needs the ID and key to add the
             // server.
             let id = match &round.asking.newcomer {
@@ -146,16 +146,16 @@ async fn ask_until_named(
             };
             tracing::warn!(
                 reason,
-                why = refusal.message(),
+                why = error.message(),
                 id,
                 public_key = %round.asking.key,
                 "cannot join the cluster yet"
             );
-            (said, attempt) = (reason, 0);
+            (last_reason, attempt) = (reason, 0);
         }
         let delay = BACKOFF.delay(attempt, &mut jitter).unwrap_or(BACKOFF.max);
         attempt = attempt.saturating_add(1);
-        let delay = delay.max(retry_delay(&refusal).unwrap_or_default()).min(BACKOFF.max);
+        let delay = delay.max(retry_delay(&error).unwrap_or_default()).min(BACKOFF.max);
         tokio::select! {
             () = shutdown.cancelled() => return Err(JoinError::Stopped),
             () = tokio::time::sleep(delay) => {}
@@ -164,7 +164,7 @@ async fn ask_until_named(
 }
 
 /// The identity and credentials of a joining server.
-pub struct Asking<'a> {
+pub struct JoinParams<'a> {
     pub cluster: ClusterId,
     pub tls: &'a Arc<LiveTls>,
     pub newcomer: Newcomer,
@@ -176,26 +176,26 @@ pub struct Asking<'a> {
     pub members: Vec<String>,
 }
 
-struct Round<'a> {
-    asking: Asking<'a>,
+struct Joiner<'a> {
+    asking: JoinParams<'a>,
     description: Description,
     channels: ChannelPool,
     followed: Followed,
     successors: Vec<Vec<u8>>,
     /// Whether any descriptor so far listed this volume.
-    was_named: bool,
+    was_listed: bool,
     /// The lost volume whose place was last requested. Only a later attempt may learn that the request succeeded.
     requested: Option<String>,
 }
 
-impl Round<'_> {
+impl Joiner<'_> {
     /// Makes one attempt to join. Returns `false` if the volume was removed from the cluster and can never rejoin.
     async fn attempt(&mut self) -> Result<bool, Status> {
         self.follow().await?;
-        if self.is_named() {
+        if self.is_listed() {
             return Ok(true);
         }
-        if self.was_named {
+        if self.was_listed {
             return Ok(false);
         }
         self.announce().await;
@@ -235,7 +235,7 @@ impl Round<'_> {
             self.ask(async |channel| JoinServiceClient::new(channel).join(request.clone()).await);
         joined.await?;
         self.follow().await?;
-        if self.is_named() {
+        if self.is_listed() {
             return Ok(true);
         }
         Err(Status::aborted("this server is not in the descriptor yet"))
@@ -281,7 +281,7 @@ impl Round<'_> {
         }
     }
 
-    fn is_named(&self) -> bool {
+    fn is_listed(&self) -> bool {
         let descriptor = &self.followed.descriptor;
         let named = match &self.asking.newcomer {
             Newcomer::Node { id, .. } => descriptor.node_key(*id),
@@ -292,14 +292,14 @@ impl Round<'_> {
 
     /// Fetches and verifies descriptors up to the current one.
     async fn follow(&mut self) -> Result<(), Status> {
-        self.was_named |= self.is_named();
+        self.was_listed |= self.is_listed();
         for _ in 0..DESCRIPTOR_CALLS_MAX {
             let known_number = self.followed.descriptor.number;
             let request = GetDescriptorRequest { known_number };
-            let answer = self.ask(async |channel| {
+            let response = self.ask(async |channel| {
                 ClusterServiceClient::new(channel).get_descriptor(request).await
             });
-            let successors = answer.await?.successors;
+            let successors = response.await?.successors;
             for signed in successors {
                 let before = self.followed.descriptor.number;
                 self.followed
@@ -307,7 +307,7 @@ impl Round<'_> {
                     .map_err(|error| Status::data_loss(error.to_string()))?;
                 if self.followed.descriptor.number > before {
                     self.successors.push(signed.into());
-                    self.was_named |= self.is_named();
+                    self.was_listed |= self.is_listed();
                 }
             }
             if self.followed.descriptor.number == known_number {
@@ -330,13 +330,13 @@ impl Round<'_> {
             let channel = self.channels.channel(address, host_of(address));
             let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
             match contained(call(channel)).await {
-                Ok(answer) => return Ok(answer.into_inner()),
-                Err(refusal) => {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(failure) => {
                     // An error from an unreachable, stopping or leaderless member is not definitive.
-                    let is_final = reason_of(&refusal).is_some_and(|it| {
+                    let is_final = reason_of(&failure).is_some_and(|it| {
                         it.code != Reason::NotLeader && it.code != Reason::Stopping
                     });
-                    last = refusal;
+                    last = failure;
                     if is_final {
                         break;
                     }

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_back_and_a_wrong_copy_is_noticed() {
+    fn token_round_trips_and_detects_typos() {
         let token = JoinToken::random().unwrap();
         let text = token.to_text();
         assert_eq!(JoinToken::parse(&text).unwrap().hash(), token.hash());
@@ -128,7 +128,7 @@ mod tests {
 
     /// Uses the seed of the test vector in docs/formats.
     #[test]
-    fn the_text_form_is_what_the_format_says() {
+    fn text_form_matches_specification() {
         let token = JoinToken(SigningKey::from_bytes(&[0x40; 32]));
         let check = &token.hash().to_string()[..8];
         assert_eq!(*token.to_text(), format!("coffer-join-1-{}{check}", "40".repeat(32)));
