@@ -4,7 +4,7 @@
 //! release's Secret if it is missing. The checks in [`release`] are pure; [`existing`] and [`secret`] call the API.
 
 mod confirmations;
-mod found;
+mod existing;
 mod release;
 mod secret;
 
@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 use kube::{Client, Config};
 use zeroize::Zeroizing;
 
-use found::Found;
-pub use release::{Fault, FoundingValue, Refusal, Registration, Release, Role, Set, Volume};
+use existing::Existing;
+pub use release::{Fault, BootstrapValue, Rejection, Registration, Release, Role, Set, Volume};
 pub use secret::{Ensured, SecretError};
 
 /// How long to wait for pods to become ready before rejecting an upgrade. An earlier upgrade may still be replacing
 /// some.
-const READY_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
@@ -39,7 +39,7 @@ pub enum PrepareError {
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
 }
 
 /// Creates the Secret in this pod's namespace if it is missing; an existing one is never changed. If `release` is
@@ -50,13 +50,13 @@ pub async fn prepare(
     contents: BTreeMap<String, Zeroizing<Vec<u8>>>,
     release: Option<&Release>,
     registration: Registration,
-    waits: impl FnOnce(&Refusal),
+    on_wait: impl FnOnce(&Rejection),
 ) -> Result<Ensured, PrepareError> {
     let config = Config::infer().await.map_err(|error| PrepareError::NoCluster(Box::new(error)))?;
     let client =
         Client::try_from(config).map_err(|error| PrepareError::NoCluster(Box::new(error)))?;
     if let Some(release) = release {
-        check(&client, secret, release, registration, READY_WITHIN, waits).await?;
+        check(&client, secret, release, registration, READY_TIMEOUT, on_wait).await?;
     }
     Ok(secret::ensure(&client, secret, contents).await?)
 }
@@ -66,23 +66,23 @@ async fn check(
     secret: &str,
     release: &Release,
     registration: Registration,
-    ready_within: Duration,
-    waits: impl FnOnce(&Refusal),
+    ready_timeout: Duration,
+    on_wait: impl FnOnce(&Rejection),
 ) -> Result<(), PrepareError> {
-    let (began, mut waits) = (Instant::now(), Some(waits));
+    let (started, mut on_wait) = (Instant::now(), Some(on_wait));
     loop {
         let has_secret = secret::exists(client, secret).await?;
-        let found = Found::list(client, release).await?;
-        let Err(refusal) = release.check(secret, has_secret, &found, registration) else {
+        let found = Existing::list(client, release).await?;
+        let Err(rejection) = release.check(secret, has_secret, &found, registration) else {
             return Ok(());
         };
-        if !refusal.may_pass() || began.elapsed() >= ready_within {
-            return Err(refusal.into());
+        if !rejection.is_transient() || started.elapsed() >= ready_timeout {
+            return Err(rejection.into());
         }
-        if let Some(waits) = waits.take() {
-            waits(&refusal);
+        if let Some(on_wait) = on_wait.take() {
+            on_wait(&rejection);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

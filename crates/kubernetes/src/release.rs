@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Deserialize;
 
 use crate::confirmations::Confirmations;
-use crate::found::{Claim, ClaimState, Found, PodFound};
+use crate::existing::{Claim, ClaimState, Existing, ExistingPod};
 
 /// The value that is compared with the cluster's actual setting.
 const REGISTRATION: &str = "authority.openRegistration";
@@ -30,7 +30,7 @@ pub struct Release {
     pub namespace: String,
     pub sets: Vec<Set>,
     /// Values that apply only at bootstrap.
-    pub founding: BTreeMap<String, FoundingValue>,
+    pub founding: BTreeMap<String, BootstrapValue>,
     /// The entries of `upgrade.confirmed`, which override faults.
     pub confirmed: BTreeSet<String>,
 }
@@ -72,7 +72,7 @@ pub struct Volume {
 /// A chart value that applies only at bootstrap.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct FoundingValue {
+pub struct BootstrapValue {
     pub value: String,
     /// Instructions for changing the setting in a running cluster.
     pub instead: String,
@@ -100,7 +100,7 @@ impl Role {
 
 /// The reasons for rejecting a release.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct Rejection {
     pub faults: Vec<Fault>,
     namespace: String,
     /// The `upgrade.confirmed` that overrides the faults; empty if none can be overridden.
@@ -116,7 +116,7 @@ pub enum Fault {
         claims: Vec<String>,
     },
     /// Pods that hold data would be removed.
-    PodsTakenAway {
+    PodsRemoved {
         role: Role,
         pods: Vec<String>,
     },
@@ -131,7 +131,7 @@ pub enum Fault {
         claims: Vec<String>,
     },
     /// A bootstrap-only value has changed.
-    FoundingValueChanged {
+    BootstrapValueChanged {
         name: String,
         /// The recorded value.
         was: String,
@@ -151,22 +151,22 @@ pub enum Fault {
     },
 }
 
-impl Refusal {
+impl Rejection {
     /// Whether all faults may clear by waiting.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         self.faults.iter().all(|fault| matches!(fault, Fault::PodsDown { .. }))
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for Rejection {}
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("rejected; nothing was changed:")?;
         let kubectl = format!("kubectl -n {}", self.namespace);
         for fault in &self.faults {
             f.write_str("\n- ")?;
-            fault.tell(f, &kubectl)?;
+            fault.describe(f, &kubectl)?;
         }
         if !self.to_confirm.is_empty() {
             let all: Vec<&str> = self.to_confirm.iter().map(String::as_str).collect();
@@ -181,7 +181,7 @@ impl fmt::Display for Refusal {
 }
 
 impl Fault {
-    fn tell(&self, f: &mut fmt::Formatter<'_>, kubectl: &str) -> fmt::Result {
+    fn describe(&self, f: &mut fmt::Formatter<'_>, kubectl: &str) -> fmt::Result {
         match self {
             Self::SecretLost { secret, claims } => write!(
                 f,
@@ -190,7 +190,7 @@ impl Fault {
                  instead: {kubectl} delete pvc {}",
                 claims.join(" ")
             ),
-            Self::PodsTakenAway { role, pods } => {
+            Self::PodsRemoved { role, pods } => {
                 write!(
                     f,
                     "these pods hold data, but the new values would remove them: {}. ",
@@ -235,7 +235,7 @@ impl Fault {
                  again: {kubectl} delete pvc {}",
                 claims.join(" ")
             ),
-            Self::FoundingValueChanged { name, was, is, instead } => write!(
+            Self::BootstrapValueChanged { name, was, is, instead } => write!(
                 f,
                 "{name} would change from {was:?} to {is:?}, but it applies only when the cluster is \
                  bootstrapped. {instead}. Confirm once that is done, or if there is no cluster yet. If the \
@@ -266,7 +266,7 @@ impl Fault {
     /// The `upgrade.confirmed` subjects that override this fault.
     fn confirmations(&self) -> Vec<String> {
         match self {
-            Self::FoundingValueChanged { name, is, .. } => vec![confirmation(name, is)],
+            Self::BootstrapValueChanged { name, is, .. } => vec![confirmation(name, is)],
             Self::RegistrationUnknown => vec![confirmation(REGISTRATION, "false")],
             Self::PodsDown { pods, .. } => pods.clone(),
             _ => Vec::new(),
@@ -285,22 +285,22 @@ impl Release {
         &self,
         secret: &str,
         has_secret: bool,
-        found: &Found,
+        existing: &Existing,
         registration: Registration,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut faults = Vec::new();
-        let kept = || found.claims.iter().filter(|claim| claim.state == ClaimState::Kept);
+        let kept = || existing.claims.iter().filter(|claim| claim.state == ClaimState::Kept);
         if !has_secret && kept().next().is_some() {
             let claims = kept().map(|claim| claim.name.clone()).collect();
             faults.push(Fault::SecretLost { secret: secret.to_owned(), claims });
         } else {
-            faults.extend(self.taken_away(kept()));
-            faults.extend(self.changed_volumes(found));
-            faults.extend(self.changed_values(found, registration));
-            faults.extend(self.left_open(found, registration));
+            faults.extend(self.removed_pods(kept()));
+            faults.extend(self.changed_volumes(existing));
+            faults.extend(self.changed_values(existing, registration));
+            faults.extend(self.left_open(existing, registration));
             faults.extend(
                 [Role::Metadata, Role::Storage]
-                    .map(|role| self.down(role, found))
+                    .map(|role| self.unsafe_unready_pods(role, existing))
                     .into_iter()
                     .flatten(),
             );
@@ -309,42 +309,42 @@ impl Release {
             return Ok(());
         }
         let to_confirm =
-            self.confirmations(found).extended(faults.iter().flat_map(Fault::confirmations));
-        Err(Refusal { faults, namespace: self.namespace.clone(), to_confirm })
+            self.confirmations(existing).extended(faults.iter().flat_map(Fault::confirmations));
+        Err(Rejection { faults, namespace: self.namespace.clone(), to_confirm })
     }
 
-    fn confirmations<'a>(&'a self, found: &'a Found) -> Confirmations<'a> {
-        Confirmations { given: &self.confirmed, used: &found.recorded.confirmed }
+    fn confirmations<'a>(&'a self, existing: &'a Existing) -> Confirmations<'a> {
+        Confirmations { given: &self.confirmed, used: &existing.recorded.confirmed }
     }
 
     /// The StatefulSet and ordinal of a pod in the new release; `None` if it would be removed.
-    fn place(&self, pod: &str) -> Option<(&Set, u32)> {
+    fn placement(&self, pod: &str) -> Option<(&Set, u32)> {
         let (set, ordinal) = pod.rsplit_once('-')?;
         let ordinal = ordinal.parse().ok()?;
         let set = self.sets.iter().find(|it| it.name == set && ordinal < it.pods)?;
         Some((set, ordinal))
     }
 
-    fn taken_away<'a>(&self, kept: impl Iterator<Item = &'a Claim>) -> Vec<Fault> {
-        let mut gone: BTreeMap<Role, Vec<String>> = BTreeMap::new();
+    fn removed_pods<'a>(&self, kept: impl Iterator<Item = &'a Claim>) -> Vec<Fault> {
+        let mut removed: BTreeMap<Role, Vec<String>> = BTreeMap::new();
         for claim in kept {
             let pod = claim.name.trim_start_matches("data-");
-            if self.place(pod).is_none() {
-                gone.entry(claim.role).or_default().push(pod.to_owned());
+            if self.placement(pod).is_none() {
+                removed.entry(claim.role).or_default().push(pod.to_owned());
             }
         }
-        gone.into_iter().map(|(role, pods)| Fault::PodsTakenAway { role, pods }).collect()
+        removed.into_iter().map(|(role, pods)| Fault::PodsRemoved { role, pods }).collect()
     }
 
-    fn changed_volumes(&self, found: &Found) -> Vec<Fault> {
+    fn changed_volumes(&self, existing: &Existing) -> Vec<Fault> {
         let mut faults = Vec::new();
         for set in &self.sets {
-            let waiting = found.claims.iter().filter(|claim| {
+            let waiting = existing.claims.iter().filter(|claim| {
                 let pod = claim.name.trim_start_matches("data-");
-                claim.state == ClaimState::Waits
-                    && self.place(pod).is_some_and(|(place, _)| place.name == set.name)
+                claim.state == ClaimState::Pending
+                    && self.placement(pod).is_some_and(|(place, _)| place.name == set.name)
             });
-            match found.sets.iter().find(|it| it.name == set.name) {
+            match existing.sets.iter().find(|it| it.name == set.name) {
                 Some(former) if !former.volume.is(&set.volume) => {
                     let waiting = waiting.map(|claim| claim.name.clone()).collect();
                     faults.push(Fault::VolumesChanged { set: set.name.clone(), waiting });
@@ -366,25 +366,25 @@ impl Release {
     }
 
     /// Whether registration may stay open although the values close it.
-    fn left_open(&self, found: &Found, registration: Registration) -> Option<Fault> {
+    fn left_open(&self, existing: &Existing, registration: Registration) -> Option<Fault> {
         self.founding.get(REGISTRATION).filter(|wanted| wanted.value == "false")?;
         match registration {
             Registration::Open => Some(Fault::RegistrationOpen),
             Registration::Closed => None,
-            Registration::Unknown => (found.is_reinstall()
-                && !found.recorded.founding.contains_key(REGISTRATION)
-                && !self.confirmations(found).covers(&confirmation(REGISTRATION, "false")))
+            Registration::Unknown => (existing.is_reinstall()
+                && !existing.recorded.founding.contains_key(REGISTRATION)
+                && !self.confirmations(existing).covers(&confirmation(REGISTRATION, "false")))
             .then_some(Fault::RegistrationUnknown),
         }
     }
 
-    fn changed_values(&self, found: &Found, registration: Registration) -> Vec<Fault> {
-        found
+    fn changed_values(&self, existing: &Existing, registration: Registration) -> Vec<Fault> {
+        existing
             .recorded
             .founding
             .iter()
             .filter_map(|(name, was)| {
-                let FoundingValue { value, instead } = self.founding.get(name)?;
+                let BootstrapValue { value, instead } = self.founding.get(name)?;
                 // The cluster already has the new setting, or `left_open` reports it.
                 let is_settled = name == REGISTRATION
                     && matches!(
@@ -393,11 +393,11 @@ impl Release {
                     );
                 if value == was
                     || is_settled
-                    || self.confirmations(found).covers(&confirmation(name, value))
+                    || self.confirmations(existing).covers(&confirmation(name, value))
                 {
                     return None;
                 }
-                Some(Fault::FoundingValueChanged {
+                Some(Fault::BootstrapValueChanged {
                     name: name.clone(),
                     was: was.clone(),
                     is: value.clone(),
@@ -409,28 +409,28 @@ impl Release {
 
     /// Finds unready pods that make a rolling update unsafe. A StatefulSet replaces its last pod first, whether or not
     /// the others are ready, so only trailing unready pods are fixed before a ready one is stopped.
-    fn down(&self, role: Role, found: &Found) -> Option<Fault> {
-        let stay: Vec<(&PodFound, &Set, u32)> = found
+    fn unsafe_unready_pods(&self, role: Role, existing: &Existing) -> Option<Fault> {
+        let retained: Vec<(&ExistingPod, &Set, u32)> = existing
             .pods
             .iter()
             .filter(|pod| pod.role == role)
-            .filter_map(|pod| self.place(&pod.name).map(|(set, ordinal)| (pod, set, ordinal)))
+            .filter_map(|pod| self.placement(&pod.name).map(|(set, ordinal)| (pod, set, ordinal)))
             .collect();
-        let ready = stay.iter().filter(|(pod, ..)| pod.is_ready).count();
+        let ready = retained.iter().filter(|(pod, ..)| pod.is_ready).count();
         // If the role is already unavailable, an upgrade cannot make it worse.
-        let serves = role.is_served_by(ready, stay.len());
-        let spares_one =
-            role == Role::Metadata && role.is_served_by(ready.saturating_sub(1), stay.len());
-        let down = stay.iter().filter(|(pod, set, ordinal)| {
-            let comes_first = |(other, of, place): &&(&PodFound, &Set, u32)| {
+        let serves = role.is_served_by(ready, retained.len());
+        let tolerates_one_more =
+            role == Role::Metadata && role.is_served_by(ready.saturating_sub(1), retained.len());
+        let down = retained.iter().filter(|(pod, set, ordinal)| {
+            let is_replaced_earlier = |(other, of, place): &&(&ExistingPod, &Set, u32)| {
                 other.is_ready && of.is_replaced && (of.name != set.name || place > ordinal)
             };
             !pod.is_ready
-                && !self.confirmations(found).covers(&pod.name)
-                && stay.iter().any(|other| comes_first(&other))
+                && !self.confirmations(existing).covers(&pod.name)
+                && retained.iter().any(|other| is_replaced_earlier(&other))
         });
         let pods: Vec<String> = down.map(|(pod, ..)| pod.name.clone()).collect();
-        (serves && !spares_one && !pods.is_empty()).then_some(Fault::PodsDown { role, pods })
+        (serves && !tolerates_one_more && !pods.is_empty()).then_some(Fault::PodsDown { role, pods })
     }
 }
 

@@ -33,13 +33,13 @@ pub enum SecretError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ensured {
     /// They were created.
-    Made,
+    Created,
     /// They already existed and were left unchanged.
     Kept,
 }
 
 pub(crate) async fn exists(client: &Client, name: &str) -> Result<bool, SecretError> {
-    let found = secrets(client).get_opt(name).await.map_err(refused("read", name))?;
+    let found = secrets(client).get_opt(name).await.map_err(api_error("read", name))?;
     Ok(found.is_some())
 }
 
@@ -51,8 +51,8 @@ pub(crate) async fn ensure(
 ) -> Result<Ensured, SecretError> {
     let secrets = secrets(client);
     let wanted: BTreeSet<String> = contents.keys().cloned().collect();
-    if let Some(found) = secrets.get_opt(name).await.map_err(refused("read", name))? {
-        return keep(name, &wanted, &found);
+    if let Some(found) = secrets.get_opt(name).await.map_err(api_error("read", name))? {
+        return check_existing(name, &wanted, &found);
     }
     let labels = BTreeMap::from([("app.kubernetes.io/part-of".to_owned(), "coffer".to_owned())]);
     let data = contents.into_iter().map(|(key, bytes)| (key, ByteString(bytes.to_vec()))).collect();
@@ -67,13 +67,13 @@ pub(crate) async fn ensure(
         ..Secret::default()
     };
     match secrets.create(&PostParams::default(), &secret).await {
-        Ok(_) => Ok(Ensured::Made),
+        Ok(_) => Ok(Ensured::Created),
         // A concurrent create won, so use that Secret.
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let found = secrets.get(name).await.map_err(refused("read", name))?;
-            keep(name, &wanted, &found)
+            let found = secrets.get(name).await.map_err(api_error("read", name))?;
+            check_existing(name, &wanted, &found)
         }
-        Err(error) => Err(refused("make", name)(error)),
+        Err(error) => Err(api_error("make", name)(error)),
     }
 }
 
@@ -81,12 +81,12 @@ fn secrets(client: &Client) -> Api<Secret> {
     Api::default_namespaced(client.clone())
 }
 
-fn refused(action: &'static str, name: &str) -> impl FnOnce(kube::Error) -> SecretError {
+fn api_error(action: &'static str, name: &str) -> impl FnOnce(kube::Error) -> SecretError {
     let name = name.to_owned();
     move |source| SecretError::Api { action, name, source: Box::new(source) }
 }
 
-fn keep(name: &str, wanted: &BTreeSet<String>, found: &Secret) -> Result<Ensured, SecretError> {
+fn check_existing(name: &str, wanted: &BTreeSet<String>, found: &Secret) -> Result<Ensured, SecretError> {
     let has = |key: &&String| found.data.as_ref().is_some_and(|data| data.contains_key(*key));
     let missing: Vec<&str> = wanted.iter().filter(|key| !has(key)).map(String::as_str).collect();
     if missing.is_empty() {

@@ -35,8 +35,8 @@ impl Namespace {
     /// Creates pods with bound claims from strings such as `coffer-storage-0 ready`; any other state means not ready.
     fn with(pods: &[&str]) -> Self {
         let mut namespace = Self::default();
-        for told in pods {
-            let (name, state) = told.split_once(' ').unwrap();
+        for text in pods {
+            let (name, state) = text.split_once(' ').unwrap();
             let component = name.split('-').nth(1).unwrap();
             let ready = if state == "ready" { "True" } else { "False" };
             namespace.pods.push(json!({
@@ -196,9 +196,9 @@ const ALL: [&str; 7] = [
 fn with_down(down: &[&str]) -> Namespace {
     let pods: Vec<String> = ALL
         .iter()
-        .map(|told| match down.iter().any(|pod| told.starts_with(pod)) {
-            true => told.replace(" ready", " down"),
-            false => (*told).to_owned(),
+        .map(|text| match down.iter().any(|pod| text.starts_with(pod)) {
+            true => text.replace(" ready", " down"),
+            false => (*text).to_owned(),
         })
         .collect();
     Namespace::with(&pods.iter().map(String::as_str).collect::<Vec<_>>()).with_secret()
@@ -210,44 +210,44 @@ fn pods(names: &[&str]) -> Vec<String> {
 
 /// A Secret is created only for a new cluster: in an empty namespace, or one whose claims are pending or being deleted.
 #[tokio::test]
-async fn a_lost_secret_is_not_replaced() {
+async fn lost_secret_is_not_recreated() {
     let empty = Namespace::default();
-    assert_eq!(empty.prepare(&release(3, 3)).await.unwrap(), Ensured::Made);
+    assert_eq!(empty.prepare(&release(3, 3)).await.unwrap(), Ensured::Created);
     assert_eq!(empty.prepare(&release(3, 3)).await.unwrap(), Ensured::Kept);
 
-    let bereft = Namespace::with(&ALL);
-    let refused = bereft.prepare(&release(3, 3)).await.unwrap_err();
-    assert!(bereft.secrets.lock().is_empty(), "no Secret is created");
-    let told = refused.to_string();
-    assert!(told.contains("coffer-secrets is missing"), "{told}");
-    assert!(told.contains("kubectl -n here delete pvc data-coffer-authority-0"), "{told}");
+    let without_secret = Namespace::with(&ALL);
+    let error = without_secret.prepare(&release(3, 3)).await.unwrap_err();
+    assert!(without_secret.secrets.lock().is_empty(), "no Secret is created");
+    let text = error.to_string();
+    assert!(text.contains("coffer-secrets is missing"), "{text}");
+    assert!(text.contains("kubectl -n here delete pvc data-coffer-authority-0"), "{text}");
 
-    let mut begun = Namespace::default();
-    begun.claim("data-coffer-storage-0", "storage", "Pending", "disks");
-    begun.claim("data-coffer-metadata-0", "metadata", "Bound", "disks");
-    begun.claims[1]["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    let mut unbound = Namespace::default();
+    unbound.claim("data-coffer-storage-0", "storage", "Pending", "disks");
+    unbound.claim("data-coffer-metadata-0", "metadata", "Bound", "disks");
+    unbound.claims[1]["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
     // Another chart's `storage` component is ignored.
-    begun.claim("data-seaweed-0", "storage", "Bound", "disks");
-    assert_eq!(begun.prepare(&release(3, 3)).await.unwrap(), Ensured::Made);
+    unbound.claim("data-seaweed-0", "storage", "Bound", "disks");
+    assert_eq!(unbound.prepare(&release(3, 3)).await.unwrap(), Ensured::Created);
 }
 
 /// Scaling down is allowed only after the claims have been deleted.
 #[tokio::test]
-async fn pods_with_data_stay() {
+async fn removing_pods_with_data_is_rejected() {
     let mut namespace = Namespace::with(&ALL).with_secret();
     assert_eq!(namespace.faults(&release(3, 3)).await, []);
     assert_eq!(namespace.faults(&release(5, 4)).await, []);
-    let taken = |role, names: &[&str]| Fault::PodsTakenAway { role, pods: pods(names) };
+    let removed = |role, names: &[&str]| Fault::PodsRemoved { role, pods: pods(names) };
     let expected = [
-        taken(Role::Metadata, &["coffer-metadata-1", "coffer-metadata-2"]),
-        taken(Role::Storage, &["coffer-storage-2"]),
+        removed(Role::Metadata, &["coffer-metadata-1", "coffer-metadata-2"]),
+        removed(Role::Storage, &["coffer-storage-2"]),
     ];
     assert_eq!(namespace.faults(&release(1, 2)).await, expected);
     // A renamed StatefulSet, as with a name override or zones.
     let mut renamed = release(3, 3);
     renamed.sets[2].name = "coffer-storage-a".to_owned();
     let nodes = ["coffer-storage-0", "coffer-storage-1", "coffer-storage-2"];
-    assert_eq!(namespace.faults(&renamed).await, [taken(Role::Storage, &nodes)]);
+    assert_eq!(namespace.faults(&renamed).await, [removed(Role::Storage, &nodes)]);
 
     let last = namespace.claims.last_mut().unwrap();
     last["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
@@ -257,7 +257,7 @@ async fn pods_with_data_stay() {
 /// An upgrade must not stop a pod that the cluster needs. A StatefulSet replaces its last pod first, and waits only for
 /// the pods that it has replaced.
 #[tokio::test]
-async fn an_upgrade_waits_for_pods_that_are_down() {
+async fn upgrade_waits_for_unready_pods() {
     let rows: [(&[&str], &[&str]); 8] = [
         (&[], &[]),
         (&["coffer-metadata-0"], &["coffer-metadata-0"]),
@@ -270,7 +270,7 @@ async fn an_upgrade_waits_for_pods_that_are_down() {
         (&["coffer-storage-2"], &[]),
         (&["coffer-storage-0", "coffer-storage-1"], &[]),
     ];
-    for (down, told) in rows {
+    for (down, expected) in rows {
         let faults = with_down(down).faults(&release(3, 3)).await;
         let found: Vec<String> = faults
             .iter()
@@ -279,15 +279,15 @@ async fn an_upgrade_waits_for_pods_that_are_down() {
                 other => panic!("{other:?}"),
             })
             .collect();
-        assert_eq!(found, told, "{down:?}");
+        assert_eq!(found, expected, "{down:?}");
     }
     let mut confirmed = release(3, 3);
     confirmed.confirmed.insert("coffer-metadata-0".to_owned());
     assert_eq!(with_down(&["coffer-metadata-0"]).faults(&confirmed).await, []);
     // Pods that are not replaced are not stopped.
-    let mut still = release(3, 3);
-    still.sets[2].is_replaced = false;
-    assert_eq!(with_down(&["coffer-storage-0"]).faults(&still).await, []);
+    let mut not_replaced = release(3, 3);
+    not_replaced.sets[2].is_replaced = false;
+    assert_eq!(with_down(&["coffer-storage-0"]).faults(&not_replaced).await, []);
     // Five members tolerate two failures.
     let five: Vec<String> = (0..5)
         .map(|at| format!("coffer-metadata-{at} {}", if at == 0 { "down" } else { "ready" }))
@@ -298,17 +298,17 @@ async fn an_upgrade_waits_for_pods_that_are_down() {
 
 /// The rejection names the command that changes the setting, and can be confirmed.
 #[tokio::test]
-async fn a_value_of_the_founding_does_not_change_silently() {
+async fn changed_bootstrap_value_is_rejected() {
     let mut namespace = Namespace::with(&ALL).with_secret();
     let volume = json!({ "class": "disks", "size": "10Gi" });
     namespace.set("coffer-authority", &volume, &json!({ "authority.openRegistration": "false" }));
     assert_eq!(namespace.faults(&release(3, 3)).await, []);
     namespace.sets.clear();
     namespace.set("coffer-authority", &volume, &json!({ "authority.openRegistration": "true" }));
-    let told = namespace.prepare(&release(3, 3)).await.unwrap_err().to_string();
-    assert!(told.contains("Run `coffer order registration invited`"), "{told}");
+    let text = namespace.prepare(&release(3, 3)).await.unwrap_err().to_string();
+    assert!(text.contains("Run `coffer order registration invited`"), "{text}");
     let wanted = "--set 'upgrade.confirmed={authority.openRegistration=false}'";
-    assert!(told.ends_with(wanted), "{told}");
+    assert!(text.ends_with(wanted), "{text}");
     let mut confirmed = release(3, 3);
     confirmed.confirmed.insert("authority.openRegistration=false".to_owned());
     assert_eq!(namespace.faults(&confirmed).await, []);
@@ -317,7 +317,7 @@ async fn a_value_of_the_founding_does_not_change_silently() {
 /// The claims of a first installation are pending, with and without their StatefulSet. The rejection names what to
 /// delete.
 #[tokio::test]
-async fn a_wrong_storage_class_can_be_corrected() {
+async fn wrong_storage_class_can_be_corrected() {
     let mut namespace = Namespace::default().with_secret();
     namespace.claim("data-coffer-storage-0", "storage", "Pending", "fast-ssd");
     let claims = pods(&["data-coffer-storage-0"]);
@@ -334,7 +334,7 @@ async fn a_wrong_storage_class_can_be_corrected() {
 }
 
 #[tokio::test]
-async fn a_confirmation_applies_to_one_upgrade() {
+async fn confirmation_applies_to_one_upgrade() {
     let mut namespace = with_down(&["coffer-metadata-0"]);
     let mut list = format!("{CLOSING},coffer-metadata-0");
     for number in 2..5 {
@@ -367,7 +367,7 @@ async fn registration_is_compared_with_the_running_cluster() {
 }
 
 #[tokio::test]
-async fn a_reinstall_over_existing_volumes_is_checked() {
+async fn reinstall_over_existing_volumes_is_checked() {
     let mut namespace = with_down(&[]);
     namespace.pods.clear();
     let (closed, confirmed) =

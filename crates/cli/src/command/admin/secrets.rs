@@ -89,7 +89,7 @@ pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -
         (None, None) => bail!("no destination specified; pass --secret or --dir"),
     };
     let message = match ensured {
-        Ensured::Made => "was created; back it up in a safe place",
+        Ensured::Created => "was created; back it up in a safe place",
         Ensured::Kept => "already exists and was not changed",
     };
     output::line(&format!("{destination} {message}"));
@@ -140,7 +140,7 @@ fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) ->
     }
     std::fs::rename(&unfinished, dir)
         .with_context(|| format!("cannot create {}", dir.display()))?;
-    Ok(Ensured::Made)
+    Ok(Ensured::Created)
 }
 
 /// Copies the selected secrets. Existing copies are replaced, because the CA may have changed. The OPAQUE setup is

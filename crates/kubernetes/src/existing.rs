@@ -15,17 +15,17 @@ use crate::PrepareError;
 use crate::release::{Release, Role, Volume};
 
 /// Annotation on the authority's StatefulSet in which the chart records the bootstrap-only values.
-const FOUNDING: &str = "coffer/founding";
+const BOOTSTRAP_ANNOTATION: &str = "coffer/founding";
 /// Annotation in which the chart records `upgrade.confirmed`.
-const CONFIRMED: &str = "coffer/confirmed";
+const CONFIRMED_ANNOTATION: &str = "coffer/confirmed";
 const COMPONENT: &str = "app.kubernetes.io/component";
 
 /// The existing resources of a release, or of an earlier one with the same name.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct Existing {
     pub(crate) claims: Vec<Claim>,
-    pub(crate) pods: Vec<PodFound>,
-    pub(crate) sets: Vec<SetFound>,
+    pub(crate) pods: Vec<ExistingPod>,
+    pub(crate) sets: Vec<ExistingSet>,
     pub(crate) recorded: Recorded,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Claim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClaimState {
     /// Never bound, so it holds no data.
-    Waits,
+    Pending,
     /// It may hold data.
     Kept,
     /// Marked for deletion; it is removed with its pod.
@@ -56,19 +56,19 @@ pub(crate) enum ClaimState {
 }
 
 #[derive(Debug)]
-pub(crate) struct PodFound {
+pub(crate) struct ExistingPod {
     pub(crate) name: String,
     pub(crate) role: Role,
     pub(crate) is_ready: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct SetFound {
+pub(crate) struct ExistingSet {
     pub(crate) name: String,
     pub(crate) volume: Volume,
 }
 
-impl Found {
+impl Existing {
     pub(crate) async fn list(client: &Client, release: &Release) -> Result<Self, PrepareError> {
         let claims = list::<PersistentVolumeClaim>(client, release, "volume claims").await?;
         let pods = list::<Pod>(client, release, "pods").await?;
@@ -77,11 +77,11 @@ impl Found {
         let mut found = Self {
             recorded: authority.map(|set| Recorded::of(set.annotations())).unwrap_or_default(),
             claims: claims.into_iter().filter_map(Claim::of).collect(),
-            pods: pods.into_iter().filter_map(PodFound::of).collect(),
-            sets: sets.into_iter().map(SetFound::of).collect(),
+            pods: pods.into_iter().filter_map(ExistingPod::of).collect(),
+            sets: sets.into_iter().map(ExistingSet::of).collect(),
         };
         if found.recorded.founding.is_empty() && found.has_data() {
-            found.recorded = Recorded::kept(client, release).await?;
+            found.recorded = Recorded::from_config_map(client, release).await?;
         }
         Ok(found)
     }
@@ -100,13 +100,13 @@ impl Recorded {
     fn of(annotations: &BTreeMap<String, String>) -> Self {
         let text = |key: &str| annotations.get(key).map_or("", String::as_str);
         Self {
-            founding: serde_json::from_str(text(FOUNDING)).unwrap_or_default(),
-            confirmed: serde_json::from_str(text(CONFIRMED)).unwrap_or_default(),
+            founding: serde_json::from_str(text(BOOTSTRAP_ANNOTATION)).unwrap_or_default(),
+            confirmed: serde_json::from_str(text(CONFIRMED_ANNOTATION)).unwrap_or_default(),
         }
     }
 
     /// Reads the copy that outlives the StatefulSet (`templates/founding.yaml`).
-    async fn kept(client: &Client, release: &Release) -> Result<Self, PrepareError> {
+    async fn from_config_map(client: &Client, release: &Release) -> Result<Self, PrepareError> {
         let Some(set) = release.sets.iter().find(|set| set.role == Role::Authority) else {
             return Ok(Self::default());
         };
@@ -165,7 +165,7 @@ impl Claim {
         let state = if claim.metadata.deletion_timestamp.is_some() {
             ClaimState::Deleted
         } else if phase.as_deref() == Some("Pending") {
-            ClaimState::Waits
+            ClaimState::Pending
         } else {
             ClaimState::Kept
         };
@@ -174,7 +174,7 @@ impl Claim {
     }
 }
 
-impl PodFound {
+impl ExistingPod {
     fn of(pod: Pod) -> Option<Self> {
         let role = role_of(&pod.metadata)?;
         let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_ref());
@@ -187,7 +187,7 @@ impl PodFound {
     }
 }
 
-impl SetFound {
+impl ExistingSet {
     fn of(set: StatefulSet) -> Self {
         let name = set.name_any();
         let claims = set.spec.and_then(|spec| spec.volume_claim_templates);
