@@ -189,17 +189,17 @@ impl Opaque {
 
     /// Rejects the setup read from `path` if it differs from the one that the volume first used. Records it on first
     /// use.
-    pub fn stays_the_same(&self, path: &Path, volume: &Path) -> Result<(), SetupError> {
+    pub fn check_fingerprint(&self, path: &Path, volume: &Path) -> Result<(), SetupError> {
         let file = volume.join(FINGERPRINT_FILE);
         let own = format!("{}\n", self.fingerprint());
-        let kept = match std::fs::read_to_string(&file) {
+        let stored = match std::fs::read_to_string(&file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 write_atomically(&file, own.as_bytes(), PRIVATE_FILE).map(|()| own.clone())
             }
             read => read,
         };
-        match kept {
-            Ok(kept) if kept == own => Ok(()),
+        match stored {
+            Ok(stored) if stored == own => Ok(()),
             Ok(_) => Err(SetupError::Replaced { path: path.to_owned(), fingerprint: file }),
             Err(source) => Err(SetupError::Fingerprint { path: file, source }),
         }
@@ -272,7 +272,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId::from_bytes([1; 32]);
 
     #[test]
-    fn a_setup_is_read_strictly() {
+    fn setup_parsing_is_strict() {
         let bytes = new_opaque_setup();
         assert_eq!(bytes.len(), 9 + 64 + 32 + 32);
         let fingerprint = Opaque::parse(&bytes, &CLUSTER).unwrap().fingerprint();
@@ -291,22 +291,22 @@ mod tests {
 
     /// A regenerated setup must be rejected at startup, or it would make correct passwords fail.
     #[test]
-    fn a_volume_keeps_to_its_setup() {
+    fn volume_rejects_different_setup() {
         let volume = tempfile::tempdir().unwrap();
         let path = Path::new("opaque.setup");
         let [own, other] = [(); 2].map(|()| Opaque::parse(&new_opaque_setup(), &CLUSTER).unwrap());
         for _ in 0..2 {
-            own.stays_the_same(path, volume.path()).unwrap();
+            own.check_fingerprint(path, volume.path()).unwrap();
         }
-        let refused = other.stays_the_same(path, volume.path()).unwrap_err();
-        assert!(matches!(refused, SetupError::Replaced { .. }), "{refused}");
-        own.stays_the_same(path, volume.path()).unwrap();
+        let error = other.check_fingerprint(path, volume.path()).unwrap_err();
+        assert!(matches!(error, SetupError::Replaced { .. }), "{error}");
+        own.check_fingerprint(path, volume.path()).unwrap();
     }
 
     /// Responses must not reveal whether a user exists: their length and deterministic part are the same for a valid,
     /// missing and invalid record.
     #[test]
-    fn unknown_users_get_answers_of_the_same_form() {
+    fn responses_hide_unknown_users() {
         use opaque_ke::{
             ClientLogin, ClientRegistration, ClientRegistrationFinishParameters,
             RegistrationResponse,
@@ -322,14 +322,14 @@ mod tests {
         let record = finished.message.serialize().to_vec();
 
         let login = ClientLogin::<Suite>::start(&mut OsRng, b"guess").unwrap().message.serialize();
-        let answers: Vec<Vec<u8>> = [Some(record.as_slice()), None, Some(b"rubbish")]
+        let responses: Vec<Vec<u8>> = [Some(record.as_slice()), None, Some(b"rubbish")]
             .into_iter()
             .map(|record| opaque.login(&name, record, &login).unwrap().1)
             .collect();
-        for answer in &answers {
-            assert_eq!(answer.len(), answers[0].len());
+        for answer in &responses {
+            assert_eq!(answer.len(), responses[0].len());
             // The evaluated element depends on the name alone.
-            assert_eq!(answer[..32], answers[0][..32]);
+            assert_eq!(answer[..32], responses[0][..32]);
         }
         assert!(opaque.login(&name, None, b"rubbish").is_err());
         assert!(opaque.registration(&name, None, b"rubbish").is_err());
@@ -338,7 +338,7 @@ mod tests {
     /// Each credential ID yields a different OPRF key, so an old password cannot be tested after a change, even against
     /// recorded responses.
     #[test]
-    fn each_password_has_a_key_of_its_own() {
+    fn each_credential_has_distinct_key() {
         use opaque_ke::ClientRegistration;
 
         let opaque = Opaque::parse(&new_opaque_setup(), &CLUSTER).unwrap();
@@ -346,10 +346,10 @@ mod tests {
         let started = ClientRegistration::<Suite>::start(&mut OsRng, b"secret").unwrap();
         let message = started.message.serialize();
         let [first, second] = [(); 2].map(|()| CredentialId::generate().unwrap());
-        let answers = [None, Some(first), Some(second)]
+        let responses = [None, Some(first), Some(second)]
             .map(|credential| opaque.registration(&name, credential, &message).unwrap());
-        assert!(answers[0] != answers[1] && answers[1] != answers[2] && answers[0] != answers[2]);
-        assert_eq!(opaque.registration(&name, Some(first), &message).unwrap(), answers[1]);
+        assert!(responses[0] != responses[1] && responses[1] != responses[2] && responses[0] != responses[2]);
+        assert_eq!(opaque.registration(&name, Some(first), &message).unwrap(), responses[1]);
 
         let upload = [3; UPLOAD_BYTES];
         let record = [first.to_bytes().as_slice(), &upload].concat();

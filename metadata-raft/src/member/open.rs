@@ -74,7 +74,7 @@ impl Opened {
         let log = LogStore::new(Arc::clone(&store))?;
         // Bind last, so that a bound volume without a store is known to have lost it.
         group.identity.bind(&cluster)?;
-        opaque.stays_the_same(&config.opaque_setup, &config.data_dir)?;
+        opaque.check_fingerprint(&config.opaque_setup, &config.data_dir)?;
         Ok(Self {
             group: Arc::new(group),
             store,
