@@ -749,7 +749,7 @@ impl ResponseBuilder<'_> {
             }
             Query::Request(args) => {
                 let request = RequestId::try_from(&args.request[..]).unwrap();
-                let answer = query::answer_to(self.tables, principal, &request).unwrap();
+                let answer = query::request_result(self.tables, principal, &request).unwrap();
                 Answer::Request(pb::RequestAnswer {
                     revision: answer.as_ref().map_or(0, |answer| answer.revision),
                     outcomes: answer.map(|answer| encode(&answer.outcomes).into()),

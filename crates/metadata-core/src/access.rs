@@ -7,7 +7,7 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, GroupLeaf, Role, VaultLeaf};
 use coffer_model::time::LogTime;
 
-use crate::apply::tree::{Level, Place};
+use crate::apply::tree::{Level, Location};
 use crate::query::last_name;
 use crate::state::{
     AccessRecord, AccessRow, Continuity, InodeState, ListedGroup, Row, VaultState, access_key,
@@ -28,7 +28,7 @@ pub(crate) fn shared_vault(
 }
 
 /// The original access list of a home whose root was never shared.
-pub(crate) fn home_as_registered(
+pub(crate) fn unshared_home(
     tables: &impl Tables,
     home: &InodeId,
 ) -> Result<Option<Row<VaultLeaf>>, TableError> {
@@ -47,18 +47,18 @@ pub(crate) fn owner(
     tables: &impl Tables,
     home: &InodeId,
 ) -> Result<Option<PrincipalId>, TableError> {
-    if let Some(row) = home_as_registered(tables, home)? {
+    if let Some(row) = unshared_home(tables, home)? {
         return Ok(row.leaf.members.first().map(|member| member.principal));
     }
     Ok(shared_vault(tables, home)?.map(|state| state.owner))
 }
 
-/// The vaults whose access lists contain `who`, up to [`LISTED_MAX`].
+/// The vaults whose access lists contain `principal_id`, up to [`LISTED_MAX`].
 pub(crate) fn vaults_listing(
     tables: &impl Tables,
-    who: &PrincipalId,
+    principal_id: &PrincipalId,
 ) -> Result<Vec<InodeId>, TableError> {
-    let (from, to) = (who.as_bytes(), after_prefix(who.as_bytes()));
+    let (from, to) = (principal_id.as_bytes(), after_prefix(principal_id.as_bytes()));
     let rows = tables.scan(Table::Access, from, &to, LISTED_MAX)?;
     let vault = |(key, _): &(Vec<u8>, Vec<u8>)| {
         InodeId::try_from(&key[16..])
@@ -83,31 +83,31 @@ pub(crate) fn group(
     load(tables, Table::Groups, &name)
 }
 
-/// Whether `who` owns the home, or administers the group that owns it.
+/// Whether `principal_id` owns the home, or administers the group that owns it.
 pub(crate) fn owns(
     tables: &impl Tables,
-    who: PrincipalId,
+    principal_id: PrincipalId,
     home: &InodeId,
 ) -> Result<bool, TableError> {
     let Some(owner) = owner(tables, home)? else { return Ok(false) };
-    if owner == who {
+    if owner == principal_id {
         return Ok(true);
     }
-    let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&who, home))?;
+    let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&principal_id, home))?;
     Ok(row.is_some_and(|row| row.role == Role::Admin) && group(tables, &owner)?.is_some())
 }
 
-/// The membership of `who` in a listed group, if any.
-pub(crate) fn place_in(
+/// The membership of `principal_id` in a listed group, if any.
+pub(crate) fn group_membership(
     tables: &impl Tables,
-    who: PrincipalId,
+    principal_id: PrincipalId,
     group: &ListedGroup,
 ) -> Result<Option<AccessRow>, TableError> {
-    load(tables, Table::Access, &access_key(&who, &group.home))
+    load(tables, Table::Access, &access_key(&principal_id, &group.home))
 }
 
 /// The vault's public (`EVERYBODY`) grant. `None` if a user is registered under that ID.
-pub(crate) fn everybody_on(
+pub(crate) fn public_grant(
     tables: &impl Tables,
     vault: &InodeId,
 ) -> Result<Option<AccessRow>, TableError> {
@@ -116,48 +116,48 @@ pub(crate) fn everybody_on(
     Ok(if row.is_some() && is_a_user()?.is_none() { row } else { None })
 }
 
-/// The entries for `who` in the access lists that apply at a location.
+/// The entries for `principal_id` in the access lists that apply at a location.
 pub(crate) struct Lists {
     pub(crate) lists: Vec<AccessList>,
     /// Whether a list was omitted because the caller's filter excluded it.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
 /// Reads the access lists at a location, stopping at the first vault that the filter excludes.
 pub(crate) fn lists(
     tables: &impl Tables,
-    who: PrincipalId,
-    place: &Place,
-    counts: impl Fn(&InodeId) -> bool,
+    principal_id: PrincipalId,
+    place: &Location,
+    include: impl Fn(&InodeId) -> bool,
 ) -> Result<Lists, TableError> {
     let mut lists = Vec::with_capacity(place.vaults.len());
-    let mut is_cut = false;
+    let mut is_truncated = false;
     for vault in &place.vaults {
         if *vault == place.home
-            && let Some(row) = home_as_registered(tables, vault)?
+            && let Some(row) = unshared_home(tables, vault)?
         {
             lists.push(AccessList::of_home(*vault, &row.leaf));
             break;
         }
-        if !counts(vault) {
-            return Ok(Lists { lists, is_cut: true });
+        if !include(vault) {
+            return Ok(Lists { lists, is_truncated: true });
         }
         let Some(VaultState { restricted, groups, .. }) = shared_vault(tables, vault)? else {
             break;
         };
-        let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&who, vault))?;
+        let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&principal_id, vault))?;
         // Only a restricted vault can be public.
-        let everybody = if restricted { everybody_on(tables, vault)? } else { None };
-        let own = |AccessRow { role, until, .. }| Listed { principal: who, role, until };
+        let everybody = if restricted { public_grant(tables, vault)? } else { None };
+        let own = |AccessRow { role, until, .. }| Listed { principal: principal_id, role, until };
         let mut listed: Vec<Listed> = row.into_iter().chain(everybody).map(own).collect();
         for group in &groups {
-            let Some(row) = place_in(tables, who, group)? else { continue };
-            if counts(&group.home) {
+            let Some(row) = group_membership(tables, principal_id, group)? else { continue };
+            if include(&group.home) {
                 let ListedGroup { principal, role, until, .. } = *group;
                 let group = Listed { principal, role, until };
-                listed.push(group.through_group(who, row.role));
+                listed.push(group.through_group(principal_id, row.role));
             } else {
-                is_cut = true;
+                is_truncated = true;
             }
         }
         lists.push(AccessList { vault: *vault, listed, restricted });
@@ -165,7 +165,7 @@ pub(crate) fn lists(
             break;
         }
     }
-    Ok(Lists { lists, is_cut })
+    Ok(Lists { lists, is_truncated })
 }
 
 /// A user's read access at a location.
@@ -176,19 +176,19 @@ pub(crate) struct Reader {
     pub(crate) since: u64,
 }
 
-/// The read access of `who` at a location under the current access lists, if any.
+/// The read access of `principal_id` at a location under the current access lists, if any.
 pub(crate) fn reader(
     tables: &impl Tables,
-    who: PrincipalId,
-    place: &Place,
+    principal_id: PrincipalId,
+    place: &Location,
     now: LogTime,
 ) -> Result<Option<Reader>, TableError> {
-    Readers::at(place).find(tables, who, now)
+    Readers::at(place).find(tables, principal_id, now)
 }
 
 /// Evaluates several users at one location, reading shared rows only once.
 pub(crate) struct Readers<'a> {
-    place: &'a Place,
+    place: &'a Location,
     /// One per level of the location, loaded lazily.
     arrivals: Vec<Arrival>,
 }
@@ -200,7 +200,7 @@ struct Arrival {
 }
 
 impl<'a> Readers<'a> {
-    pub(crate) const fn at(place: &'a Place) -> Self {
+    pub(crate) const fn at(place: &'a Location) -> Self {
         Self { place, arrivals: Vec::new() }
     }
 
@@ -208,15 +208,15 @@ impl<'a> Readers<'a> {
     pub(crate) fn find(
         &mut self,
         tables: &impl Tables,
-        who: PrincipalId,
+        principal_id: PrincipalId,
         now: LogTime,
     ) -> Result<Option<Reader>, TableError> {
         let place = self.place;
-        let Lists { lists, .. } = lists(tables, who, place, |_| true)?;
-        let grants = access(who, &lists, now);
+        let Lists { lists, .. } = lists(tables, principal_id, place, |_| true)?;
+        let grants = access(principal_id, &lists, now);
         let Some(role) = highest_role(&grants) else { return Ok(None) };
         let administers = |grant: &Grant| grant.vault == place.home && grant.role == Role::Admin;
-        if grants.iter().any(administers) || owner(tables, &place.home)? == Some(who) {
+        if grants.iter().any(administers) || owner(tables, &place.home)? == Some(principal_id) {
             return Ok(Some(Reader { role, since: 0 }));
         }
         if self.arrivals.is_empty() {
@@ -226,8 +226,8 @@ impl<'a> Readers<'a> {
         let mut since = u64::MAX;
         for (Level { inode, .. }, arrival) in place.levels.iter().zip(&self.arrivals).rev() {
             let is_granted = grants.iter().any(|grant| grant.vault == *inode);
-            let listed = if is_granted { listed_since(tables, who, inode, now)? } else { u64::MAX };
-            since = arrival.visible_since(who, since, listed);
+            let listed = if is_granted { listed_since(tables, principal_id, inode, now)? } else { u64::MAX };
+            since = arrival.visible_since(principal_id, since, listed);
         }
         Ok(Some(Reader { role, since }))
     }
@@ -245,35 +245,35 @@ impl Arrival {
 
     /// The log entry from which a user sees the item's history, given the starts of their `inherited` access and of their
     /// access by the item's own list.
-    fn visible_since(&self, who: PrincipalId, inherited: u64, listed: u64) -> u64 {
+    fn visible_since(&self, principal_id: PrincipalId, inherited: u64, listed: u64) -> u64 {
         // Access that began after the change was interrupted.
         let continuity = self.continuity.as_ref().filter(|it| inherited.min(listed) <= it.at);
         let preserved = continuity.and_then(|it| {
-            let index = it.readers.binary_search_by_key(&who, |(reader, _)| *reader).ok()?;
+            let index = it.readers.binary_search_by_key(&principal_id, |(reader, _)| *reader).ok()?;
             Some(it.readers[index].1)
         });
         preserved.unwrap_or(inherited.max(self.sequence)).min(listed)
     }
 }
 
-/// The log entry since which the vault's list has granted `who` access, directly or through a group. Public access
+/// The log entry since which the vault's list has granted `principal_id` access, directly or through a group. Public access
 /// alone shows no history.
 fn listed_since(
     tables: &impl Tables,
-    who: PrincipalId,
+    principal_id: PrincipalId,
     vault: &InodeId,
     now: LogTime,
 ) -> Result<u64, TableError> {
-    let counts = |until: Option<LogTime>| until.is_none_or(|until| until > now);
+    let is_unexpired = |until: Option<LogTime>| until.is_none_or(|until| until > now);
     let listed = |principal: &PrincipalId| -> Result<Option<AccessRow>, TableError> {
         load(tables, Table::Access, &access_key(principal, vault))
     };
-    let own = listed(&who)?.filter(|row| counts(row.until));
+    let own = listed(&principal_id)?.filter(|row| is_unexpired(row.until));
     let mut since = own.map(|row| row.since.sequence);
     let groups = shared_vault(tables, vault)?.map_or_else(Vec::new, |state| state.groups);
-    for group in groups.iter().filter(|group| counts(group.until)) {
+    for group in groups.iter().filter(|group| is_unexpired(group.until)) {
         if let (Some(joined), Some(row)) =
-            (place_in(tables, who, group)?, listed(&group.principal)?)
+            (group_membership(tables, principal_id, group)?, listed(&group.principal)?)
         {
             let both = joined.since.sequence.max(row.since.sequence);
             since = Some(since.map_or(both, |since| since.min(both)));
@@ -286,7 +286,7 @@ fn listed_since(
 /// unshared home.
 pub(crate) fn parent_of(
     tables: &impl Tables,
-    place: &Place,
+    place: &Location,
     restricted: bool,
 ) -> Result<Option<(InodeId, u32)>, TableError> {
     let Some(above) = place.vaults.get(1).filter(|_| !restricted) else { return Ok(None) };
@@ -294,9 +294,9 @@ pub(crate) fn parent_of(
 }
 
 /// Whether the nearest vault's root key is unknown to every revoked user.
-pub(crate) fn is_in_force(
+pub(crate) fn is_root_key_current(
     tables: &impl Tables,
-    place: &Place,
+    place: &Location,
     state: &VaultState,
     now: LogTime,
 ) -> Result<bool, TableError> {
@@ -314,10 +314,10 @@ pub(crate) fn is_in_force(
 /// The key generation at a location, or `None` if any key on the path from its vault is wrapped with an outdated key.
 pub(crate) fn generation_at(
     tables: &impl Tables,
-    place: &Place,
+    place: &Location,
     epoch: u32,
 ) -> Result<Option<u32>, TableError> {
-    let (mut own, mut sealed_with) = (None, None);
+    let (mut own, mut wrapping_generation) = (None, None);
     for level in &place.levels {
         let (generation, next) = match &level.name {
             Some(name) if place.vaults.first() != Some(&level.inode) => {
@@ -330,11 +330,11 @@ pub(crate) fn generation_at(
             }
             _ => (epoch, None),
         };
-        if sealed_with.is_some_and(|sealed_with| sealed_with != generation) {
+        if wrapping_generation.is_some_and(|wrapping_generation| wrapping_generation != generation) {
             return Ok(None);
         }
         own = own.or(Some(generation));
-        sealed_with = next;
+        wrapping_generation = next;
         if next.is_none() {
             break;
         }
@@ -352,7 +352,7 @@ pub(crate) fn key_generation(
         if let Some(state) = shared_vault(tables, inode)? {
             return Ok(state.epoch);
         }
-        if let Some(row) = home_as_registered(tables, inode)? {
+        if let Some(row) = unshared_home(tables, inode)? {
             return Ok(row.leaf.epoch);
         }
     }

@@ -26,8 +26,8 @@ use coffer_model::time::LogTime;
 use crate::command::{Prepared, Reply};
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_HISTORY, CORE_VERSION_MAX, CORE_VERSION_PUBLIC,
-    CORE_VERSION_RETENTION, CORE_VERSION_REVOKE, LoggedOp, OpRef, Repeat, Row, Suspension, Usage,
-    inode_usage_key, load, meta, op_key, parse, repeat_key,
+    CORE_VERSION_RETENTION, CORE_VERSION_REVOKE, LoggedOp, OpRef, StoredResult, Row, Suspension, Usage,
+    inode_usage_key, load, meta, op_key, parse, stored_result_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -38,15 +38,15 @@ pub(crate) mod pending_purge;
 mod prune;
 mod purge;
 mod system;
-mod takeover;
+mod migration;
 pub(crate) mod tree;
 
-pub use system::decision_known_since;
+pub use system::decision_min_core_version;
 
 /// Expired idempotency records removed per bundle, so that cleanup outpaces the table's growth.
-const REPEATS_CLEARED: usize = 4;
+const EXPIRED_RESULTS_PER_BUNDLE: usize = 4;
 /// How long a request's result is kept past its deadline, from core version 5 on.
-const ANSWERS_KEPT_MS: u64 = 60 * 60 * 1000;
+const RESULT_RETENTION_MS: u64 = 60 * 60 * 1000;
 
 /// A fatal error: the replica must stop.
 #[derive(Debug, thiserror::Error)]
@@ -65,18 +65,18 @@ pub enum CoreError {
 }
 
 /// Why an op failed: a rejection or a store error.
-pub(crate) enum Stop {
+pub(crate) enum OpError {
     Refused(Rejection),
     Store(TableError),
 }
 
-impl From<TableError> for Stop {
+impl From<TableError> for OpError {
     fn from(error: TableError) -> Self {
         Self::Store(error)
     }
 }
 
-impl From<Rejection> for Stop {
+impl From<Rejection> for OpError {
     fn from(rejection: Rejection) -> Self {
         Self::Refused(rejection)
     }
@@ -119,7 +119,7 @@ pub(crate) struct Context<'a> {
 }
 
 /// The core version that introduced an op; 0 if every release supports it.
-fn known_since(op: &Op) -> u32 {
+fn min_core_version(op: &Op) -> u32 {
     match op {
         Op::Register { .. }
         | Op::UpdateUser { .. }
@@ -157,12 +157,12 @@ fn apply_bundle<T: Tables>(
     let header = &bundle.header;
     let in_force = core_version(tables)?;
     // Members of the previous release cannot decode such a bundle, and reject it in the same way.
-    if bundle.ops.iter().any(|op| known_since(op) > in_force) {
+    if bundle.ops.iter().any(|op| min_core_version(op) > in_force) {
         let text = "not all members of the cluster understand one of the ops yet".to_owned();
         return Ok(Reply::Refused(BundleRejection::Malformed(text)));
     }
     // Only a request's author may see its result, and bundles signed by unknown keys must not enter the log.
-    let session = match known_author(tables, bundle)? {
+    let session = match authenticate_author(tables, bundle)? {
         Some(session) => session,
         None => {
             return Ok(Reply::Refused(match header.author {
@@ -171,8 +171,8 @@ fn apply_bundle<T: Tables>(
             }));
         }
     };
-    let repeat = repeat_key(&header.principal, &header.request);
-    if let Some(Repeat { outcomes, revision }) = load(tables, Table::Repeats, &repeat)? {
+    let repeat = stored_result_key(&header.principal, &header.request);
+    if let Some(StoredResult { outcomes, revision }) = load(tables, Table::Repeats, &repeat)? {
         return Ok(Reply::Bundle { outcomes, revision, repeated: true });
     }
     let time = load(tables, Table::Meta, meta::TIME)?.unwrap_or(LogTime::ZERO);
@@ -182,7 +182,7 @@ fn apply_bundle<T: Tables>(
     }
     let may_sign = match &session {
         Some(session) => {
-            session_counts(tables, session, time)?
+            is_session_valid(tables, session, time)?
                 && !bundle.ops.iter().any(Op::is_signed_by_identity)
         }
         None => bundle.ops.iter().all(Op::is_signed_by_identity),
@@ -232,11 +232,11 @@ fn apply_bundle<T: Tables>(
                 tables.merge(changes);
                 outcomes.push(Ok(Outcome { charged_bytes }));
             }
-            Err(Stop::Refused(rejection)) => {
+            Err(OpError::Refused(rejection)) => {
                 unmet = is_requirement.then(|| rejection.clone());
                 outcomes.push(Err(rejection));
             }
-            Err(Stop::Store(error)) => return Err(error),
+            Err(OpError::Store(error)) => return Err(error),
         }
     }
 
@@ -259,24 +259,24 @@ fn apply_bundle<T: Tables>(
     };
     append(tables, &mut frontier, time, body);
     let revision = frontier.size();
-    let kept = Repeat { outcomes: outcomes.clone(), revision };
+    let kept = StoredResult { outcomes: outcomes.clone(), revision };
     tables.put(Table::Repeats, &repeat, encode(&kept));
     let by_time = [header.not_after.unix_ms().to_be_bytes().as_slice(), &repeat].concat();
     tables.put(Table::RepeatsByTime, &by_time, Vec::new());
-    forget_repeats(tables, in_force, time)?;
+    remove_expired_results(tables, in_force, time)?;
     Ok(Reply::Bundle { outcomes, revision, repeated: false })
 }
 
 /// Removes expired idempotency records. A request cannot be applied after its `not_after`, but its result is kept a
 /// while longer for clients that lost the response.
-fn forget_repeats<T: Tables>(
+fn remove_expired_results<T: Tables>(
     tables: &mut Overlay<T>,
     in_force: u32,
     time: LogTime,
 ) -> Result<(), TableError> {
-    let kept_ms = if in_force >= CORE_VERSION_HISTORY { ANSWERS_KEPT_MS } else { 0 };
+    let kept_ms = if in_force >= CORE_VERSION_HISTORY { RESULT_RETENTION_MS } else { 0 };
     let end = time.unix_ms().saturating_sub(kept_ms).to_be_bytes();
-    for (key, _) in tables.scan(Table::RepeatsByTime, &[], &end, REPEATS_CLEARED)? {
+    for (key, _) in tables.scan(Table::RepeatsByTime, &[], &end, EXPIRED_RESULTS_PER_BUNDLE)? {
         tables.delete(Table::RepeatsByTime, &key);
         tables.delete(Table::Repeats, &key[8..]);
     }
@@ -286,7 +286,7 @@ fn forget_repeats<T: Tables>(
 /// Authenticates a bundle's key. Returns `Some(Some(session))` for one of the principal's sessions, open or not,
 /// `Some(None)` for their identity key, and `None` for any other key. An unregistered user supplies the identity in the
 /// bundle.
-fn known_author(
+fn authenticate_author(
     tables: &impl Tables,
     bundle: &Bundle,
 ) -> Result<Option<Option<Row<SessionLeaf>>>, TableError> {
@@ -294,13 +294,13 @@ fn known_author(
     if let Author::Session(certificate) = author {
         let row: Option<Row<SessionLeaf>> =
             load(tables, Table::Sessions, certificate.as_hash().as_bytes())?;
-        let is_theirs = |row: &Row<SessionLeaf>| {
+        let is_owned = |row: &Row<SessionLeaf>| {
             let certificate = &row.leaf.certificate.certificate;
             certificate.key == *key && certificate.principal == *principal
         };
-        return Ok(row.filter(is_theirs).map(Some));
+        return Ok(row.filter(is_owned).map(Some));
     }
-    let is_theirs = match tables.get(Table::Principals, principal.as_bytes())? {
+    let is_owned = match tables.get(Table::Principals, principal.as_bytes())? {
         Some(name) => {
             let user: Option<Row<UserLeaf>> = load(tables, Table::Users, &name)?;
             user.is_some_and(|user| user.leaf.identity == *key)
@@ -312,7 +312,7 @@ fn known_author(
             _ => false,
         }),
     };
-    Ok(is_theirs.then_some(None))
+    Ok(is_owned.then_some(None))
 }
 
 /// The session with this certificate, if it is valid at `time`.
@@ -324,13 +324,13 @@ pub(crate) fn open_session(
     let row: Option<Row<SessionLeaf>> =
         load(tables, Table::Sessions, certificate.as_hash().as_bytes())?;
     match row {
-        Some(row) if session_counts(tables, &row, time)? => Ok(Some(row.leaf)),
+        Some(row) if is_session_valid(tables, &row, time)? => Ok(Some(row.leaf)),
         _ => Ok(None),
     }
 }
 
 /// Whether a session is open at `time`, and its user was not suspended since it began.
-pub(crate) fn session_counts(
+pub(crate) fn is_session_valid(
     tables: &impl Tables,
     session: &Row<SessionLeaf>,
     time: LogTime,
@@ -352,7 +352,7 @@ pub(crate) fn suspension(
 }
 
 /// Whether a certificate's times are acceptable when it is logged at `time`.
-pub(crate) fn certificate_times_fit(issued: LogTime, expires: LogTime, time: LogTime) -> bool {
+pub(crate) fn are_certificate_times_valid(issued: LogTime, expires: LogTime, time: LogTime) -> bool {
     issued <= time.plus_ms(NOT_AFTER_MS_MAX)
         && expires > time
         && expires > issued
@@ -416,10 +416,10 @@ impl Context<'_> {
 pub(crate) fn charge<T: Tables>(
     tables: &mut Overlay<T>,
     home: &InodeId,
-    more: Usage,
+    delta: Usage,
 ) -> Result<(), TableError> {
-    add_usage(tables, Table::Usage, home.as_bytes(), more)?;
-    add_usage(tables, Table::Meta, meta::TOTAL, more)
+    add_usage(tables, Table::Usage, home.as_bytes(), delta)?;
+    add_usage(tables, Table::Meta, meta::TOTAL, delta)
 }
 
 /// Subtracts freed space from the usage of the inode, its home and the cluster.
@@ -446,12 +446,12 @@ fn subtract_usage<T: Tables>(
     tables: &mut Overlay<T>,
     table: Table,
     key: &[u8],
-    less: Usage,
+    delta: Usage,
 ) -> Result<(), TableError> {
     let mut usage: Usage = load(tables, table, key)?.unwrap_or_default();
-    usage.bytes = usage.bytes.saturating_sub(less.bytes);
-    usage.inodes = usage.inodes.saturating_sub(less.inodes);
-    usage.rows = usage.rows.saturating_sub(less.rows);
+    usage.bytes = usage.bytes.saturating_sub(delta.bytes);
+    usage.inodes = usage.inodes.saturating_sub(delta.inodes);
+    usage.rows = usage.rows.saturating_sub(delta.rows);
     tables.put(table, key, encode(&usage));
     Ok(())
 }
@@ -460,12 +460,12 @@ fn add_usage<T: Tables>(
     tables: &mut Overlay<T>,
     table: Table,
     key: &[u8],
-    more: Usage,
+    delta: Usage,
 ) -> Result<(), TableError> {
     let mut usage: Usage = load(tables, table, key)?.unwrap_or_default();
-    usage.bytes = usage.bytes.saturating_add(more.bytes);
-    usage.inodes = usage.inodes.saturating_add(more.inodes);
-    usage.rows = usage.rows.saturating_add(more.rows);
+    usage.bytes = usage.bytes.saturating_add(delta.bytes);
+    usage.inodes = usage.inodes.saturating_add(delta.inodes);
+    usage.rows = usage.rows.saturating_add(delta.rows);
     tables.put(table, key, encode(&usage));
     Ok(())
 }

@@ -41,10 +41,10 @@ fn spread(nodes: &[&StorageNode], replicas: usize, partitions: usize) -> Vec<Vec
                 // Compare load/weight by cross-multiplying.
                 let left_load = u128::from(load[*left]) * u128::from(nodes[*right].weight);
                 let right_load = u128::from(load[*right]) * u128::from(nodes[*left].weight);
-                let turn = |at: usize| moves::turn(partition, at);
+                let tie_break = |at: usize| moves::tie_break(partition, at);
                 (zone_used(*left), left_load)
                     .cmp(&(zone_used(*right), right_load))
-                    .then_with(|| turn(*left).cmp(&turn(*right)))
+                    .then_with(|| tie_break(*left).cmp(&tie_break(*right)))
             });
             let Some(best) = best else { break };
             load[best] += 1;

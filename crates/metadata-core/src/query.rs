@@ -21,13 +21,13 @@ use coffer_model::signing::PublicKey;
 use coffer_model::time::LogTime;
 
 use crate::access::Reader;
-use crate::apply::ops::kept::standing;
-use crate::apply::tree::{any_place, live_place};
-use crate::apply::{Stop, open_session, session_counts};
+use crate::apply::ops::history::current_entry;
+use crate::apply::tree::{locate_any, locate_live};
+use crate::apply::{OpError, open_session, is_session_valid};
 use crate::retention::records;
 use crate::state::{
-    InodeState, LoggedOp, OpRef, Repeat, Row, Usage, after_prefix, load, meta, op_key, page_key,
-    parse, repeat_key, staged_key, version_key,
+    InodeState, LoggedOp, OpRef, StoredResult, Row, Usage, after_prefix, load, meta, op_key, page_key,
+    parse, stored_result_key, staged_key, version_key,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -37,7 +37,7 @@ mod endings;
 mod listing;
 mod past;
 mod path;
-mod people;
+mod principals;
 mod placement;
 mod policy;
 mod retention;
@@ -46,7 +46,7 @@ mod whereabouts;
 
 pub use access::{
     FoundKey, FoundKeys, FoundRecord, FoundVault, ReadsAs, Shared, access_record, downloads,
-    earlier_keys, has_lost_since, may_read, people_behind, previous_record, shared_by, shared_with,
+    earlier_keys, has_lost_since, may_read, users_of, previous_record, shared_by, shared_with,
     sharers, vaults, void_tickets,
 };
 pub use audit::{
@@ -57,7 +57,7 @@ pub use endings::endings;
 pub use listing::{LISTED_ROWS_MAX, list};
 pub use past::{Holding, history_since, holdings, list_at, revision_at, walk_at};
 pub use path::{FoundPath, path, vaults_below};
-pub use people::{Registrant, groups_without_admin, registrants};
+pub use principals::{Registrant, groups_without_admin, registrants};
 pub use placement::{
     feed, feed_position, feed_rows, files_of, layouts, proofs, releasable, rows_of,
 };
@@ -92,20 +92,20 @@ pub enum QueryError {
     Invalid(&'static str),
 }
 
-impl From<Stop> for QueryError {
-    fn from(stop: Stop) -> Self {
+impl From<OpError> for QueryError {
+    fn from(stop: OpError) -> Self {
         match stop {
-            Stop::Store(error) => Self::Store(error),
-            Stop::Refused(Rejection::NotADirectory) => Self::NotADirectory,
-            Stop::Refused(Rejection::Denied) => Self::Denied,
-            Stop::Refused(_) => Self::NotFound,
+            OpError::Store(error) => Self::Store(error),
+            OpError::Refused(Rejection::NotADirectory) => Self::NotADirectory,
+            OpError::Refused(Rejection::Denied) => Self::Denied,
+            OpError::Refused(_) => Self::NotFound,
         }
     }
 }
 
 impl From<Rejection> for QueryError {
     fn from(rejection: Rejection) -> Self {
-        Stop::Refused(rejection).into()
+        OpError::Refused(rejection).into()
     }
 }
 
@@ -250,7 +250,7 @@ fn readable(
 
 /// The inode to which a name points, or last pointed.
 pub fn inode_of(tables: &impl Tables, name: &EntryKey) -> Result<Option<InodeId>, TableError> {
-    Ok(standing(tables, name)?.map(|row| row.leaf.inode))
+    Ok(current_entry(tables, name)?.map(|row| row.leaf.inode))
 }
 
 /// An inode's home and kind. Both are immutable.
@@ -276,7 +276,7 @@ pub fn is_denied(
 }
 
 /// The caller's read access to an entry's inode. `None` if the inode's own access list excludes the caller.
-fn inside(
+fn entry_access(
     tables: &impl Tables,
     principal: PrincipalId,
     leaf: &EntryLeaf,
@@ -304,10 +304,10 @@ fn is_reachable(
         // The caller has already resolved this directory.
         return Ok(true);
     }
-    match any_place(tables, inode) {
+    match locate_any(tables, inode) {
         Ok(_) => Ok(true),
-        Err(Stop::Refused(_)) => Ok(false),
-        Err(Stop::Store(error)) => Err(error),
+        Err(OpError::Refused(_)) => Ok(false),
+        Err(OpError::Store(error)) => Err(error),
     }
 }
 
@@ -324,30 +324,30 @@ pub fn walk(
     let mut at = *directory;
     for (number, tag) in tags.iter().enumerate() {
         let key = EntryKey { directory: at, tag: *tag };
-        let Some(row) = standing(tables, &key)? else { break };
+        let Some(row) = current_entry(tables, &key)? else { break };
         let live = row.leaf.state == EntryState::Live;
         at = row.leaf.inode;
         let mut want = if number + 1 == tags.len() { *want } else { Want::default() };
-        let mut is_closed = !live;
+        let mut is_hidden = !live;
         if row.leaf.is_vault_root() && live {
             match readable(tables, principal, &at) {
                 Ok(inside) => reader = inside,
-                Err(QueryError::Denied) => is_closed = true,
+                Err(QueryError::Denied) => is_hidden = true,
                 Err(error) => return Err(error),
             }
         }
         // For an item removed before the caller gained access, return only the requested entry.
         let was_removed = row.ended()?.is_some_and(|ended| ended.sequence < reader.since);
-        if live && is_closed || was_removed {
+        if live && is_hidden || was_removed {
             want = Want::default();
         }
         let mut step = entry(tables, key, row, &want)?;
-        if live && is_closed {
+        if live && is_hidden {
             // Hide the access list from non-members.
             step.vault = None;
         }
         steps.push(step);
-        if is_closed {
+        if is_hidden {
             break;
         }
     }
@@ -362,14 +362,14 @@ fn entry(
 ) -> Result<FoundEntry, QueryError> {
     let inode = row.leaf.inode;
     // A moved inode's attributes and content are only readable at its new location.
-    let gone = matches!(row.leaf.state, EntryState::Moved { .. });
+    let is_moved = matches!(row.leaf.state, EntryState::Moved { .. });
     let note = row.note()?;
     let counted = note.other_end.filter(|_| row.leaf.state != EntryState::Live);
     let before = note.before + counted.map_or(0, |other| other.versions);
     let leaf = row.leaf.clone();
     let mut found_entry =
         FoundEntry::bare(key, &leaf, found(row), before).with_keys(tables, &leaf)?;
-    if gone {
+    if is_moved {
         return Ok(found_entry);
     }
     if want.attrs {
@@ -388,19 +388,19 @@ fn entry(
 }
 
 /// Reads stored manifest pages, and records each one that it returns.
-struct GivenPages<'a, T> {
+struct RecordingPages<'a, T> {
     tables: &'a T,
     inode: &'a InodeId,
-    given: RefCell<Vec<Vec<u8>>>,
+    recorded: RefCell<Vec<Vec<u8>>>,
     failure: RefCell<Option<TableError>>,
 }
 
-impl<T: Tables> Pages for GivenPages<'_, T> {
+impl<T: Tables> Pages for RecordingPages<'_, T> {
     fn page(&self, hash: &Hash) -> Result<Option<Page>, ManifestError> {
         match self.tables.get(Table::Pages, &page_key(self.inode, hash)) {
             Ok(Some(bytes)) => {
                 let page = Page::parse(&bytes)?;
-                self.given.borrow_mut().push(bytes);
+                self.recorded.borrow_mut().push(bytes);
                 Ok(Some(page))
             }
             Ok(None) => Ok(None),
@@ -420,15 +420,15 @@ fn pages(
     from: u64,
     to: u64,
 ) -> Result<(Vec<Vec<u8>>, Vec<ChunkId>), QueryError> {
-    let (given, failure) = (RefCell::default(), RefCell::default());
-    let pages = GivenPages { tables, inode, given, failure };
+    let (recorded, failure) = (RefCell::default(), RefCell::default());
+    let pages = RecordingPages { tables, inode, recorded, failure };
     let read = manifest::read(&pages, head.root, head.slots, from, to);
     if let Some(failure) = pages.failure.into_inner() {
         return Err(failure.into());
     }
     let slots = read.map_err(|error| TableError(error.to_string()))?;
     let chunks = slots.into_iter().map(|(_, chunk)| chunk.chunk).collect();
-    Ok((pages.given.into_inner(), chunks))
+    Ok((pages.recorded.into_inner(), chunks))
 }
 
 /// Looks up one object. Any logged-in user may read users and sessions, which are needed to verify signatures.
@@ -457,7 +457,7 @@ pub fn object(
         Object::SealedSession(_) => Ok(None),
         Object::Entry(key) => {
             readable(tables, principal, &key.directory)?;
-            Ok(standing(tables, key)?.map(found))
+            Ok(current_entry(tables, key)?.map(found))
         }
         Object::Head(inode) => {
             readable(tables, principal, inode)?;
@@ -508,7 +508,7 @@ pub fn sealed_session(
     let (Some(sealed), Some(row)) = (sealed, row) else { return Ok(None) };
     let certificate = &row.leaf.certificate.certificate;
     let name = tables.get(Table::Principals, certificate.principal.as_bytes())?.unwrap_or_default();
-    let ended = !session_counts(tables, &row, log_time(tables)?)?;
+    let ended = !is_session_valid(tables, &row, log_time(tables)?)?;
     let name = String::from_utf8_lossy(&name).into_owned();
     Ok(Some(SealedSession { name, sealed: sealed.payload, ended }))
 }
@@ -596,7 +596,7 @@ pub fn write_home(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<InodeId, QueryError> {
-    let place = live_place(tables, inode, None)?;
+    let place = locate_live(tables, inode, None)?;
     let reader = crate::access::reader(tables, principal, &place, log_time(tables)?)?;
     match reader {
         Some(reader) if reader.role >= Role::Writer => Ok(place.home),
@@ -627,8 +627,8 @@ pub struct FoundPrincipal {
     pub renewals: Vec<FoundLeaf>,
 }
 
-fn renewals(tables: &impl Tables, who: &PrincipalId) -> Result<Vec<FoundLeaf>, TableError> {
-    let (from, to) = (who.as_bytes(), after_prefix(who.as_bytes()));
+fn renewals(tables: &impl Tables, principal: &PrincipalId) -> Result<Vec<FoundLeaf>, TableError> {
+    let (from, to) = (principal.as_bytes(), after_prefix(principal.as_bytes()));
     let rows = tables.scan(Table::Renewals, from, &to, usize::MAX)?;
     let row = |(_, bytes): &(Vec<u8>, Vec<u8>)| {
         Ok(found(parse::<Row<UserLeaf>>(Table::Renewals, bytes)?))
@@ -671,12 +671,12 @@ pub fn principal_named(
 }
 
 /// The stored result of a request, unless it has expired.
-pub fn answer_to(
+pub fn request_result(
     tables: &impl Tables,
     principal: PrincipalId,
     request: &RequestId,
-) -> Result<Option<Repeat>, TableError> {
-    load(tables, Table::Repeats, &repeat_key(&principal, request))
+) -> Result<Option<StoredResult>, TableError> {
+    load(tables, Table::Repeats, &stored_result_key(&principal, request))
 }
 
 /// The current core version; 0 before bootstrap.

@@ -13,7 +13,7 @@ use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// Each timeline has its own range of order numbers, so that no order of a lost one can be replayed.
 const ORDERS_PER_TIMELINE: u64 = 1 << 32;
-const ROWS_AT_ONCE: usize = 4096;
+const ROWS_PER_SCAN: usize = 4096;
 
 /// The latest recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
@@ -63,7 +63,7 @@ pub fn begin_timeline<T: Tables>(
 fn end_sessions<T: Tables>(tables: &mut Overlay<T>, at: u64) -> Result<(), TableError> {
     let mut from = Vec::new();
     loop {
-        let rows = tables.scan(Table::Principals, &from, &[u8::MAX; 17], ROWS_AT_ONCE)?;
+        let rows = tables.scan(Table::Principals, &from, &[u8::MAX; 17], ROWS_PER_SCAN)?;
         let Some((last, _)) = rows.last() else { return Ok(()) };
         from = after_prefix(last);
         for (key, _) in rows {

@@ -71,7 +71,7 @@ pub struct Row<L> {
     pub leaf: L,
     /// The detached payload; for a user, the keyring.
     pub payload: Vec<u8>,
-    /// For a user, the login record. For an entry, its [`NameNote`]. For an access record, the member keys. For a
+    /// For a user, the login record. For an entry, its [`EntryHistory`]. For an access record, the member keys. For a
     /// version or attributes whose successor was pruned, when they were replaced ([`Event`]). Otherwise empty.
     pub second_payload: Vec<u8>,
     /// Log time when it was set.
@@ -87,24 +87,24 @@ impl<L> Row<L> {
 
 /// History metadata stored with an entry. Omitted when empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct NameNote {
+pub struct EntryHistory {
     /// The name's version count before this inode.
     pub before: u64,
     /// The other end of the interval in which the name pointed to the inode: the start for a tombstone, or the end for
     /// a replaced live leaf.
-    pub other_end: Option<OtherEnd>,
+    pub other_end: Option<IntervalBound>,
     /// The op that first linked the inode, if its key was rewrapped since. Only encoded when present.
-    pub first: Option<OtherEnd>,
+    pub first: Option<IntervalBound>,
 }
 
-impl BorshSerialize for NameNote {
+impl BorshSerialize for EntryHistory {
     fn serialize<W: std::io::Write>(&self, writer: &mut W) -> std::io::Result<()> {
         (self.before, &self.other_end).serialize(writer)?;
         self.first.as_ref().map_or(Ok(()), |first| first.serialize(writer))
     }
 }
 
-impl NameNote {
+impl EntryHistory {
     fn decode(bytes: &[u8]) -> Result<Self, TableError> {
         let malformed = |error: std::io::Error| TableError(format!("a note of a name: {error}"));
         let mut rest = bytes;
@@ -119,7 +119,7 @@ impl NameNote {
 
 /// The op at one end of the interval in which a name pointed to an inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
-pub struct OtherEnd {
+pub struct IntervalBound {
     pub at: OpRef,
     /// Log time when it was applied.
     pub time: LogTime,
@@ -131,16 +131,16 @@ pub struct OtherEnd {
 
 impl Row<EntryLeaf> {
     /// Decodes the entry's history metadata.
-    pub fn note(&self) -> Result<NameNote, TableError> {
+    pub fn note(&self) -> Result<EntryHistory, TableError> {
         if self.second_payload.is_empty() {
-            return Ok(NameNote::default());
+            return Ok(EntryHistory::default());
         }
-        NameNote::decode(&self.second_payload)
+        EntryHistory::decode(&self.second_payload)
     }
 
     /// Replaces the entry's history metadata.
-    pub(crate) fn with_note(mut self, note: &NameNote) -> Self {
-        let is_empty = *note == NameNote::default();
+    pub(crate) fn with_note(mut self, note: &EntryHistory) -> Self {
+        let is_empty = *note == EntryHistory::default();
         self.second_payload = if is_empty { Vec::new() } else { encode(note) };
         self
     }
@@ -156,7 +156,7 @@ impl Row<EntryLeaf> {
     /// The op that linked the inode under this name. For a tombstone from before core version 5, only the tombstone's
     /// own op is known.
     pub(crate) fn began(&self) -> Result<OpRef, TableError> {
-        let NameNote { other_end, first, .. } = self.note()?;
+        let EntryHistory { other_end, first, .. } = self.note()?;
         let beginning = first.or(other_end.filter(|_| self.leaf.state != EntryState::Live));
         Ok(beginning.map_or(self.at, |beginning| beginning.at))
     }
@@ -269,7 +269,7 @@ pub struct Continuity {
 
 /// A previous key of an inode, as stored.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
-pub struct KeptKey {
+pub struct StoredKey {
     /// The generation of the key that encrypts it.
     pub sealed_under: u32,
     /// The encrypted key.
@@ -307,7 +307,7 @@ pub struct LoggedOp {
 
 /// The stored result of a request, which makes retries idempotent.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
-pub struct Repeat {
+pub struct StoredResult {
     pub outcomes: Outcomes,
     /// The log size after the request.
     pub revision: u64,
@@ -399,7 +399,7 @@ pub mod meta {
     /// The current core version.
     pub const CORE_VERSION: &[u8] = b"core_version";
     /// Progress of the history migration for core version 5: the table and key of the last migrated row.
-    pub const TAKEN_OVER: &[u8] = b"taken_over";
+    pub const MIGRATION_CURSOR: &[u8] = b"taken_over";
     /// The earliest readable revision; absent until the history migration has finished.
     pub const HISTORY_SINCE: &[u8] = b"history_since";
     /// The latest recovery; absent if there was none.
@@ -431,8 +431,8 @@ pub fn former_attrs_key(inode: &InodeId, began: OpRef) -> Vec<u8> {
 }
 
 /// principal ‖ vault.
-pub fn access_key(who: &PrincipalId, vault: &InodeId) -> Vec<u8> {
-    [who.as_bytes().as_slice(), vault.as_bytes()].concat()
+pub fn access_key(principal: &PrincipalId, vault: &InodeId) -> Vec<u8> {
+    [principal.as_bytes().as_slice(), vault.as_bytes()].concat()
 }
 
 /// inode ‖ 0: the key of a [`Continuity`] in [`Table::Adopted`].
@@ -441,21 +441,21 @@ pub fn continuity_key(inode: &InodeId) -> Vec<u8> {
 }
 
 /// principal ‖ key rotation number.
-pub fn renewal_key(who: &PrincipalId, number: u32) -> Vec<u8> {
-    [who.as_bytes().as_slice(), &number.to_be_bytes()].concat()
+pub fn renewal_key(principal: &PrincipalId, number: u32) -> Vec<u8> {
+    [principal.as_bytes().as_slice(), &number.to_be_bytes()].concat()
 }
 
 /// How long a loss of access is remembered. No ticket or listing is valid for longer.
-pub const LOSSES_KEPT_MS: u64 = 15 * 60 * 1000;
+pub const LOSS_RETENTION_MS: u64 = 15 * 60 * 1000;
 
 /// principal ‖ log time, inverted: the latest comes first.
-pub fn loss_key(who: &PrincipalId, from: LogTime) -> Vec<u8> {
-    [who.as_bytes().as_slice(), &(!from.unix_ms()).to_be_bytes()].concat()
+pub fn loss_key(principal: &PrincipalId, from: LogTime) -> Vec<u8> {
+    [principal.as_bytes().as_slice(), &(!from.unix_ms()).to_be_bytes()].concat()
 }
 
 /// inode ‖ principal.
-pub fn download_key(inode: &InodeId, who: &PrincipalId) -> Vec<u8> {
-    [inode.as_bytes().as_slice(), who.as_bytes()].concat()
+pub fn download_key(inode: &InodeId, principal: &PrincipalId) -> Vec<u8> {
+    [inode.as_bytes().as_slice(), principal.as_bytes()].concat()
 }
 
 /// inode ‖ 0 ‖ generation. The zero marks an inode's key.
@@ -520,7 +520,7 @@ pub fn op_key(at: OpRef) -> Vec<u8> {
 }
 
 /// principal ‖ request.
-pub fn repeat_key(principal: &PrincipalId, request: &RequestId) -> Vec<u8> {
+pub fn stored_result_key(principal: &PrincipalId, request: &RequestId) -> Vec<u8> {
     [principal.as_bytes().as_slice(), request.as_bytes()].concat()
 }
 

@@ -3,7 +3,7 @@
 //! sees its usage.
 
 use coffer_detect::marks;
-use coffer_metadata_core::apply::decision_known_since;
+use coffer_metadata_core::apply::decision_min_core_version;
 use coffer_metadata_core::query::Registrant;
 use coffer_metadata_core::state::FORMER_LAYOUTS_MAX;
 use coffer_metadata_core::{Command, TableError, query};
@@ -204,7 +204,7 @@ impl AdminService for Admin {
                 return Err(invalid(Reason::NameInvalid, text));
             }
             let policy = query::policy(view).map_err(store_failed)?;
-            if query::core_version(view).map_err(store_failed)? < decision_known_since(&what) {
+            if query::core_version(view).map_err(store_failed)? < decision_min_core_version(&what) {
                 let text =
                     "not all metadata members support this order yet; finish the upgrade first";
                 return Err(status(Code::FailedPrecondition, Reason::CoreVersion, text, &[]));
@@ -276,7 +276,7 @@ impl AdminService for Admin {
             };
             let Some(proof) = proof else { return Ok(found) };
             let caller = authorised(view, &proof, &about)?;
-            if !query::people_behind(view, &principal).map_err(store_failed)?.contains(&caller) {
+            if !query::users_of(view, &principal).map_err(store_failed)?.contains(&caller) {
                 return Ok(found);
             }
             let used = query::usage(view, &home).map_err(store_failed)?;

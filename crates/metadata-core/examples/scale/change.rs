@@ -53,15 +53,15 @@ pub(crate) struct Planned {
 
 impl Planned {
     pub(crate) fn first(fleet: &Fleet, bits: u8) -> Self {
-        let began = Instant::now();
+        let started = Instant::now();
         let layout = layout::first_of(bits, &fleet.nodes).expect("a fleet has nodes");
-        Self { nodes: fleet.nodes.clone(), layout, took: began.elapsed() }
+        Self { nodes: fleet.nodes.clone(), layout, took: started.elapsed() }
     }
 
     pub(crate) fn next(&self, nodes: Vec<StorageNode>) -> Self {
-        let began = Instant::now();
+        let started = Instant::now();
         let layout = layout::next(&self.layout, &nodes).expect("a fleet has nodes");
-        Self { nodes, layout, took: began.elapsed() }
+        Self { nodes, layout, took: started.elapsed() }
     }
 
     pub(crate) fn partitions(&self) -> usize {
@@ -90,7 +90,7 @@ impl Planned {
     }
 
     /// The number of partitions with two replicas in one zone.
-    pub(crate) fn crowded(&self) -> usize {
+    pub(crate) fn zone_conflicts(&self) -> usize {
         let zones = zones_by_node(&self.nodes);
         let is_crowded = |partition: &_| {
             let mut seen = BTreeSet::new();
@@ -101,7 +101,7 @@ impl Planned {
 
     /// A lower bound on the replicas that must move to reach this layout's loads from `before`: the sum of each node's
     /// gain. Zone constraints can require more.
-    pub(crate) fn least_moves_from(&self, before: &Self) -> u64 {
+    pub(crate) fn min_moves_from(&self, before: &Self) -> u64 {
         let held = loads(&before.layout, &self.nodes);
         let holds = loads(&self.layout, &self.nodes);
         holds.iter().zip(held).map(|(holds, held)| holds.saturating_sub(held)).sum()

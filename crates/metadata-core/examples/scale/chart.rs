@@ -73,18 +73,18 @@ impl Chart {
         writeln!(svg, "</svg>")
     }
 
-    fn across(&self, value: f64) -> f64 {
+    fn x_pixel(&self, value: f64) -> f64 {
         LEFT + self.x.place(value) * (WIDTH - LEFT - RIGHT)
     }
 
-    fn down(&self, value: f64) -> f64 {
+    fn y_pixel(&self, value: f64) -> f64 {
         HEIGHT - BOTTOM - self.y.place(value) * (HEIGHT - TOP - BOTTOM)
     }
 
     fn draw_axes(&self, svg: &mut String) -> std::fmt::Result {
         let (right, bottom) = (WIDTH - RIGHT, HEIGHT - BOTTOM);
         for (value, text) in &self.x.ticks {
-            let x = self.across(*value);
+            let x = self.x_pixel(*value);
             writeln!(
                 svg,
                 r##"<path d="M{x:.1} {TOP}V{bottom}" stroke="#ddd"/><text x="{x:.1}" y="{:.1}" text-anchor="middle">{text}</text>"##,
@@ -92,7 +92,7 @@ impl Chart {
             )?;
         }
         for (value, text) in &self.y.ticks {
-            let y = self.down(*value);
+            let y = self.y_pixel(*value);
             writeln!(
                 svg,
                 r##"<path d="M{LEFT} {y:.1}H{right}" stroke="#ddd"/><text x="{:.1}" y="{:.1}" text-anchor="end">{text}</text>"##,
@@ -118,14 +118,14 @@ impl Chart {
         let mut path = String::new();
         for (at, (x, y)) in series.points.iter().enumerate() {
             let step = if at == 0 { 'M' } else { 'L' };
-            write!(path, "{step}{:.1} {:.1}", self.across(*x), self.down(*y))?;
+            write!(path, "{step}{:.1} {:.1}", self.x_pixel(*x), self.y_pixel(*y))?;
         }
         writeln!(
             svg,
             r#"<path d="{path}" stroke="{colour}" stroke-width="2" fill="none"{dash}/>"#
         )?;
         for (x, y) in &series.points {
-            let (x, y) = (self.across(*x), self.down(*y));
+            let (x, y) = (self.x_pixel(*x), self.y_pixel(*y));
             writeln!(svg, r#"<circle cx="{x:.1}" cy="{y:.1}" r="3.5" fill="{colour}"/>"#)?;
         }
         let (x, y) = (WIDTH - RIGHT + 20.0, TOP + 14.0 + 24.0 * number as f64);

@@ -108,7 +108,7 @@ pub(crate) fn ideal(nodes: &[StorageNode], partitions: f64) -> Vec<f64> {
     let zones = zones_by_node(nodes);
     let zone_count = zones.values().max().map_or(0, |last| last + 1);
     let copies = nodes.len().min(usize::from(REPLICAS));
-    let zone_room = (1 + copies.saturating_sub(zone_count)) as f64 * partitions;
+    let zone_capacity = (1 + copies.saturating_sub(zone_count)) as f64 * partitions;
     let mut ideal = vec![0.0; nodes.len()];
     let mut open: Vec<usize> = (0..nodes.len()).collect();
     let mut rest = copies as f64 * partitions;
@@ -122,7 +122,7 @@ pub(crate) fn ideal(nodes: &[StorageNode], partitions: f64) -> Vec<f64> {
             open.iter().copied().filter(|at| zones[&nodes[*at].id] == zone).collect()
         };
         let is_full =
-            |zone: &usize| rest * weight_of(&members(*zone)) > zone_room * weight * (1.0 + 1e-9);
+            |zone: &usize| rest * weight_of(&members(*zone)) > zone_capacity * weight * (1.0 + 1e-9);
         let Some(full) = (0..zone_count).find(is_full) else {
             for at in &open {
                 ideal[*at] = rest * f64::from(nodes[*at].weight) / weight;
@@ -131,9 +131,9 @@ pub(crate) fn ideal(nodes: &[StorageNode], partitions: f64) -> Vec<f64> {
         };
         let members = members(full);
         for at in &members {
-            ideal[*at] = zone_room * f64::from(nodes[*at].weight) / weight_of(&members);
+            ideal[*at] = zone_capacity * f64::from(nodes[*at].weight) / weight_of(&members);
         }
         open.retain(|at| !members.contains(at));
-        rest -= zone_room;
+        rest -= zone_capacity;
     }
 }

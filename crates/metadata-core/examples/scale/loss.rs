@@ -47,7 +47,7 @@ impl Times {
     }
 
     /// The fraction of time for which the component is down.
-    fn away(&self, part: Part) -> f64 {
+    fn unavailability(&self, part: Part) -> f64 {
         let (life, repair) = self.of(part);
         repair / (life + repair)
     }
@@ -110,10 +110,10 @@ impl Placement {
     /// must then fail while the partitions shared by the first two are being copied. `window` gives that duration for a
     /// number of partitions; on average it is at most half the repair time.
     pub(crate) fn rate_fewest_first(&self, times: &Times, window: impl Fn(u32) -> f64) -> f64 {
-        let (rate, away) = (times.rate(Part::Node(0)), times.away(Part::Node(0)));
+        let (rate, unavailability) = (times.rate(Part::Node(0)), times.unavailability(Part::Node(0)));
         let third = |pair| rate * window(self.shared[&pair]).min(times.node_repair / 2.0);
         let of_set =
-            |set: &Vec<usize>| pairs(set).map(|pair| 2.0 * rate * away * third(pair)).sum::<f64>();
+            |set: &Vec<usize>| pairs(set).map(|pair| 2.0 * rate * unavailability * third(pair)).sum::<f64>();
         self.sets.iter().map(of_set).sum()
     }
 }
@@ -127,13 +127,13 @@ fn pairs(set: &[usize]) -> impl Iterator<Item = (usize, usize)> + '_ {
 pub(crate) fn rate(cuts: &BTreeSet<Vec<Part>>, times: &Times) -> f64 {
     let last = |cut: &Vec<Part>, at: usize| {
         let others = cut.iter().enumerate().filter(|(other, _)| *other != at);
-        times.rate(cut[at]) * others.map(|(_, part)| times.away(*part)).product::<f64>()
+        times.rate(cut[at]) * others.map(|(_, part)| times.unavailability(*part)).product::<f64>()
     };
     cuts.iter().map(|cut| (0..cut.len()).map(|at| last(cut, at)).sum::<f64>()).sum()
 }
 
 /// Converts an hourly rate to the probability of at least one event in a year.
-pub(crate) fn in_a_year(rate: f64) -> f64 {
+pub(crate) fn annual_probability(rate: f64) -> f64 {
     -(-rate * HOURS_PER_YEAR).exp_m1()
 }
 

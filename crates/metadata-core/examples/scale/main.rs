@@ -19,7 +19,7 @@ use coffer_model::layout::PARTITION_BITS;
 use change::{Event, Planned};
 use chart::{Axis, Chart, Scale, Series};
 use fleet::{Fleet, Kind};
-use loss::{HOURS_PER_YEAR, Placement, Times, in_a_year, rate};
+use loss::{HOURS_PER_YEAR, Placement, Times, annual_probability, rate};
 use repair::Traffic;
 
 mod change;
@@ -27,7 +27,7 @@ mod chart;
 mod fleet;
 mod loss;
 #[cfg(test)]
-mod play;
+mod monte_carlo;
 mod repair;
 #[cfg(test)]
 mod tests;
@@ -39,7 +39,7 @@ const NODE_BYTES: f64 = 8.0 * 1024.0 * 1024.0 * 1024.0 * 1024.0;
 /// A node's repair bandwidth in each direction.
 const REPAIR_BYTES_PER_SECOND: f64 = 100.0 * 1024.0 * 1024.0;
 /// How long a node is unreachable before it is replaced or removed.
-const NOTICE_HOURS: f64 = 10.0 / 60.0;
+const DETECTION_HOURS: f64 = 10.0 / 60.0;
 /// The mean time until a node loses its volume, from any cause.
 const NODE_LIFE_HOURS: f64 = 5.0 * HOURS_PER_YEAR;
 /// The mean time until an entire zone is destroyed.
@@ -102,20 +102,20 @@ fn print_plans(fleet: &Fleet, bits: u8, csv: &mut String) {
         first.took.as_millis(),
         first.max_over_mean(),
         first.max_over_ideal(),
-        first.crowded(),
+        first.zone_conflicts(),
     );
     note("max/mean", first.max_over_mean());
     note("max/allowed", first.max_over_ideal());
     for event in Event::ALL {
         let next = first.next(event.nodes_after(fleet));
-        let (moved, least) = (next.moves_from(&first), next.least_moves_from(&first));
+        let (moved, least) = (next.moves_from(&first), next.min_moves_from(&first));
         println!(
             "      {:<9} {:>6} ms, moves {moved:>6} copies, at least {least:>6} ({:>6.2} % of all), max/allowed {:.3}, crowded {}",
             event.name(),
             next.took.as_millis(),
             moved as f64 * 100.0 / next.copies() as f64,
             next.max_over_ideal(),
-            next.crowded(),
+            next.zone_conflicts(),
         );
         note(&format!("{} moved", event.name()), moved as f64);
         note(&format!("{} least", event.name()), least as f64);
@@ -156,11 +156,11 @@ impl Run {
         let moves = [Event::Join, Event::Leave, Event::ZoneLoss].map(|event| {
             let next = after(event);
             let share = |copies: u64| copies as f64 / next.copies() as f64;
-            (event, share(next.moves_from(&first)), share(next.least_moves_from(&first)))
+            (event, share(next.moves_from(&first)), share(next.min_moves_from(&first)))
         });
         let copy_bytes = NODE_BYTES * count as f64 / first.copies() as f64;
         let hours = |traffic: &Traffic| {
-            NOTICE_HOURS + traffic.seconds(copy_bytes, REPAIR_BYTES_PER_SECOND) / 3600.0
+            DETECTION_HOURS + traffic.seconds(copy_bytes, REPAIR_BYTES_PER_SECOND) / 3600.0
         };
         let (without_node, without_zone) = (after(Event::Leave), after(Event::ZoneLoss));
         let of_node = Traffic::in_place(&first, &first.lost_to(&without_node));
@@ -178,7 +178,7 @@ impl Run {
         };
         // One node copies what two lost ones shared.
         let window = |partitions: u32| {
-            NOTICE_HOURS + f64::from(partitions) * copy_bytes / REPAIR_BYTES_PER_SECOND / 3600.0
+            DETECTION_HOURS + f64::from(partitions) * copy_bytes / REPAIR_BYTES_PER_SECOND / 3600.0
         };
         let (slow, quick) = (times(node_in_place, zone_in_place), times(node_spread, zone_spread));
         let fewest_first = placement.rate_fewest_first(&slow, window);
@@ -194,11 +194,11 @@ impl Run {
             node_spread,
             zone_in_place,
             zone_spread,
-            in_place: in_a_year(rate(&node_cuts, &slow)),
-            in_place_fewest_first: in_a_year(fewest_first),
-            in_place_zones: in_a_year(fewest_first + rate(&zone_cuts, &slow)),
-            spread: in_a_year(rate(&node_cuts, &quick)),
-            spread_zones: in_a_year(rate(&node_cuts, &quick) + rate(&zone_cuts, &quick)),
+            in_place: annual_probability(rate(&node_cuts, &slow)),
+            in_place_fewest_first: annual_probability(fewest_first),
+            in_place_zones: annual_probability(fewest_first + rate(&zone_cuts, &slow)),
+            spread: annual_probability(rate(&node_cuts, &quick)),
+            spread_zones: annual_probability(rate(&node_cuts, &quick) + rate(&zone_cuts, &quick)),
         }
     }
 

@@ -16,7 +16,7 @@ fn check(kind: Kind, count: usize, zones: usize) {
         let name = format!("{count} nodes in {zones} zones, {}: {}", fleet.name(), event.name());
         let zones_left = plan.nodes.iter().map(|node| &node.zone).collect::<BTreeSet<_>>().len();
         if zones_left >= 3 {
-            assert_eq!(plan.crowded(), 0, "{name}");
+            assert_eq!(plan.zone_conflicts(), 0, "{name}");
         }
         // Zone and node shares are each rounded once.
         let partitions_of_lightest = fleet::ideal(&plan.nodes, plan.partitions() as f64)
@@ -24,7 +24,7 @@ fn check(kind: Kind, count: usize, zones: usize) {
             .fold(f64::MAX, f64::min);
         let tolerance = 1.0 + 2.0 / partitions_of_lightest;
         assert!(plan.max_over_ideal() <= tolerance, "{name}: {}", plan.max_over_ideal());
-        let (moved, least) = (plan.moves_from(&first), plan.least_moves_from(&first));
+        let (moved, least) = (plan.moves_from(&first), plan.min_moves_from(&first));
         if *event == Event::Nothing {
             assert_eq!(moved, 0, "{name}");
         }
@@ -36,7 +36,7 @@ fn check(kind: Kind, count: usize, zones: usize) {
 }
 
 #[test]
-fn ten_nodes() {
+fn plans_for_ten_nodes() {
     for zones in [3, 5, 10] {
         check(Kind::Even, 10, zones);
         check(Kind::Mixed, 10, zones);
@@ -44,7 +44,7 @@ fn ten_nodes() {
 }
 
 #[test]
-fn a_hundred_nodes() {
+fn plans_for_hundred_nodes() {
     for zones in [3, 5, 10] {
         check(Kind::Even, 100, zones);
         check(Kind::Mixed, 100, zones);
@@ -53,21 +53,21 @@ fn a_hundred_nodes() {
 
 /// Uses a high failure rate, so that the simulation sees many losses.
 #[test]
-fn losses_come_as_often_as_the_model_says() {
+fn loss_model_matches_simulation() {
     let times = Times { node_life: 200.0, node_repair: 20.0, zone_life: 500.0, zone_repair: 30.0 };
     for (count, zones) in [(10, 5), (100, 4)] {
         let placement = Placement::of(&Planned::first(&Fleet::new(Kind::Even, count, zones), BITS));
         for cuts in [placement.node_cuts(), placement.zone_cuts()] {
-            let (said, seen) = (rate(&cuts, &times), play::watch(&cuts, &times, 2000, 7));
-            let off = (seen / said - 1.0).abs();
-            assert!(off < 0.15, "{count} nodes: {said} an hour, and {seen} were seen");
+            let (predicted, observed) = (rate(&cuts, &times), monte_carlo::simulate(&cuts, &times, 2000, 7));
+            let relative_error = (observed / predicted - 1.0).abs();
+            assert!(relative_error < 0.15, "{count} nodes: {predicted} an hour, and {observed} were seen");
         }
     }
 }
 
 /// In-place repair is limited by the replaced node; spreading it over all nodes is faster.
 #[test]
-fn repair_takes_as_long_as_the_busiest_node() {
+fn busiest_node_determines_repair_time() {
     let fleet = Fleet::new(Kind::Even, 10, 5);
     let first = Planned::first(&fleet, BITS);
     let after = first.next(Event::Leave.nodes_after(&fleet));
@@ -79,7 +79,7 @@ fn repair_takes_as_long_as_the_busiest_node() {
 }
 
 #[test]
-fn a_chart_has_its_axes_and_all_its_lines() {
+fn chart_contains_axes_and_series() {
     let run = || vec![Run::new(10, BITS), Run::new(30, BITS)];
     for (name, chart) in charts(&[run(), run()]) {
         let svg = chart.svg();

@@ -6,7 +6,7 @@ mod content;
 mod continuity;
 mod downloads;
 mod groups;
-pub(crate) mod kept;
+pub(crate) mod history;
 mod keys;
 pub(crate) mod losses;
 mod names;
@@ -27,8 +27,8 @@ use coffer_model::op::{Change, Op, Rejection, Rule};
 
 use self::keys::NewKey;
 use crate::access::{self, Lists};
-use crate::apply::tree::{Place, any_place, directory, inode_state, live_place};
-use crate::apply::{Context, Stop, add_usage, charge, pending_purge};
+use crate::apply::tree::{Location, locate_any, directory, inode_state, locate_live};
+use crate::apply::{Context, OpError, add_usage, charge, pending_purge};
 use crate::query;
 use crate::state::{
     CORE_VERSION_CHANGES, CORE_VERSION_HISTORY, OpRef, Row, Usage, inode_usage_key, load,
@@ -47,7 +47,7 @@ pub(crate) fn apply<T: Tables>(
     context: &Context<'_>,
     at: OpRef,
     op: &Op,
-) -> Result<u64, Stop> {
+) -> Result<u64, OpError> {
     let mut step = Step { tables, context, at, charged: 0, allowance: Allowance::of(context, op) };
     match op {
         Op::Register { user, vault, attrs } => step.register(user, vault, attrs)?,
@@ -143,7 +143,7 @@ impl Allowance {
         }
     }
 
-    fn has_room(self, used: u64, quota: u64) -> bool {
+    fn permits(self, used: u64, quota: u64) -> bool {
         match self {
             Self::Quota => used <= quota,
             Self::Twice => used <= quota.saturating_mul(2),
@@ -152,8 +152,8 @@ impl Allowance {
     }
 }
 
-fn invalid(rule: Rule) -> Stop {
-    Stop::Refused(Rejection::Invalid(rule))
+fn invalid(rule: Rule) -> OpError {
+    OpError::Refused(Rejection::Invalid(rule))
 }
 
 /// Compare-and-swap: the object must hold exactly the expected leaf.
@@ -168,32 +168,32 @@ fn expect<L>(
 
 impl<T: Tables> Step<'_, '_, T> {
     /// Returns the location if the access records cited by the bundle give the author the `needed` role there.
-    fn permitted(&self, place: Place, needed: Role) -> Result<Place, Stop> {
-        let who = self.context.header.principal;
-        let counts = |vault: &InodeId| self.context.cited.contains(vault);
-        let Lists { lists, is_cut } = access::lists(self.tables, who, &place, counts)?;
+    fn permitted(&self, place: Location, needed: Role) -> Result<Location, OpError> {
+        let author = self.context.header.principal;
+        let is_cited = |vault: &InodeId| self.context.cited.contains(vault);
+        let Lists { lists, is_truncated } = access::lists(self.tables, author, &place, is_cited)?;
         let has_role = |lists: &[AccessList]| {
-            highest_role(&authorize::access(who, lists, self.context.time)) >= Some(needed)
+            highest_role(&authorize::access(author, lists, self.context.time)) >= Some(needed)
         };
         if has_role(&lists) {
             return Ok(place);
         }
         // The role may come from a list that the author did not cite.
-        if is_cut && has_role(&access::lists(self.tables, who, &place, |_| true)?.lists) {
+        if is_truncated && has_role(&access::lists(self.tables, author, &place, |_| true)?.lists) {
             return Err(Rejection::AccessChanged.into());
         }
         Err(Rejection::Denied.into())
     }
 
     /// Locates a live inode and checks that the author may write to it.
-    fn writable(&self, inode: &InodeId) -> Result<Place, Stop> {
-        self.permitted(live_place(self.tables, inode, None)?, Role::Writer)
+    fn writable(&self, inode: &InodeId) -> Result<Location, OpError> {
+        self.permitted(locate_live(self.tables, inode, None)?, Role::Writer)
     }
 
     /// Locates a live directory, and checks write access and that a child would not exceed the depth limit.
-    fn writable_directory(&self, inode: &InodeId, avoid: Option<&InodeId>) -> Result<Place, Stop> {
+    fn writable_directory(&self, inode: &InodeId, avoid: Option<&InodeId>) -> Result<Location, OpError> {
         directory(self.tables, inode)?;
-        let place = self.permitted(live_place(self.tables, inode, avoid)?, Role::Writer)?;
+        let place = self.permitted(locate_live(self.tables, inode, avoid)?, Role::Writer)?;
         if place.depth() + 1 >= PATH_DEPTH_MAX {
             return Err(Rejection::TooDeep.into());
         }
@@ -201,26 +201,26 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Locates a live or deleted directory and checks write access, for ops that remove something from it.
-    fn writable_or_deleted(&self, inode: &InodeId) -> Result<Place, Stop> {
+    fn writable_or_deleted(&self, inode: &InodeId) -> Result<Location, OpError> {
         directory(self.tables, inode)?;
-        self.permitted(any_place(self.tables, inode)?, Role::Writer)
+        self.permitted(locate_any(self.tables, inode)?, Role::Writer)
     }
 
     /// The key generation at a location. Fails if a revoked user may know the key. Returns `None` in an unshared home,
     /// where only the owner writes and any generation is accepted.
-    fn key_at(&self, place: &Place) -> Result<Option<u32>, Stop> {
+    fn key_at(&self, place: &Location) -> Result<Option<u32>, OpError> {
         let Some(vault) = access::shared_vault(self.tables, place.vault())? else {
             return Ok(None);
         };
-        if !access::is_in_force(self.tables, place, &vault, self.context.time)? {
+        if !access::is_root_key_current(self.tables, place, &vault, self.context.time)? {
             return Err(Rejection::KeysStale.into());
         }
         let generation = access::generation_at(self.tables, place, vault.epoch)?;
-        generation.map(Some).ok_or(Stop::Refused(Rejection::KeysStale))
+        generation.map(Some).ok_or(OpError::Refused(Rejection::KeysStale))
     }
 
     /// Claims the ID of a new inode. The inode adopts any partial versions staged for it, which cancels their purge.
-    fn claim_inode(&mut self, inode: &InodeId) -> Result<(), Stop> {
+    fn claim_inode(&mut self, inode: &InodeId) -> Result<(), OpError> {
         if inode_state(self.tables, inode)?.is_some()
             || pending_purge::purge_has_begun(self.tables, inode)?
         {
@@ -231,19 +231,19 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// The live entry that a change replaces.
-    fn live_row(&self, change: &Change<EntryKey, EntryLeaf>) -> Result<Row<EntryLeaf>, Stop> {
-        let row = kept::standing(self.tables, &change.key)?;
+    fn live_row(&self, change: &Change<EntryKey, EntryLeaf>) -> Result<Row<EntryLeaf>, OpError> {
+        let row = history::current_entry(self.tables, &change.key)?;
         expect(Object::Entry(change.key), row.as_ref(), change.expected)?;
         row.filter(|row| row.leaf.state == EntryState::Live)
-            .ok_or(Stop::Refused(Rejection::NotFound))
+            .ok_or(OpError::Refused(Rejection::NotFound))
     }
 
     /// Checks that a name is not live, and returns its tombstone, if any.
     fn free_name(
         &self,
         change: &Change<EntryKey, EntryLeaf>,
-    ) -> Result<Option<Row<EntryLeaf>>, Stop> {
-        let row = kept::standing(self.tables, &change.key)?;
+    ) -> Result<Option<Row<EntryLeaf>>, OpError> {
+        let row = history::current_entry(self.tables, &change.key)?;
         let object = Object::Entry(change.key);
         expect(object.clone(), row.as_ref(), change.expected)?;
         if let Some(row) = row.as_ref().filter(|row| row.leaf.state == EntryState::Live) {
@@ -257,14 +257,14 @@ impl<T: Tables> Step<'_, '_, T> {
         &self,
         entry: &Change<EntryKey, EntryLeaf>,
         existing: Option<&[u8]>,
-    ) -> Result<Row<EntryLeaf>, Stop> {
+    ) -> Result<Row<EntryLeaf>, OpError> {
         let name = self.context.payload(&entry.leaf.name, existing)?;
         let object = Object::Entry(entry.key);
         Ok(self.row(object, entry.expected, &entry.leaf, Leaf::Entry, name, Vec::new()))
     }
 
     /// Unlinks an inode from the directory at `place`. `began` is the op that linked it.
-    fn unlink(&mut self, inode: &InodeId, place: &Place, began: OpRef) -> Result<(), Stop> {
+    fn unlink(&mut self, inode: &InodeId, place: &Location, began: OpRef) -> Result<(), OpError> {
         self.count_restricted(inode, Some(place), None)?;
         let mut state = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?;
         state.linked = false;
@@ -279,14 +279,14 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    fn count_children(&mut self, inode: &InodeId, by: i64) -> Result<(), Stop> {
+    fn count_children(&mut self, inode: &InodeId, by: i64) -> Result<(), OpError> {
         let mut state = directory(self.tables, inode)?;
         state.children = state.children.saturating_add_signed(by);
         self.tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
         Ok(())
     }
 
-    fn put_vault(&mut self, vault: &Change<InodeId, VaultLeaf>) -> Result<(), Stop> {
+    fn put_vault(&mut self, vault: &Change<InodeId, VaultLeaf>) -> Result<(), OpError> {
         let row = self.row(
             Object::Vault(vault.key),
             vault.expected,
@@ -304,13 +304,13 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    fn replace_attrs(&mut self, attrs: &Change<InodeId, AttrsLeaf>) -> Result<(), Stop> {
+    fn replace_attrs(&mut self, attrs: &Change<InodeId, AttrsLeaf>) -> Result<(), OpError> {
         let current: Option<Row<AttrsLeaf>> =
             load(self.tables, Table::Attrs, attrs.key.as_bytes())?;
         expect(Object::Attrs(attrs.key), current.as_ref(), attrs.expected)?;
         self.put_attrs(attrs, current.as_ref().map(|row| row.payload.as_slice()))?;
         match current.filter(|_| self.keeps_history()) {
-            Some(former) => self.keep_attrs(&attrs.key, &former),
+            Some(former) => self.archive_attrs(&attrs.key, &former),
             None => Ok(()),
         }
     }
@@ -319,7 +319,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         attrs: &Change<InodeId, AttrsLeaf>,
         existing: Option<&[u8]>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         if existing.is_none() && attrs.expected.is_some() {
             let (object, current) = (Object::Attrs(attrs.key), None);
             return Err(Rejection::Conflict { object, current }.into());
@@ -338,17 +338,17 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Charges an inode's usage to its home. An op that adds no bytes never exceeds the quota.
-    fn charge(&mut self, home: &InodeId, inode: &InodeId, more: Usage) -> Result<(), Stop> {
-        self.charged = self.charged.saturating_add(more.bytes);
-        charge(self.tables, home, more)?;
+    fn charge(&mut self, home: &InodeId, inode: &InodeId, delta: Usage) -> Result<(), OpError> {
+        self.charged = self.charged.saturating_add(delta.bytes);
+        charge(self.tables, home, delta)?;
         if self.context.core_version < CORE_VERSION_CHANGES {
             return Ok(());
         }
-        add_usage(self.tables, Table::InodeUsage, &inode_usage_key(inode, home), more)?;
-        if more.bytes > 0 {
+        add_usage(self.tables, Table::InodeUsage, &inode_usage_key(inode, home), delta)?;
+        if delta.bytes > 0 {
             let used = query::usage(self.tables, home)?.bytes;
             let quota = query::quota(self.tables, home)?;
-            if quota.is_some_and(|quota| !self.allowance.has_room(used, quota)) {
+            if quota.is_some_and(|quota| !self.allowance.permits(used, quota)) {
                 return Err(Rejection::QuotaExceeded.into());
             }
         }
@@ -380,7 +380,7 @@ fn length(bytes: &[u8]) -> u64 {
     bytes.len() as u64
 }
 
-fn check_entry(leaf: &EntryLeaf) -> Result<(), Stop> {
+fn check_entry(leaf: &EntryLeaf) -> Result<(), OpError> {
     if leaf.wrap.is_empty() || leaf.wrap.len() > WRAP_BYTES_MAX {
         return Err(invalid(Rule::WrapLength));
     }
@@ -390,7 +390,7 @@ fn check_entry(leaf: &EntryLeaf) -> Result<(), Stop> {
     Ok(())
 }
 
-fn check_vault(leaf: &VaultLeaf) -> Result<(), Stop> {
+fn check_vault(leaf: &VaultLeaf) -> Result<(), OpError> {
     let ascending = leaf.members.windows(2).all(|pair| pair[0].principal < pair[1].principal);
     if !ascending || leaf.members.is_empty() || leaf.members.len() > VAULT_MEMBERS_MAX {
         return Err(invalid(Rule::VaultMembers));

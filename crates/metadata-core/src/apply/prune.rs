@@ -56,7 +56,7 @@ impl<T: Tables> Prune<'_, T> {
             let key_before = version_key(self.inode, number.saturating_sub(1));
             if let Some(before) = load::<Row<HeadLeaf>>(self.tables, Table::Versions, &key_before)?
             {
-                self.note_end((Table::Versions, &key_before), before, row.event());
+                self.store_end((Table::Versions, &key_before), before, row.event());
             }
             self.has_garbage |= row.leaf.root.is_some();
             self.remove(Table::Versions, &key, &row.payload);
@@ -72,7 +72,7 @@ impl<T: Tables> Prune<'_, T> {
         if self.scope.may_prune(row.time, attrs_end(self.tables, self.inode, &row)?) {
             if let Some(before) = attrs_before(self.tables, self.inode, at)? {
                 let key_before = former_attrs_key(self.inode, before.at);
-                self.note_end((Table::Former, &key_before), before, row.event());
+                self.store_end((Table::Former, &key_before), before, row.event());
             }
             self.remove(Table::Former, &key, &row.payload);
         }
@@ -90,7 +90,7 @@ impl<T: Tables> Prune<'_, T> {
     }
 
     /// Stores the end time in the record that precedes a removed one.
-    fn note_end<L: borsh::BorshSerialize>(
+    fn store_end<L: borsh::BorshSerialize>(
         &mut self,
         (table, key): (Table, &[u8]),
         row: Row<L>,

@@ -19,10 +19,10 @@ use coffer_model::time::LogTime;
 use crate::access::{record, shared_vault};
 use crate::apply::pages::{PageRemoval, STEP_ROWS_MAX};
 use crate::apply::pending_purge::{self, due};
-use crate::apply::tree::{add_restricted, find_place};
+use crate::apply::tree::{add_restricted, try_locate};
 use crate::apply::{core_version, subtract_usage};
 use crate::query;
-use crate::retention::rules::{gap_key, note_gap, rule_key};
+use crate::retention::rules::{gap_key, record_gap, rule_key};
 use crate::retention::scope::{may_purge, requested_period};
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_RETENTION, InodeState, OpRef, PendingPurge, Row, Usage, access_key,
@@ -52,7 +52,7 @@ pub(crate) fn step<T: Tables>(
         && let Some(InodeState { parent: Some(name), .. }) =
             load(tables, Table::Inodes, inode.as_bytes())?
     {
-        note_gap(tables, &name.directory, began, ended)?;
+        record_gap(tables, &name.directory, began, ended)?;
     }
     let pending = match pending {
         Some(pending) => pending,
@@ -73,7 +73,7 @@ pub(crate) fn step<T: Tables>(
         && purge.remove_former()?
         && purge.remove_trash()?
         && purge.remove_pages()?
-        && purge.give_back()?;
+        && purge.refund_usage()?;
     if done {
         purge.end()?;
     }
@@ -93,7 +93,7 @@ fn detach<T: Tables>(
     let mut above: InodeState =
         load(tables, Table::Inodes, directory.as_bytes())?.ok_or_else(missing)?;
     if let Some(restricted) = load::<u64>(tables, Table::Restricted, inode.as_bytes())? {
-        let place = find_place(tables, &directory)?;
+        let place = try_locate(tables, &directory)?;
         add_restricted(tables, place.as_ref(), |count| count.saturating_sub(restricted))?;
     }
     (state.linked, above.children) = (false, above.children.saturating_sub(1));
@@ -115,7 +115,7 @@ struct Purge<'a, T> {
 impl<T: Tables> Purge<'_, T> {
     /// Marks the purge as begun, and removes the inode's single rows: entry, head, attributes and access list.
     fn begin(&mut self) -> Result<(), TableError> {
-        self.go_on_at(Vec::new())?;
+        self.save_progress(Vec::new())?;
         let inode = self.inode;
         let Some(mut state) = self.state(&inode)? else { return Ok(()) };
         if let Some(parent) = state.parent.take() {
@@ -178,7 +178,7 @@ impl<T: Tables> Purge<'_, T> {
         load(self.tables, Table::Inodes, inode.as_bytes())
     }
 
-    fn go_on_at(&mut self, row: Vec<u8>) -> Result<(), TableError> {
+    fn save_progress(&mut self, row: Vec<u8>) -> Result<(), TableError> {
         self.pending.purge = Some(row);
         pending_purge::put(self.tables, &self.inode, &self.pending)
     }
@@ -187,17 +187,17 @@ impl<T: Tables> Purge<'_, T> {
     fn own_rows(&mut self, table: Table) -> Result<(Rows, bool), TableError> {
         let own = self.inode.as_bytes();
         let rows = self.tables.scan(table, own, &after_prefix(own), self.rows_left)?;
-        let all = rows.len() < self.rows_left;
+        let is_complete = rows.len() < self.rows_left;
         self.rows_left -= rows.len();
-        Ok((rows, all))
+        Ok((rows, is_complete))
     }
 
     fn remove_all_of(&mut self, table: Table) -> Result<bool, TableError> {
-        let (rows, all) = self.own_rows(table)?;
+        let (rows, is_complete) = self.own_rows(table)?;
         for (key, _) in rows {
             self.tables.delete(table, &key);
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Removes an inode from its home's trash index. Returns the op that gave it its last name.
@@ -230,31 +230,31 @@ impl<T: Tables> Purge<'_, T> {
 
     /// Removes the rows of all of the inode's names except the last.
     fn remove_left_names(&mut self) -> Result<bool, TableError> {
-        let (rows, all) = self.own_rows(Table::LeftNames)?;
+        let (rows, is_complete) = self.own_rows(Table::LeftNames)?;
         for (key, _) in rows {
             let (began, name) = left_name(&key)?;
             self.remove_name(&name, began)?;
             self.tables.delete(Table::LeftNames, &key);
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Removes a directory's entries and unlinks its children. Their retention period counts from the directory's
     /// deletion.
     fn remove_names(&mut self, table: Table) -> Result<bool, TableError> {
-        let (rows, all) = self.own_rows(table)?;
+        let (rows, is_complete) = self.own_rows(table)?;
         for (key, value) in rows {
             let row: Row<EntryLeaf> = parse(table, &value)?;
             self.tables.delete(table, &key);
             let name = EntryKey { directory: self.inode, tag: tag(&key)? };
             self.unlink_child(&row.leaf.inode, |parent| *parent == name)?;
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Removes the directory's superseded entries, unlinking their inodes, and the inode's previous attributes.
     fn remove_former(&mut self) -> Result<bool, TableError> {
-        let (rows, all) = self.own_rows(Table::Former)?;
+        let (rows, is_complete) = self.own_rows(Table::Former)?;
         for (key, value) in rows {
             self.tables.delete(Table::Former, &key);
             let tag = tag(&key)?;
@@ -264,19 +264,19 @@ impl<T: Tables> Purge<'_, T> {
                 self.unlink_child(&row.leaf.inode, |parent| *parent == name)?;
             }
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     /// Removes the directory's rows in [`Table::Trash`], unlinking the inodes whose names were reused.
     fn remove_trash(&mut self) -> Result<bool, TableError> {
-        let (rows, all) = self.own_rows(Table::Trash)?;
+        let (rows, is_complete) = self.own_rows(Table::Trash)?;
         for (key, value) in rows {
             let row: Row<EntryLeaf> = parse(Table::Trash, &value)?;
             self.tables.delete(Table::Trash, &key);
             let directory = self.inode;
             self.unlink_child(&row.leaf.inode, |parent| parent.directory == directory)?;
         }
-        Ok(all)
+        Ok(is_complete)
     }
 
     fn unlink_child(
@@ -328,7 +328,7 @@ impl<T: Tables> Purge<'_, T> {
             let mut removal = PageRemoval::new(self.inode, reached, self.rows_left);
             let is_removed = removal.remove(self.tables, key, bytes, |_, _| Ok(false))?;
             self.rows_left = removal.rows_left;
-            self.go_on_at(removal.reached)?;
+            self.save_progress(removal.reached)?;
             if !is_removed {
                 return Ok(false);
             }
@@ -339,15 +339,15 @@ impl<T: Tables> Purge<'_, T> {
     }
 
     /// Refunds the inode's usage to the homes that were charged.
-    fn give_back(&mut self) -> Result<bool, TableError> {
-        let (rows, all) = self.own_rows(Table::InodeUsage)?;
+    fn refund_usage(&mut self) -> Result<bool, TableError> {
+        let (rows, is_complete) = self.own_rows(Table::InodeUsage)?;
         for (key, value) in rows {
-            let back: Usage = parse(Table::InodeUsage, &value)?;
-            subtract_usage(self.tables, Table::Usage, &key[16..], back)?;
-            subtract_usage(self.tables, Table::Meta, meta::TOTAL, back)?;
+            let charged: Usage = parse(Table::InodeUsage, &value)?;
+            subtract_usage(self.tables, Table::Usage, &key[16..], charged)?;
+            subtract_usage(self.tables, Table::Meta, meta::TOTAL, charged)?;
             self.tables.delete(Table::InodeUsage, &key);
         }
-        Ok(all)
+        Ok(is_complete)
     }
 }
 

@@ -14,7 +14,7 @@ use coffer_model::signing::{Domain, PublicKey, Signature};
 use coffer_model::time::LogTime;
 
 use crate::access::group;
-use crate::apply::{append, cluster, collect, core_version, prune, purge, takeover};
+use crate::apply::{append, cluster, collect, core_version, prune, purge, migration};
 use crate::query::{log_time, policy};
 use crate::retention::rules;
 use crate::state::{
@@ -52,7 +52,7 @@ pub(crate) fn apply<T: Tables>(tables: &mut Overlay<T>, op: &SystemOp) -> Result
         }
         SystemOp::Purge { inode } => purge::step(tables, inode, time)?.then_some(time),
         _ if in_force < CORE_VERSION_HISTORY => None,
-        SystemOp::TakeOver => takeover::step(tables)?.then_some(time),
+        SystemOp::TakeOver => migration::step(tables)?.then_some(time),
         _ if in_force < CORE_VERSION_RETENTION => None,
         SystemOp::Prune { inode, records } => prune::step(tables, inode, records)?.then_some(time),
         SystemOp::Collect { inode } => collect::step(tables, inode)?.then_some(time),
@@ -111,10 +111,10 @@ fn tick<T: Tables>(
     }
     for reading in readings {
         let bytes = encode(&(reading.member, reading.time));
-        let good = descriptor.member_key(reading.member).is_some_and(|key| {
+        let is_valid = descriptor.member_key(reading.member).is_some_and(|key| {
             key.verify(Domain::ClockReading, &cluster, &bytes, &reading.signature).is_ok()
         });
-        if !good {
+        if !is_valid {
             return Ok(None);
         }
     }
@@ -183,7 +183,7 @@ fn replace_in_layout<T: Tables>(
     let Some(layouts) = Layouts::load(tables)? else { return Ok(false) };
     match Layout::with_replaced(&layouts.signed[0], lost, new) {
         Ok(Some(_)) if layouts.former().len() >= FORMER_LAYOUTS_MAX => return Ok(false),
-        Ok(Some(next)) => put_in_force(tables, &layouts, &next)?,
+        Ok(Some(next)) => activate_layout(tables, &layouts, &next)?,
         // The lost node has no partitions. A later layout may assign some to the new one.
         Ok(None) => {}
         Err(_) => return Ok(false),
@@ -208,12 +208,12 @@ fn next_layout<T: Tables>(tables: &mut Overlay<T>, signed: &[u8]) -> Result<bool
     if !follows {
         return Ok(false);
     }
-    put_in_force(tables, &layouts, signed)?;
+    activate_layout(tables, &layouts, signed)?;
     Ok(true)
 }
 
 /// Makes a layout current. The one that it replaces becomes the newest previous layout.
-fn put_in_force<T: Tables>(
+fn activate_layout<T: Tables>(
     tables: &mut Overlay<T>,
     layouts: &Layouts,
     signed: &[u8],
@@ -238,23 +238,23 @@ fn share_proof<T: Tables>(
         .is_some_and(|key| key.verify(Domain::ShareProof, &cluster, bytes, signature).is_ok());
     let current = layouts.in_force();
     let position: u64 = load(tables, Table::Meta, meta::FEED)?.unwrap_or(0);
-    let counts = signed
+    let is_valid = signed
         && proof.layout == current.version()
         && proof.position <= position
         && current.holders_all().contains(&proof.node)
         && layouts.proven(tables, proof.node)?.is_none_or(|former| former < proof.position);
-    if !counts {
+    if !is_valid {
         return Ok(false);
     }
     tables.put(Table::Proofs, proof.node.as_bytes(), bytes.to_vec());
-    if !layouts.former().is_empty() && everybody_has_proven(tables, &layouts)? {
+    if !layouts.former().is_empty() && all_nodes_have_proven(tables, &layouts)? {
         tables.delete(Table::Meta, meta::FORMER_LAYOUTS);
     }
     Ok(true)
 }
 
 /// Whether every node of the current layout has proven that it holds its chunks from before that layout was activated.
-fn everybody_has_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool, TableError> {
+fn all_nodes_have_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool, TableError> {
     for node in layouts.in_force().holders_all() {
         if layouts.proven(tables, node)?.is_none_or(|position| position < layouts.since) {
             return Ok(false);
@@ -264,7 +264,7 @@ fn everybody_has_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool,
 }
 
 /// The core version that introduced a decision.
-pub const fn decision_known_since(decision: &Decision) -> u32 {
+pub const fn decision_min_core_version(decision: &Decision) -> u32 {
     match decision {
         Decision::Retention { .. } | Decision::Quota { .. } | Decision::Invite { .. } => 0,
         Decision::Suspend { .. } => CORE_VERSION_ACCESS,
@@ -280,7 +280,7 @@ fn order<T: Tables>(
     let Some((descriptor, cluster)) = cluster(tables)? else { return Ok(false) };
     let Ok(order) = decode::<Order>("order", bytes) else { return Ok(false) };
     // Members of the previous release cannot decode it, and skip it in the same way.
-    if core_version(tables)? < decision_known_since(&order.what) {
+    if core_version(tables)? < decision_min_core_version(&order.what) {
         return Ok(false);
     }
     let last: u64 = load(tables, Table::Meta, meta::ORDER_NUMBER)?.unwrap_or(0);

@@ -6,12 +6,12 @@ use coffer_model::name::PATH_DEPTH_MAX;
 use coffer_model::object::{EntryKey, Kind};
 use coffer_model::op::Rejection;
 
-use crate::apply::Stop;
+use crate::apply::OpError;
 use crate::state::{InodeState, load};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// An inode's location in the tree.
-pub(crate) struct Place {
+pub(crate) struct Location {
     /// The home to which it is charged.
     pub(crate) home: InodeId,
     /// The inode and its ancestors, up to the home's root.
@@ -28,7 +28,7 @@ pub(crate) struct Level {
     pub(crate) is_linked: bool,
 }
 
-impl Place {
+impl Location {
     /// The nearest vault.
     pub(crate) fn vault(&self) -> &InodeId {
         &self.vaults[0]
@@ -42,16 +42,16 @@ impl Place {
 
 /// Walks from `inode` up to the home's root. Fails if any level is unlinked, or is `avoid`, which detects moving a
 /// directory into itself.
-pub(crate) fn live_place(
+pub(crate) fn locate_live(
     tables: &impl Tables,
     inode: &InodeId,
     avoid: Option<&InodeId>,
-) -> Result<Place, Stop> {
+) -> Result<Location, OpError> {
     walk_up(tables, inode, avoid, true)
 }
 
-/// Like [`live_place`], but allows deleted levels. Used for permission checks.
-pub(crate) fn any_place(tables: &impl Tables, inode: &InodeId) -> Result<Place, Stop> {
+/// Like [`locate_live`], but allows deleted levels. Used for permission checks.
+pub(crate) fn locate_any(tables: &impl Tables, inode: &InodeId) -> Result<Location, OpError> {
     walk_up(tables, inode, None, false)
 }
 
@@ -60,7 +60,7 @@ fn walk_up(
     inode: &InodeId,
     avoid: Option<&InodeId>,
     only_live: bool,
-) -> Result<Place, Stop> {
+) -> Result<Location, OpError> {
     let mut at = *inode;
     let (mut levels, mut vaults) = (Vec::new(), Vec::new());
     for _ in 0..=PATH_DEPTH_MAX {
@@ -81,7 +81,7 @@ fn walk_up(
             None if at != state.home || vaults.is_empty() => {
                 return Err(Rejection::NotFound.into());
             }
-            None => return Ok(Place { home: state.home, levels, vaults }),
+            None => return Ok(Location { home: state.home, levels, vaults }),
         }
     }
     Err(Rejection::TooDeep.into())
@@ -90,12 +90,12 @@ fn walk_up(
 pub(crate) fn inode_state(
     tables: &impl Tables,
     inode: &InodeId,
-) -> Result<Option<InodeState>, Stop> {
+) -> Result<Option<InodeState>, OpError> {
     Ok(load(tables, Table::Inodes, inode.as_bytes())?)
 }
 
 /// Loads an inode's state, and fails unless it is a directory.
-pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeState, Stop> {
+pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeState, OpError> {
     let state = inode_state(tables, inode)?.ok_or(Rejection::NotFound)?;
     if state.kind != Kind::Directory {
         return Err(Rejection::NotADirectory.into());
@@ -106,7 +106,7 @@ pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeSt
 /// Updates the count of restricted vaults at a location and its ancestors, up to the first unlinked level.
 pub(crate) fn add_restricted<T: Tables>(
     tables: &mut Overlay<T>,
-    place: Option<&Place>,
+    place: Option<&Location>,
     change: impl Fn(u64) -> u64,
 ) -> Result<(), TableError> {
     for level in place.iter().flat_map(|place| &place.levels) {
@@ -122,14 +122,14 @@ pub(crate) fn add_restricted<T: Tables>(
     Ok(())
 }
 
-/// Like [`any_place`], but returns `None` if the inode does not exist or is below a directory whose purge has begun.
-pub(crate) fn find_place(
+/// Like [`locate_any`], but returns `None` if the inode does not exist or is below a directory whose purge has begun.
+pub(crate) fn try_locate(
     tables: &impl Tables,
     inode: &InodeId,
-) -> Result<Option<Place>, TableError> {
-    match any_place(tables, inode) {
+) -> Result<Option<Location>, TableError> {
+    match locate_any(tables, inode) {
         Ok(place) => Ok(Some(place)),
-        Err(Stop::Refused(_)) => Ok(None),
-        Err(Stop::Store(error)) => Err(error),
+        Err(OpError::Refused(_)) => Ok(None),
+        Err(OpError::Store(error)) => Err(error),
     }
 }

@@ -32,7 +32,7 @@ struct Hop {
 }
 
 /// A partition in which one node can replace another, and the cost of doing so.
-type Way = (usize, i8);
+type Edge = (usize, i8);
 
 /// The cheapest way to move a replica between each pair of nodes.
 ///
@@ -40,7 +40,7 @@ type Way = (usize, i8);
 struct Hops {
     nodes: usize,
     /// A matrix of node pairs, in row-major order.
-    ways: Vec<Option<Way>>,
+    edges: Vec<Option<Edge>>,
     /// The partitions of each node.
     held: Vec<BTreeSet<usize>>,
     /// Hops that conflicted with others.
@@ -59,7 +59,7 @@ pub(super) fn zones(nodes: &[&StorageNode]) -> Vec<usize> {
 
 /// A pseudo-random tie-breaker (`SplitMix64` mixing) between equally eligible nodes. It differs per partition, so that
 /// each node shares partitions with many others, and repairing a lost node involves many sources and targets.
-pub(super) fn turn(partition: usize, node: usize) -> u64 {
+pub(super) fn tie_break(partition: usize, node: usize) -> u64 {
     let mixed = ((partition as u64) << 32 | node as u64).wrapping_add(1);
     let mixed = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -98,7 +98,7 @@ pub(super) fn plan(
     plan.move_directly(|_, _| true);
     let mut hops = Hops::new(&plan, &before);
     while plan.improve(&before, &mut hops) {}
-    plan.put_first(&before);
+    plan.order_replicas(&before);
     plan.rows
 }
 
@@ -135,20 +135,20 @@ impl Plan {
         for partition in 0..self.rows.len() {
             loop {
                 let row = &self.rows[partition];
-                let crowded = |node: &usize| {
+                let is_over_zone_limit = |node: &usize| {
                     self.copies_in_zone(partition, self.zones[*node]) > self.zone_copies_max
                 };
                 let most = |nodes: &mut dyn Iterator<Item = &usize>| {
                     nodes.max_by_key(|node| self.surplus(**node)).copied()
                 };
-                let gone = most(&mut row.iter().filter(|node| crowded(node)));
-                let gone = match gone {
+                let dropped = most(&mut row.iter().filter(|node| is_over_zone_limit(node)));
+                let dropped = match dropped {
                     None if row.len() > self.replicas => most(&mut row.iter()),
-                    gone => gone,
+                    dropped => dropped,
                 };
-                let Some(gone) = gone else { break };
-                self.rows[partition].retain(|node| *node != gone);
-                self.loads[gone] -= 1;
+                let Some(dropped) = dropped else { break };
+                self.rows[partition].retain(|node| *node != dropped);
+                self.loads[dropped] -= 1;
             }
         }
     }
@@ -160,7 +160,7 @@ impl Plan {
             while self.rows[partition].len() < self.replicas {
                 let best = (0..nodes)
                     .filter(|node| self.fits(partition, None, *node))
-                    .min_by_key(|node| (self.surplus(*node), turn(partition, *node)));
+                    .min_by_key(|node| (self.surplus(*node), tie_break(partition, *node)));
                 // Unreachable: there are always enough zones and nodes.
                 let Some(best) = best else { break };
                 self.rows[partition].push(best);
@@ -189,27 +189,27 @@ impl Plan {
 
     /// Applies one round of negative-cost cycles. Returns whether any were found.
     fn improve(&mut self, before: &[Vec<usize>], hops: &mut Hops) -> bool {
-        let rings = self.rings_that_save(hops);
-        for ring in &rings {
-            match self.go_round(ring) {
-                Ok(()) => hops.note(&self.rows, ring),
+        let cycles = self.negative_cycles(hops);
+        for cycle in &cycles {
+            match self.apply_cycle(cycle) {
+                Ok(()) => hops.record_cycle(&self.rows, cycle),
                 Err(hop) => hops.bar(hop),
             }
         }
-        hops.renew(self, before);
-        !rings.is_empty()
+        hops.refresh(self, before);
+        !cycles.is_empty()
     }
 
     /// Applies all hops of a cycle or none. Returns the hop that conflicts, if the cycle visits a partition twice or
     /// overlaps an earlier cycle.
-    fn go_round(&mut self, ring: &[Hop]) -> Result<(), Hop> {
-        for (done, hop) in ring.iter().enumerate() {
-            let is_there = self.rows[hop.partition].contains(&hop.old);
-            if is_there && self.fits(hop.partition, Some(hop.old), hop.new) {
+    fn apply_cycle(&mut self, cycle: &[Hop]) -> Result<(), Hop> {
+        for (done, hop) in cycle.iter().enumerate() {
+            let holds_replica = self.rows[hop.partition].contains(&hop.old);
+            if holds_replica && self.fits(hop.partition, Some(hop.old), hop.new) {
                 self.replace(hop.partition, hop.old, hop.new);
                 continue;
             }
-            for hop in ring[..done].iter().rev() {
+            for hop in cycle[..done].iter().rev() {
                 self.replace(hop.partition, hop.new, hop.old);
             }
             return Err(*hop);
@@ -219,18 +219,18 @@ impl Plan {
 
     /// Finds node-disjoint negative-cost cycles with Bellman-Ford. Each improves the balance, or saves a move without
     /// changing any load. A virtual last node closes paths from an overloaded to an underloaded node into cycles.
-    fn rings_that_save(&self, hops: &Hops) -> Vec<Vec<Hop>> {
+    fn negative_cycles(&self, hops: &Hops) -> Vec<Vec<Hop>> {
         let nodes = self.zones.len();
         // Exceeds the cost of any sequence of hops.
         let balance = 2 * i64::try_from(nodes).unwrap_or(i64::MAX / 4) + 2;
         let mut distances = vec![0; nodes + 1];
-        let mut came_from = vec![None; nodes + 1];
+        let mut predecessors = vec![None; nodes + 1];
         for _ in 0..=nodes {
             let mut changed = false;
             let mut reach = |distances: &mut Vec<i64>, from: usize, to: usize, cost: i64| {
                 if distances[from] + cost < distances[to] {
                     distances[to] = distances[from] + cost;
-                    came_from[to] = Some(from);
+                    predecessors[to] = Some(from);
                     changed = true;
                 }
             };
@@ -253,9 +253,9 @@ impl Plan {
                 return Vec::new();
             }
             // A cycle in the predecessor graph has negative cost.
-            let rings = rings(&came_from);
-            if !rings.is_empty() {
-                return rings.iter().map(|ring| hops.along(ring)).collect();
+            let cycles = find_cycles(&predecessors);
+            if !cycles.is_empty() {
+                return cycles.iter().map(|cycle| hops.along(cycle)).collect();
             }
         }
         Vec::new()
@@ -263,12 +263,12 @@ impl Plan {
 
     /// Orders each partition's nodes, so that every node is first in its share of partitions. The previous first node
     /// keeps that position where possible.
-    fn put_first(&mut self, before: &[Vec<usize>]) {
+    fn order_replicas(&mut self, before: &[Vec<usize>]) {
         let mut firsts = vec![0; self.zones.len()];
         let mut open = Vec::new();
         for (partition, row) in self.rows.iter_mut().enumerate() {
-            let room = |node: usize| firsts[node] < self.loads[node] / self.replicas.max(1);
-            let former = before[partition].first().filter(|node| room(**node));
+            let has_capacity = |node: usize| firsts[node] < self.loads[node] / self.replicas.max(1);
+            let former = before[partition].first().filter(|node| has_capacity(**node));
             match former.and_then(|node| row.iter().position(|at| at == node)) {
                 Some(place) => {
                     firsts[row[place]] += 1;
@@ -301,20 +301,20 @@ impl Hops {
                 held[*node].insert(partition);
             }
         }
-        let (ways, stale) = (vec![None; nodes * nodes], (0..nodes).collect());
-        let mut hops = Self { nodes, ways, held, barred: BTreeSet::new(), stale };
-        hops.renew(plan, before);
+        let (edges, stale) = (vec![None; nodes * nodes], (0..nodes).collect());
+        let mut hops = Self { nodes, edges, held, barred: BTreeSet::new(), stale };
+        hops.refresh(plan, before);
         hops
     }
 
     /// The edges from a node, indexed by destination.
-    fn from(&self, old: usize) -> &[Option<Way>] {
-        &self.ways[old * self.nodes..][..self.nodes]
+    fn from(&self, old: usize) -> &[Option<Edge>] {
+        &self.edges[old * self.nodes..][..self.nodes]
     }
 
     /// The hops of a cycle of nodes, skipping the virtual node.
-    fn along(&self, ring: &[usize]) -> Vec<Hop> {
-        let pairs = ring.iter().zip(ring.iter().cycle().skip(1));
+    fn along(&self, cycle: &[usize]) -> Vec<Hop> {
+        let pairs = cycle.iter().zip(cycle.iter().cycle().skip(1));
         pairs
             .filter(|(old, new)| **old < self.nodes && **new < self.nodes)
             .filter_map(|(old, new)| {
@@ -325,8 +325,8 @@ impl Hops {
     }
 
     /// Records an applied cycle, and unblocks the hops that had conflicted.
-    fn note(&mut self, rows: &[Vec<usize>], ring: &[Hop]) {
-        for hop in ring {
+    fn record_cycle(&mut self, rows: &[Vec<usize>], cycle: &[Hop]) {
+        for hop in cycle {
             self.held[hop.old].remove(&hop.partition);
             self.held[hop.new].insert(hop.partition);
             self.stale.insert(hop.old);
@@ -343,17 +343,17 @@ impl Hops {
     }
 
     /// Recomputes the edges of stale nodes.
-    fn renew(&mut self, plan: &Plan, before: &[Vec<usize>]) {
+    fn refresh(&mut self, plan: &Plan, before: &[Vec<usize>]) {
         for old in std::mem::take(&mut self.stale) {
-            let ways = self.ways_from(plan, before, old);
-            self.ways[old * self.nodes..][..self.nodes].copy_from_slice(&ways);
+            let edges = self.edges_from(plan, before, old);
+            self.edges[old * self.nodes..][..self.nodes].copy_from_slice(&edges);
         }
     }
 
     /// The cheapest edges from a node. A hop costs one move less if it returns a replica to its original node, and one
     /// less if the replica has already moved. That gives four cases with three costs, searched cheapest first.
-    fn ways_from(&self, plan: &Plan, before: &[Vec<usize>], old: usize) -> Vec<Option<Way>> {
-        let mut ways: Vec<Option<Way>> = vec![None; self.nodes];
+    fn edges_from(&self, plan: &Plan, before: &[Vec<usize>], old: usize) -> Vec<Option<Edge>> {
+        let mut edges: Vec<Option<Edge>> = vec![None; self.nodes];
         let fits = |partition: usize, new: usize| {
             plan.fits(partition, Some(old), new)
                 && !self.barred.contains(&Hop { partition, old, new })
@@ -363,12 +363,12 @@ impl Hops {
         for (partitions, cost) in [(&moved, -1), (&stayed, 0)] {
             for partition in partitions {
                 for new in &before[*partition] {
-                    if ways[*new].is_none() && fits(*partition, *new) {
-                        ways[*new] = Some((*partition, cost));
+                    if edges[*new].is_none() && fits(*partition, *new) {
+                        edges[*new] = Some((*partition, cost));
                     }
                 }
             }
-            let mut open: Vec<usize> = (0..self.nodes).filter(|new| ways[*new].is_none()).collect();
+            let mut open: Vec<usize> = (0..self.nodes).filter(|new| edges[*new].is_none()).collect();
             for partition in partitions {
                 if open.is_empty() {
                     break;
@@ -376,43 +376,43 @@ impl Hops {
                 open.retain(|new| {
                     let found = fits(*partition, *new);
                     if found {
-                        ways[*new] = Some((*partition, cost + 1));
+                        edges[*new] = Some((*partition, cost + 1));
                     }
                     !found
                 });
             }
         }
-        ways
+        edges
     }
 }
 
 /// The cycles in a predecessor graph, each in forward order.
-fn rings(came_from: &[Option<usize>]) -> Vec<Vec<usize>> {
-    let mut rings = Vec::new();
+fn find_cycles(predecessors: &[Option<usize>]) -> Vec<Vec<usize>> {
+    let mut cycles = Vec::new();
     // The start node from which each node was first visited.
-    let mut met: Vec<Option<usize>> = vec![None; came_from.len()];
-    for start in 0..came_from.len() {
+    let mut visited_from: Vec<Option<usize>> = vec![None; predecessors.len()];
+    for start in 0..predecessors.len() {
         let mut at = start;
-        while met[at].is_none() {
-            met[at] = Some(start);
-            let Some(from) = came_from[at] else { break };
-            if met[from] == Some(start) {
-                rings.push(ring_to(came_from, from));
+        while visited_from[at].is_none() {
+            visited_from[at] = Some(start);
+            let Some(from) = predecessors[at] else { break };
+            if visited_from[from] == Some(start) {
+                cycles.push(cycle_through(predecessors, from));
             }
             at = from;
         }
     }
-    rings
+    cycles
 }
 
 /// The cycle through `end`, in forward order.
-fn ring_to(came_from: &[Option<usize>], end: usize) -> Vec<usize> {
-    let mut ring = vec![end];
-    let mut at = came_from[end];
+fn cycle_through(predecessors: &[Option<usize>], end: usize) -> Vec<usize> {
+    let mut cycle = vec![end];
+    let mut at = predecessors[end];
     while let Some(from) = at.filter(|from| *from != end) {
-        ring.push(from);
-        at = came_from[from];
+        cycle.push(from);
+        at = predecessors[from];
     }
-    ring.reverse();
-    ring
+    cycle.reverse();
+    cycle
 }

@@ -26,7 +26,7 @@ pub(super) fn shares(demand: &Demand<'_>) -> Vec<usize> {
     let zones: Vec<Vec<usize>> = (0..demand.zones.iter().max().map_or(0, |last| last + 1))
         .map(|zone| (0..demand.zones.len()).filter(|at| demand.zones[*at] == zone).collect())
         .collect();
-    let room: Vec<usize> = zones
+    let capacity: Vec<usize> = zones
         .iter()
         .map(|members| members.len().min(demand.zone_copies_max) * demand.partitions)
         .collect();
@@ -34,20 +34,20 @@ pub(super) fn shares(demand: &Demand<'_>) -> Vec<usize> {
         members.iter().map(|at| demand.share_at(*at, level)).sum()
     };
     let all = demand.replicas * demand.partitions;
-    let zone_at = |zone: usize, level| filled(&zones[zone], level).min(room[zone]);
+    let zone_at = |zone: usize, level| filled(&zones[zone], level).min(capacity[zone]);
     let total = |level| (0..zones.len()).map(|zone| zone_at(zone, level)).sum::<usize>();
     let level = demand.highest_level(|level| total(level) <= all);
     let mut of_zone: Vec<usize> = (0..zones.len()).map(|zone| zone_at(zone, level)).collect();
     let held: Vec<usize> =
         zones.iter().map(|members| members.iter().map(|at| demand.held[*at]).sum()).collect();
-    give_rest(&mut of_zone, &room, &held, all);
+    distribute_remainder(&mut of_zone, &capacity, &held, all);
 
     let mut shares = vec![0; demand.weights.len()];
     for (members, wanted) in zones.iter().zip(of_zone) {
         let level = demand.highest_level(|level| filled(members, level) <= wanted);
         let mut own: Vec<usize> = members.iter().map(|at| demand.share_at(*at, level)).collect();
         let held: Vec<usize> = members.iter().map(|at| demand.held[*at]).collect();
-        give_rest(&mut own, &vec![demand.partitions; members.len()], &held, wanted);
+        distribute_remainder(&mut own, &vec![demand.partitions; members.len()], &held, wanted);
         for (at, share) in members.iter().zip(own) {
             shares[*at] = share;
         }
@@ -78,18 +78,18 @@ impl Demand<'_> {
 
 /// Distributes the remainder up to `wanted` one at a time, first to those that hold more than they were given, which
 /// avoids moves.
-fn give_rest(given: &mut [usize], room: &[usize], held: &[usize], wanted: usize) {
+fn distribute_remainder(given: &mut [usize], capacity: &[usize], held: &[usize], wanted: usize) {
     let mut rest = wanted.saturating_sub(given.iter().sum());
     let mut order: Vec<usize> = (0..given.len()).collect();
     order.sort_by_key(|at| held[*at] <= given[*at]);
-    let mut gave = true;
-    while rest > 0 && gave {
-        gave = false;
+    let mut made_progress = true;
+    while rest > 0 && made_progress {
+        made_progress = false;
         for at in &order {
-            if rest > 0 && given[*at] < room[*at] {
+            if rest > 0 && given[*at] < capacity[*at] {
                 given[*at] += 1;
                 rest -= 1;
-                gave = true;
+                made_progress = true;
             }
         }
     }

@@ -13,7 +13,7 @@ fn node(number: u8, zone: &str, weight: u32) -> StorageNode {
 }
 
 #[test]
-fn copies_are_spread_over_zones_and_by_weight() {
+fn replicas_spread_by_zone_and_weight() {
     let nodes: Vec<StorageNode> = (0..6)
         .map(|number| {
             node(number, ["a", "b", "c"][usize::from(number % 3)], 1 + u32::from(number / 3))
@@ -38,7 +38,7 @@ fn copies_are_spread_over_zones_and_by_weight() {
 }
 
 #[test]
-fn one_node_is_a_layout_with_one_copy_and_none_is_refused() {
+fn layout_requires_at_least_one_node() {
     let layout = first(&[node(1, "", 1)]).expect("one node");
     assert_eq!(layout.holders(Partition::from_number(7)).count(), 1);
     assert!(first(&[]).is_err());
@@ -60,31 +60,31 @@ fn loads(layout: &Layout, nodes: &[StorageNode]) -> Vec<usize> {
 
 /// Reference implementation of the target loads: water-filling in small increments.
 fn expected(nodes: &[StorageNode], partitions: usize) -> Vec<f64> {
-    let weighty = nodes.iter().filter(|node| node.weight > 0);
-    let mut zones: Vec<&str> = weighty.clone().map(|node| node.zone.as_str()).collect();
+    let weighted = nodes.iter().filter(|node| node.weight > 0);
+    let mut zones: Vec<&str> = weighted.clone().map(|node| node.zone.as_str()).collect();
     let copies = zones.len().min(3);
     zones.sort_unstable();
     zones.dedup();
     let partitions = partitions as f64;
-    let zone_room = (1 + copies.saturating_sub(zones.len())) as f64 * partitions;
-    let total: f64 = weighty.map(|node| f64::from(node.weight)).sum();
-    let mut poured = vec![0.0; nodes.len()];
+    let zone_capacity = (1 + copies.saturating_sub(zones.len())) as f64 * partitions;
+    let total: f64 = weighted.map(|node| f64::from(node.weight)).sum();
+    let mut allocated = vec![0.0; nodes.len()];
     let mut rest = copies as f64 * partitions;
     while rest > 0.5 {
         let before = rest;
         for at in 0..nodes.len() {
             let in_zone: f64 = (0..nodes.len())
                 .filter(|other| nodes[*other].zone == nodes[at].zone)
-                .map(|other| poured[other])
+                .map(|other| allocated[other])
                 .sum();
-            let room = (partitions - poured[at]).min(zone_room - in_zone).max(0.0);
-            let drop = (f64::from(nodes[at].weight) / total * partitions / 200.0).min(room);
-            poured[at] += drop;
+            let capacity = (partitions - allocated[at]).min(zone_capacity - in_zone).max(0.0);
+            let drop = (f64::from(nodes[at].weight) / total * partitions / 200.0).min(capacity);
+            allocated[at] += drop;
             rest -= drop;
         }
         assert!(rest < before, "no capacity is left");
     }
-    poured
+    allocated
 }
 
 /// Plans the next layout, and checks every guarantee except minimal movement.
@@ -95,15 +95,15 @@ fn check(current: &Layout, nodes: &[StorageNode]) -> Layout {
     assert_eq!(layout, next(current, &reversed).expect("there are nodes"), "in another order");
     assert_eq!(layout.version(), current.version() + 1);
     assert_eq!(layout.partition_bits(), current.partition_bits());
-    let weighty: Vec<&StorageNode> = nodes.iter().filter(|node| node.weight > 0).collect();
+    let weighted: Vec<&StorageNode> = nodes.iter().filter(|node| node.weight > 0).collect();
     let zone = |id: NodeId| {
-        let node = weighty.iter().find(|node| node.id == id);
+        let node = weighted.iter().find(|node| node.id == id);
         node.expect("only nodes with a weight hold anything").zone.as_str()
     };
-    let mut zones: Vec<&str> = weighty.iter().map(|node| node.zone.as_str()).collect();
+    let mut zones: Vec<&str> = weighted.iter().map(|node| node.zone.as_str()).collect();
     zones.sort_unstable();
     zones.dedup();
-    let copies = weighty.len().min(3);
+    let copies = weighted.len().min(3);
     for partition in layout.partitions() {
         let mut of_row: Vec<&str> = layout.holders(partition).map(zone).collect();
         assert_eq!(of_row.len(), copies);
@@ -123,7 +123,7 @@ fn check(current: &Layout, nodes: &[StorageNode]) -> Layout {
 
 /// Reference lower bound on the moves needed to reach these loads: a minimum-cost flow from nodes through zones to
 /// partitions, in which a replica that stays is free.
-fn least(current: &Layout, next: &Layout, nodes: &[StorageNode]) -> usize {
+fn min_moves(current: &Layout, next: &Layout, nodes: &[StorageNode]) -> usize {
     let zones: Vec<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
     let mut names = zones.clone();
     names.sort_unstable();
@@ -173,9 +173,9 @@ impl Flow {
         Self { out: vec![Vec::new(); vertices], edges: Vec::new() }
     }
 
-    fn edge(&mut self, from: usize, to: usize, room: usize, cost: i32) -> usize {
+    fn edge(&mut self, from: usize, to: usize, capacity: usize, cost: i32) -> usize {
         self.out[from].push(self.edges.len());
-        self.edges.push((to, room, cost));
+        self.edges.push((to, capacity, cost));
         self.out[to].push(self.edges.len());
         self.edges.push((from, 0, -cost));
         self.edges.len() - 2
@@ -200,8 +200,8 @@ impl Flow {
             distances[0] = 0;
             while let Some(at) = waiting.pop_front() {
                 for edge in &self.out[at] {
-                    let (to, room, cost) = self.edges[*edge];
-                    if room > 0 && distances[at] + cost < distances[to] {
+                    let (to, capacity, cost) = self.edges[*edge];
+                    if capacity > 0 && distances[at] + cost < distances[to] {
                         distances[to] = distances[at] + cost;
                         by[to] = *edge;
                         // Visit relaxed vertices first, because these paths are short.
@@ -278,13 +278,13 @@ proptest! {
             let next = check(&current, &changed);
             let moved = movement(&current, &next);
             assert!(moved.partitions <= moved.copies);
-            assert_eq!(moved.copies as usize, least(&current, &next, &changed), "{changed:?}");
+            assert_eq!(moved.copies as usize, min_moves(&current, &next, &changed), "{changed:?}");
         }
     }
 }
 
 #[test]
-fn where_nothing_changes_nothing_moves() {
+fn unchanged_nodes_move_nothing() {
     let nodes: Vec<StorageNode> = (1..=5).map(|number| node(number, "", 2)).collect();
     let current = check(&small(&nodes), &nodes);
     assert_eq!(movement(&current, &check(&current, &nodes)), Movement::default());
@@ -292,7 +292,7 @@ fn where_nothing_changes_nothing_moves() {
 
 /// Without zones, only the joining or leaving node's replicas move.
 #[test]
-fn a_node_that_comes_or_goes_moves_its_own_share_only() {
+fn join_or_leave_moves_only_own_share() {
     let nodes: Vec<StorageNode> = (1..=4).map(|number| node(number, "", 1)).collect();
     let three = small(&nodes[..3]);
     let four = check(&three, &nodes);
@@ -305,7 +305,7 @@ fn a_node_that_comes_or_goes_moves_its_own_share_only() {
 
 /// Many nodes in several zones exercise paths and cycles, several per round.
 #[test]
-fn only_what_has_to_moves_among_many_nodes() {
+fn large_cluster_change_moves_minimum() {
     let zones = ["a", "b", "c", "d", "e"];
     let fleet = |count: u8, weight: fn(u8) -> u32| -> Vec<StorageNode> {
         (0..count).map(|at| node(at, zones[usize::from(at % 5)], weight(at))).collect()
@@ -318,14 +318,14 @@ fn only_what_has_to_moves_among_many_nodes() {
         for changed in [joined, left] {
             let next = check(&current, &changed);
             let moved = movement(&current, &next).copies as usize;
-            assert_eq!(moved, least(&current, &next, &changed), "{} nodes", changed.len());
+            assert_eq!(moved, min_moves(&current, &next, &changed), "{} nodes", changed.len());
         }
     }
 }
 
 /// Repairing a lost node must involve many sources and many targets.
 #[test]
-fn a_node_shares_its_partitions_with_many_others() {
+fn node_shares_partitions_with_many_others() {
     let zones = ["a", "b", "c", "d", "e"];
     let nodes: Vec<StorageNode> =
         (0..100).map(|at| node(at, zones[usize::from(at % 5)], 1)).collect();
@@ -334,16 +334,16 @@ fn a_node_shares_its_partitions_with_many_others() {
     let of_lost = || layout.partitions().filter(|partition| layout.holds(lost, *partition));
     let siblings: BTreeSet<NodeId> =
         of_lost().flat_map(|partition| layout.holders(partition)).collect();
-    let heirs: BTreeSet<NodeId> = of_lost()
+    let new_holders: BTreeSet<NodeId> = of_lost()
         .flat_map(|partition| after.holders(partition).collect::<Vec<_>>())
         .filter(|node| !siblings.contains(node))
         .collect();
     // The lost node held 31 partitions, each with two other nodes.
-    assert!(siblings.len() > 30 && heirs.len() > 10, "{} {}", siblings.len(), heirs.len());
+    assert!(siblings.len() > 30 && new_holders.len() > 10, "{} {}", siblings.len(), new_holders.len());
 }
 
 #[test]
-fn copies_come_back_when_nodes_do() {
+fn replica_count_follows_node_count() {
     let nodes: Vec<StorageNode> = (1..=3).map(|number| node(number, "", 1)).collect();
     let mut layout = small(&nodes[..1]);
     for count in [1, 2, 3, 2, 1] {
@@ -355,7 +355,7 @@ fn copies_come_back_when_nodes_do() {
 }
 
 #[test]
-fn each_node_comes_first_in_its_share() {
+fn first_position_is_balanced() {
     let nodes: Vec<StorageNode> = (1..=4).map(|number| node(number, "", 1)).collect();
     let layout = check(&small(&nodes[..3]), &nodes);
     for node in &nodes {

@@ -12,16 +12,16 @@ use coffer_model::time::LogTime;
 
 use super::{FoundLeaf, QueryError, log_time};
 use crate::access::{self, Reader, record, shared_vault};
-use crate::apply::tree::{any_place, inode_state};
+use crate::apply::tree::{locate_any, inode_state};
 use crate::query::last_name;
 use crate::state::{
-    AccessRecord, AccessRow, KeptKey, LOSSES_KEPT_MS, ListedGroup, LoggedOp, OpRef, after_prefix,
+    AccessRecord, AccessRow, StoredKey, LOSS_RETENTION_MS, ListedGroup, LoggedOp, OpRef, after_prefix,
     former_key_key, load, loss_key, op_key, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
 /// How far a ticket issuer's clock may be ahead of log time for its tickets still to be invalidated at once.
-const TICKET_CLOCKS_DIFFER_MS: u64 = 5000;
+const TICKET_CLOCK_SKEW_MS: u64 = 5000;
 /// The most previous keys that come with an entry or vault; [`earlier_keys`] gives the rest.
 const FORMER_KEYS_MAX: u32 = 1024;
 /// The most previous keys in one page of [`earlier_keys`]: about 1 MiB.
@@ -42,7 +42,7 @@ pub struct FoundVault {
     /// Previous root keys, newest first.
     pub former_keys: Vec<FoundKey>,
     /// Whether the root key is unknown to every revoked user.
-    pub is_in_force: bool,
+    pub is_root_key_current: bool,
     /// The groups on the list.
     groups: Vec<ListedGroup>,
     /// The key rotation records of listed users, in order for each user.
@@ -70,24 +70,24 @@ impl FoundVault {
     }
 
     /// The keys with which a user can decrypt this vault.
-    pub fn keys_of(&self, tables: &impl Tables, who: PrincipalId) -> Result<FoundKeys, TableError> {
+    pub fn keys_of(&self, tables: &impl Tables, user: PrincipalId) -> Result<FoundKeys, TableError> {
         let members: Vec<Member> = parse(Table::AccessRecords, &self.record.payload)?;
         let keys: Vec<MemberKey> = parse(Table::AccessRecords, &self.keys)?;
-        let sealed_to = |who: &PrincipalId| {
-            let at = members.binary_search_by_key(who, |member| member.principal).ok()?;
+        let sealed_to = |user: &PrincipalId| {
+            let at = members.binary_search_by_key(user, |member| member.principal).ok()?;
             keys.get(at).map(|key| key.sealed.clone()).filter(|sealed| !sealed.is_empty())
         };
         let now = log_time(tables)?;
-        let counts = |until: Option<LogTime>| until.is_none_or(|until| until > now);
-        let own = members.iter().find(|member| member.principal == who);
-        let mut highest = own.filter(|own| counts(own.until)).map(|own| own.role);
+        let is_unexpired = |until: Option<LogTime>| until.is_none_or(|until| until > now);
+        let own = members.iter().find(|member| member.principal == user);
+        let mut highest = own.filter(|own| is_unexpired(own.until)).map(|own| own.role);
         let mut found =
-            FoundKeys { sealed: sealed_to(&who).unwrap_or_default(), ..Default::default() };
-        for group in self.groups.iter().filter(|group| counts(group.until)) {
-            let Some(joined) = access::place_in(tables, who, group)? else { continue };
+            FoundKeys { sealed: sealed_to(&user).unwrap_or_default(), ..Default::default() };
+        for group in self.groups.iter().filter(|group| is_unexpired(group.until)) {
+            let Some(joined) = access::group_membership(tables, user, group)? else { continue };
             let Some(home) = shared_vault(tables, &group.home)? else { continue };
             let ListedGroup { principal, role, until, .. } = *group;
-            let place = Listed { principal, role, until }.through_group(who, joined.role);
+            let place = Listed { principal, role, until }.through_group(user, joined.role);
             if Some(place.role) > highest {
                 highest = Some(place.role);
                 found.cited_group = Some(home.record);
@@ -114,7 +114,7 @@ impl FoundVault {
 pub struct FoundKey {
     pub generation: u32,
     /// The key, encrypted under a later generation.
-    pub key: KeptKey,
+    pub key: StoredKey,
 }
 
 /// An access record that was looked up by hash.
@@ -142,7 +142,7 @@ pub fn vaults(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<Vec<FoundVault>, QueryError> {
-    let place = any_place(tables, inode)?;
+    let place = locate_any(tables, inode)?;
     // A group's administrators see every list in its home.
     if !access::owns(tables, principal, &place.home)? {
         super::readable(tables, principal, inode)?;
@@ -179,11 +179,11 @@ pub(super) fn vault_with_keys(
     let record = FoundLeaf { at: row.at, hash: row.hash, payload: row.payload, time: row.time };
     let (keys, since) = (row.second_payload, state.since);
     let former_keys = keys_before(tables, vault, state.epoch, count)?;
-    let place = any_place(tables, vault)?;
-    let is_in_force = access::is_in_force(tables, &place, &state, log_time(tables)?)?;
+    let place = locate_any(tables, vault)?;
+    let is_root_key_current = access::is_root_key_current(tables, &place, &state, log_time(tables)?)?;
     let mut renewals = Vec::new();
-    for who in &state.renewed {
-        renewals.extend(super::renewals(tables, who)?);
+    for user in &state.renewed {
+        renewals.extend(super::renewals(tables, user)?);
     }
     let (vault, kind, groups) = (*vault, inode.kind, state.groups);
     Ok(Some(FoundVault {
@@ -193,7 +193,7 @@ pub(super) fn vault_with_keys(
         keys,
         since,
         former_keys,
-        is_in_force,
+        is_root_key_current,
         groups,
         renewals,
     }))
@@ -232,7 +232,7 @@ pub fn previous_record(
 /// they administer.
 pub fn shared_with(
     tables: &impl Tables,
-    asks: PrincipalId,
+    caller: PrincipalId,
     principal: &PrincipalId,
     after: Option<&InodeId>,
     limit: usize,
@@ -243,45 +243,45 @@ pub fn shared_with(
         None => prefix.to_vec(),
     };
     let rows = tables.scan(Table::Access, &from, &after_prefix(prefix), limit.max(1))?;
-    let is_cut = rows.len() == limit.max(1);
+    let has_more = rows.len() == limit.max(1);
     let (mut shared, mut last) = (Vec::new(), None);
     let now = log_time(tables)?;
     // A group's shares are visible to all its members.
     let is_member = match access::group(tables, principal)? {
         Some(group) => {
-            tables.get(Table::Access, &crate::state::access_key(&asks, &group.leaf.home))?.is_some()
+            tables.get(Table::Access, &crate::state::access_key(&caller, &group.leaf.home))?.is_some()
         }
-        None => asks == *principal || *principal == EVERYBODY,
+        None => caller == *principal || *principal == EVERYBODY,
     };
     for (key, value) in rows {
         let vault = InodeId::try_from(&key[16..])
             .map_err(|error| TableError(format!("a key of an access list: {error}")))?;
         last = Some(vault);
         let access: AccessRow = parse(Table::Access, &value)?;
-        let is_over = access.until.is_some_and(|until| until <= now);
+        let is_expired = access.until.is_some_and(|until| until <= now);
         // Deleted vaults are omitted.
-        let place = crate::apply::tree::live_place(tables, &vault, None).ok();
-        let is_there = place.is_some();
-        let owns = place.map_or(Ok(false), |place| access::owns(tables, asks, &place.home))?;
-        let may_know = is_member
+        let place = crate::apply::tree::locate_live(tables, &vault, None).ok();
+        let exists = place.is_some();
+        let owns = place.map_or(Ok(false), |place| access::owns(tables, caller, &place.home))?;
+        let is_visible = is_member
             || owns
-            || matches!(reader(tables, asks, &vault), Ok(Reader { role: Role::Admin, .. }));
-        if !is_over
-            && is_there
-            && may_know
+            || matches!(reader(tables, caller, &vault), Ok(Reader { role: Role::Admin, .. }));
+        if !is_expired
+            && exists
+            && is_visible
             && let Some(vault) = vault_at(tables, &vault)?
         {
             shared.push(Shared { vault, access });
         }
     }
-    Ok((shared, last.filter(|_| is_cut)))
+    Ok((shared, last.filter(|_| has_more)))
 }
 
-/// The time of a principal's latest loss of access within `LOSSES_KEPT_MS`.
-fn last_loss(tables: &impl Tables, who: &PrincipalId) -> Result<Option<u64>, TableError> {
+/// The time of a principal's latest loss of access within `LOSS_RETENTION_MS`.
+fn last_loss(tables: &impl Tables, user: &PrincipalId) -> Result<Option<u64>, TableError> {
     let now = log_time(tables)?;
-    let long_ago = LogTime::from_unix_ms(now.unix_ms().saturating_sub(LOSSES_KEPT_MS));
-    let rows = tables.scan(Table::Losses, &loss_key(who, now), &loss_key(who, long_ago), 1)?;
+    let cutoff = LogTime::from_unix_ms(now.unix_ms().saturating_sub(LOSS_RETENTION_MS));
+    let rows = tables.scan(Table::Losses, &loss_key(user, now), &loss_key(user, cutoff), 1)?;
     let time = |(key, _): &(Vec<u8>, Vec<u8>)| {
         let time = key.last_chunk::<8>().map(|time| !u64::from_be_bytes(*time));
         time.ok_or_else(|| TableError("a key of a loss".to_owned()))
@@ -292,18 +292,18 @@ fn last_loss(tables: &impl Tables, who: &PrincipalId) -> Result<Option<u64>, Tab
 /// A user's tickets with `expires` up to this value are invalid, because they were issued before the user lost access
 /// to something. 0 if there is no such loss. Withdrawn public grants are ignored: the data was public until then, and
 /// one user could otherwise disrupt all others.
-pub fn void_tickets(tables: &impl Tables, who: &PrincipalId) -> Result<u64, TableError> {
-    let loss = last_loss(tables, who)?;
-    Ok(loss.map_or(0, |time| time.saturating_add(TICKET_MS_MAX + TICKET_CLOCKS_DIFFER_MS)))
+pub fn void_tickets(tables: &impl Tables, user: &PrincipalId) -> Result<u64, TableError> {
+    let loss = last_loss(tables, user)?;
+    Ok(loss.map_or(0, |time| time.saturating_add(TICKET_MS_MAX + TICKET_CLOCK_SKEW_MS)))
 }
 
 /// Whether a user has lost any access since a log time, including public access.
 pub fn has_lost_since(
     tables: &impl Tables,
-    who: &PrincipalId,
+    user: &PrincipalId,
     since: LogTime,
 ) -> Result<bool, TableError> {
-    let loss = last_loss(tables, who)?.max(last_loss(tables, &EVERYBODY)?);
+    let loss = last_loss(tables, user)?.max(last_loss(tables, &EVERYBODY)?);
     Ok(loss.is_some_and(|time| time >= since.unix_ms()))
 }
 
@@ -331,7 +331,7 @@ pub fn shared_by(tables: &impl Tables, principal: &PrincipalId) -> Result<Vec<St
 }
 
 /// Expands a principal to users: the user itself, or a group's members.
-pub fn people_behind(
+pub fn users_of(
     tables: &impl Tables,
     principal: &PrincipalId,
 ) -> Result<Vec<PrincipalId>, TableError> {
@@ -353,10 +353,10 @@ pub fn downloads(tables: &impl Tables, inode: &InodeId) -> Result<u64, TableErro
 /// Whether a user may read a file's current version, and whether only through a public grant.
 pub fn may_read(
     tables: &impl Tables,
-    who: PrincipalId,
+    user: PrincipalId,
     inode: &InodeId,
 ) -> Result<Option<ReadsAs>, TableError> {
-    match reader(tables, who, inode) {
+    match reader(tables, user, inode) {
         Ok(Reader { since: u64::MAX, .. }) => Ok(Some(ReadsAs::Everybody)),
         Ok(_) => Ok(Some(ReadsAs::Member)),
         Err(QueryError::Store(error)) => Err(error),
@@ -416,7 +416,7 @@ pub(super) fn reader(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<Reader, QueryError> {
-    let place = any_place(tables, inode)?;
+    let place = locate_any(tables, inode)?;
     let reader = access::reader(tables, principal, &place, log_time(tables)?)?;
     let reader = reader.ok_or(QueryError::Denied)?;
     // Hide subtrees that were removed before the principal gained access.

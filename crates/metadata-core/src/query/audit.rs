@@ -9,7 +9,7 @@ use coffer_model::time::LogTime;
 use super::past::all_before;
 use super::{access_record, belongs_to, log_time};
 use crate::access;
-use crate::apply::{session_counts, suspension};
+use crate::apply::{is_session_valid, suspension};
 use crate::state::{
     AccessRow, InodeState, Row, access_key, after_prefix, load, parse, version_key,
 };
@@ -63,7 +63,7 @@ pub fn files_below_since(
 
 /// Whether a directory itself has a public grant, as a user's `public` directory does.
 pub fn is_public(tables: &impl Tables, directory: &InodeId) -> Result<bool, TableError> {
-    Ok(access::everybody_on(tables, directory)?.is_some())
+    Ok(access::public_grant(tables, directory)?.is_some())
 }
 
 /// The access list of a record; empty if there is no such record.
@@ -98,7 +98,7 @@ pub fn revoked_session(
 ) -> Result<Option<Certificate>, TableError> {
     let now = log_time(tables)?;
     match load::<Row<SessionLeaf>>(tables, Table::Sessions, session.as_hash().as_bytes())? {
-        Some(row) if !session_counts(tables, &row, now)? => {
+        Some(row) if !is_session_valid(tables, &row, now)? => {
             // A recovery ends all sessions, and using one of them is no sign of an attack.
             let is_recovered =
                 crate::recovery::recovered(tables)?.is_some_and(|it| row.at.sequence < it.revision);

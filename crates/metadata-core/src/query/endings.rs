@@ -35,7 +35,7 @@ pub fn endings(
     let rows = tables.scan(Table::LogOps, &start, &[u8::MAX; 11], SCANNED_MAX)?;
     let (mut found, mut purges, mut last) = (Vec::new(), 0, from);
     for (key, value) in &rows {
-        let at = place(key)?;
+        let at = parse_op_key(key)?;
         last = at.sequence;
         let op: Op = parse(Table::LogOps, &parse::<LoggedOp>(Table::LogOps, value)?.op)?;
         let is_wanted = match &op {
@@ -57,7 +57,7 @@ pub fn endings(
     Ok((found, (rows.len() == SCANNED_MAX).then_some(last)))
 }
 
-fn place(key: &[u8]) -> Result<OpRef, TableError> {
+fn parse_op_key(key: &[u8]) -> Result<OpRef, TableError> {
     let (sequence, index) = key.split_first_chunk().unzip();
     let parts = sequence.zip(index.and_then(|index| index.first_chunk()));
     let (sequence, index) = parts.ok_or_else(|| TableError("invalid key of an op".to_owned()))?;

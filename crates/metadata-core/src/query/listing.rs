@@ -3,7 +3,7 @@
 use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
 
-use super::{FoundEntry, QueryError, Want, entry, inside, is_reachable, readable};
+use super::{FoundEntry, QueryError, Want, entry, entry_access, is_reachable, readable};
 use crate::state::{Row, after_prefix, entry_key, parse};
 use crate::tables::{Table, TableError, Tables};
 
@@ -42,10 +42,10 @@ pub fn list(
             };
             if shown {
                 let key = EntryKey { directory: *directory, tag };
-                let is_closed = inside(tables, principal, &row.leaf, reader)?.is_none();
-                let want = if is_closed { &Want::default() } else { want };
+                let is_hidden = entry_access(tables, principal, &row.leaf, reader)?.is_none();
+                let want = if is_hidden { &Want::default() } else { want };
                 let mut found = entry(tables, key, row, want)?;
-                found.vault = found.vault.filter(|_| !is_closed);
+                found.vault = found.vault.filter(|_| !is_hidden);
                 entries.push(found);
                 if entries.len() == limit {
                     let more = !rows_after(tables, directory, Some(&tag), 1, deleted)?.0.is_empty();

@@ -7,13 +7,13 @@ use coffer_model::object::{AttrsLeaf, EntryKey, EntryLeaf, EntryState, HeadLeaf,
 use coffer_model::time::LogTime;
 
 use super::listing::entry_tag;
-use super::{FoundEntry, FoundLeaf, QueryError, Want, found, inside, pages, readable, revision};
+use super::{FoundEntry, FoundLeaf, QueryError, Want, found, entry_access, pages, readable, revision};
 use crate::access::Reader;
 use crate::apply::{pending_purge, tree};
 use crate::query::{LISTED_ROWS_MAX, core_version};
 use crate::retention::records;
 use crate::state::{
-    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, OpRef, OtherEnd, Row, after_prefix, entry_key,
+    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, OpRef, IntervalBound, Row, after_prefix, entry_key,
     former_attrs_key, former_key, load, meta, parse,
 };
 use crate::tables::{Table, TableError, Tables};
@@ -37,7 +37,7 @@ impl Holding {
     pub(crate) fn of(row: Row<EntryLeaf>) -> Result<Self, TableError> {
         let note = row.note()?;
         let leaf = EntryLeaf { state: EntryState::Live, ..row.leaf.clone() };
-        let found_end = |end: OtherEnd| FoundLeaf {
+        let found_end = |end: IntervalBound| FoundLeaf {
             at: end.at,
             hash: end.hash,
             payload: Vec::new(),
@@ -69,7 +69,7 @@ impl Holding {
             .with_keys(tables, &self.leaf)
     }
 
-    fn lasted_at(&self, revision: u64) -> bool {
+    fn was_live_at(&self, revision: u64) -> bool {
         self.ended.as_ref().is_none_or(|ended| ended.at.sequence >= revision)
     }
 }
@@ -79,7 +79,7 @@ pub fn history_since(tables: &impl Tables) -> Result<Option<u64>, TableError> {
     load(tables, Table::Meta, meta::HISTORY_SINCE)
 }
 
-fn check_moment(tables: &impl Tables, at: u64) -> Result<(), QueryError> {
+fn check_revision(tables: &impl Tables, at: u64) -> Result<(), QueryError> {
     if core_version(tables)? < CORE_VERSION_HISTORY {
         return Err(QueryError::NoHistory { since: None });
     }
@@ -90,7 +90,7 @@ fn check_moment(tables: &impl Tables, at: u64) -> Result<(), QueryError> {
 }
 
 /// Rejects a revision from before the reader gained access.
-fn had_access(reader: Reader, at: u64) -> Result<(), QueryError> {
+fn check_access_at(reader: Reader, at: u64) -> Result<(), QueryError> {
     if at < reader.since {
         return Err(QueryError::NoHistory { since: Some(reader.since) });
     }
@@ -165,7 +165,7 @@ pub(super) fn all_before(
 fn held_at(tables: &impl Tables, key: &EntryKey, at: u64) -> Result<Option<Holding>, TableError> {
     let before = OpRef { sequence: at, index: 0 };
     let last = all_before(tables, key, Some(before), 1)?.into_iter().next();
-    let Some(last) = last.filter(|last| last.lasted_at(at)) else { return Ok(None) };
+    let Some(last) = last.filter(|last| last.was_live_at(at)) else { return Ok(None) };
     let inode = &last.leaf.inode;
     let is_kept = tables.get(Table::Inodes, inode.as_bytes())?.is_some()
         && !pending_purge::purge_has_begun(tables, inode)?;
@@ -181,8 +181,8 @@ pub fn walk_at(
     want: &Want,
     at: u64,
 ) -> Result<Vec<FoundEntry>, QueryError> {
-    check_moment(tables, at)?;
-    had_access(readable(tables, principal, directory)?, at)?;
+    check_revision(tables, at)?;
+    check_access_at(readable(tables, principal, directory)?, at)?;
     let mut steps = Vec::with_capacity(tags.len());
     let mut directory = *directory;
     for (number, tag) in tags.iter().enumerate() {
@@ -192,7 +192,7 @@ pub fn walk_at(
         let want = if number + 1 == tags.len() { *want } else { Want::default() };
         if held.leaf.is_vault_root() {
             match readable(tables, principal, &directory) {
-                Ok(reader) => had_access(reader, at)?,
+                Ok(reader) => check_access_at(reader, at)?,
                 Err(QueryError::Denied) => {
                     steps.push(FoundEntry { vault: None, ..held.entry(tables, key)? });
                     break;
@@ -219,20 +219,20 @@ pub fn list_at(
     want: &Want,
     at: u64,
 ) -> Result<(Vec<FoundEntry>, Option<NameTag>), QueryError> {
-    check_moment(tables, at)?;
+    check_revision(tables, at)?;
     let reader = readable(tables, principal, directory)?;
-    had_access(reader, at)?;
+    check_access_at(reader, at)?;
     tree::directory(tables, directory)?;
     let mut names = Names::after(directory, after.copied().unwrap_or(ATTRS_TAG));
     let mut entries = Vec::new();
     while let Some(tag) = names.next(tables)? {
         let key = EntryKey { directory: *directory, tag };
         if let Some(held) = held_at(tables, &key, at)? {
-            let inside = inside(tables, principal, &held.leaf, reader)?;
-            let is_closed = inside.is_none_or(|reader| at < reader.since);
-            let want = if is_closed { &Want::default() } else { want };
+            let inside = entry_access(tables, principal, &held.leaf, reader)?;
+            let is_hidden = inside.is_none_or(|reader| at < reader.since);
+            let want = if is_hidden { &Want::default() } else { want };
             let mut found = entry_at(tables, key, held, want, at)?;
-            found.vault = found.vault.filter(|_| !is_closed);
+            found.vault = found.vault.filter(|_| !is_hidden);
             entries.push(found);
         }
         if entries.len() >= limit.max(1) || names.seen >= LISTED_ROWS_MAX {
@@ -263,11 +263,11 @@ impl Names {
 
     fn next(&mut self, tables: &impl Tables) -> Result<Option<NameTag>, TableError> {
         let mut least: Option<NameTag> = None;
-        for (table, ahead, on) in &mut self.sources {
+        for (table, ahead, cursor) in &mut self.sources {
             if ahead.is_empty()
-                && let Some(after) = *on
+                && let Some(after) = *cursor
             {
-                (*ahead, *on) = read_ahead(tables, *table, &self.directory, after)?;
+                (*ahead, *cursor) = read_ahead(tables, *table, &self.directory, after)?;
             }
             least = least.into_iter().chain(ahead.last().copied()).min();
         }
@@ -291,12 +291,12 @@ fn read_ahead(
 ) -> Result<Ahead, TableError> {
     let from = after_prefix(&entry_key(&EntryKey { directory: *directory, tag: after }));
     let rows = tables.scan(table, &from, &after_prefix(directory.as_bytes()), READ_AHEAD)?;
-    let is_cut = rows.len() == READ_AHEAD;
+    let has_more = rows.len() == READ_AHEAD;
     let mut tags = rows.iter().map(|(key, _)| entry_tag(key)).collect::<Result<Vec<_>, _>>()?;
     tags.dedup();
     let last = tags.last().copied();
     tags.reverse();
-    Ok((tags, last.filter(|_| is_cut)))
+    Ok((tags, last.filter(|_| has_more)))
 }
 
 fn entry_at(
@@ -339,7 +339,7 @@ fn attrs_at(
     let rows = tables.scan(Table::Former, &from, &end, 1)?;
     let Some((_, value)) = rows.first() else { return Ok(None) };
     let row = parse(Table::Former, value)?;
-    let is_pruned = records::noted_end(&row)?.is_some_and(|end| end.at.sequence < at);
+    let is_pruned = records::stored_end(&row)?.is_some_and(|end| end.at.sequence < at);
     Ok((!is_pruned).then_some(row))
 }
 
@@ -358,7 +358,7 @@ fn head_at(
     let Some(row) = records::last_version(tables, inode, current.leaf.version, is_older)? else {
         return Ok(None);
     };
-    let is_pruned = records::noted_end(&row)?.is_some_and(|end| end.at.sequence < at);
+    let is_pruned = records::stored_end(&row)?.is_some_and(|end| end.at.sequence < at);
     Ok((!is_pruned).then_some(row))
 }
 

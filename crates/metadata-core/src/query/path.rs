@@ -9,8 +9,8 @@ use super::past::kept_state;
 use super::trash::{last_name, while_live};
 use super::{FoundEntry, QueryError, Want, is_denied, readable};
 use crate::access::{members_of, owner, owns, shared_vault, vaults_listing};
-use crate::apply::Stop;
-use crate::apply::tree::any_place;
+use crate::apply::OpError;
+use crate::apply::tree::locate_any;
 use crate::tables::Tables;
 
 /// The most admins per enclosing access list whose shares are searched.
@@ -35,7 +35,7 @@ pub fn path(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<FoundPath, QueryError> {
-    let place = any_place(tables, inode)?;
+    let place = locate_any(tables, inode)?;
     let mut root = place.home;
     match readable(tables, principal, inode) {
         Ok(_) => {
@@ -53,11 +53,11 @@ pub fn path(
     for level in place.levels.iter().rev().skip_while(|level| level.inode != root).skip(1) {
         let state = kept_state(tables, &level.inode)?.ok_or(QueryError::NotFound)?;
         let (key, row) = last_name(tables, &level.inode, &state)?.ok_or(QueryError::NotFound)?;
-        let is_closed = state.vault && is_denied(tables, principal, &level.inode)?;
-        let is_wanted = level.inode == *inode && !is_closed;
+        let is_hidden = state.vault && is_denied(tables, principal, &level.inode)?;
+        let is_wanted = level.inode == *inode && !is_hidden;
         let want = Want { attrs: is_wanted, head: is_wanted, ..Want::default() };
         let step = while_live(tables, key, row, &want)?;
-        if is_closed {
+        if is_hidden {
             steps.push(FoundEntry { vault: None, ..step });
             break;
         }
@@ -76,7 +76,7 @@ pub fn vaults_below(
     directory: &InodeId,
 ) -> Result<Vec<InodeId>, QueryError> {
     readable(tables, principal, directory)?;
-    let place = any_place(tables, directory)?;
+    let place = locate_any(tables, directory)?;
     let mut listed: BTreeSet<PrincipalId> = owner(tables, &place.home)?.into_iter().collect();
     if shared_vault(tables, &place.home)?.is_some() {
         listed.insert(principal);
@@ -89,10 +89,10 @@ pub fn vaults_below(
     let mut below = BTreeSet::new();
     for listed in listed {
         for vault in vaults_listing(tables, &listed)? {
-            let place = match any_place(tables, &vault) {
+            let place = match locate_any(tables, &vault) {
                 Ok(place) => place,
-                Err(Stop::Refused(_)) => continue,
-                Err(Stop::Store(error)) => return Err(error.into()),
+                Err(OpError::Refused(_)) => continue,
+                Err(OpError::Store(error)) => return Err(error.into()),
             };
             let depth = place.levels.iter().position(|level| level.inode == *directory);
             if let Some(depth @ 1..) = depth

@@ -76,14 +76,14 @@ pub fn rows_of(
 ) -> Result<(Vec<ChunkRow>, Option<ChunkId>), TableError> {
     let mut from = after.map_or_else(Vec::new, |after| after_prefix(after.as_bytes()));
     let mut rows: Vec<ChunkRow> = Vec::new();
-    let mut looked = after.copied();
+    let mut cursor = after.copied();
     let mut scans = 0;
     for (first, last) in ranges(layouts, node) {
         let end = after_prefix(last.as_bytes());
         from = from.max(first.as_bytes().to_vec());
         while from < end {
             if scans == ROWS_SCANS_MAX || rows.len() >= limit.max(1) {
-                return Ok((rows, looked));
+                return Ok((rows, cursor));
             }
             scans += 1;
             let wanted = limit.max(1) - rows.len();
@@ -93,7 +93,7 @@ pub fn rows_of(
                 let row: ChunkRow = parse(Table::Rows, &value)?;
                 // Skip the chunk's other rows.
                 from = after_prefix(row.chunk.as_bytes());
-                looked = Some(row.chunk);
+                cursor = Some(row.chunk);
                 if rows.last().is_none_or(|before| before.chunk != row.chunk) {
                     rows.push(row);
                 }
@@ -102,7 +102,7 @@ pub fn rows_of(
                 break;
             }
         }
-        looked = Some(last);
+        cursor = Some(last);
     }
     Ok((rows, None))
 }
@@ -144,8 +144,8 @@ pub fn releasable(
 ) -> Result<Vec<ChunkId>, TableError> {
     let mut free = Vec::new();
     for chunk in chunks {
-        let named = row_after(tables, chunk, 0)?;
-        if !named || (!holds(&layouts.layouts, node, chunk) && proven(tables, layouts, chunk)?) {
+        let is_referenced = row_after(tables, chunk, 0)?;
+        if !is_referenced || (!holds(&layouts.layouts, node, chunk) && proven(tables, layouts, chunk)?) {
             free.push(*chunk);
         }
     }
@@ -171,8 +171,8 @@ fn row_after(tables: &impl Tables, chunk: &ChunkId, after: u64) -> Result<bool, 
 }
 
 fn holds(layouts: &[Layout], node: NodeId, chunk: &ChunkId) -> bool {
-    let gives = |layout: &Layout| layout.holds(node, Partition::of(chunk, layout.partition_bits()));
-    layouts.iter().any(gives)
+    let assigns = |layout: &Layout| layout.holds(node, Partition::of(chunk, layout.partition_bits()));
+    layouts.iter().any(assigns)
 }
 
 /// The first and last chunk ID of each contiguous run of partitions that any layout assigns to a node.

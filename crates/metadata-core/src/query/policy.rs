@@ -10,7 +10,7 @@ use crate::state::{CORE_VERSION_RETENTION, Usage, load, meta, parse};
 use crate::tables::{Table, TableError, Tables};
 
 /// Homes read per scan.
-const HOMES_AT_ONCE: usize = 1000;
+const HOMES_PER_SCAN: usize = 1000;
 
 /// Cluster-wide settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +47,7 @@ pub fn quota(tables: &impl Tables, home: &InodeId) -> Result<Option<u64>, TableE
 pub fn nearly_full_homes(tables: &impl Tables, percent: u64) -> Result<u64, TableError> {
     let (mut from, end, mut count) = (Vec::new(), [u8::MAX; 17], 0);
     loop {
-        let rows = tables.scan(Table::Usage, &from, &end, HOMES_AT_ONCE)?;
+        let rows = tables.scan(Table::Usage, &from, &end, HOMES_PER_SCAN)?;
         for (key, value) in &rows {
             let home = InodeId::try_from(&key[..])
                 .map_err(|error| TableError(format!("usage key: {error}")))?;
@@ -55,7 +55,7 @@ pub fn nearly_full_homes(tables: &impl Tables, percent: u64) -> Result<u64, Tabl
             let quota = quota(tables, &home)?;
             count += u64::from(quota.is_some_and(|quota| used.bytes > quota / 100 * percent));
         }
-        let Some((last, _)) = rows.last().filter(|_| rows.len() == HOMES_AT_ONCE) else {
+        let Some((last, _)) = rows.last().filter(|_| rows.len() == HOMES_PER_SCAN) else {
             return Ok(count);
         };
         from = [last.as_slice(), &[0]].concat();

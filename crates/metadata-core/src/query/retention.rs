@@ -10,7 +10,7 @@ use super::{QueryError, readable};
 use crate::access::owns;
 use crate::apply::ops::ENTRY_BYTES;
 use crate::apply::pages::stored_page;
-use crate::apply::tree::any_place;
+use crate::apply::tree::locate_any;
 use crate::retention::children::children;
 use crate::retention::predecessors::is_version;
 use crate::retention::records::attrs_prefix;
@@ -75,7 +75,7 @@ pub fn history_size(
     target: &PurgeTarget,
     cursor: &[u8],
 ) -> Result<HistorySize, QueryError> {
-    let place = any_place(tables, &target.directory)?;
+    let place = locate_any(tables, &target.directory)?;
     if !owns(tables, principal, &place.home)? {
         return Err(QueryError::Denied);
     }

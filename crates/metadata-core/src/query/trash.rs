@@ -16,7 +16,7 @@ use crate::state::{
 use crate::tables::{Table, TableError, Tables};
 
 /// Rows read per scan.
-const STEP: usize = 64;
+const ROWS_PER_SCAN: usize = 64;
 
 /// A deleted or replaced item.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,35 +68,35 @@ pub fn trash(
     };
     let (mut items, mut rows_read) = (Vec::new(), 0);
     loop {
-        let rows = tables.scan(Table::TrashByHome, &from, &end, STEP)?;
-        let all = rows.len() < STEP;
+        let rows = tables.scan(Table::TrashByHome, &from, &end, ROWS_PER_SCAN)?;
+        let is_last_page = rows.len() < ROWS_PER_SCAN;
         for (key, _) in rows {
-            let place = place(&key)?;
-            if let Some(item) = trashed(tables, directory, place, want, &mut rows_read)?
-                && (replaced || is_trash(&item, &place.inode)?)
+            let cursor = parse_cursor(&key)?;
+            if let Some(item) = trashed(tables, directory, cursor, want, &mut rows_read)?
+                && (replaced || is_trash(&item, &cursor.inode)?)
                 && item.ended.at.sequence >= since
                 && let Some(last) = item.steps.last()
                 && readable(
                     tables,
                     principal,
-                    if owns { &last.key.directory } else { &place.inode },
+                    if owns { &last.key.directory } else { &cursor.inode },
                 )
                 .is_ok()
             {
                 items.push(item);
             }
             if items.len() >= limit.max(1) || rows_read >= LISTED_ROWS_MAX {
-                return Ok((items, Some(place)));
+                return Ok((items, Some(cursor)));
             }
             from = after_prefix(&key);
         }
-        if all {
+        if is_last_page {
             return Ok((items, None));
         }
     }
 }
 
-fn place(key: &[u8]) -> Result<TrashPlace, TableError> {
+fn parse_cursor(key: &[u8]) -> Result<TrashPlace, TableError> {
     let parts = key.get(16..24).zip(key.get(24..40));
     let (time, inode) = parts
         .and_then(|(time, inode)| Some((*time.first_chunk::<8>()?, *inode.first_chunk::<16>()?)))
@@ -109,12 +109,12 @@ fn place(key: &[u8]) -> Result<TrashPlace, TableError> {
 fn trashed(
     tables: &impl Tables,
     directory: &InodeId,
-    place: TrashPlace,
+    cursor: TrashPlace,
     want: &Want,
     rows_read: &mut usize,
 ) -> Result<Option<Trashed>, QueryError> {
     let (mut steps, mut ended) = (Vec::new(), None);
-    let mut at = place.inode;
+    let mut at = cursor.inode;
     for _ in 0..PATH_DEPTH_MAX {
         *rows_read += 1;
         let Some(state) = kept_state(tables, &at)? else { return Ok(None) };
@@ -127,7 +127,7 @@ fn trashed(
             let Some(ended) = ended else { return Ok(None) };
             let name = steps.last().map_or(key, |step| step.key);
             let replaced = tables.get(Table::Entries, &entry_key(&name))?.is_some();
-            return Ok(Some(Trashed { steps, ended, since: place.since, replaced }));
+            return Ok(Some(Trashed { steps, ended, since: cursor.since, replaced }));
         }
         at = key.directory;
     }

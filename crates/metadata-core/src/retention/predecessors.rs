@@ -9,7 +9,7 @@
 use coffer_model::id::InodeId;
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, HeadLeaf, Kind};
 
-use crate::apply::ops::kept::standing;
+use crate::apply::ops::history::current_entry;
 use crate::query::{Holding, core_version, last_name};
 use crate::state::{
     CORE_VERSION_CONTINUITY, Event, InodeState, OpRef, Row, after_prefix, entry_key, former_key,
@@ -57,8 +57,8 @@ pub(crate) fn predecessor(
     tables: &impl Tables,
     inode: &InodeId,
 ) -> Result<Option<Predecessor>, TableError> {
-    Ok(match fate(tables, inode)? {
-        Fate::Saved(saved) if core_version(tables)? >= CORE_VERSION_CONTINUITY => Some(saved),
+    Ok(match name_status(tables, inode)? {
+        NameStatus::Saved(saved) if core_version(tables)? >= CORE_VERSION_CONTINUITY => Some(saved),
         _ => None,
     })
 }
@@ -90,14 +90,14 @@ impl Predecessor {
             if holder.ended()?.is_none_or(|ended| before < ended) {
                 return Ok(Successor::Exists);
             }
-            match fate(tables, &holder.leaf.inode)? {
-                Fate::Purged => return Ok(Successor::Purged),
-                Fate::Deleted(ended) if ended.at < before => return Ok(Successor::Deleted(ended)),
+            match name_status(tables, &holder.leaf.inode)? {
+                NameStatus::Purged => return Ok(Successor::Purged),
+                NameStatus::Deleted(ended) if ended.at < before => return Ok(Successor::Deleted(ended)),
                 // The file that replaced it has no row left.
-                Fate::Saved(saved) if saved.ended.at < before && saved.name == name => {
+                NameStatus::Saved(saved) if saved.ended.at < before && saved.name == name => {
                     return Ok(Successor::Purged);
                 }
-                Fate::Saved(saved) if saved.ended.at < before => name = saved.name,
+                NameStatus::Saved(saved) if saved.ended.at < before => name = saved.name,
                 _ if holder.leaf.state == EntryState::Deleted
                     && is_named_after(tables, &holder.leaf.inode, before)? =>
                 {
@@ -122,7 +122,7 @@ fn last_holder(
     name: &EntryKey,
     before: OpRef,
 ) -> Result<Option<Row<EntryLeaf>>, TableError> {
-    if let Some(row) = standing(tables, name)?
+    if let Some(row) = current_entry(tables, name)?
         && row.began()? < before
     {
         return Ok(Some(row));
@@ -137,7 +137,7 @@ fn last_holder(
 }
 
 /// How an inode's last name ended, if it has.
-enum Fate {
+enum NameStatus {
     Linked,
     Saved(Predecessor),
     Deleted(Event),
@@ -145,25 +145,25 @@ enum Fate {
     Purged,
 }
 
-fn fate(tables: &impl Tables, inode: &InodeId) -> Result<Fate, TableError> {
+fn name_status(tables: &impl Tables, inode: &InodeId) -> Result<NameStatus, TableError> {
     let Some(state) = load::<InodeState>(tables, Table::Inodes, inode.as_bytes())? else {
-        return Ok(Fate::Purged);
+        return Ok(NameStatus::Purged);
     };
     if state.linked {
-        return Ok(Fate::Linked);
+        return Ok(NameStatus::Linked);
     }
-    let Some((name, row)) = last_name(tables, inode, &state)? else { return Ok(Fate::Purged) };
+    let Some((name, row)) = last_name(tables, inode, &state)? else { return Ok(NameStatus::Purged) };
     let (is_replaced, held) = (row.leaf.state == EntryState::Live, Holding::of(row)?);
     let Some(ended) = held.ended.as_ref().map(|end| Event { at: end.at, time: end.time }) else {
-        return Ok(Fate::Purged);
+        return Ok(NameStatus::Purged);
     };
     let saved = match state.kind {
         Kind::Directory => None,
         _ if is_replaced => Some((held.began_at(), name)),
         _ => original_of_backup(tables, inode, &name, ended)?,
     };
-    Ok(saved.map_or(Fate::Deleted(ended), |(began, name)| {
-        Fate::Saved(Predecessor { name, began, ended })
+    Ok(saved.map_or(NameStatus::Deleted(ended), |(began, name)| {
+        NameStatus::Saved(Predecessor { name, began, ended })
     }))
 }
 

@@ -13,7 +13,7 @@ use crate::state::{
 use crate::tables::{Table, TableError, Tables};
 
 /// The end of a record whose successor was pruned.
-pub(crate) fn noted_end<L>(row: &Row<L>) -> Result<Option<Event>, TableError> {
+pub(crate) fn stored_end<L>(row: &Row<L>) -> Result<Option<Event>, TableError> {
     let note = Some(&row.second_payload).filter(|note| !note.is_empty());
     note.map(|note| parse(Table::Versions, note)).transpose()
 }
@@ -28,7 +28,7 @@ pub(crate) fn version_end(
     inode: &InodeId,
     row: &Row<HeadLeaf>,
 ) -> Result<Event, TableError> {
-    if let Some(end) = noted_end(row)? {
+    if let Some(end) = stored_end(row)? {
         return Ok(end);
     }
     let next = version_key(inode, row.leaf.version.saturating_add(1));
@@ -104,7 +104,7 @@ pub(crate) fn attrs_end(
     inode: &InodeId,
     row: &Row<AttrsLeaf>,
 ) -> Result<Event, TableError> {
-    if let Some(end) = noted_end(row)? {
+    if let Some(end) = stored_end(row)? {
         return Ok(end);
     }
     let current: Row<AttrsLeaf> =

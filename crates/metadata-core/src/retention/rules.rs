@@ -85,7 +85,7 @@ pub(crate) fn next_overdue(
 }
 
 /// Records that a directory's listings lack an item between two ops.
-pub(crate) fn note_gap<T: Tables>(
+pub(crate) fn record_gap<T: Tables>(
     tables: &mut Overlay<T>,
     directory: &InodeId,
     began: OpRef,

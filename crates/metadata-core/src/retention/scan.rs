@@ -6,7 +6,7 @@ use coffer_model::object::{AttrsLeaf, HeadLeaf, Kind, StagedLeaf};
 use coffer_model::retention::PurgeTarget;
 
 use super::children::children;
-use super::records::{attrs_prefix, noted_end, version_end};
+use super::records::{attrs_prefix, stored_end, version_end};
 use super::rules::{PurgeRequest, has_any_rule, next_home_with_rules, next_overdue};
 use super::scope::{Scope, is_purged_upload, may_purge};
 use crate::apply::pages::STEP_ROWS_MAX;
@@ -147,14 +147,14 @@ impl Scan {
         for (key, value) in &rows {
             if table == Table::Versions {
                 let row: Row<HeadLeaf> = parse(table, value)?;
-                let may_go = scope.may_prune(row.time, version_end(tables, &inode, &row)?);
-                records.extend(may_go.then_some(HistoryRecord::Version(row.leaf.version)));
+                let is_removable = scope.may_prune(row.time, version_end(tables, &inode, &row)?);
+                records.extend(is_removable.then_some(HistoryRecord::Version(row.leaf.version)));
             } else if table == Table::Former {
                 let row: Row<AttrsLeaf> = parse(table, value)?;
-                let ended = noted_end(&row)?.or(newer.replace(row.event()));
-                let may_go = ended.is_some_and(|ended| scope.may_prune(row.time, ended));
+                let ended = stored_end(&row)?.or(newer.replace(row.event()));
+                let is_removable = ended.is_some_and(|ended| scope.may_prune(row.time, ended));
                 records
-                    .extend(may_go.then_some(HistoryRecord::Attrs(row.at.sequence, row.at.index)));
+                    .extend(is_removable.then_some(HistoryRecord::Attrs(row.at.sequence, row.at.index)));
             } else if scope.may_prune_staged(parse::<Row<StagedLeaf>>(table, value)?.event()) {
                 records.push(HistoryRecord::Staged(parse(table, &key[prefix.len()..])?));
             }

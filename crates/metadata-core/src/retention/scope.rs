@@ -11,7 +11,7 @@ use super::predecessors::{Predecessor, Successor, predecessor};
 use super::rules::{self, DirectoryRule};
 use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::pending_purge::{self, due};
-use crate::apply::tree::find_place;
+use crate::apply::tree::try_locate;
 use crate::query::{Holding, is_suspended, last_name, log_time, policy};
 use crate::state::{Event, InodeState, OpRef, Row, after_prefix, left_name, load, parse};
 use crate::tables::{Table, TableError, Tables};
@@ -44,7 +44,7 @@ pub(crate) struct Scope {
 impl Scope {
     /// Returns `None` if the inode does not exist, or an ancestor's purge has reached it.
     pub(crate) fn of(tables: &impl Tables, inode: &InodeId) -> Result<Option<Self>, TableError> {
-        let Some(place) = find_place(tables, inode)? else { return Ok(None) };
+        let Some(place) = try_locate(tables, inode)? else { return Ok(None) };
         let (home, now, policy) = (place.home, log_time(tables)?, policy(tables)?);
         let mut scope = Self {
             home,

@@ -27,7 +27,7 @@ fn grant(cluster: &mut Cluster, home: InodeId, principal: PrincipalId, role: Rol
 }
 
 /// Alice's home with a directory, files and a deleted file, in which Bob has `role`.
-fn scene(role: Option<Role>) -> (Cluster, User, User) {
+fn fixture(role: Option<Role>) -> (Cluster, User, User) {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
     let bob = User::join(&mut cluster, "bob");
@@ -50,7 +50,7 @@ fn scene(role: Option<Role>) -> (Cluster, User, User) {
 const ROLES: [Option<Role>; 4] = [None, Some(Role::Reader), Some(Role::Writer), Some(Role::Admin)];
 
 #[test]
-fn writing_takes_a_writer() {
+fn writes_require_writer_role() {
     type Make = fn(&Cluster, &User, &mut Draft);
     let ops: [(&str, Make); 12] = [
         ("create a directory", |c, alice, d| {
@@ -94,7 +94,7 @@ fn writing_takes_a_writer() {
     ];
     for role in ROLES {
         for (what, make) in &ops {
-            let (mut cluster, alice, mut bob) = scene(role);
+            let (mut cluster, alice, mut bob) = fixture(role);
             let mut draft = Draft::new();
             make(&cluster, &alice, &mut draft);
             let before = query::totals(&cluster.tables).unwrap();
@@ -113,30 +113,30 @@ fn writing_takes_a_writer() {
 }
 
 #[test]
-fn seeing_takes_a_reader() {
+fn reads_require_reader_role() {
     for role in ROLES {
-        let (cluster, alice, bob) = scene(role);
+        let (cluster, alice, bob) = fixture(role);
         let tables = &cluster.tables;
-        let (who, docs, a) = (bob.principal, inode("docs"), inode("a"));
+        let (caller, docs, a) = (bob.principal, inode("docs"), inode("a"));
         let want = Want { attrs: true, head: true, from_slot: 0, to_slot: 9 };
         let tags = [key(alice.home, "docs").tag, key(docs, "a").tag];
         let part = StagedKey { inode: a, write: write("part") };
         let answers: Vec<(&str, Result<(), QueryError>)> = vec![
-            ("walk", query::walk(tables, who, &alice.home, &tags, &want).map(drop)),
-            ("list", query::list(tables, who, &docs, None, 5, &want, true).map(drop)),
-            ("list home", query::list(tables, who, &alice.home, None, 5, &want, true).map(drop)),
-            ("content", query::content(tables, who, &a, 0, 0, 9).map(drop)),
+            ("walk", query::walk(tables, caller, &alice.home, &tags, &want).map(drop)),
+            ("list", query::list(tables, caller, &docs, None, 5, &want, true).map(drop)),
+            ("list home", query::list(tables, caller, &alice.home, None, 5, &want, true).map(drop)),
+            ("content", query::content(tables, caller, &a, 0, 0, 9).map(drop)),
             (
                 "content of what is gone",
-                query::content(tables, who, &inode("gone"), 1, 0, 9).map(drop),
+                query::content(tables, caller, &inode("gone"), 1, 0, 9).map(drop),
             ),
-            ("versions", query::versions(tables, who, &a, None, 9).map(drop)),
-            ("entry", query::object(tables, who, &Object::Entry(key(docs, "a"))).map(drop)),
-            ("no entry", query::object(tables, who, &Object::Entry(key(docs, "b"))).map(drop)),
-            ("head", query::object(tables, who, &Object::Head(a)).map(drop)),
-            ("attributes", query::object(tables, who, &Object::Attrs(a)).map(drop)),
-            ("vault", query::object(tables, who, &Object::Vault(alice.home)).map(drop)),
-            ("partial version", query::object(tables, who, &Object::Staged(part)).map(drop)),
+            ("versions", query::versions(tables, caller, &a, None, 9).map(drop)),
+            ("entry", query::object(tables, caller, &Object::Entry(key(docs, "a"))).map(drop)),
+            ("no entry", query::object(tables, caller, &Object::Entry(key(docs, "b"))).map(drop)),
+            ("head", query::object(tables, caller, &Object::Head(a)).map(drop)),
+            ("attributes", query::object(tables, caller, &Object::Attrs(a)).map(drop)),
+            ("vault", query::object(tables, caller, &Object::Vault(alice.home)).map(drop)),
+            ("partial version", query::object(tables, caller, &Object::Staged(part)).map(drop)),
         ];
         for (what, answer) in answers {
             match answer {
@@ -145,8 +145,8 @@ fn seeing_takes_a_reader() {
                 other => panic!("{what} as {role:?}: {other:?}"),
             }
         }
-        let paying = query::write_home(tables, who, &docs);
-        match paying {
+        let charged_home = query::write_home(tables, caller, &docs);
+        match charged_home {
             Ok(home) if role >= Some(Role::Writer) => assert_eq!(home, alice.home),
             Err(QueryError::Denied) if role < Some(Role::Writer) => {}
             other => panic!("write ticket as {role:?}: {other:?}"),
@@ -154,15 +154,15 @@ fn seeing_takes_a_reader() {
         let gone = query::write_home(tables, alice.principal, &inode("gone"));
         assert!(matches!(gone, Err(QueryError::NotFound)), "{gone:?}");
         // User and session records are readable for signature checks, but without the keyring.
-        let user = query::object(tables, who, &Object::User(alice.name.clone())).unwrap().unwrap();
+        let user = query::object(tables, caller, &Object::User(alice.name.clone())).unwrap().unwrap();
         assert_eq!(user.payload, b"");
-        assert!(query::object(tables, who, &Object::Session(alice.certificate)).unwrap().is_some());
+        assert!(query::object(tables, caller, &Object::Session(alice.certificate)).unwrap().is_some());
     }
 }
 
 /// Write access to two homes does not allow moving items between them.
 #[test]
-fn nothing_leaves_its_home() {
+fn cross_home_ops_are_rejected() {
     type Make = fn(&Cluster, &User, &mut Draft);
     let ops: [(&str, Make); 3] = [
         ("rename", |c, bob, d| {
@@ -177,7 +177,7 @@ fn nothing_leaves_its_home() {
         }),
     ];
     for (what, make) in ops {
-        let (mut cluster, _, mut bob) = scene(Some(Role::Admin));
+        let (mut cluster, _, mut bob) = fixture(Some(Role::Admin));
         let mut draft = Draft::new();
         make(&cluster, &bob, &mut draft);
         let reply = cluster.submit(&bob.sign(&cluster, &draft));
@@ -188,8 +188,8 @@ fn nothing_leaves_its_home() {
 
 /// A29, A44: knowing an inode's ID grants no access. Bob tries to link Alice's inode into his own home.
 #[test]
-fn an_id_that_is_known_opens_nothing() {
-    let (mut cluster, alice, mut bob) = scene(None);
+fn known_inode_id_grants_no_access() {
+    let (mut cluster, alice, mut bob) = fixture(None);
     let mut draft = Draft::new();
     // Bob tries to point one of his entries at Alice's file.
     draft.create_file(&cluster, key(bob.home, "mine"), inode("mine"), &[]);

@@ -19,12 +19,12 @@ use crate::invariants::Checker;
 use crate::kit::{Cluster, Draft, User, chunk, inode, key, write};
 
 /// A populated home and one valid op of each kind. Built once and cloned.
-fn scene() -> (Cluster, User, Draft) {
-    static SCENE: OnceLock<(Cluster, User, Draft)> = OnceLock::new();
-    SCENE.get_or_init(make_scene).clone()
+fn fixture() -> (Cluster, User, Draft) {
+    static FIXTURE: OnceLock<(Cluster, User, Draft)> = OnceLock::new();
+    FIXTURE.get_or_init(build_fixture).clone()
 }
 
-fn make_scene() -> (Cluster, User, Draft) {
+fn build_fixture() -> (Cluster, User, Draft) {
     let mut cluster = Cluster::new();
     let mut alice = User::join_at_gateway(&mut cluster, "alice");
     let mut draft = Draft::new();
@@ -62,14 +62,14 @@ fn sign_raw(mut header: Header, ops: Vec<Vec<u8>>, signer: &impl Signer) -> Sign
 
 /// A single mutation of a byte string.
 #[derive(Clone, Debug)]
-enum Bend {
+enum Mutation {
     Set(prop::sample::Index, u8),
     Flip(prop::sample::Index, u8),
     Cut(prop::sample::Index),
     Insert(prop::sample::Index, u8),
 }
 
-impl Bend {
+impl Mutation {
     fn apply(&self, bytes: &mut Vec<u8>) {
         if bytes.is_empty() {
             return;
@@ -83,14 +83,14 @@ impl Bend {
     }
 }
 
-fn bend() -> impl Strategy<Value = Bend> {
+fn mutation() -> impl Strategy<Value = Mutation> {
     let at = any::<prop::sample::Index>;
     let small = prop_oneof![0u8..9, any::<u8>()];
     prop_oneof![
-        4 => (at(), small.clone()).prop_map(|(at, value)| Bend::Set(at, value)),
-        4 => (at(), 0u8..8).prop_map(|(at, bit)| Bend::Flip(at, bit)),
-        1 => at().prop_map(Bend::Cut),
-        1 => (at(), small).prop_map(|(at, value)| Bend::Insert(at, value)),
+        4 => (at(), small.clone()).prop_map(|(at, value)| Mutation::Set(at, value)),
+        4 => (at(), 0u8..8).prop_map(|(at, bit)| Mutation::Flip(at, bit)),
+        1 => at().prop_map(Mutation::Cut),
+        1 => (at(), small).prop_map(|(at, value)| Mutation::Insert(at, value)),
     ]
 }
 
@@ -101,9 +101,9 @@ proptest! {
     #[test]
     fn no_signed_op_breaks_anything(
         which in any::<prop::sample::Index>(),
-        bends in prop::collection::vec(bend(), 1..3),
+        bends in prop::collection::vec(mutation(), 1..3),
     ) {
-        let (mut cluster, mut alice, draft) = scene();
+        let (mut cluster, mut alice, draft) = fixture();
         let at = which.index(draft.ops.len());
         let mut ops: Vec<Vec<u8>> = draft.ops.iter().map(encode).collect();
         for bend in &bends {
@@ -129,8 +129,8 @@ proptest! {
 
     /// Any mutated header with a valid signature leaves the invariants intact.
     #[test]
-    fn no_signed_header_breaks_anything(bends in prop::collection::vec(bend(), 1..3)) {
-        let (mut cluster, mut alice, draft) = scene();
+    fn no_signed_header_breaks_anything(bends in prop::collection::vec(mutation(), 1..3)) {
+        let (mut cluster, mut alice, draft) = fixture();
         let ops: Vec<Vec<u8>> = draft.ops.iter().map(encode).collect();
         let mut bundle = sign_raw(alice.header(&cluster), ops, &alice.session);
         for bend in &bends {
@@ -148,9 +148,9 @@ proptest! {
     /// costs.
     #[test]
     fn what_travels_unsigned_changes_nothing_that_was_signed(
-        bends in prop::collection::vec(bend(), 1..4),
+        bends in prop::collection::vec(mutation(), 1..4),
     ) {
-        let (mut cluster, mut alice, draft) = scene();
+        let (mut cluster, mut alice, draft) = fixture();
         let mut honest = cluster.clone();
         let submission = alice.sign(&cluster, &draft);
         let Reply::Bundle { outcomes: expected, .. } = honest.submit(&submission) else { panic!() };
@@ -173,7 +173,7 @@ proptest! {
 
     #[test]
     fn no_bytes_at_all_break_anything(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
-        let (mut cluster, ..) = scene();
+        let (mut cluster, ..) = fixture();
         let before = cluster.tables.clone();
         let reply = cluster.apply(&Command::Submission(bytes.clone()));
         prop_assert!(matches!(reply, Reply::Refused(BundleRejection::Malformed(_))));
@@ -200,9 +200,9 @@ proptest! {
     #[test]
     fn one_value_has_one_encoding(
         which in 0usize..6,
-        bends in prop::collection::vec(bend(), 1..4),
+        bends in prop::collection::vec(mutation(), 1..4),
     ) {
-        fn check<V: borsh::BorshDeserialize + borsh::BorshSerialize>(mut bytes: Vec<u8>, bends: &[Bend]) {
+        fn check<V: borsh::BorshDeserialize + borsh::BorshSerialize>(mut bytes: Vec<u8>, bends: &[Mutation]) {
             assert_eq!(encode(&decode::<V>("value", &bytes).unwrap()), bytes);
             for bend in bends {
                 bend.apply(&mut bytes);
@@ -211,7 +211,7 @@ proptest! {
                 assert_eq!(encode(&value), bytes);
             }
         }
-        let (cluster, mut alice, draft) = scene();
+        let (cluster, mut alice, draft) = fixture();
         let submission = alice.sign(&cluster, &draft);
         let SystemOp::Genesis { descriptor, .. } = &cluster.genesis else { panic!() };
         match which {
@@ -236,8 +236,8 @@ proptest! {
 
 /// Covers the places where Borsh could accept two encodings of one value.
 #[test]
-fn other_encodings_of_the_same_are_refused() {
-    let (cluster, mut alice, draft) = scene();
+fn non_canonical_encodings_are_rejected() {
+    let (cluster, mut alice, draft) = fixture();
     // `Create`: discriminant 4, then the entry's key (48 bytes) and the option tag of `expected`.
     let create = encode(&draft.ops[0]);
     let at_option = 1 + 48;
@@ -287,7 +287,7 @@ fn other_encodings_of_the_same_are_refused() {
 
 /// Rejection discriminants are part of the log format.
 #[test]
-fn an_outcome_is_written_as_it_always_was() {
+fn outcome_encoding_is_stable() {
     let rows: [(Rejection, u8); 16] = [
         (Rejection::NotFound, 1),
         (Rejection::Denied, 2),
@@ -315,9 +315,9 @@ fn an_outcome_is_written_as_it_always_was() {
 }
 
 #[test]
-fn a_layout_that_contradicts_itself_is_refused() {
+fn inconsistent_layout_is_rejected() {
     use coffer_model::layout::Layout;
-    let (cluster, ..) = scene();
+    let (cluster, ..) = fixture();
     let SystemOp::Genesis { descriptor, .. } = &cluster.genesis else { panic!() };
     let signed: SignedDescriptor = decode("descriptor", descriptor).unwrap();
     let content: Descriptor = decode("descriptor", &signed.bytes).unwrap();
@@ -343,8 +343,8 @@ fn a_layout_that_contradicts_itself_is_refused() {
         ("a node far away", table + 1, 255),
         ("a node twice", table, bytes[table + 2]),
     ] {
-        let mut bent = bytes.clone();
-        bent[at] = value;
-        assert!(Layout::verify(&sign(&bent), &cluster.id, &administrators).is_err(), "{what}");
+        let mut mutated = bytes.clone();
+        mutated[at] = value;
+        assert!(Layout::verify(&sign(&mutated), &cluster.id, &administrators).is_err(), "{what}");
     }
 }

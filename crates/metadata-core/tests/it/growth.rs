@@ -73,10 +73,10 @@ fn settle(cluster: &mut Cluster, user: &mut User) {
 /// FIXME: a rename's source stays as a tombstone until its directory is purged or the name is reused, because a purge
 /// removes only the inode's last name.
 #[test]
-fn nothing_is_left_of_a_churn_but_its_log() {
+fn purged_churn_grows_only_log() {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
-    cluster.give(Decision::Retention { ms: RETENTION_MS });
+    cluster.apply_order(Decision::Retention { ms: RETENTION_MS });
     churn(&mut cluster, &mut alice, 1);
     settle(&mut cluster, &mut alice);
     let (mut before, revision) = (sizes(&cluster), cluster.revision());

@@ -18,9 +18,9 @@ use crate::system::{check_ignored, check_logged};
 
 const RETENTION_MS: u64 = 10_000;
 
-fn alone() -> (Cluster, User, InodeId) {
-    let mut cluster = Cluster::new().of_version_5();
-    cluster.give(Decision::Retention { ms: RETENTION_MS });
+fn setup() -> (Cluster, User, InodeId) {
+    let mut cluster = Cluster::new().at_version_5();
+    cluster.apply_order(Decision::Retention { ms: RETENTION_MS });
     let alice = User::join(&mut cluster, "alice");
     let home = alice.home;
     (cluster, alice, home)
@@ -32,9 +32,9 @@ fn act(cluster: &mut Cluster, user: &mut User, make: impl FnOnce(&Cluster, &mut 
     user.act(cluster, &draft);
 }
 
-fn put(cluster: &mut Cluster, user: &mut User, at: EntryKey, word: &str) {
+fn put(cluster: &mut Cluster, user: &mut User, at: EntryKey, label: &str) {
     act(cluster, user, |cluster, draft| {
-        draft.create_file(cluster, at, inode(word), &[]);
+        draft.create_file(cluster, at, inode(label), &[]);
     });
 }
 
@@ -52,11 +52,11 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<(), 
 }
 
 /// The inodes to which a name has pointed, newest first, each with the name's version count before it.
-fn held(cluster: &Cluster, user: &User, at: &EntryKey) -> Vec<(InodeId, u64)> {
+fn name_history(cluster: &Cluster, user: &User, at: &EntryKey) -> Vec<(InodeId, u64)> {
     let (mut all, mut before) = (Vec::new(), None);
     loop {
-        let (some, next) = query::holdings(&cluster.tables, user.principal, at, before, 1).unwrap();
-        all.extend(some.iter().map(|held| (held.leaf.inode, held.before)));
+        let (page, next) = query::holdings(&cluster.tables, user.principal, at, before, 1).unwrap();
+        all.extend(page.iter().map(|held| (held.leaf.inode, held.before)));
         before = next;
         if before.is_none() {
             return all;
@@ -65,24 +65,24 @@ fn held(cluster: &Cluster, user: &User, at: &EntryKey) -> Vec<(InodeId, u64)> {
 }
 
 #[test]
-fn a_name_remembers_what_it_held() {
-    let (mut cluster, mut alice, home) = alone();
+fn name_history_lists_previous_inodes() {
+    let (mut cluster, mut alice, home) = setup();
     let (doc, tmp) = (key(home, "doc"), key(home, "tmp"));
     put(&mut cluster, &mut alice, doc, "first");
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.commit(cluster, inode("first"), &[]);
     });
     for number in 0..3 {
-        let word = format!("save {number}");
-        put(&mut cluster, &mut alice, tmp, &word);
+        let label = format!("save {number}");
+        put(&mut cluster, &mut alice, tmp, &label);
         act(&mut cluster, &mut alice, |cluster, draft| {
             draft.rename(cluster, tmp, doc);
         });
     }
     let saves = |number| inode(&format!("save {number}"));
     let expected = [(saves(2), 4), (saves(1), 3), (saves(0), 2), (inode("first"), 0)];
-    assert_eq!(held(&cluster, &alice, &doc), expected);
-    assert_eq!(held(&cluster, &alice, &tmp), [(saves(2), 2), (saves(1), 1), (saves(0), 0)]);
+    assert_eq!(name_history(&cluster, &alice, &doc), expected);
+    assert_eq!(name_history(&cluster, &alice, &tmp), [(saves(2), 2), (saves(1), 1), (saves(0), 0)]);
     check(&cluster);
     // Repeated saves leave only one row in `Entries` per live name.
     assert_eq!(cluster.tables.rows().filter(|(table, ..)| *table == Table::Entries).count(), 1);
@@ -92,8 +92,8 @@ fn a_name_remembers_what_it_held() {
     while let Some(inode) = query::purgeable(&cluster.tables, 1).unwrap().first().copied() {
         check_logged(&mut cluster, SystemOp::Purge { inode });
     }
-    assert_eq!(held(&cluster, &alice, &doc), [(saves(2), 4)]);
-    assert_eq!(held(&cluster, &alice, &tmp), [(saves(2), 2)], "the live inode keeps its previous name");
+    assert_eq!(name_history(&cluster, &alice, &doc), [(saves(2), 4)]);
+    assert_eq!(name_history(&cluster, &alice, &tmp), [(saves(2), 2)], "the live inode keeps its previous name");
     check(&cluster);
 }
 
@@ -102,8 +102,8 @@ fn names(found: &[FoundEntry]) -> Vec<InodeId> {
 }
 
 #[test]
-fn the_trash_is_found_from_any_directory_above() {
-    let (mut cluster, mut alice, home) = alone();
+fn trash_is_listed_from_any_ancestor() {
+    let (mut cluster, mut alice, home) = setup();
     let (docs, deep) = (inode("docs"), inode("deep"));
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.create_directory(cluster, key(home, "docs"), docs);
@@ -123,10 +123,10 @@ fn the_trash_is_found_from_any_directory_above() {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
             let want = Want::default();
-            let (who, tables) = (alice.principal, &cluster.tables);
-            let (some, next) =
-                query::trash(tables, who, &below, after, 1, &want, replaced).unwrap();
-            all.extend(some.iter().map(|item| (names(&item.steps), item.replaced)));
+            let (caller, tables) = (alice.principal, &cluster.tables);
+            let (page, next) =
+                query::trash(tables, caller, &below, after, 1, &want, replaced).unwrap();
+            all.extend(page.iter().map(|item| (names(&item.steps), item.replaced)));
             after = next;
             if after.is_none() {
                 return all;
@@ -136,15 +136,15 @@ fn the_trash_is_found_from_any_directory_above() {
     assert_eq!(trash(home, true), [(vec![home], true), (vec![home, docs, deep], false)]);
     assert_eq!(trash(home, false), [(vec![home, docs, deep], false)]);
     assert_eq!(trash(deep, false), [(vec![deep], false)]);
-    let bob = User::newcomer("bob").principal;
+    let bob = User::unregistered("bob").principal;
     let denied = query::trash(&cluster.tables, bob, &deep, None, 1, &Want::default(), true);
     assert!(matches!(denied, Err(QueryError::Denied)));
 }
 
 /// Restoring existing data is allowed however full the home is.
 #[test]
-fn a_full_home_can_be_put_in_order() {
-    let (mut cluster, mut alice, home) = alone();
+fn full_home_allows_restore_and_rename() {
+    let (mut cluster, mut alice, home) = setup();
     put(&mut cluster, &mut alice, key(home, "a"), "a");
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.commit(cluster, inode("a"), &[]);
@@ -154,7 +154,7 @@ fn a_full_home_can_be_put_in_order() {
         draft.remove(cluster, key(home, "b"), false);
     });
     let used = query::usage(&cluster.tables, &home).unwrap().bytes;
-    cluster.give(Decision::Quota { home: None, bytes: Some(used - 1) });
+    cluster.apply_order(Decision::Quota { home: None, bytes: Some(used - 1) });
     let mut new = Draft::new();
     new.create_file(&cluster, key(home, "c"), inode("c"), &[]);
     assert_eq!(outcome(&mut cluster, &mut alice, &new), Err(Rejection::QuotaExceeded));
@@ -168,7 +168,7 @@ fn a_full_home_can_be_put_in_order() {
         draft.ops.push(restored(cluster, inode("a"), 1, |_| {}));
     });
     // Ops that add bytes are still limited, to twice the quota.
-    cluster.give(Decision::Quota { home: None, bytes: Some(used / 3) });
+    cluster.apply_order(Decision::Quota { home: None, bytes: Some(used / 3) });
     let mut moved = Draft::new();
     moved.rename(&cluster, key(home, "moved"), key(home, "again"));
     assert_eq!(outcome(&mut cluster, &mut alice, &moved), Err(Rejection::QuotaExceeded));
@@ -176,9 +176,9 @@ fn a_full_home_can_be_put_in_order() {
 }
 
 /// A commit that restores a version without re-encrypting it.
-fn restored(cluster: &Cluster, of: InodeId, version: u64, spoil: impl Fn(&mut HeadChange)) -> Op {
+fn restored(cluster: &Cluster, of: InodeId, version: u64, tamper: impl Fn(&mut HeadChange)) -> Op {
     let now = cluster.head(of).unwrap();
-    let user = User::newcomer("alice").principal;
+    let user = User::unregistered("alice").principal;
     let then = query::content(&cluster.tables, user, &of, version, 0, 0).unwrap().unwrap();
     let proof = query::op_proof(&cluster.tables, then.head.at).unwrap();
     let op = proof.verify(&cluster.id, |_, _| true).unwrap().into_inner();
@@ -187,13 +187,13 @@ fn restored(cluster: &Cluster, of: InodeId, version: u64, spoil: impl Fn(&mut He
     (leaf.restored, leaf.version) = (version, now.leaf.version + 1);
     let change = Change { key: of, expected: Some(now.hash), leaf };
     let mut head = HeadChange { change, base: Base::Version(version), receipts_until: None };
-    spoil(&mut head);
+    tamper(&mut head);
     Op::Commit { head, attrs: None }
 }
 
 #[test]
-fn what_is_brought_back_is_the_very_version() {
-    let (mut cluster, mut alice, home) = alone();
+fn restore_must_match_original_version() {
+    let (mut cluster, mut alice, home) = setup();
     put(&mut cluster, &mut alice, key(home, "a"), "a");
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.commit(cluster, inode("a"), &[]);
@@ -201,8 +201,8 @@ fn what_is_brought_back_is_the_very_version() {
     let another = |head: &mut HeadChange| head.change.leaf.write = write("another");
     let mut draft = Draft::new();
     draft.push(restored(&cluster, inode("a"), 1, another));
-    let refused = Rejection::Invalid(Rule::RestoredVersion);
-    assert_eq!(outcome(&mut cluster, &mut alice, &draft), Err(refused));
+    let rejection = Rejection::Invalid(Rule::RestoredVersion);
+    assert_eq!(outcome(&mut cluster, &mut alice, &draft), Err(rejection));
     let mut draft = Draft::new();
     draft.push(restored(&cluster, inode("a"), 1, |_| {}));
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(()));
@@ -210,22 +210,22 @@ fn what_is_brought_back_is_the_very_version() {
 }
 
 #[test]
-fn no_name_has_the_tag_of_former_attributes() {
-    let (mut cluster, mut alice, home) = alone();
+fn attrs_tag_is_reserved() {
+    let (mut cluster, mut alice, home) = setup();
     let mut draft = Draft::new();
     let name = EntryKey { directory: home, tag: ATTRS_TAG };
     draft.create_file(&cluster, name, inode("a"), &[]);
-    let refused = Rejection::Invalid(Rule::NewEntry);
-    assert_eq!(outcome(&mut cluster, &mut alice, &draft), Err(refused));
+    let rejection = Rejection::Invalid(Rule::NewEntry);
+    assert_eq!(outcome(&mut cluster, &mut alice, &draft), Err(rejection));
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.set_attrs(cluster, home, "another mode");
     });
-    assert_eq!(held(&cluster, &alice, &name), []);
+    assert_eq!(name_history(&cluster, &alice, &name), []);
 }
 
 #[test]
-fn a_requirement_that_is_not_met_refuses_the_next_op() {
-    let (mut cluster, mut alice, home) = alone();
+fn unmet_requirement_rejects_next_op() {
+    let (mut cluster, mut alice, home) = setup();
     for name in ["a", "b", "c"] {
         put(&mut cluster, &mut alice, key(home, name), name);
     }
@@ -260,8 +260,8 @@ fn a_requirement_that_is_not_met_refuses_the_next_op() {
 /// A bundle that the previous release cannot decode is rejected entirely, so that members of both releases stay
 /// consistent.
 #[test]
-fn new_ops_wait_until_all_members_know_them() {
-    let mut cluster = Cluster::new().of_version_4();
+fn new_ops_require_core_version() {
+    let mut cluster = Cluster::new().at_version_4();
     let mut alice = User::join(&mut cluster, "alice");
     let home = alice.home;
     put(&mut cluster, &mut alice, key(home, "a"), "a");
@@ -278,9 +278,9 @@ fn new_ops_wait_until_all_members_know_them() {
 
 /// Entries removed or replaced under earlier core versions are migrated despite concurrent ops.
 #[test]
-fn what_was_removed_before_is_taken_over_while_users_work() {
-    let mut cluster = Cluster::new().of_version_4();
-    cluster.give(Decision::Retention { ms: RETENTION_MS });
+fn legacy_history_migrates_during_writes() {
+    let mut cluster = Cluster::new().at_version_4();
+    cluster.apply_order(Decision::Retention { ms: RETENTION_MS });
     let mut alice = User::join(&mut cluster, "alice");
     let home = alice.home;
     let at = |name: &str| key(home, name);
@@ -342,8 +342,8 @@ fn what_was_removed_before_is_taken_over_while_users_work() {
 }
 
 #[test]
-fn moments_are_found_by_their_time() {
-    let (mut cluster, mut alice, home) = alone();
+fn revision_is_found_by_time() {
+    let (mut cluster, mut alice, home) = setup();
     let mut expected = Vec::new();
     for (number, name) in (1u64..).zip(["a", "b", "c"]) {
         cluster.tick_to(START_MS + number * 1000);
@@ -361,8 +361,8 @@ fn moments_are_found_by_their_time() {
 
 /// A client that lost a response can fetch it for an hour.
 #[test]
-fn answers_are_remembered_for_an_hour() {
-    let (mut cluster, mut alice, home) = alone();
+fn request_results_expire_after_one_hour() {
+    let (mut cluster, mut alice, home) = setup();
     let mut draft = Draft::new();
     draft.create_directory(&cluster, key(home, "d"), inode("d"));
     let submission = alice.sign(&cluster, &draft);
@@ -370,15 +370,15 @@ fn answers_are_remembered_for_an_hour() {
         coffer_model::encoding::decode("header", &submission.bundle.header).unwrap();
     assert_eq!(applied(&cluster.submit(&submission)), 1);
     let answer = |cluster: &Cluster| {
-        query::answer_to(&cluster.tables, alice.principal, &header.request).unwrap()
+        query::request_result(&cluster.tables, alice.principal, &header.request).unwrap()
     };
     let first = answer(&cluster).unwrap();
     assert_eq!((first.outcomes.len(), first.revision), (1, cluster.revision()));
     let mut bob = User::join(&mut cluster, "bob");
-    let work = |cluster: &mut Cluster, bob: &mut User, word: &str| {
+    let work = |cluster: &mut Cluster, bob: &mut User, label: &str| {
         // Each bundle clears a few expired results.
         for number in 0..4 {
-            let (name, home) = (format!("{word} {number}"), bob.home);
+            let (name, home) = (format!("{label} {number}"), bob.home);
             act(cluster, bob, |cluster, draft| {
                 draft.create_directory(cluster, key(home, &name), inode(&name));
             });
@@ -394,8 +394,8 @@ fn answers_are_remembered_for_an_hour() {
 }
 
 #[test]
-fn sealed_names_have_the_length_of_names() {
-    let (mut cluster, mut alice, home) = alone();
+fn encrypted_name_length_is_limited() {
+    let (mut cluster, mut alice, home) = setup();
     for (length, fits) in [(288, true), (289, false)] {
         let mut draft = Draft::new();
         let at = key(home, &length.to_string());
@@ -410,8 +410,8 @@ fn sealed_names_have_the_length_of_names() {
 
 /// History also orders the ops within one bundle.
 #[test]
-fn a_name_that_changes_twice_in_a_bundle_keeps_both() {
-    let (mut cluster, mut alice, home) = alone();
+fn two_changes_in_one_bundle_keep_history() {
+    let (mut cluster, mut alice, home) = setup();
     let at = key(home, "a");
     put(&mut cluster, &mut alice, at, "first");
     let mut scratch = cluster.clone();
@@ -420,7 +420,7 @@ fn a_name_that_changes_twice_in_a_bundle_keeps_both() {
     alice.clone().act(&mut scratch, &draft);
     draft.create_file(&scratch, at, inode("second"), &[]);
     alice.act(&mut cluster, &draft);
-    assert_eq!(held(&cluster, &alice, &at), [(inode("second"), 1), (inode("first"), 0)]);
+    assert_eq!(name_history(&cluster, &alice, &at), [(inode("second"), 1), (inode("first"), 0)]);
     let before = Some(OpRef { sequence: cluster.revision() - 1, index: 1 });
     let (first, _) = query::holdings(&cluster.tables, alice.principal, &at, before, 9).unwrap();
     assert_eq!(first.len(), 1);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use borsh::BorshDeserialize;
 use coffer_metadata_core::query::{self, op_proof};
 use coffer_metadata_core::state::{
-    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, LoggedOp, OpRef, PendingPurge, Repeat, Row, Usage,
+    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, LoggedOp, OpRef, PendingPurge, StoredResult, Row, Usage,
     meta,
 };
 use coffer_metadata_core::{MemoryTables, Table};
@@ -53,7 +53,7 @@ struct State {
     feed: BTreeMap<u64, ChunkRow>,
     usage: BTreeMap<InodeId, Usage>,
     inode_usage: BTreeMap<(InodeId, InodeId), Usage>,
-    gone: BTreeMap<InodeId, PendingPurge>,
+    pending_purges: BTreeMap<InodeId, PendingPurge>,
     log: Vec<LogEntry>,
 }
 
@@ -86,7 +86,7 @@ fn began(key: &[u8]) -> OpRef {
 }
 
 /// The rows of a table for which `key` returns `Some`.
-fn some<K: Ord, V: BorshDeserialize>(
+fn filtered_table<K: Ord, V: BorshDeserialize>(
     tables: &MemoryTables,
     wanted: Table,
     key: impl Fn(&[u8]) -> Option<K>,
@@ -123,10 +123,10 @@ impl State {
             inodes: table(tables, Table::Inodes, inode),
             entries: table(tables, Table::Entries, name),
             removed: table(tables, Table::Removed, name),
-            former: some(tables, Table::Former, |key| {
+            former: filtered_table(tables, Table::Former, |key| {
                 (name(&key[..48]).tag != ATTRS_TAG).then(|| (name(&key[..48]), began(&key[48..])))
             }),
-            former_attrs: some(tables, Table::Former, |key| {
+            former_attrs: filtered_table(tables, Table::Former, |key| {
                 (name(&key[..48]).tag == ATTRS_TAG).then(|| (inode(&key[..16]), began(&key[48..])))
             }),
             trash_by_home: table(tables, Table::TrashByHome, |key| {
@@ -165,13 +165,13 @@ impl State {
             inode_usage: table(tables, Table::InodeUsage, |key| {
                 (inode(&key[..16]), inode(&key[16..]))
             }),
-            gone: table(tables, Table::PendingPurge, inode),
+            pending_purges: table(tables, Table::PendingPurge, inode),
             log: log.into_values().collect(),
         }
     }
 
     fn purging(&self, inode: &InodeId) -> bool {
-        self.gone.get(inode).is_some_and(|gone| gone.purge.is_some())
+        self.pending_purges.get(inode).is_some_and(|pending| pending.purge.is_some())
     }
 
     /// An inode's ancestors, nearest first.
@@ -194,14 +194,14 @@ impl Checker {
     pub(crate) fn check(&mut self, tables: &MemoryTables) {
         let state = State::read(tables);
         check_tree(&state);
-        let is_kept = query::core_version(tables).unwrap() >= CORE_VERSION_HISTORY;
+        let is_retained = query::core_version(tables).unwrap() >= CORE_VERSION_HISTORY;
         // During the migration, history is split between the legacy and new tables.
-        if !is_kept || query::history_since(tables).unwrap().is_some() {
-            check_history(&state, is_kept);
+        if !is_retained || query::history_since(tables).unwrap().is_some() {
+            check_history(&state, is_retained);
         }
         check_content(&state);
         check_usage(tables, &state);
-        check_gone(tables, &state);
+        check_purge_queue(tables, &state);
         check_log(tables, &state);
         check_indices(tables, &state);
         self.check_proofs(tables, &state);
@@ -211,18 +211,18 @@ impl Checker {
     /// match the leaf.
     fn check_proofs(&mut self, tables: &MemoryTables, state: &State) {
         for (key, row) in &state.entries {
-            self.proven(tables, state, &Object::Entry(*key), row, Leaf::Entry);
+            self.check_proof(tables, state, &Object::Entry(*key), row, Leaf::Entry);
             assert_eq!(payload_hash(&row.payload), row.leaf.name);
         }
         for row in state.trash.values() {
             let key = state.inodes[&row.leaf.inode].parent.unwrap();
-            self.proven(tables, state, &Object::Entry(key), row, Leaf::Entry);
+            self.check_proof(tables, state, &Object::Entry(key), row, Leaf::Entry);
             assert_eq!(payload_hash(&row.payload), row.leaf.name);
         }
         let former = state.former.iter().map(|((key, _), row)| (key, row));
         for (key, row) in state.removed.iter().chain(former) {
             let object = Object::Entry(*key);
-            self.proven(tables, state, &object, row, Leaf::Entry);
+            self.check_proof(tables, state, &object, row, Leaf::Entry);
             assert_eq!(payload_hash(&row.payload), row.leaf.name);
             // The op at the interval's other end set the recorded leaf.
             let other = row.note().unwrap().other_end.unwrap();
@@ -231,42 +231,42 @@ impl Checker {
             assert_eq!(proven.leaf(&object).unwrap().hash, other.hash);
         }
         for ((inode, began), row) in &state.former_attrs {
-            self.proven(tables, state, &Object::Attrs(*inode), row, Leaf::Attrs);
+            self.check_proof(tables, state, &Object::Attrs(*inode), row, Leaf::Attrs);
             assert_eq!(row.at, *began);
         }
         let versions = state.versions.iter().map(|((inode, _), row)| (inode, row));
         for (inode, row) in state.heads.iter().chain(versions) {
-            self.proven(tables, state, &Object::Head(*inode), row, Leaf::Head);
+            self.check_proof(tables, state, &Object::Head(*inode), row, Leaf::Head);
             assert_eq!(payload_hash(&row.payload), row.leaf.payload);
         }
         for (inode, row) in &state.attrs {
-            self.proven(tables, state, &Object::Attrs(*inode), row, Leaf::Attrs);
+            self.check_proof(tables, state, &Object::Attrs(*inode), row, Leaf::Attrs);
             assert_eq!(payload_hash(&row.payload), row.leaf.payload);
         }
         for (inode, row) in &state.vaults {
-            self.proven(tables, state, &Object::Vault(*inode), row, Leaf::Vault);
+            self.check_proof(tables, state, &Object::Vault(*inode), row, Leaf::Vault);
         }
         for (name, row) in &state.users {
-            self.proven(tables, state, &Object::User(name.clone()), row, Leaf::User);
+            self.check_proof(tables, state, &Object::User(name.clone()), row, Leaf::User);
             assert_eq!(payload_hash(&row.payload), row.leaf.keyring);
             assert_eq!(payload_hash(&row.second_payload), row.leaf.login_record);
         }
         for (certificate, row) in &state.sessions {
-            self.proven(tables, state, &Object::Session(*certificate), row, Leaf::Session);
+            self.check_proof(tables, state, &Object::Session(*certificate), row, Leaf::Session);
             assert_eq!(row.leaf.certificate.certificate.hash(), *certificate);
         }
         for (certificate, row) in &state.sealed {
             let object = Object::SealedSession(*certificate);
-            self.proven(tables, state, &object, row, Leaf::SealedSession);
+            self.check_proof(tables, state, &object, row, Leaf::SealedSession);
             assert_eq!(payload_hash(&row.payload), row.leaf.payload);
             assert!(!state.sessions[certificate].leaf.closed, "sealed keys of a closed session");
         }
         for (key, row) in &state.staged {
-            self.proven(tables, state, &Object::Staged(*key), row, Leaf::Staged);
+            self.check_proof(tables, state, &Object::Staged(*key), row, Leaf::Staged);
         }
     }
 
-    fn proven<L: Clone>(
+    fn check_proof<L: Clone>(
         &mut self,
         tables: &MemoryTables,
         state: &State,
@@ -326,12 +326,12 @@ fn check_tree(state: &State) {
         if state.inodes[&top].linked {
             assert_eq!(inode.home, top, "{id}: charged to another home");
         }
-        let whole = !state.purging(id);
-        assert_eq!(state.attrs.contains_key(id), whole, "{id}: attributes");
-        let content = whole && inode.kind != Kind::Directory;
+        let is_intact = !state.purging(id);
+        assert_eq!(state.attrs.contains_key(id), is_intact, "{id}: attributes");
+        let content = is_intact && inode.kind != Kind::Directory;
         assert_eq!(state.heads.contains_key(id), content, "{id}: content");
         match &inode.parent {
-            None if !inode.linked => assert!(state.gone.contains_key(id)),
+            None if !inode.linked => assert!(state.pending_purges.contains_key(id)),
             None => {
                 assert!(inode.linked && inode.vault && inode.home == *id, "{id}: a home's root");
                 assert!(state.users.values().any(|user| user.leaf.home == *id));
@@ -339,11 +339,11 @@ fn check_tree(state: &State) {
             Some(parent) => {
                 let row = state.entries.get(parent).or_else(|| state.removed.get(parent));
                 let row = row.filter(|row| row.leaf.inode == *id);
-                let stands = row.map(|row| row.leaf.state);
+                let entry_state = row.map(|row| row.leaf.state);
                 if inode.linked {
-                    assert_eq!(stands, Some(EntryState::Live), "{id}: linked");
-                } else if stands.is_some() {
-                    assert_eq!(stands, Some(EntryState::Deleted), "{id}: deleted");
+                    assert_eq!(entry_state, Some(EntryState::Live), "{id}: linked");
+                } else if entry_state.is_some() {
+                    assert_eq!(entry_state, Some(EntryState::Deleted), "{id}: deleted");
                 } else {
                     // The name was reused, so the row is in the trash or history table.
                     let former = state.former.iter();
@@ -373,8 +373,8 @@ fn check_tree(state: &State) {
 }
 
 /// Removed and replaced entries are in the history tables for as long as their inodes exist.
-fn check_history(state: &State, is_kept: bool) {
-    if !is_kept {
+fn check_history(state: &State, is_retained: bool) {
+    if !is_retained {
         assert!(state.removed.is_empty() && state.former.is_empty() && state.left.is_empty());
         assert!(state.former_attrs.is_empty() && state.trash_by_home.is_empty());
         return;
@@ -402,7 +402,7 @@ fn check_history(state: &State, is_kept: bool) {
     }
     for ((home, since, id), began) in &state.trash_by_home {
         let inode = &state.inodes[id];
-        assert_eq!((inode.home, state.gone[id].since.unix_ms()), (*home, *since));
+        assert_eq!((inode.home, state.pending_purges[id].since.unix_ms()), (*home, *since));
         let name = inode.parent.unwrap();
         assert!(
             all.iter().any(|(key, at, row)| (**key, *at, row.leaf.inode) == (name, *began, *id))
@@ -418,7 +418,7 @@ fn check_history(state: &State, is_kept: bool) {
 fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     assert_eq!(state.rows, state.feed, "the rows by chunk and by position are the same");
     for row in state.rows.values() {
-        let known = state.inodes.contains_key(&row.inode) || state.gone.contains_key(&row.inode);
+        let known = state.inodes.contains_key(&row.inode) || state.pending_purges.contains_key(&row.inode);
         assert!(known, "a chunk row of a purged inode");
     }
     let rows: BTreeSet<(InodeId, [u8; 32], u32)> =
@@ -457,8 +457,8 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
             .range((*id, 0)..=(*id, u64::MAX))
             .map(|((_, number), _)| *number)
             .collect();
-        let is_kept = |number: &u64| former.contains(number) || !pruned.contains(&(*id, *number));
-        let expected: Vec<u64> = (1..row.leaf.version).filter(is_kept).collect();
+        let is_retained = |number: &u64| former.contains(number) || !pruned.contains(&(*id, *number));
+        let expected: Vec<u64> = (1..row.leaf.version).filter(is_retained).collect();
         assert_eq!(former, expected, "{id}: only a logged step removes a version");
     }
     for ((id, number), row) in &state.versions {
@@ -514,7 +514,7 @@ fn check_usage(tables: &MemoryTables, state: &State) {
     assert_eq!(sum, query::totals(tables).unwrap(), "the totals are the sum of the homes");
     let last = query::feed_position(tables).unwrap();
     assert!(state.feed.keys().all(|position| (1..=last).contains(position)));
-    if state.gone.values().all(|gone| gone.purge.is_none()) {
+    if state.pending_purges.values().all(|pending| pending.purge.is_none()) {
         assert_eq!(sum.rows, state.rows.len() as u64);
     } else {
         assert!(sum.rows >= state.rows.len() as u64, "usage is refunded at the end of a purge");
@@ -526,7 +526,7 @@ fn check_usage(tables: &MemoryTables, state: &State) {
     assert_eq!(sum.inodes, state.inodes.iter().filter(is_charged).count() as u64);
     let mut charged: BTreeMap<InodeId, Usage> = BTreeMap::new();
     for ((id, home), usage) in &state.inode_usage {
-        let known = state.inodes.contains_key(id) || state.gone.contains_key(id);
+        let known = state.inodes.contains_key(id) || state.pending_purges.contains_key(id);
         assert!(known, "{id}: usage of a purged inode");
         let of_home = charged.entry(*home).or_default();
         of_home.bytes += usage.bytes;
@@ -551,29 +551,29 @@ fn check_usage(tables: &MemoryTables, state: &State) {
 }
 
 /// The purge queue holds exactly the unlinked inodes, once each, in time order.
-fn check_gone(tables: &MemoryTables, state: &State) {
+fn check_purge_queue(tables: &MemoryTables, state: &State) {
     let deleted: BTreeSet<Vec<u8>> = raw(tables, Table::Deleted).into_keys().collect();
     // Inodes that a rule keeps beyond the retention period leave the queue.
     let has_rules = coffer_metadata_core::retention::has_any_rule(tables).unwrap();
     // So do predecessors of files, which are listed as overdue instead.
     let overdue = raw(tables, Table::Rules).into_keys().filter(|key| key[0] == 3);
     let overdue: BTreeSet<InodeId> = overdue.map(|key| key[1..].try_into().unwrap()).collect();
-    assert!(overdue.iter().all(|id| state.gone.contains_key(id)));
-    let is_queued = |(id, gone): &(&InodeId, &PendingPurge)| {
+    assert!(overdue.iter().all(|id| state.pending_purges.contains_key(id)));
+    let is_queued = |(id, pending): &(&InodeId, &PendingPurge)| {
         !overdue.contains(id)
-            && (!has_rules || gone.purge.is_some() || deleted.contains(&gone.deleted_key(id)))
+            && (!has_rules || pending.purge.is_some() || deleted.contains(&pending.deleted_key(id)))
     };
     let expected: BTreeSet<Vec<u8>> =
-        state.gone.iter().filter(is_queued).map(|(id, gone)| gone.deleted_key(id)).collect();
+        state.pending_purges.iter().filter(is_queued).map(|(id, pending)| pending.deleted_key(id)).collect();
     assert_eq!(deleted, expected);
     for (id, inode) in &state.inodes {
-        assert_eq!(state.gone.contains_key(id), !inode.linked, "{id}: must be either queued or linked");
+        assert_eq!(state.pending_purges.contains_key(id), !inode.linked, "{id}: must be either queued or linked");
     }
     let known = |id: &&InodeId| state.inodes.contains_key(id);
-    for id in state.gone.keys().filter(|id| !known(id)) {
+    for id in state.pending_purges.keys().filter(|id| !known(id)) {
         assert!(staged_for(state, id) || state.purging(id), "{id}: queued without an inode or partial version");
     }
-    let deleted = state.gone.keys().filter(known).count() as u64;
+    let deleted = state.pending_purges.keys().filter(known).count() as u64;
     assert_eq!(query::deleted_inodes(tables).unwrap(), deleted);
 }
 
@@ -632,7 +632,7 @@ fn check_indices(tables: &MemoryTables, state: &State) {
     for id in state.vaults.keys() {
         assert!(state.inodes[id].vault);
     }
-    let repeats: BTreeMap<Vec<u8>, Repeat> = table(tables, Table::Repeats, <[u8]>::to_vec);
+    let repeats: BTreeMap<Vec<u8>, StoredResult> = table(tables, Table::Repeats, <[u8]>::to_vec);
     let by_time = raw(tables, Table::RepeatsByTime);
     let remembered: BTreeSet<&[u8]> = by_time.keys().map(|key| &key[8..]).collect();
     assert_eq!(remembered.len(), by_time.len(), "a request is remembered once");

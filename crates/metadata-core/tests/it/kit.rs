@@ -40,8 +40,8 @@ pub(crate) const START_MS: u64 = 1_700_000_000_000;
 pub(crate) struct Key(SigningKey);
 
 impl Key {
-    pub(crate) fn of(word: &str) -> Self {
-        Self(SigningKey::from_bytes(blake3::hash(word.as_bytes()).as_bytes()))
+    pub(crate) fn of(label: &str) -> Self {
+        Self(SigningKey::from_bytes(blake3::hash(label.as_bytes()).as_bytes()))
     }
 }
 
@@ -56,17 +56,17 @@ impl Signer for Key {
 }
 
 /// A 16-byte ID derived from a label.
-pub(crate) fn id16(word: &str) -> [u8; 16] {
-    let hash = blake3::hash(word.as_bytes());
+pub(crate) fn id16(label: &str) -> [u8; 16] {
+    let hash = blake3::hash(label.as_bytes());
     *hash.as_bytes().first_chunk().unwrap()
 }
 
-pub(crate) fn inode(word: &str) -> InodeId {
-    InodeId::from_bytes(id16(&format!("inode {word}")))
+pub(crate) fn inode(label: &str) -> InodeId {
+    InodeId::from_bytes(id16(&format!("inode {label}")))
 }
 
-pub(crate) fn write(word: &str) -> WriteId {
-    WriteId::from_bytes(id16(&format!("write {word}")))
+pub(crate) fn write(label: &str) -> WriteId {
+    WriteId::from_bytes(id16(&format!("write {label}")))
 }
 
 /// The entry key of a name. The tag depends on the directory.
@@ -120,7 +120,7 @@ pub(crate) struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    pub(crate) fn usual() -> Self {
+    pub(crate) fn standard() -> Self {
         Self { word: "cluster", members: 3, open_registration: true }
     }
 }
@@ -140,7 +140,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// A cluster with its genesis and a first tick applied.
     pub(crate) fn new() -> Self {
-        Self::with(&ClusterOptions::usual())
+        Self::with(&ClusterOptions::standard())
     }
 
     pub(crate) fn with(options: &ClusterOptions) -> Self {
@@ -158,8 +158,8 @@ impl Cluster {
             .collect();
         let nodes: Vec<(NodeId, Key)> = (1..=3)
             .map(|number| {
-                let word = format!("node {number}");
-                (NodeId::from_bytes(id16(&word)), Key::of(&word))
+                let label = format!("node {number}");
+                (NodeId::from_bytes(id16(&label)), Key::of(&label))
             })
             .collect();
         let storage_nodes: Vec<StorageNode> = nodes
@@ -232,7 +232,7 @@ impl Cluster {
     }
 
     /// Resets the core version to 1, as the first release would have left it.
-    pub(crate) fn of_version_1(mut self) -> Self {
+    pub(crate) fn at_version_1(mut self) -> Self {
         let mut overlay = Overlay::new(MemoryTables::default());
         overlay.put(Table::Meta, meta::CORE_VERSION, encode(&1u32));
         self.tables.write(overlay.into_changes());
@@ -289,22 +289,22 @@ impl Cluster {
     }
 
     /// Upgrades to core version 3, which can replace lost volumes.
-    pub(crate) fn of_version_3(mut self) -> Self {
+    pub(crate) fn at_version_3(mut self) -> Self {
         self.system(SystemOp::CoreVersion { version: 3 });
         assert_eq!(query::core_version(&self.tables).unwrap(), 3);
         self
     }
 
     /// Upgrades to core version 4, in which a chunk belongs to one file.
-    pub(crate) fn of_version_4(self) -> Self {
-        let mut cluster = self.of_version_3();
+    pub(crate) fn at_version_4(self) -> Self {
+        let mut cluster = self.at_version_3();
         cluster.system(SystemOp::CoreVersion { version: 4 });
         assert_eq!(query::core_version(&cluster.tables).unwrap(), 4);
         cluster
     }
 
     /// Upgrades to core version 5, which keeps name history, and completes the migration.
-    pub(crate) fn of_version_5(mut self) -> Self {
+    pub(crate) fn at_version_5(mut self) -> Self {
         let from = query::core_version(&self.tables).unwrap();
         for version in from + 1..=5 {
             self.system(SystemOp::CoreVersion { version });
@@ -345,8 +345,8 @@ impl Cluster {
 
     /// Adds a storage node to the descriptor.
     pub(crate) fn add_node(&mut self) {
-        let word = format!("node {}", self.nodes.len() + 1);
-        let (id, key) = (NodeId::from_bytes(id16(&word)), Key::of(&word));
+        let label = format!("node {}", self.nodes.len() + 1);
+        let (id, key) = (NodeId::from_bytes(id16(&label)), Key::of(&label));
         let node = StorageNode { id, key: key.public_key(), zone: String::new(), weight: 1 };
         self.nodes.push((id, key));
         self.change_descriptor(|next| next.nodes.push(node));
@@ -377,7 +377,7 @@ impl Cluster {
         SystemOp::Order { order, signatures }
     }
 
-    pub(crate) fn give(&mut self, what: Decision) {
+    pub(crate) fn apply_order(&mut self, what: Decision) {
         let order = self.order(what);
         let revision = self.revision();
         self.system(order);
@@ -479,9 +479,9 @@ impl Draft {
         &mut self,
         inode: InodeId,
         expected: Option<LeafHash>,
-        word: &str,
+        label: &str,
     ) -> Change<InodeId, AttrsLeaf> {
-        let payload = self.blob(format!("attributes {word}"));
+        let payload = self.blob(format!("attributes {label}"));
         Change { key: inode, expected, leaf: AttrsLeaf { payload, generation: 0 } }
     }
 
@@ -561,9 +561,9 @@ impl Draft {
         self.push(Op::Commit { head, attrs: None })
     }
 
-    pub(crate) fn set_attrs(&mut self, cluster: &Cluster, inode: InodeId, word: &str) -> &mut Self {
+    pub(crate) fn set_attrs(&mut self, cluster: &Cluster, inode: InodeId, label: &str) -> &mut Self {
         let expected = cluster.attrs(inode).map(|row| row.hash);
-        let attrs = self.attrs(inode, expected, word);
+        let attrs = self.attrs(inode, expected, label);
         self.push(Op::SetAttrs { attrs })
     }
 
@@ -658,7 +658,7 @@ pub(crate) struct User {
 
 impl User {
     /// An unregistered user.
-    pub(crate) fn newcomer(name: &str) -> Self {
+    pub(crate) fn unregistered(name: &str) -> Self {
         Self {
             name: name.parse().unwrap(),
             principal: PrincipalId::from_bytes(id16(&format!("principal {name}"))),
@@ -674,12 +674,12 @@ impl User {
 
     /// Registers a user and opens a session.
     pub(crate) fn join(cluster: &mut Cluster, name: &str) -> Self {
-        Self::newcomer(name).joined(cluster)
+        Self::unregistered(name).joined(cluster)
     }
 
     /// Like `join`, with gateway custody.
     pub(crate) fn join_at_gateway(cluster: &mut Cluster, name: &str) -> Self {
-        Self { custody: Custody::Gateway, ..Self::newcomer(name) }.joined(cluster)
+        Self { custody: Custody::Gateway, ..Self::unregistered(name) }.joined(cluster)
     }
 
     fn joined(mut self, cluster: &mut Cluster) -> Self {

@@ -13,10 +13,10 @@ use proptest::prelude::*;
 use crate::kit::{Cluster, Draft, User, inode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    Lives,
-    IsDeleted,
-    Moves,
+enum EntryStatus {
+    Live,
+    Deleted,
+    MovedAway,
 }
 
 /// Tags at both ends of the order, and some in between.
@@ -29,9 +29,9 @@ fn tag() -> impl Strategy<Value = NameTag> {
     })
 }
 
-fn names() -> impl Strategy<Value = Vec<(NameTag, Fate)>> {
-    let fate = prop::sample::select(&[Fate::Lives, Fate::Lives, Fate::IsDeleted, Fate::Moves][..]);
-    let map = prop::collection::btree_map(tag(), fate, 0..24);
+fn names() -> impl Strategy<Value = Vec<(NameTag, EntryStatus)>> {
+    let status = prop::sample::select(&[EntryStatus::Live, EntryStatus::Live, EntryStatus::Deleted, EntryStatus::MovedAway][..]);
+    let map = prop::collection::btree_map(tag(), status, 0..24);
     map.prop_map(|names| names.into_iter().collect())
 }
 
@@ -44,7 +44,7 @@ fn neighbours() -> [InodeId; 3] {
     [far, before, [0xff; 16]].map(InodeId::from_bytes)
 }
 
-fn fill(cluster: &mut Cluster, user: &mut User, directories: &[(InodeId, Vec<(NameTag, Fate)>)]) {
+fn fill(cluster: &mut Cluster, user: &mut User, directories: &[(InodeId, Vec<(NameTag, EntryStatus)>)]) {
     let mut draft = Draft::new();
     for (number, (directory, _)) in directories.iter().enumerate() {
         draft.create_directory(
@@ -66,14 +66,14 @@ fn fill(cluster: &mut Cluster, user: &mut User, directories: &[(InodeId, Vec<(Na
         }
         user.act(cluster, &made);
         let mut ended = Draft::new();
-        for (tag, fate) in names {
+        for (tag, status) in names {
             let at = EntryKey { directory: *directory, tag: *tag };
-            match fate {
-                Fate::Lives => {}
-                Fate::IsDeleted => {
+            match status {
+                EntryStatus::Live => {}
+                EntryStatus::Deleted => {
                     ended.remove(cluster, at, true);
                 }
-                Fate::Moves => {
+                EntryStatus::MovedAway => {
                     let word = format!("{directory} {tag}");
                     let to = crate::kit::key(inode("elsewhere"), &word);
                     ended.rename(cluster, at, to);
@@ -106,7 +106,7 @@ proptest! {
             let expected: Vec<NameTag> = names
                 .iter()
                 .filter(|(tag, _)| from.is_none_or(|from| *tag > from))
-                .filter(|(_, fate)| *fate == Fate::Lives || (deleted && *fate == Fate::IsDeleted))
+                .filter(|(_, fate)| *fate == EntryStatus::Live || (deleted && *fate == EntryStatus::Deleted))
                 .map(|(tag, _)| *tag)
                 .collect();
             for page in [1, 2, 3, 7, 100, usize::MAX] {
@@ -136,7 +136,7 @@ proptest! {
 
 /// An entry that exists throughout is listed exactly once, despite changes between pages.
 #[test]
-fn a_list_goes_on_where_it_stopped_whatever_happens_meanwhile() {
+fn pagination_survives_concurrent_changes() {
     let mut cluster = Cluster::new();
     let mut user = User::join(&mut cluster, "alice");
     let key =
@@ -170,7 +170,7 @@ fn a_list_goes_on_where_it_stopped_whatever_happens_meanwhile() {
 
 /// A directory with more tombstones than one step reads is listed in bounded steps. The only live entry comes last.
 #[test]
-fn rows_that_are_not_shown_end_a_step() {
+fn hidden_rows_count_towards_scan_limit() {
     let mut cluster = Cluster::new();
     let mut user = User::join(&mut cluster, "alice");
     let key = |number: u32| {
@@ -207,7 +207,7 @@ fn rows_that_are_not_shown_end_a_step() {
 }
 
 #[test]
-fn only_directories_have_names() {
+fn listing_requires_directory() {
     let mut cluster = Cluster::new();
     let mut user = User::join(&mut cluster, "alice");
     let mut draft = Draft::new();
@@ -223,7 +223,7 @@ fn only_directories_have_names() {
 
 /// A recursively deleted directory can still be listed, so that users can find what to restore.
 #[test]
-fn what_was_deleted_whole_can_be_seen() {
+fn deleted_directory_can_be_listed() {
     let mut cluster = Cluster::new();
     let mut user = User::join(&mut cluster, "alice");
     let at = crate::kit::key(user.home, "docs");

@@ -22,19 +22,19 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<u64,
 }
 
 #[test]
-fn orders_count_up_and_the_last_of_a_kind_counts() {
+fn latest_order_of_each_kind_applies() {
     let mut cluster = Cluster::new();
     let policy = |cluster: &Cluster| query::policy(&cluster.tables).unwrap();
-    let nothing = Policy {
+    let defaults = Policy {
         hold_ms: coffer_model::retention::HOLD_MS,
         order_number: 0,
         retention_ms: RETENTION_MS,
         default_quota: None,
     };
-    assert_eq!(policy(&cluster), nothing);
-    cluster.give(Decision::Retention { ms: 5 });
-    cluster.give(Decision::Retention { ms: 7 });
-    cluster.give(Decision::Quota { home: None, bytes: Some(1000) });
+    assert_eq!(policy(&cluster), defaults);
+    cluster.apply_order(Decision::Retention { ms: 5 });
+    cluster.apply_order(Decision::Retention { ms: 7 });
+    cluster.apply_order(Decision::Quota { home: None, bytes: Some(1000) });
     let ordered = Policy {
         hold_ms: coffer_model::retention::HOLD_MS,
         order_number: 3,
@@ -42,13 +42,13 @@ fn orders_count_up_and_the_last_of_a_kind_counts() {
         default_quota: Some(1000),
     };
     assert_eq!(policy(&cluster), ordered);
-    cluster.give(Decision::Quota { home: None, bytes: None });
+    cluster.apply_order(Decision::Quota { home: None, bytes: None });
     assert_eq!(policy(&cluster).default_quota, None);
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
 #[test]
-fn an_order_that_does_not_count_is_ignored() {
+fn invalid_order_is_ignored() {
     let mut cluster = Cluster::new();
     let alice = User::join(&mut cluster, "alice");
     let mut draft = Draft::new();
@@ -93,7 +93,7 @@ fn an_order_that_does_not_count_is_ignored() {
     for (what, op) in rows {
         check_ignored(what, &mut cluster, op);
     }
-    check_ignored("version 1", &mut cluster.clone().of_version_1(), good.clone());
+    check_ignored("version 1", &mut cluster.clone().at_version_1(), good.clone());
     check_logged(&mut cluster, good.clone());
     check_ignored("the same again", &mut cluster, good);
 }
@@ -101,36 +101,36 @@ fn an_order_that_does_not_count_is_ignored() {
 // Quotas.
 
 #[test]
-fn a_home_stays_within_its_quota() {
+fn home_quota_is_enforced() {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
     let mut bob = User::join(&mut cluster, "bob");
     let used =
         |cluster: &Cluster, user: &User| query::usage(&cluster.tables, &user.home).unwrap().bytes;
     assert_eq!(used(&cluster, &alice), 256);
-    cluster.give(Decision::Quota { home: None, bytes: Some(511) });
-    cluster.give(Decision::Quota { home: Some(bob.home), bytes: Some(512) });
+    cluster.apply_order(Decision::Quota { home: None, bytes: Some(511) });
+    cluster.apply_order(Decision::Quota { home: Some(bob.home), bytes: Some(512) });
     assert_eq!(query::quota(&cluster.tables, &alice.home).unwrap(), Some(511));
     assert_eq!(query::quota(&cluster.tables, &bob.home).unwrap(), Some(512));
     let mut draft = Draft::new();
     draft.create_directory(&cluster, key(alice.home, "a"), inode("a"));
-    let refused = outcome(&mut cluster, &mut alice, &draft);
-    assert_eq!(refused, Err(Rejection::QuotaExceeded));
+    let rejected = outcome(&mut cluster, &mut alice, &draft);
+    assert_eq!(rejected, Err(Rejection::QuotaExceeded));
     assert_eq!(used(&cluster, &alice), 256);
     let mut draft = Draft::new();
     draft.create_directory(&cluster, key(bob.home, "b"), inode("b"));
     assert_eq!(outcome(&mut cluster, &mut bob, &draft), Ok(256));
     // Without its own quota, the home falls back to the default.
-    cluster.give(Decision::Quota { home: Some(bob.home), bytes: None });
+    cluster.apply_order(Decision::Quota { home: Some(bob.home), bytes: None });
     assert_eq!(query::quota(&cluster.tables, &bob.home).unwrap(), Some(511));
-    cluster.give(Decision::Quota { home: None, bytes: None });
+    cluster.apply_order(Decision::Quota { home: None, bytes: None });
     assert_eq!(query::quota(&cluster.tables, &bob.home).unwrap(), None);
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
 /// Over quota, every op that charges bytes is rejected, and every other op succeeds.
 #[test]
-fn what_costs_nothing_goes_through_beyond_the_quota() {
+fn free_ops_succeed_over_quota() {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
     let mut draft = Draft::new();
@@ -141,7 +141,7 @@ fn what_costs_nothing_goes_through_beyond_the_quota() {
     let mut draft = Draft::new();
     draft.remove(&cluster, key(alice.home, "b"), false);
     alice.act(&mut cluster, &draft);
-    cluster.give(Decision::Quota { home: Some(alice.home), bytes: Some(0) });
+    cluster.apply_order(Decision::Quota { home: Some(alice.home), bytes: Some(0) });
 
     let mut costly: Vec<Draft> = Vec::new();
     let mut draft = Draft::new();
@@ -171,8 +171,8 @@ fn what_costs_nothing_goes_through_beyond_the_quota() {
     costly.push(draft);
     for draft in &costly {
         let verb = draft.ops[0].verb();
-        let refused = outcome(&mut cluster, &mut alice, draft);
-        assert_eq!(refused, Err(Rejection::QuotaExceeded), "{verb}");
+        let rejected = outcome(&mut cluster, &mut alice, draft);
+        assert_eq!(rejected, Err(Rejection::QuotaExceeded), "{verb}");
     }
 
     let mut draft = Draft::new();
@@ -182,7 +182,7 @@ fn what_costs_nothing_goes_through_beyond_the_quota() {
     alice.act(&mut cluster, &draft);
     Checker::new(cluster.id).check(&cluster.tables);
 
-    let mut cluster = cluster.of_version_1();
+    let mut cluster = cluster.at_version_1();
     let mut draft = Draft::new();
     draft.create_directory(&cluster, key(alice.home, "c"), inode("c"));
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(256), "version 1 knows no quota");
@@ -200,7 +200,7 @@ fn invite(expires: LogTime) -> Decision {
 fn register(cluster: &mut Cluster, name: &str, secret: &[u8]) -> Result<u64, Rejection> {
     // Use a fresh request ID, or the previous result would be returned.
     let requests = cluster.revision();
-    let mut user = User { invite: Some(payload_hash(secret)), requests, ..User::newcomer(name) };
+    let mut user = User { invite: Some(payload_hash(secret)), requests, ..User::unregistered(name) };
     let mut draft = Draft::new();
     let registration = user.registration(&mut draft);
     draft.blob(secret);
@@ -211,56 +211,56 @@ fn register(cluster: &mut Cluster, name: &str, secret: &[u8]) -> Result<u64, Rej
 }
 
 fn closed() -> Cluster {
-    Cluster::with(&ClusterOptions { open_registration: false, ..ClusterOptions::usual() })
+    Cluster::with(&ClusterOptions { open_registration: false, ..ClusterOptions::standard() })
 }
 
 #[test]
-fn an_invite_lets_one_newcomer_in() {
+fn invite_admits_one_user() {
     let mut cluster = closed();
     let later = cluster.time().plus_ms(1000);
-    let refused = Err(Rejection::InviteRequired);
-    assert_eq!(register(&mut cluster, "alice", SECRET), refused);
-    cluster.give(invite(later));
-    assert_eq!(register(&mut cluster, "alice", b"another secret, not ordered"), refused);
+    let rejected = Err(Rejection::InviteRequired);
+    assert_eq!(register(&mut cluster, "alice", SECRET), rejected);
+    cluster.apply_order(invite(later));
+    assert_eq!(register(&mut cluster, "alice", b"another secret, not ordered"), rejected);
     assert_eq!(register(&mut cluster, "alice", SECRET), Ok(256));
-    assert_eq!(register(&mut cluster, "bob", SECRET), refused, "it is used up");
-    cluster.give(invite(later));
+    assert_eq!(register(&mut cluster, "bob", SECRET), rejected, "it is used up");
+    cluster.apply_order(invite(later));
     assert_eq!(register(&mut cluster, "alice", SECRET), Err(Rejection::NameTaken));
     assert_eq!(register(&mut cluster, "bob", SECRET), Ok(256), "a rejected op does not consume the invite");
-    cluster.give(invite(later));
+    cluster.apply_order(invite(later));
     cluster.tick_to(later.unix_ms());
-    assert_eq!(register(&mut cluster, "carol", SECRET), refused, "the invite has expired");
+    assert_eq!(register(&mut cluster, "carol", SECRET), rejected, "the invite has expired");
     Checker::new(cluster.id).check(&cluster.tables);
     check_replay(&cluster);
 }
 
 #[test]
-fn an_invite_is_shown_by_its_secret() {
+fn invite_requires_its_secret() {
     let mut cluster = closed();
     let later = cluster.time().plus_ms(1000);
     for secret in [&[1; 15][..], &[1; 65]] {
-        cluster.give(Decision::Invite { invite: payload_hash(secret), expires: later });
+        cluster.apply_order(Decision::Invite { invite: payload_hash(secret), expires: later });
         assert_eq!(register(&mut cluster, "alice", secret), Err(Rejection::InviteRequired));
     }
-    cluster.give(invite(later));
-    let mut user = User { invite: Some(payload_hash(SECRET)), ..User::newcomer("alice") };
+    cluster.apply_order(invite(later));
+    let mut user = User { invite: Some(payload_hash(SECRET)), ..User::unregistered("alice") };
     let mut draft = Draft::new();
     let registration = user.registration(&mut draft);
     draft.push(registration);
     let reply = cluster.submit(&user.by_identity(&cluster, &draft));
     let Reply::Bundle { outcomes, .. } = reply else { panic!("{reply:?}") };
     assert_eq!(outcomes, [Err(Rejection::InviteRequired)]);
-    let mut old = cluster.clone().of_version_1();
+    let mut old = cluster.clone().at_version_1();
     assert_eq!(register(&mut old, "alice", SECRET), Err(Rejection::InviteRequired));
     assert_eq!(register(&mut cluster, "alice", SECRET), Ok(256));
 }
 
 #[test]
-fn where_registration_is_open_an_invite_is_used_up_all_the_same() {
+fn open_registration_still_consumes_invite() {
     let mut cluster = Cluster::new();
     let later = cluster.time().plus_ms(1000);
     assert_eq!(register(&mut cluster, "alice", SECRET), Ok(256));
-    cluster.give(invite(later));
+    cluster.apply_order(invite(later));
     assert_eq!(register(&mut cluster, "bob", SECRET), Ok(256));
     cluster.change_descriptor(|next| next.open_registration = false);
     assert_eq!(register(&mut cluster, "carol", SECRET), Err(Rejection::InviteRequired));

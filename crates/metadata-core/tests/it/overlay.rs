@@ -98,7 +98,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_dropped_never_happened() {
+fn dropped_overlay_changes_nothing() {
     let mut tables = MemoryTables::default();
     let mut overlay = Overlay::new(&tables);
     overlay.put(Table::Meta, b"key", vec![1]);
@@ -114,7 +114,7 @@ fn what_is_dropped_never_happened() {
 
 /// Table numbers and names are part of the on-disk format.
 #[test]
-fn every_table_is_named_once() {
+fn table_numbers_and_names_are_unique() {
     let mut names: Vec<&str> = Table::ALL.iter().map(|table| table.name()).collect();
     for (number, table) in (0u8..).zip(Table::ALL) {
         assert_eq!(table as u8, number);

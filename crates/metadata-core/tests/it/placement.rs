@@ -38,7 +38,7 @@ fn write(cluster: &mut Cluster, user: &mut User, name: &str, chunks: std::ops::R
 // Layout changes.
 
 #[test]
-fn a_layout_is_former_until_every_new_holder_has_proven_its_share() {
+fn previous_layout_retires_after_all_proofs() {
     let (mut cluster, mut alice) = four_nodes(5);
     assert_eq!((versions(&cluster), cluster.layouts().since), (vec![1], 0));
     let second = cluster.layout_on(2, &[0, 1, 3]);
@@ -66,7 +66,7 @@ fn a_layout_is_former_until_every_new_holder_has_proven_its_share() {
 
 /// Proofs apply to one layout. A later layout needs new ones, and then retires all earlier layouts at once.
 #[test]
-fn several_former_layouts_are_retired_at_once() {
+fn previous_layouts_retire_together() {
     let (mut cluster, _) = four_nodes(2);
     for (version, nodes) in [(2, [0, 1, 3]), (3, [0, 3, 2])] {
         let layout = cluster.layout_on(version, &nodes);
@@ -83,7 +83,7 @@ fn several_former_layouts_are_retired_at_once() {
 }
 
 #[test]
-fn at_most_eight_layouts_wait() {
+fn at_most_eight_layouts_await_retirement() {
     let mut cluster = Cluster::new();
     for version in 2..10 {
         let layout = cluster.layout_on(version, &[0, 1, 2]);
@@ -101,7 +101,7 @@ fn at_most_eight_layouts_wait() {
 }
 
 #[test]
-fn a_layout_that_does_not_follow_is_ignored() {
+fn invalid_next_layout_is_ignored() {
     let (base, _) = four_nodes(1);
     let good = base.layout_on(2, &[0, 1, 3]);
     let stranger = NodeId::from_bytes([1; 16]);
@@ -126,7 +126,7 @@ fn a_layout_that_does_not_follow_is_ignored() {
         check_ignored(what, &mut base.clone(), SystemOp::NextLayout { layout });
     }
     let op = SystemOp::NextLayout { layout: signed };
-    check_ignored("version 1", &mut base.clone().of_version_1(), op.clone());
+    check_ignored("version 1", &mut base.clone().at_version_1(), op.clone());
     let mut cluster = base.clone();
     check_logged(&mut cluster, op.clone());
     check_ignored("the same again", &mut cluster, op);
@@ -134,11 +134,11 @@ fn a_layout_that_does_not_follow_is_ignored() {
 }
 
 fn before() -> Cluster {
-    Cluster::before_genesis(&crate::kit::ClusterOptions::usual())
+    Cluster::before_genesis(&crate::kit::ClusterOptions::standard())
 }
 
 #[test]
-fn a_proof_that_does_not_check_out_is_ignored() {
+fn invalid_share_proof_is_ignored() {
     let (mut cluster, _) = four_nodes(5);
     let id = cluster.id;
     let sign = |proof: ShareProof, by: &Key, domain: Domain, cluster: &ClusterId| {
@@ -174,7 +174,7 @@ fn a_proof_that_does_not_check_out_is_ignored() {
         check_ignored(what, &mut cluster, op);
     }
     let op = cluster.proof(0, 1, 4);
-    check_ignored("version 1", &mut cluster.clone().of_version_1(), op.clone());
+    check_ignored("version 1", &mut cluster.clone().at_version_1(), op.clone());
     check_logged(&mut cluster, op);
 }
 
@@ -201,7 +201,7 @@ fn rows_of(
 }
 
 #[test]
-fn a_node_sees_each_of_its_chunks_once() {
+fn node_lists_each_chunk_once() {
     let (mut cluster, mut alice) = four_nodes(200);
     // Reference every chunk a second time, and some a third.
     write(&mut cluster, &mut alice, "b", 0..200);
@@ -234,7 +234,7 @@ fn a_node_sees_each_of_its_chunks_once() {
 
 /// Covers the extremes of the chunk ID space, with several partition sizes.
 #[test]
-fn no_chunk_falls_between_two_answers() {
+fn pagination_skips_no_chunk() {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
     let edge = |prefix: u16, rest: u8| {
@@ -278,7 +278,7 @@ fn no_chunk_falls_between_two_answers() {
 // Chunks that nodes may delete.
 
 #[test]
-fn a_node_may_forget_what_nothing_needs_there() {
+fn only_unneeded_chunks_are_releasable() {
     let (mut cluster, mut alice) = four_nodes(3);
     let free = |cluster: &Cluster, node: usize, chunks: &[u64]| {
         let layouts = cluster.layouts();

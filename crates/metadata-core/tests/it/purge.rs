@@ -39,7 +39,7 @@ fn purge_all(cluster: &mut Cluster, inode: InodeId) -> usize {
     steps
 }
 
-fn alone() -> (Cluster, User) {
+fn setup() -> (Cluster, User) {
     let mut cluster = Cluster::new();
     let alice = User::join(&mut cluster, "alice");
     (cluster, alice)
@@ -59,7 +59,7 @@ fn remove(cluster: &mut Cluster, user: &mut User, name: &str) {
 }
 
 /// Asserts that the draft's last op, signed by the user's session, is rejected with `why`.
-fn check_refused(what: &str, cluster: &Cluster, user: &User, draft: &Draft, why: &Rejection) {
+fn check_rejected(what: &str, cluster: &Cluster, user: &User, draft: &Draft, why: &Rejection) {
     let (mut cluster, mut user) = (cluster.clone(), user.clone());
     let reply = cluster.submit(&user.sign(&cluster, draft));
     let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
@@ -69,8 +69,8 @@ fn check_refused(what: &str, cluster: &Cluster, user: &User, draft: &Draft, why:
 // When inodes are due.
 
 #[test]
-fn a_removed_file_goes_when_retention_has_passed() {
-    let (mut cluster, mut alice) = alone();
+fn removed_file_is_purged_after_retention() {
+    let (mut cluster, mut alice) = setup();
     let before = used(&cluster, &alice);
     put_file(&mut cluster, &mut alice, "a", 0..3);
     let mut draft = Draft::new();
@@ -95,13 +95,13 @@ fn a_removed_file_goes_when_retention_has_passed() {
     assert!(cluster.entry(&key(alice.home, "a")).is_none(), "the tombstone is purged too");
     // Feed positions are never reused.
     assert_eq!(query::feed_position(&cluster.tables).unwrap(), 4);
-    let mut alice = relogged(&mut cluster, alice);
+    let mut alice = log_in_again(&mut cluster, alice);
     put_file(&mut cluster, &mut alice, "b", 0..1);
     assert_eq!(query::feed_position(&cluster.tables).unwrap(), 5);
 }
 
 /// Logs the user in again after their session has expired.
-fn relogged(cluster: &mut Cluster, mut user: User) -> User {
+fn log_in_again(cluster: &mut Cluster, mut user: User) -> User {
     let mut draft = Draft::new();
     let number = cluster.revision();
     draft.push(user.login(cluster, number));
@@ -110,9 +110,9 @@ fn relogged(cluster: &mut Cluster, mut user: User) -> User {
 }
 
 #[test]
-fn what_comes_back_is_not_due_and_counts_anew() {
-    let (mut cluster, mut alice) = alone();
-    cluster.give(Decision::Retention { ms: 1000 });
+fn undelete_resets_retention_period() {
+    let (mut cluster, mut alice) = setup();
+    cluster.apply_order(Decision::Retention { ms: 1000 });
     put_file(&mut cluster, &mut alice, "a", 0..1);
     remove(&mut cluster, &mut alice, "a");
     cluster.tick_by(1001);
@@ -130,32 +130,32 @@ fn what_comes_back_is_not_due_and_counts_anew() {
 }
 
 #[test]
-fn an_order_changes_what_is_due() {
-    let (mut cluster, mut alice) = alone();
+fn retention_order_changes_due_purges() {
+    let (mut cluster, mut alice) = setup();
     put_file(&mut cluster, &mut alice, "a", 0..1);
     remove(&mut cluster, &mut alice, "a");
     cluster.tick_by(1);
     assert_eq!(due(&cluster), []);
-    cluster.give(Decision::Retention { ms: 0 });
+    cluster.apply_order(Decision::Retention { ms: 0 });
     assert_eq!(due(&cluster), [inode("a")]);
-    cluster.give(Decision::Retention { ms: u64::MAX });
+    cluster.apply_order(Decision::Retention { ms: u64::MAX });
     assert_eq!(due(&cluster), []);
     check_ignored("kept for ever", &mut cluster, purge(inode("a")));
-    check_ignored("version 1", &mut cluster.clone().of_version_1(), purge(inode("a")));
+    check_ignored("version 1", &mut cluster.clone().at_version_1(), purge(inode("a")));
     check_ignored("nothing", &mut cluster, purge(inode("nothing")));
     check_ignored("a home", &mut cluster, purge(alice.home));
 }
 
 /// Core version 1 did not queue deleted inodes, so they are kept.
 #[test]
-fn what_version_1_deleted_is_not_purged() {
-    let (mut cluster, mut alice) = alone();
+fn version_1_deletions_are_not_purged() {
+    let (mut cluster, mut alice) = setup();
     put_file(&mut cluster, &mut alice, "a", 0..1);
     put_file(&mut cluster, &mut alice, "b", 0..1);
-    cluster = cluster.of_version_1();
+    cluster = cluster.at_version_1();
     remove(&mut cluster, &mut alice, "a");
     cluster.system(SystemOp::CoreVersion { version: 2 });
-    cluster.give(Decision::Retention { ms: 0 });
+    cluster.apply_order(Decision::Retention { ms: 0 });
     remove(&mut cluster, &mut alice, "b");
     cluster.tick_by(1);
     assert_eq!(due(&cluster), [inode("b")]);
@@ -168,8 +168,8 @@ fn what_version_1_deleted_is_not_purged() {
 // What a purge removes.
 
 #[test]
-fn a_large_file_goes_in_steps_and_leaves_others_alone() {
-    let (mut cluster, mut alice) = alone();
+fn large_file_is_purged_in_steps() {
+    let (mut cluster, mut alice) = setup();
     let mut bob = User::join(&mut cluster, "bob");
     // Bob references some of the same chunks.
     put_file(&mut cluster, &mut bob, "of bob", 0..300);
@@ -186,15 +186,15 @@ fn a_large_file_goes_in_steps_and_leaves_others_alone() {
         alice.act(&mut cluster, &draft);
     }
     remove(&mut cluster, &mut alice, "a");
-    cluster.give(Decision::Retention { ms: 1000 });
+    cluster.apply_order(Decision::Retention { ms: 1000 });
     cluster.tick_by(1001);
     check_logged(&mut cluster, purge(inode("a")));
     assert_eq!(due(&cluster), [inode("a")], "there is more to do");
     // Once begun, a purge cannot be undone, and completes even if the retention period changes.
     let mut draft = Draft::new();
     draft.undelete(&cluster, key(alice.home, "a"), inode("a"), Kind::File);
-    check_refused("undelete", &cluster, &alice, &draft, &Rejection::NotFound);
-    cluster.give(Decision::Retention { ms: RETENTION_MS });
+    check_rejected("undelete", &cluster, &alice, &draft, &Rejection::NotFound);
+    cluster.apply_order(Decision::Retention { ms: RETENTION_MS });
     assert_eq!(due(&cluster), [inode("a")]);
     let steps = purge_all(&mut cluster, inode("a"));
     assert!((4..9).contains(&steps), "{steps} steps");
@@ -210,8 +210,8 @@ fn a_large_file_goes_in_steps_and_leaves_others_alone() {
 }
 
 #[test]
-fn a_directory_lets_go_of_what_is_below_it() {
-    let (mut cluster, mut alice) = alone();
+fn directory_purge_queues_children() {
+    let (mut cluster, mut alice) = setup();
     let docs = inode("docs");
     let mut draft = Draft::new();
     draft.create_directory(&cluster, key(alice.home, "docs"), docs);
@@ -237,7 +237,7 @@ fn a_directory_lets_go_of_what_is_below_it() {
         cluster.tick_by(10);
     }
     remove(&mut cluster, &mut alice, "docs");
-    cluster.give(Decision::Retention { ms: 1000 });
+    cluster.apply_order(Decision::Retention { ms: 1000 });
     cluster.tick_by(1001);
     assert_eq!(due(&cluster), [inode("first"), inode("second"), docs]);
     assert!(purge_all(&mut cluster, docs) > 1);
@@ -262,9 +262,9 @@ fn a_directory_lets_go_of_what_is_below_it() {
 
 /// A file that a rename replaced is purged without affecting the name's new inode.
 #[test]
-fn a_replaced_file_goes_and_its_name_stays() {
-    let (mut cluster, mut alice) = alone();
-    cluster.give(Decision::Retention { ms: 1000 });
+fn replaced_file_purge_keeps_name() {
+    let (mut cluster, mut alice) = setup();
+    cluster.apply_order(Decision::Retention { ms: 1000 });
     put_file(&mut cluster, &mut alice, "a", 0..1);
     put_file(&mut cluster, &mut alice, "b", 1..2);
     cluster.tick_by(5000);
@@ -279,9 +279,9 @@ fn a_replaced_file_goes_and_its_name_stays() {
 }
 
 #[test]
-fn a_tombstone_of_what_was_purged_under_another_name_is_not_shown() {
-    let (mut cluster, mut alice) = alone();
-    cluster.give(Decision::Retention { ms: 1000 });
+fn tombstone_of_purged_inode_is_hidden() {
+    let (mut cluster, mut alice) = setup();
+    cluster.apply_order(Decision::Retention { ms: 1000 });
     put_file(&mut cluster, &mut alice, "a", 0..1);
     remove(&mut cluster, &mut alice, "a");
     let mut draft = Draft::new();
@@ -307,10 +307,10 @@ fn a_tombstone_of_what_was_purged_under_another_name_is_not_shown() {
 
 /// Parts staged under an ID that later becomes another user's home must not get that home purged.
 #[test]
-fn a_home_is_not_purged_for_what_was_staged_before_it() {
-    let (mut cluster, mut alice) = alone();
-    cluster.give(Decision::Retention { ms: 0 });
-    let bob = User::newcomer("bob");
+fn staged_parts_cannot_purge_home() {
+    let (mut cluster, mut alice) = setup();
+    cluster.apply_order(Decision::Retention { ms: 0 });
+    let bob = User::unregistered("bob");
     let at = StagedKey { inode: bob.home, write: write("w") };
     let draft = stage(&cluster, &alice, at, 0..300);
     alice.act(&mut cluster, &draft);
@@ -336,19 +336,19 @@ fn stage(cluster: &Cluster, user: &User, at: StagedKey, chunks: std::ops::Range<
     let mut draft = Draft::new();
     let content: BTreeMap<_, _> = chunks.clone().map(|number| (number, chunk(number))).collect();
     draft.stage(user.home, at, &content, chunks.end);
-    if let (Some(standing), Some(Op::Stage { staged, base, .. })) =
+    if let (Some(existing), Some(Op::Stage { staged, base, .. })) =
         (cluster.staged(&at), draft.ops.last_mut())
     {
-        staged.expected = Some(standing.hash);
+        staged.expected = Some(existing.hash);
         *base = Base::Staged;
     }
     draft
 }
 
 #[test]
-fn parts_of_a_file_that_never_came_to_be_go() {
-    let (mut cluster, mut alice) = alone();
-    cluster.give(Decision::Retention { ms: 1000 });
+fn abandoned_upload_is_purged() {
+    let (mut cluster, mut alice) = setup();
+    cluster.apply_order(Decision::Retention { ms: 1000 });
     let before = used(&cluster, &alice);
     let at = StagedKey { inode: inode("big"), write: write("big") };
     let draft = stage(&cluster, &alice, at, 0..300);
@@ -378,10 +378,10 @@ fn parts_of_a_file_that_never_came_to_be_go() {
     check_ignored("a file", &mut taken, purge(inode("big")));
 
     check_logged(&mut cluster, purge(inode("big")));
-    check_refused("too late", &cluster, &alice, &draft, &Rejection::InodeExists);
+    check_rejected("too late", &cluster, &alice, &draft, &Rejection::InodeExists);
     let mut part = stage(&cluster, &alice, at, 0..1);
     part.ops.truncate(1);
-    check_refused("too late for a part", &cluster, &alice, &part, &Rejection::NotFound);
+    check_rejected("too late for a part", &cluster, &alice, &part, &Rejection::NotFound);
     purge_all(&mut cluster, inode("big"));
     assert_eq!(used(&cluster, &alice), before);
     // Nothing is left, so the ID can be reused.

@@ -25,7 +25,7 @@ use proptest::prelude::*;
 use crate::invariants::Checker;
 use crate::kit::{Cluster, Draft, User, chunk, inode, key, manifest_of, submission, write};
 use crate::system::{check_ignored, check_logged};
-use crate::tree::{Case, Content, World, same};
+use crate::tree::{OpInput, Content, TreeModel, same};
 
 /// Short, so that purges are frequent.
 const RETENTION_MS: u64 = 20_000;
@@ -41,7 +41,7 @@ enum Action {
     Commit { file: Pick, edit: Edit, base: Pick, attrs: bool },
     Restore { file: Pick, version: Pick },
     Stage { partial: Pick, file: Pick, directory: Pick, edit: Edit, base: Pick },
-    TakeUp { partial: Pick, directory: Pick, name: u8, edit: Edit },
+    CommitStaged { partial: Pick, directory: Pick, name: u8, edit: Edit },
     SetAttrs { thing: Pick, same: bool },
     Rename { from: Pick, directory: Pick, name: u8 },
     Remove { name: Pick, only_empty: bool },
@@ -81,7 +81,7 @@ enum Fault {
 
 /// A fault injected into a bundle, or an event before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Around {
+enum BundleEvent {
     Nothing,
     Tick(u32),
     Report(u8),
@@ -91,13 +91,13 @@ enum Around {
     OtherPrincipal,
     Late,
     Early,
-    Again,
+    Retry,
 }
 
 #[derive(Clone, Debug)]
 struct Step {
     user: bool,
-    around: Around,
+    event: BundleEvent,
     /// The bundle's actions, each with an optional fault.
     actions: Vec<(Action, Fault)>,
 }
@@ -130,13 +130,13 @@ fn action() -> impl Strategy<Value = Action> {
             Action::Stage { partial, file, directory, edit, base }
         }),
         3 => (p(), p(), name.clone(), edit())
-            .prop_map(|(partial, directory, name, edit)| Action::TakeUp { partial, directory, name, edit }),
-        2 => (p(), any::<bool>()).prop_map(|(thing, same)| Action::SetAttrs { thing, same }),
+            .prop_map(|(partial, directory, name, edit)| Action::CommitStaged { partial, directory, name, edit }),
+        2 => (p(), any::<bool>()).prop_map(|(item, same)| Action::SetAttrs { thing: item, same }),
         6 => (p(), p(), name.clone())
             .prop_map(|(from, directory, name)| Action::Rename { from, directory, name }),
         5 => (p(), any::<bool>()).prop_map(|(name, only_empty)| Action::Remove { name, only_empty }),
         5 => (p(), p(), name, any::<bool>())
-            .prop_map(|(thing, directory, name, own)| Action::Undelete { thing, directory, name, own }),
+            .prop_map(|(item, directory, name, own)| Action::Undelete { thing: item, directory, name, own }),
     ]
 }
 
@@ -162,22 +162,22 @@ fn fault() -> impl Strategy<Value = Fault> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let around = prop_oneof![
-        12 => Just(Around::Nothing),
-        3 => (1u32..40_000).prop_map(Around::Tick),
-        1 => any::<u8>().prop_map(Around::Report),
-        3 => any::<Pick>().prop_map(Around::Purge),
-        1 => prop::option::weighted(0.4, any::<u16>()).prop_map(Around::Quota),
-        1 => Just(Around::OtherSession),
-        1 => Just(Around::OtherPrincipal),
-        1 => Just(Around::Late),
-        1 => Just(Around::Early),
-        1 => Just(Around::Again),
+    let event = prop_oneof![
+        12 => Just(BundleEvent::Nothing),
+        3 => (1u32..40_000).prop_map(BundleEvent::Tick),
+        1 => any::<u8>().prop_map(BundleEvent::Report),
+        3 => any::<Pick>().prop_map(BundleEvent::Purge),
+        1 => prop::option::weighted(0.4, any::<u16>()).prop_map(BundleEvent::Quota),
+        1 => Just(BundleEvent::OtherSession),
+        1 => Just(BundleEvent::OtherPrincipal),
+        1 => Just(BundleEvent::Late),
+        1 => Just(BundleEvent::Early),
+        1 => Just(BundleEvent::Retry),
     ];
     let actions = prop::collection::vec((action(), fault()), 1..6);
-    (any::<bool>(), around, actions).prop_map(|(user, around, actions)| Step {
+    (any::<bool>(), event, actions).prop_map(|(user, event, actions)| Step {
         user,
-        around,
+        event,
         actions,
     })
 }
@@ -189,8 +189,8 @@ fn choose<T: Copy>(pick: Pick, from: &[T]) -> Option<T> {
 }
 
 /// Builds one user's ops against a state of the model.
-struct Maker<'a> {
-    world: &'a World,
+struct OpBuilder<'a> {
+    world: &'a TreeModel,
     me: PrincipalId,
     time: LogTime,
     /// A counter for unique IDs and payloads.
@@ -198,29 +198,29 @@ struct Maker<'a> {
     draft: Draft,
 }
 
-impl Maker<'_> {
-    fn mine(&self, id: &InodeId) -> bool {
-        self.world.owners[&self.world.things[id].home] == self.me
+impl OpBuilder<'_> {
+    fn is_own(&self, id: &InodeId) -> bool {
+        self.world.owners[&self.world.inodes[id].home] == self.me
     }
 
     /// Usually one of the user's live directories; sometimes another user's, a deleted one or a file.
     fn directory(&self, pick: Pick) -> InodeId {
-        let things = || self.world.things.iter().map(|(id, thing)| (*id, thing));
+        let things = || self.world.inodes.iter().map(|(id, item)| (*id, item));
         let directory = |kind| kind == Kind::Directory;
         let wanted: Vec<InodeId> = match pick % 16 {
             0 => things()
-                .filter(|(id, thing)| directory(thing.kind) && !self.mine(id))
+                .filter(|(id, item)| directory(item.kind) && !self.is_own(id))
                 .map(|(id, _)| id)
                 .collect(),
             1 => things()
-                .filter(|(id, thing)| directory(thing.kind) && !self.world.alive(*id))
+                .filter(|(id, item)| directory(item.kind) && !self.world.alive(*id))
                 .map(|(id, _)| id)
                 .collect(),
-            2 => things().filter(|(_, thing)| !directory(thing.kind)).map(|(id, _)| id).collect(),
+            2 => things().filter(|(_, item)| !directory(item.kind)).map(|(id, _)| id).collect(),
             _ => Vec::new(),
         };
         let usual: Vec<InodeId> = things()
-            .filter(|(id, thing)| directory(thing.kind) && self.mine(id) && self.world.alive(*id))
+            .filter(|(id, item)| directory(item.kind) && self.is_own(id) && self.world.alive(*id))
             .map(|(id, _)| id)
             .collect();
         choose(pick / 16, &wanted).or_else(|| choose(pick / 16, &usual)).expect("a home's root")
@@ -228,13 +228,13 @@ impl Maker<'_> {
 
     /// Usually one of the user's live files.
     fn file(&self, pick: Pick) -> Option<InodeId> {
-        let all: Vec<InodeId> = self.world.things.keys().copied().collect();
+        let all: Vec<InodeId> = self.world.inodes.keys().copied().collect();
         let usual: Vec<InodeId> = all
             .iter()
             .copied()
             .filter(|id| {
-                let file = self.world.things[id].kind != Kind::Directory;
-                file && self.mine(id) && self.world.alive(*id)
+                let file = self.world.inodes[id].kind != Kind::Directory;
+                file && self.is_own(id) && self.world.alive(*id)
             })
             .collect();
         match pick % 12 {
@@ -244,10 +244,10 @@ impl Maker<'_> {
     }
 
     fn names(&self, wanted: impl Fn(&EntryKey, &EntryLeaf) -> bool) -> Vec<EntryKey> {
-        let things = self.world.things.iter();
+        let things = self.world.inodes.iter();
         things
-            .flat_map(|(directory, thing)| {
-                let names = thing.names.iter();
+            .flat_map(|(directory, item)| {
+                let names = item.names.iter();
                 names.map(|(tag, name)| (EntryKey { directory: *directory, tag: *tag }, &name.leaf))
             })
             .filter(|(key, leaf)| wanted(key, leaf))
@@ -259,7 +259,7 @@ impl Maker<'_> {
     fn live_name(&self, pick: Pick) -> Option<EntryKey> {
         let usual = self.names(|key, leaf| {
             leaf.state == EntryState::Live
-                && self.mine(&key.directory)
+                && self.is_own(&key.directory)
                 && self.world.alive(key.directory)
         });
         match pick % 12 {
@@ -268,8 +268,8 @@ impl Maker<'_> {
         }
     }
 
-    fn held(&self, object: &Object) -> Option<LeafHash> {
-        self.world.held.get(object).copied()
+    fn leaf_hashes(&self, object: &Object) -> Option<LeafHash> {
+        self.world.leaf_hashes.get(object).copied()
     }
 
     fn number(&mut self) -> u64 {
@@ -278,7 +278,7 @@ impl Maker<'_> {
     }
 
     fn entry(&mut self, at: EntryKey, inode: InodeId, kind: Kind) -> Change<EntryKey, EntryLeaf> {
-        let expected = self.held(&Object::Entry(at));
+        let expected = self.leaf_hashes(&Object::Entry(at));
         let mut entry = self.draft.entry(at, expected, inode, kind);
         let number = self.number();
         entry.leaf.name = self.draft.blob(format!("name {number}"));
@@ -317,7 +317,7 @@ impl Maker<'_> {
         class: ChunkClass,
     ) -> HeadChange {
         let version =
-            self.world.things.get(&inode).map_or(0, |thing| thing.versions.len() as u64) + 1;
+            self.world.inodes.get(&inode).map_or(0, |item| item.versions.len() as u64) + 1;
         let number = self.number();
         let leaf = HeadLeaf {
             version,
@@ -329,7 +329,7 @@ impl Maker<'_> {
             payload: self.draft.blob(format!("version {number}")),
             restored: 0,
         };
-        let change = Change { key: inode, expected: self.held(&Object::Head(inode)), leaf };
+        let change = Change { key: inode, expected: self.leaf_hashes(&Object::Head(inode)), leaf };
         HeadChange { change, base, receipts_until: Some(self.time.plus_ms(version % 3)) }
     }
 
@@ -354,7 +354,7 @@ impl Maker<'_> {
             }
             Action::Commit { file, edit, base, attrs } => {
                 let id = self.file(*file)?;
-                let versions = &self.world.things[&id].versions;
+                let versions = &self.world.inodes[&id].versions;
                 let former = choose(*base, &(0..=versions.len()).collect::<Vec<_>>())?;
                 let (base, content, class) = match former.checked_sub(1).map(|at| &versions[at]) {
                     Some(version) => {
@@ -366,13 +366,13 @@ impl Maker<'_> {
                 let content = self.edit(edit, &content);
                 let head = self.head(id, base, &content, class);
                 let number = self.number();
-                let expected = self.held(&Object::Attrs(id));
+                let expected = self.leaf_hashes(&Object::Attrs(id));
                 let attrs = attrs.then(|| self.draft.attrs(id, expected, &format!("{number}")));
                 Op::Commit { head, attrs }
             }
             Action::Restore { file, version } => {
                 let id = self.file(*file)?;
-                let versions: Vec<_> = self.world.things[&id].versions.iter().collect();
+                let versions: Vec<_> = self.world.inodes[&id].versions.iter().collect();
                 let version = choose(*version, &versions)?;
                 let number = version.leaf.version;
                 let mut head =
@@ -398,7 +398,7 @@ impl Maker<'_> {
                     let fresh = inode(&format!("{number}"));
                     let id = self.file(*file).filter(|_| base % 2 == 0).unwrap_or(fresh);
                     let at = StagedKey { inode: id, write };
-                    let versions = self.world.things.get(&id).map(|thing| &thing.versions);
+                    let versions = self.world.inodes.get(&id).map(|item| &item.versions);
                     let former = versions.and_then(|versions| versions.last());
                     let directory = self.directory(*directory);
                     match former.filter(|_| base % 4 == 0) {
@@ -416,14 +416,14 @@ impl Maker<'_> {
                     slots: content.slots,
                     root: manifest_of(content.slots, &content.chunks).0,
                 };
-                let expected = self.held(&Object::Staged(at));
+                let expected = self.leaf_hashes(&Object::Staged(at));
                 Op::Stage {
                     staged: Change { key: at, expected, leaf },
                     base,
                     receipts_until: Some(self.time),
                 }
             }
-            Action::TakeUp { partial, directory, name, edit } => {
+            Action::CommitStaged { partial, directory, name, edit } => {
                 let partials: Vec<_> = self.world.partials.keys().copied().collect();
                 let at = choose(*partial, &partials)?;
                 let partial = self.world.partials[&at].clone();
@@ -434,7 +434,7 @@ impl Maker<'_> {
                 };
                 let mut head = self.head(at.inode, Base::Staged, &content, partial.class);
                 head.change.leaf.write = at.write;
-                if self.world.things.contains_key(&at.inode) {
+                if self.world.inodes.contains_key(&at.inode) {
                     Op::Commit { head, attrs: None }
                 } else {
                     let at_name = key(self.directory(*directory), &name.to_string());
@@ -443,15 +443,15 @@ impl Maker<'_> {
                     Op::Create { entry, attrs, head: Some(head) }
                 }
             }
-            Action::SetAttrs { thing, same } => {
+            Action::SetAttrs { thing: item, same } => {
                 let id =
-                    if thing % 3 == 0 { self.directory(thing / 3) } else { self.file(thing / 3)? };
-                let expected = self.held(&Object::Attrs(id));
+                    if item % 3 == 0 { self.directory(item / 3) } else { self.file(item / 3)? };
+                let expected = self.leaf_hashes(&Object::Attrs(id));
                 let number = self.number();
                 let mut attrs = self.draft.attrs(id, expected, &format!("{number}"));
                 if *same {
                     // An unchanged payload need not be resent.
-                    attrs.leaf.payload = self.world.things[&id].attrs;
+                    attrs.leaf.payload = self.world.inodes[&id].attrs;
                 }
                 Op::SetAttrs { attrs }
             }
@@ -459,7 +459,7 @@ impl Maker<'_> {
                 let from = self.live_name(*from)?;
                 let leaf = self.world.name(&from)?.leaf.clone();
                 let to = key(self.directory(*directory), &name.to_string());
-                let expected = self.held(&Object::Entry(from));
+                let expected = self.leaf_hashes(&Object::Entry(from));
                 let moved = EntryLeaf { state: EntryState::Moved { to }, ..leaf.clone() };
                 let to = self.entry(to, leaf.inode, leaf.kind);
                 Op::Rename { from: Change { key: from, expected, leaf: moved }, to }
@@ -468,29 +468,29 @@ impl Maker<'_> {
                 let at = self.live_name(*name)?;
                 let leaf = self.world.name(&at)?.leaf.clone();
                 let leaf = EntryLeaf { state: EntryState::Deleted, ..leaf };
-                let expected = self.held(&Object::Entry(at));
+                let expected = self.leaf_hashes(&Object::Entry(at));
                 let entry = Change { key: at, expected, leaf };
                 Op::Remove { entry, only_empty: *only_empty }
             }
-            Action::Undelete { thing, directory, name, own } => {
-                let gone: Vec<InodeId> = self
+            Action::Undelete { thing: item, directory, name, own } => {
+                let unlinked: Vec<InodeId> = self
                     .world
-                    .things
+                    .inodes
                     .iter()
-                    .filter(|(id, thing)| !thing.named && self.mine(id))
+                    .filter(|(id, item)| !item.is_linked && self.is_own(id))
                     .map(|(id, _)| *id)
                     .collect();
-                let id = choose(*thing, &gone).or_else(|| self.file(*thing))?;
-                let thing = &self.world.things[&id];
-                let (kind, last) = (thing.kind, thing.place);
+                let id = choose(*item, &unlinked).or_else(|| self.file(*item))?;
+                let item = &self.world.inodes[&id];
+                let (kind, last) = (item.kind, item.place);
                 let at = last
                     .filter(|_| *own)
                     .unwrap_or_else(|| key(self.directory(*directory), &name.to_string()));
-                let standing = self.world.name(&at).filter(|name| name.leaf.inode == id);
-                let standing = standing.map(|name| name.leaf.name);
+                let existing = self.world.name(&at).filter(|name| name.leaf.inode == id);
+                let existing = existing.map(|name| name.leaf.name);
                 let mut entry = self.entry(at, id, kind);
-                if let (Some(standing), true) = (standing, *own) {
-                    entry.leaf.name = standing;
+                if let (Some(existing), true) = (existing, *own) {
+                    entry.leaf.name = existing;
                 }
                 Op::Undelete { entry }
             }
@@ -498,7 +498,7 @@ impl Maker<'_> {
     }
 
     /// A copy of the op with the fault injected, if it applies.
-    fn spoil(&mut self, op: &Op, fault: Fault) -> Op {
+    fn inject_fault(&mut self, op: &Op, fault: Fault) -> Op {
         let mut op = op.clone();
         let at = self.draft.ops.len() as u16;
         match fault {
@@ -656,14 +656,14 @@ fn expectations(op: &mut Op) -> Vec<&mut Option<LeafHash>> {
 struct Run {
     cluster: Cluster,
     users: [User; 2],
-    world: World,
+    world: TreeModel,
     checker: Checker,
     fresh: u64,
     reports: u64,
     /// The quota of each home, in bytes.
     quota: Option<u64>,
     /// Snapshots of the model by revision, since history was enabled.
-    past: BTreeMap<u64, World>,
+    past: BTreeMap<u64, TreeModel>,
     sent: Vec<(Submission, Reply)>,
     /// How often each outcome was seen.
     seen: BTreeMap<String, u64>,
@@ -673,8 +673,8 @@ impl Run {
     fn new() -> Self {
         let mut cluster = Cluster::new();
         let users = [User::join(&mut cluster, "alice"), User::join(&mut cluster, "bob")];
-        cluster.give(Decision::Retention { ms: RETENTION_MS });
-        let mut world = World::new(cluster.id);
+        cluster.apply_order(Decision::Retention { ms: RETENTION_MS });
+        let mut world = TreeModel::new(cluster.id);
         for user in &users {
             world.register(user.principal, &user.registration(&mut Draft::new()));
         }
@@ -686,23 +686,23 @@ impl Run {
 
     /// Upgrades to core version 5, which keeps name history.
     fn begin_history(&mut self) {
-        self.cluster = self.cluster.clone().of_version_5();
+        self.cluster = self.cluster.clone().at_version_5();
         self.world.begin_history();
         self.past.insert(self.cluster.revision(), self.world.clone());
     }
 
     fn step(&mut self, step: &Step) {
-        match step.around {
-            Around::Tick(ms) => self.cluster.tick_by(u64::from(ms)),
-            Around::Report(node) => {
+        match step.event {
+            BundleEvent::Tick(ms) => self.cluster.tick_by(u64::from(ms)),
+            BundleEvent::Report(node) => {
                 self.reports += u64::from(node % 2);
                 let report = self.cluster.report(usize::from(node) % 3, self.reports);
                 self.cluster.system(report);
             }
-            Around::Purge(pick) => self.purge(pick),
-            Around::Quota(bytes) => {
+            BundleEvent::Purge(pick) => self.purge(pick),
+            BundleEvent::Quota(bytes) => {
                 self.quota = bytes.map(u64::from);
-                self.cluster.give(Decision::Quota { home: None, bytes: self.quota });
+                self.cluster.apply_order(Decision::Quota { home: None, bytes: self.quota });
             }
             _ => {}
         }
@@ -710,43 +710,43 @@ impl Run {
         if draft.ops.is_empty() {
             return;
         }
-        let (me, other) = if step.user { (1, 0) } else { (0, 1) };
+        let (author, other) = if step.user { (1, 0) } else { (0, 1) };
         let other = self.users[other].clone();
-        let user = &mut self.users[me];
+        let user = &mut self.users[author];
         let mut header = user.header(&self.cluster);
         let mut signer = user.session.clone();
         let time = self.cluster.time();
-        let refused = match step.around {
-            Around::OtherSession => {
+        let rejection = match step.event {
+            BundleEvent::OtherSession => {
                 signer = other.session;
                 header.key = coffer_model::signing::Signer::public_key(&signer);
                 Some(BundleRejection::Session)
             }
-            Around::OtherPrincipal => {
+            BundleEvent::OtherPrincipal => {
                 header.principal = other.principal;
                 Some(BundleRejection::Session)
             }
-            Around::Late => {
+            BundleEvent::Late => {
                 header.not_after = LogTime::from_unix_ms(time.unix_ms() - 1);
                 Some(BundleRejection::Expired(time))
             }
-            Around::Early => {
+            BundleEvent::Early => {
                 header.not_after = time.plus_ms(120_001);
                 Some(BundleRejection::Expired(time))
             }
             _ => None,
         };
         let submission = submission(header.sign(&draft.ops, &signer), &draft);
-        let before = refused.is_some().then(|| self.cluster.tables.clone());
+        let before = rejection.is_some().then(|| self.cluster.tables.clone());
         let sequence = self.cluster.revision();
         let reply = self.cluster.submit(&submission);
-        if let Some(refused) = refused {
-            assert_eq!(reply, Reply::Refused(refused));
+        if let Some(rejection) = rejection {
+            assert_eq!(reply, Reply::Refused(rejection));
             assert_eq!(Some(&self.cluster.tables), before.as_ref());
             return;
         }
-        self.judge(step, &draft, &reply, sequence);
-        if step.around == Around::Again {
+        self.check_outcomes(step, &draft, &reply, sequence);
+        if step.event == BundleEvent::Retry {
             self.repeat(&submission, &reply);
         }
         self.sent.push((submission, reply));
@@ -758,10 +758,10 @@ impl Run {
         let is_due = |since: &LogTime| since.plus_ms(RETENTION_MS) < time;
         let mut due = query::purgeable(&self.cluster.tables, usize::MAX).unwrap();
         due.sort_unstable();
-        let gone = self.world.gone.iter().filter(|(_, since)| is_due(since));
-        assert_eq!(due, gone.map(|(id, _)| *id).collect::<Vec<_>>());
+        let unlinked = self.world.pending_purges.iter().filter(|(_, since)| is_due(since));
+        assert_eq!(due, unlinked.map(|(id, _)| *id).collect::<Vec<_>>());
         let others: Vec<InodeId> =
-            self.world.things.keys().filter(|id| !due.contains(id)).copied().collect();
+            self.world.inodes.keys().filter(|id| !due.contains(id)).copied().collect();
         let inode = choose(pick, &others).expect("homes are never due");
         check_ignored("not due", &mut self.cluster, SystemOp::Purge { inode });
         let Some(inode) = choose(pick, &due) else { return };
@@ -774,49 +774,49 @@ impl Run {
 
     /// Builds a step's ops. Each assumes that the earlier ones succeed, even if a fault makes them fail.
     fn draft(&mut self, step: &Step) -> Draft {
-        let me = self.users[usize::from(step.user)].principal;
+        let author = self.users[usize::from(step.user)].principal;
         let (time, sequence) = (self.cluster.time(), self.cluster.revision());
-        let mut hoped = self.world.clone();
+        let mut assumed = self.world.clone();
         let mut draft = Draft::new();
         for (action, fault) in &step.actions {
-            let mut maker = Maker { world: &hoped, me, time, fresh: self.fresh, draft };
-            let op = maker.op(action);
-            let slots = maker.draft.payloads.slots.last().cloned();
-            let slots = slots.filter(|slots| usize::from(slots.op) == maker.draft.ops.len());
-            let spoilt = op.as_ref().map(|op| maker.spoil(op, *fault));
-            self.fresh = maker.fresh;
-            draft = maker.draft;
-            let (Some(op), Some(spoilt)) = (op, spoilt) else { continue };
-            draft.push(spoilt);
+            let mut builder = OpBuilder { world: &assumed, me: author, time, fresh: self.fresh, draft };
+            let op = builder.op(action);
+            let slots = builder.draft.payloads.slots.last().cloned();
+            let slots = slots.filter(|slots| usize::from(slots.op) == builder.draft.ops.len());
+            let faulty = op.as_ref().map(|op| builder.inject_fault(op, *fault));
+            self.fresh = builder.fresh;
+            draft = builder.draft;
+            let (Some(op), Some(faulty)) = (op, faulty) else { continue };
+            draft.push(faulty);
             let blobs = by_hash(&draft.payloads.blobs);
             let changes = slots.map(|slots| slots.changes).unwrap_or_default();
-            let case = Case { who: me, op: &op, changes: &changes, blobs: &blobs, time, sequence };
-            if hoped.against(&case).is_empty() {
-                hoped.apply(&case);
+            let case = OpInput { author: author, op: &op, changes: &changes, blobs: &blobs, time, sequence };
+            if assumed.violations(&case).is_empty() {
+                assumed.apply(&case);
             }
         }
         draft
     }
 
     /// Compares each op's outcome with the model.
-    fn judge(&mut self, step: &Step, draft: &Draft, reply: &Reply, sequence: u64) {
+    fn check_outcomes(&mut self, step: &Step, draft: &Draft, reply: &Reply, sequence: u64) {
         let Reply::Bundle { outcomes, revision, repeated: false } = reply else {
             panic!("{reply:?}")
         };
         assert_eq!(*revision, sequence + 1);
         assert_eq!(outcomes.len(), draft.ops.len());
-        let who = self.users[usize::from(step.user)].principal;
+        let caller = self.users[usize::from(step.user)].principal;
         let blobs = by_hash(&draft.payloads.blobs);
         let time = self.cluster.time();
         for (index, (op, outcome)) in draft.ops.iter().zip(outcomes).enumerate() {
             let slots = draft.payloads.slots.iter().find(|slots| usize::from(slots.op) == index);
             let changes = slots.map(|slots| slots.changes.as_slice()).unwrap_or_default();
-            let case = Case { who, op, changes, blobs: &blobs, time, sequence };
-            let against = self.world.against(&case);
-            let over = against.is_empty() && self.over_quota(&case);
+            let case = OpInput { author: caller, op, changes, blobs: &blobs, time, sequence };
+            let violations = self.world.violations(&case);
+            let over = violations.is_empty() && self.over_quota(&case);
             let what = match outcome {
                 Ok(outcome) => {
-                    assert_eq!(against, [], "op {index} was applied: {op:?}");
+                    assert_eq!(violations, [], "op {index} was applied: {op:?}");
                     assert!(!over, "op {index} was applied beyond the quota: {op:?}");
                     let cost = self.world.apply(&case);
                     assert_eq!(outcome.charged_bytes, cost, "op {index}: {op:?}");
@@ -826,10 +826,10 @@ impl Run {
                     // The cost of an op that is invalid anyway is unknown, so a quota rejection is also accepted.
                     let quota = *rejection == Rejection::QuotaExceeded
                         && self.quota.is_some()
-                        && (over || !against.is_empty());
+                        && (over || !violations.is_empty());
                     assert!(
-                        quota || against.iter().any(|reason| same(reason, rejection)),
-                        "op {index} was rejected ({rejection:?}), not for {against:?}: {op:?}"
+                        quota || violations.iter().any(|reason| same(reason, rejection)),
+                        "op {index} was rejected ({rejection:?}), not for {violations:?}: {op:?}"
                     );
                     let rejection = format!("{rejection:?}");
                     let word = rejection.split([' ', '(']).next().unwrap_or_default().to_owned();
@@ -841,14 +841,14 @@ impl Run {
     }
 
     /// Whether the op charges bytes and would exceed its home's quota.
-    fn over_quota(&self, case: &Case<'_>) -> bool {
+    fn over_quota(&self, case: &OpInput<'_>) -> bool {
         let Some(mut quota) = self.quota else { return false };
         if self.world.history {
             match case.op {
                 Op::Undelete { .. } => return false,
                 // Only a restore that brings no new payload or attributes is exempt.
                 Op::Commit { head, attrs: None }
-                    if self.world.things[&head.change.key].versions.iter().any(|it| {
+                    if self.world.inodes[&head.change.key].versions.iter().any(|it| {
                         (it.leaf.version, it.leaf.payload)
                             == (head.change.leaf.restored, head.change.leaf.payload)
                     }) =>
@@ -874,7 +874,7 @@ impl Run {
 
     fn check(&mut self, page: usize) {
         self.checker.check(&self.cluster.tables);
-        check_accounts(&self.cluster.tables, &self.world);
+        check_usage_and_feed(&self.cluster.tables, &self.world);
         for at in 0..2 {
             let (owner, stranger) = (&self.users[at], &self.users[1 - at]);
             self.check_directory(owner.principal, owner.home, page);
@@ -908,10 +908,10 @@ impl Run {
 
     fn check_directory_at(
         &self,
-        who: PrincipalId,
+        caller: PrincipalId,
         directory: InodeId,
         at: u64,
-        past: &World,
+        past: &TreeModel,
         page: usize,
     ) {
         let tables = &self.cluster.tables;
@@ -919,45 +919,45 @@ impl Run {
         let (mut found, mut after) = (Vec::new(), None);
         loop {
             let (some, next) =
-                query::list_at(tables, who, &directory, after.as_ref(), page, &want, at).unwrap();
+                query::list_at(tables, caller, &directory, after.as_ref(), page, &want, at).unwrap();
             found.extend(some);
             after = next;
             if after.is_none() {
                 break;
             }
         }
-        let names = past.things[&directory].names.iter().filter(|(_, name)| {
-            let is_kept = self.world.things.contains_key(&name.leaf.inode);
+        let names = past.inodes[&directory].names.iter().filter(|(_, name)| {
+            let is_kept = self.world.inodes.contains_key(&name.leaf.inode);
             name.leaf.state == EntryState::Live && is_kept
         });
         let names: Vec<_> = names.collect();
         let tags: Vec<_> = found.iter().map(|entry| &entry.key.tag).collect();
         assert_eq!(tags, names.iter().map(|(tag, _)| *tag).collect::<Vec<_>>(), "at {at}");
         for (entry, (tag, name)) in found.iter().zip(names) {
-            let walked = query::walk_at(tables, who, &directory, &[*tag], &want, at).unwrap().pop();
+            let walked = query::walk_at(tables, caller, &directory, &[*tag], &want, at).unwrap().pop();
             assert_eq!(walked.as_ref(), Some(entry));
             assert_eq!(self.leaf(entry), name.leaf);
             let inode = name.leaf.inode;
-            let thing = &past.things[&inode];
-            assert_eq!(payload_hash(&entry.attrs.as_ref().unwrap().payload), thing.attrs);
-            if let Some(version) = thing.versions.last() {
+            let item = &past.inodes[&inode];
+            assert_eq!(payload_hash(&entry.attrs.as_ref().unwrap().payload), item.attrs);
+            if let Some(version) = item.versions.last() {
                 let head = entry.head.as_ref().unwrap();
                 assert_eq!(payload_hash(&head.payload), version.leaf.payload, "at {at}");
                 check_pages(&entry.pages, &version.leaf, &version.content);
             }
-            if thing.kind == Kind::Directory && self.world.is_reachable(inode) {
-                self.check_directory_at(who, inode, at, past, page);
+            if item.kind == Kind::Directory && self.world.is_reachable(inode) {
+                self.check_directory_at(caller, inode, at, past, page);
             }
         }
     }
 
     /// Compares a directory's subtree with the model.
-    fn check_directory(&self, who: PrincipalId, directory: InodeId, page: usize) {
-        let thing = &self.world.things[&directory];
+    fn check_directory(&self, caller: PrincipalId, directory: InodeId, page: usize) {
+        let item = &self.world.inodes[&directory];
         let tables = &self.cluster.tables;
         let want = Want { attrs: true, head: true, from_slot: 0, to_slot: u64::MAX };
-        let found = list_all(tables, who, directory, page, &want, true);
-        let expected: Vec<EntryKey> = thing
+        let found = list_all(tables, caller, directory, page, &want, true);
+        let expected: Vec<EntryKey> = item
             .names
             .iter()
             .filter(|(_, name)| match name.leaf.state {
@@ -973,12 +973,12 @@ impl Run {
             let name = self.world.name(&entry.key).unwrap();
             assert_eq!(self.leaf(entry), name.leaf);
             assert_eq!(payload_hash(&entry.entry.payload), name.leaf.name);
-            self.check_thing(who, name.leaf.inode, entry);
+            self.check_inode(caller, name.leaf.inode, entry);
             if name.leaf.kind == Kind::Directory && name.leaf.state == EntryState::Live {
                 below.push(name.leaf.inode);
             }
         }
-        let live = list_all(tables, who, directory, page, &Want::default(), false);
+        let live = list_all(tables, caller, directory, page, &Want::default(), false);
         let expected: Vec<EntryKey> = found
             .iter()
             .filter(|entry| self.leaf(entry).state == EntryState::Live)
@@ -986,7 +986,7 @@ impl Run {
             .collect();
         assert_eq!(live.iter().map(|entry| entry.key).collect::<Vec<_>>(), expected);
         for directory in below {
-            self.check_directory(who, directory, page);
+            self.check_directory(caller, directory, page);
         }
     }
 
@@ -999,12 +999,12 @@ impl Run {
         }
     }
 
-    fn check_thing(&self, who: PrincipalId, id: InodeId, entry: &FoundEntry) {
-        let thing = &self.world.things[&id];
+    fn check_inode(&self, caller: PrincipalId, id: InodeId, entry: &FoundEntry) {
+        let item = &self.world.inodes[&id];
         let attrs = entry.attrs.as_ref().unwrap();
-        assert_eq!(payload_hash(&attrs.payload), thing.attrs);
-        assert_eq!(entry.head.is_some(), thing.kind != Kind::Directory);
-        let Some(current) = thing.versions.last() else { return };
+        assert_eq!(payload_hash(&attrs.payload), item.attrs);
+        assert_eq!(entry.head.is_some(), item.kind != Kind::Directory);
+        let Some(current) = item.versions.last() else { return };
         let head = entry.head.as_ref().unwrap();
         assert_eq!(payload_hash(&head.payload), current.leaf.payload);
         check_pages(&entry.pages, &current.leaf, &current.content);
@@ -1012,7 +1012,7 @@ impl Run {
         let tables = &self.cluster.tables;
         let (mut before, mut payloads) = (None, Vec::new());
         loop {
-            let (found, next) = query::versions(tables, who, &id, before, 2).unwrap();
+            let (found, next) = query::versions(tables, caller, &id, before, 2).unwrap();
             payloads.extend(found.iter().map(|version| payload_hash(&version.payload)));
             before = next;
             if before.is_none() {
@@ -1020,17 +1020,17 @@ impl Run {
             }
         }
         let expected: Vec<Hash> =
-            thing.versions.iter().rev().map(|version| version.leaf.payload).collect();
+            item.versions.iter().rev().map(|version| version.leaf.payload).collect();
         assert_eq!(payloads, expected);
-        for version in &thing.versions {
+        for version in &item.versions {
             let slots = version.content.slots;
             let number = version.leaf.version;
-            let found = query::content(tables, who, &id, number, 0, slots).unwrap().unwrap();
+            let found = query::content(tables, caller, &id, number, 0, slots).unwrap().unwrap();
             assert_eq!(payload_hash(&found.head.payload), version.leaf.payload);
             check_pages(&found.pages, &version.leaf, &version.content);
             let all: Vec<_> = version.content.chunks.values().map(|chunk| chunk.chunk).collect();
             assert_eq!(found.chunks, all);
-            let part = query::content(tables, who, &id, number, 1, 3).unwrap().unwrap();
+            let part = query::content(tables, caller, &id, number, 1, 3).unwrap().unwrap();
             let some = version.content.chunks.range(1..3).map(|(_, chunk)| chunk.chunk);
             assert_eq!(part.chunks, some.collect::<Vec<_>>());
         }
@@ -1052,7 +1052,7 @@ fn check_pages(pages: &[Vec<u8>], leaf: &HeadLeaf, content: &Content) {
 /// All entries of a directory, fetched `page` at a time.
 fn list_all(
     tables: &MemoryTables,
-    who: PrincipalId,
+    caller: PrincipalId,
     directory: InodeId,
     page: usize,
     want: &Want,
@@ -1061,7 +1061,7 @@ fn list_all(
     let (mut all, mut after) = (Vec::new(), None);
     loop {
         let (found, next) =
-            query::list(tables, who, &directory, after.as_ref(), page, want, deleted).unwrap();
+            query::list(tables, caller, &directory, after.as_ref(), page, want, deleted).unwrap();
         assert!(found.len() <= page);
         all.extend(found);
         if next.is_none() {
@@ -1072,7 +1072,7 @@ fn list_all(
 }
 
 /// Compares usage and the chunk feed with the model.
-fn check_accounts(tables: &MemoryTables, world: &World) {
+fn check_usage_and_feed(tables: &MemoryTables, world: &TreeModel) {
     for (home, used) in &world.used {
         let usage = query::usage(tables, home).unwrap();
         assert_eq!((usage.bytes, usage.inodes, usage.rows), (used.bytes, used.inodes, used.rows));

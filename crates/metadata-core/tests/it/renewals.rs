@@ -17,8 +17,8 @@ fn outcomes_of(reply: &Reply) -> Vec<Result<Outcome, Rejection>> {
     }
 }
 
-fn world() -> (Cluster, User) {
-    let mut cluster = Cluster::new().of_version_5();
+fn setup() -> (Cluster, User) {
+    let mut cluster = Cluster::new().at_version_5();
     cluster.system(coffer_model::log::SystemOp::CoreVersion { version: 6 });
     let alice = User::join(&mut cluster, "alice");
     (cluster, alice)
@@ -67,8 +67,8 @@ impl Renewal {
 /// one rule.
 /// Proves S65 of docs/semantics.md.
 #[test]
-fn new_keys_take_both_identities() {
-    let (mut cluster, mut alice) = world();
+fn rotation_requires_both_identities() {
+    let (mut cluster, mut alice) = setup();
     let only_keys = Rejection::Invalid(Rule::OnlyKeysChange);
     let home = Rejection::Invalid(Rule::UserRenewal);
     type Break = fn(&mut Renewal);
@@ -81,7 +81,7 @@ fn new_keys_take_both_identities() {
         (|it| it.vault.leaf.members.clear(), Rejection::Invalid(Rule::VaultMembers)),
         (|it| it.vault.leaf.epoch -= 1, home.clone()),
     ];
-    for (number, (spoil, expected)) in broken.into_iter().enumerate() {
+    for (number, (corrupt, expected)) in broken.into_iter().enumerate() {
         let mut draft = Draft::new();
         let mut renewal = Renewal::of(&cluster, &mut draft, &alice, "new");
         spoil(&mut renewal);
@@ -102,8 +102,8 @@ fn new_keys_take_both_identities() {
 /// user can rotate at most sixteen times.
 /// Proves S30, S65 of docs/semantics.md.
 #[test]
-fn the_old_keys_end() {
-    let (mut cluster, mut alice) = world();
+fn rotation_invalidates_old_keys() {
+    let (mut cluster, mut alice) = setup();
     let old = alice.clone();
     let is_open = |cluster: &Cluster, user: &User| {
         let key = user.session.public_key();

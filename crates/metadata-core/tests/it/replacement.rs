@@ -18,7 +18,7 @@ fn token() -> Key {
 
 /// A cluster at core version 3 with a replacement policy.
 fn with_policy() -> Cluster {
-    let mut cluster = Cluster::new().of_version_3();
+    let mut cluster = Cluster::new().at_version_3();
     set_policy(&mut cluster);
     cluster
 }
@@ -29,7 +29,7 @@ fn set_policy(cluster: &mut Cluster) {
     cluster.change_descriptor(|next| next.replacement = Some(policy));
 }
 
-fn newcomer(word: &str) -> (NodeId, Key) {
+fn unregistered(word: &str) -> (NodeId, Key) {
     (NodeId::from_bytes(id16(word)), Key::of(word))
 }
 
@@ -43,7 +43,7 @@ fn replaced(cluster: &Cluster, at: usize, new: &(NodeId, Key)) -> Descriptor {
 /// The new node gets the lost node's partitions, and the previous layout is retired only after its proof, which comes
 /// last.
 #[test]
-fn a_newcomer_gets_the_share_and_has_to_prove_it() {
+fn replacement_node_must_prove_share() {
     let mut cluster = with_policy();
     let mut alice = User::join(&mut cluster, "alice");
     let mut draft = Draft::new();
@@ -54,7 +54,7 @@ fn a_newcomer_gets_the_share_and_has_to_prove_it() {
     let proof = cluster.proof(1, 1, 3);
     check_logged(&mut cluster, proof);
 
-    let (lost, new) = (cluster.nodes[1].0, newcomer("a new node"));
+    let (lost, new) = (cluster.nodes[1].0, unregistered("a new node"));
     let before = cluster.layouts().in_force().clone();
     let next = replaced(&cluster, 1, &new);
     let op = cluster.replacement(&next, &token(), 2);
@@ -96,7 +96,7 @@ fn a_newcomer_gets_the_share_and_has_to_prove_it() {
 }
 
 #[test]
-fn a_member_is_replaced_and_the_layout_stays() {
+fn member_replacement_keeps_layout() {
     let mut cluster = with_policy();
     let new = Key::of("a new member");
     let former = cluster.descriptor();
@@ -115,9 +115,9 @@ fn a_member_is_replaced_and_the_layout_stays() {
 
 /// A replacement needs a policy, its join token, a majority of members and core version 3. Each case omits one.
 #[test]
-fn what_the_policy_does_not_allow_is_ignored() {
+fn unauthorised_replacement_is_ignored() {
     let base = with_policy();
-    let new = newcomer("a new node");
+    let new = unregistered("a new node");
     let next = replaced(&base, 0, &new);
     let good = base.replacement(&next, &token(), 2);
     let rows: Vec<(&str, SystemOp)> = vec![
@@ -138,22 +138,22 @@ fn what_the_policy_does_not_allow_is_ignored() {
     set_policy(&mut version_2);
     let op = version_2.replacement(&replaced(&version_2, 0, &new), &token(), 3);
     check_ignored("version 2", &mut version_2, op);
-    let without = Cluster::new().of_version_3();
+    let without = Cluster::new().at_version_3();
     let op = without.replacement(&replaced(&without, 0, &new), &token(), 3);
     check_ignored("no policy", &mut without.clone(), op);
 }
 
 /// Replacements that are lost before their proof cannot accumulate layouts without bound.
 #[test]
-fn at_most_eight_layouts_wait_for_newcomers() {
+fn replacements_respect_previous_layout_limit() {
     let mut cluster = with_policy();
     for number in 0..8 {
-        let new = newcomer(&format!("newcomer {number}"));
+        let new = unregistered(&format!("newcomer {number}"));
         let op = cluster.replacement(&replaced(&cluster, 0, &new), &token(), 2);
         check_logged(&mut cluster, op);
         cluster.nodes[0] = new;
     }
-    let new = newcomer("newcomer 8");
+    let new = unregistered("newcomer 8");
     let op = cluster.replacement(&replaced(&cluster, 0, &new), &token(), 2);
     check_ignored("a ninth", &mut cluster, op.clone());
     let proofs: Vec<SystemOp> = (0..3).map(|node| cluster.proof(node, 9, 0)).collect();
@@ -165,10 +165,10 @@ fn at_most_eight_layouts_wait_for_newcomers() {
 }
 
 #[test]
-fn a_node_without_a_share_is_replaced_without_a_layout() {
+fn replacing_empty_node_keeps_layout() {
     let mut cluster = with_policy();
     cluster.add_node();
-    let op = cluster.replacement(&replaced(&cluster, 3, &newcomer("new")), &token(), 2);
+    let op = cluster.replacement(&replaced(&cluster, 3, &unregistered("new")), &token(), 2);
     check_logged(&mut cluster, op);
     assert_eq!(cluster.layouts().in_force().version(), 1);
 }

@@ -27,7 +27,7 @@ struct World {
 
 impl World {
     fn of_version(latest: u32) -> Self {
-        let mut cluster = Cluster::new().of_version_5();
+        let mut cluster = Cluster::new().at_version_5();
         (6..=latest).for_each(|version| cluster.system(SystemOp::CoreVersion { version }));
         let alice = User::join(&mut cluster, "alice");
         Self { home: alice.home, cluster, alice }
@@ -138,13 +138,13 @@ impl World {
     }
 }
 
-const fn whole(directory: InodeId) -> PurgeTarget {
+const fn directory_target(directory: InodeId) -> PurgeTarget {
     PurgeTarget { directory, tag: None }
 }
 
 /// Proves S73 of docs/semantics.md.
 #[test]
-fn a_purge_waits_for_its_hold_and_removes_only_what_was_history() {
+fn purge_removes_prior_history_after_hold() {
     let mut world = World::with_history();
     world.request(world.name("docs"), ALL);
     world.act(|draft, cluster| draft.commit(cluster, inode("a"), &[5]));
@@ -173,12 +173,12 @@ fn a_purge_waits_for_its_hold_and_removes_only_what_was_history() {
 }
 
 #[test]
-fn a_purge_removes_the_selected_parts_of_its_target() {
+fn purge_removes_only_selected_parts() {
     let docs = inode("docs");
     let name = |name| PurgeTarget { directory: docs, tag: Some(key(docs, name).tag) };
     for (target, parts, kept) in [
-        (whole(docs), PurgeParts::selected(true, false), (3, 0)),
-        (whole(docs), PurgeParts::selected(false, true), (1, 2)),
+        (directory_target(docs), PurgeParts::selected(true, false), (3, 0)),
+        (directory_target(docs), PurgeParts::selected(false, true), (1, 2)),
         (name("a"), ALL, (1, 2)),
         (name("b"), ALL, (3, 0)),
     ] {
@@ -193,7 +193,7 @@ fn a_purge_removes_the_selected_parts_of_its_target() {
 }
 
 #[test]
-fn a_purge_takes_deleted_directories_and_interrupted_uploads() {
+fn purge_covers_deleted_directories_and_uploads() {
     let mut world = World::with_history();
     let (home, chunks) = (world.home, |number| [(0, chunk(number))].into());
     let upload = |name| StagedKey { inode: inode(name), write: write(name) };
@@ -201,9 +201,9 @@ fn a_purge_takes_deleted_directories_and_interrupted_uploads() {
     world.act(|draft, cluster| draft.create_file(cluster, key(home, "c"), inode("c"), &[]));
     world.act(|draft, _| draft.stage(home, upload("c"), &chunks(7), 1));
     world.act(|draft, _| draft.stage(home, upload("new"), &chunks(8), 1));
-    world.request(whole(home), ALL);
+    world.request(directory_target(home), ALL);
     world.act(|draft, _| draft.stage(home, upload("running"), &chunks(9), 1));
-    world.cluster.give(Decision::Retention { ms: u64::MAX });
+    world.cluster.apply_order(Decision::Retention { ms: u64::MAX });
     world.pass(HOLD_MS);
     assert_eq!([Table::Inodes, Table::Staged, Table::Rows].map(|it| world.rows(it)), [2, 1, 1]);
     assert!(world.cluster.staged(&upload("running")).is_some());
@@ -211,9 +211,9 @@ fn a_purge_takes_deleted_directories_and_interrupted_uploads() {
 
 /// Proves S73 of docs/semantics.md.
 #[test]
-fn only_the_owners_identity_requests_and_a_session_cancels() {
+fn owner_identity_requests_and_session_cancels() {
     let mut world = World::with_history();
-    let (home, target) = (world.home, whole(world.home));
+    let (home, target) = (world.home, directory_target(world.home));
     let ops = [
         Op::RequestPurge { target, parts: ALL },
         Op::SetRetention { directory: home, rule: Some("none".parse().unwrap()) },
@@ -227,7 +227,7 @@ fn only_the_owners_identity_requests_and_a_session_cancels() {
     let mut suspended = World::with_history();
     suspended
         .cluster
-        .give(Decision::Suspend { principal: suspended.alice.principal, suspended: true });
+        .apply_order(Decision::Suspend { principal: suspended.alice.principal, suspended: true });
     for op in ops {
         let mut draft = Draft::new();
         draft.push(op.clone());
@@ -252,11 +252,11 @@ fn only_the_owners_identity_requests_and_a_session_cancels() {
 }
 
 #[test]
-fn suspending_a_user_stops_their_purges_and_rules() {
+fn suspension_stops_purges_and_rules() {
     let mut world = World::with_history();
-    world.request(whole(world.home), ALL);
+    world.request(directory_target(world.home), ALL);
     world.set_rule(world.home, "none");
-    world.cluster.give(Decision::Suspend { principal: world.alice.principal, suspended: true });
+    world.cluster.apply_order(Decision::Suspend { principal: world.alice.principal, suspended: true });
     (0..40).for_each(|_| world.cluster.tick_by(DAY_MS));
     world.settle();
     assert_eq!(world.kept(), (3, 1));
@@ -264,10 +264,10 @@ fn suspending_a_user_stops_their_purges_and_rules() {
 }
 
 #[test]
-fn administrators_can_extend_the_hold_of_a_pending_purge() {
+fn administrators_can_extend_pending_hold() {
     let mut world = World::with_history();
-    world.request(whole(world.home), ALL);
-    world.cluster.give(Decision::PurgeHold { ms: 3 * DAY_MS });
+    world.request(directory_target(world.home), ALL);
+    world.cluster.apply_order(Decision::PurgeHold { ms: 3 * DAY_MS });
     world.pass(3 * DAY_MS - 1);
     assert_eq!(world.kept(), (3, 1));
     world.pass(1);
@@ -276,7 +276,7 @@ fn administrators_can_extend_the_hold_of_a_pending_purge() {
 
 /// Proves S73, S74 of docs/semantics.md.
 #[test]
-fn a_stolen_session_gains_nothing_by_moving_files_under_a_purge_or_a_rule() {
+fn moving_files_cannot_shorten_retention() {
     let mut world = World::with_history();
     let (home, tmp) = (world.home, inode("tmp"));
     world.act(|draft, cluster| draft.create_directory(cluster, key(home, "tmp"), tmp));
@@ -293,7 +293,7 @@ fn a_stolen_session_gains_nothing_by_moving_files_under_a_purge_or_a_rule() {
 
 /// Proves S74 of docs/semantics.md.
 #[test]
-fn a_rule_outlasts_the_deletion_of_a_directory_above_it() {
+fn rule_survives_ancestor_deletion() {
     let mut world = World::with_history();
     let (home, top) = (world.home, inode("top"));
     world.act(|draft, cluster| draft.create_directory(cluster, key(home, "top"), top));
@@ -312,7 +312,7 @@ fn a_rule_outlasts_the_deletion_of_a_directory_above_it() {
 }
 
 #[test]
-fn rules_wait_for_their_hold_and_after_a_jump_of_the_clock() {
+fn rules_pause_for_hold_and_clock_jump() {
     let mut world = World::with_history();
     world.pass(2 * RETENTION_MS);
     assert_eq!(world.kept(), (3, 0), "without a rule, versions stay");
@@ -327,19 +327,19 @@ fn rules_wait_for_their_hold_and_after_a_jump_of_the_clock() {
 }
 
 #[test]
-fn the_default_rule_applies_where_no_directory_has_one() {
+fn default_rule_applies_without_directory_rule() {
     let mut world = World::with_history();
     let rule = |text: &str| Decision::DefaultRule { rule: text.parse().ok() };
-    world.cluster.give(rule("all:1y"));
+    world.cluster.apply_order(rule("all:1y"));
     world.pass(2 * RETENTION_MS);
     assert_eq!(world.kept(), (3, 1));
-    world.cluster.give(rule("unset"));
+    world.cluster.apply_order(rule("unset"));
     world.pass(HOLD_MS - 1);
     assert_eq!(world.kept(), (3, 1));
     world.pass(1);
     assert_eq!(world.kept(), (3, 0));
     world.set_rule(inode("docs"), "all:forever");
-    world.cluster.give(rule("none"));
+    world.cluster.apply_order(rule("none"));
     world.pass(HOLD_MS);
     assert_eq!(world.kept(), (3, 0));
     world.by_identity(Op::SetRetention { directory: inode("docs"), rule: None }).unwrap();
@@ -348,19 +348,19 @@ fn the_default_rule_applies_where_no_directory_has_one() {
 }
 
 #[test]
-fn a_long_history_is_pruned_in_steps_and_its_size_is_known_beforehand() {
+fn long_history_prune_frees_predicted_size() {
     let mut world = World::with_history();
     for number in 0..300 {
         world.act(|draft, cluster| draft.commit(cluster, inode("a"), &[100 + number]));
         world.act(|draft, cluster| draft.set_attrs(cluster, inode("a"), &number.to_string()));
     }
     let measure = |world: &World| {
-        let (tables, who) = (&world.cluster.tables, world.alice.principal);
-        let size = query::history_size(tables, who, &whole(inode("docs")), &[]).unwrap();
+        let (tables, caller) = (&world.cluster.tables, world.alice.principal);
+        let size = query::history_size(tables, caller, &directory_target(inode("docs")), &[]).unwrap();
         (size.version_bytes + size.trash_bytes, query::usage(tables, &world.home).unwrap().bytes)
     };
     let (history, used) = measure(&world);
-    world.request(whole(world.home), ALL);
+    world.request(directory_target(world.home), ALL);
     world.pass(HOLD_MS);
     assert_eq!(measure(&world), (0, used - history));
     assert_eq!([Table::Rows, Table::Pages, Table::Former].map(|it| world.rows(it)), [1, 1, 0]);

@@ -14,7 +14,7 @@ fn sealed(cluster: &Cluster, session: &CertificateHash) -> Option<SealedSession>
 }
 
 /// Asserts that the draft's last op, signed by the user's session, is rejected with `why`.
-fn check_refused(
+fn check_rejected(
     what: &str,
     cluster: &mut Cluster,
     user: &mut User,
@@ -32,7 +32,7 @@ fn leaf_hash(cluster: &Cluster, draft: &Draft) -> LeafHash {
 }
 
 #[test]
-fn a_session_leaves_its_sealed_keys_until_it_is_closed() {
+fn session_keys_are_stored_until_close() {
     let mut cluster = Cluster::new();
     let mut alice = User::join_at_gateway(&mut cluster, "alice");
     let session = alice.certificate;
@@ -40,15 +40,15 @@ fn a_session_leaves_its_sealed_keys_until_it_is_closed() {
     let mut draft = Draft::new();
     draft.seal_session(session, None, vec![1; 4096]);
     alice.act(&mut cluster, &draft);
-    let kept = SealedSession { name: "alice".to_owned(), sealed: vec![1; 4096], ended: false };
-    assert_eq!(sealed(&cluster, &session), Some(kept.clone()));
+    let stored = SealedSession { name: "alice".to_owned(), sealed: vec![1; 4096], ended: false };
+    assert_eq!(sealed(&cluster, &session), Some(stored.clone()));
     // Replace the stored keys.
-    let standing = leaf_hash(&cluster, &draft);
+    let current_hash = leaf_hash(&cluster, &draft);
     let mut draft = Draft::new();
-    draft.seal_session(session, Some(standing), "anew");
+    draft.seal_session(session, Some(current_hash), "anew");
     alice.act(&mut cluster, &draft);
-    let kept = SealedSession { sealed: b"anew".to_vec(), ..kept };
-    assert_eq!(sealed(&cluster, &session), Some(kept));
+    let stored = SealedSession { sealed: b"anew".to_vec(), ..stored };
+    assert_eq!(sealed(&cluster, &session), Some(stored));
     Checker::new(cluster.id).check(&cluster.tables);
     // Another session closes this one.
     let mut draft = Draft::new();
@@ -62,7 +62,7 @@ fn a_session_leaves_its_sealed_keys_until_it_is_closed() {
 }
 
 #[test]
-fn the_keys_of_a_session_that_has_run_out_are_told_as_such() {
+fn expired_session_keys_are_marked_ended() {
     let mut cluster = Cluster::new();
     let mut alice = User::join_at_gateway(&mut cluster, "alice");
     let mut draft = Draft::new();
@@ -73,7 +73,7 @@ fn the_keys_of_a_session_that_has_run_out_are_told_as_such() {
 }
 
 #[test]
-fn nobody_seals_what_is_not_theirs() {
+fn invalid_session_key_writes_are_rejected() {
     let mut cluster = Cluster::new();
     let mut alice = User::join_at_gateway(&mut cluster, "alice");
     let mut bob = User::join(&mut cluster, "bob");
@@ -85,27 +85,27 @@ fn nobody_seals_what_is_not_theirs() {
 
     let mut draft = Draft::new();
     draft.seal_session(bob.certificate, None, "keys");
-    check_refused("local custody", &mut cluster, &mut bob, &draft, rule());
+    check_rejected("local custody", &mut cluster, &mut bob, &draft, rule());
     let mut draft = Draft::new();
     draft.seal_session(first, None, "keys");
-    check_refused("somebody else", &mut cluster, &mut bob, &draft, rule());
-    check_refused("another session of the same user", &mut cluster, &mut alice, &draft, rule());
+    check_rejected("somebody else", &mut cluster, &mut bob, &draft, rule());
+    check_rejected("another session of the same user", &mut cluster, &mut alice, &draft, rule());
     let own = alice.certificate;
     let mut draft = Draft::new();
     draft.seal_session(own, None, vec![1; 4097]);
-    check_refused("too long", &mut cluster, &mut alice, &draft, rule());
+    check_rejected("too long", &mut cluster, &mut alice, &draft, rule());
     let mut draft = Draft::new();
     draft.seal_session(own, None, "keys");
     draft.payloads.blobs.clear();
-    check_refused("no payload", &mut cluster, &mut alice, &draft, Rejection::Payload);
+    check_rejected("no payload", &mut cluster, &mut alice, &draft, Rejection::Payload);
     let mut draft = Draft::new();
     draft.seal_session(own, Some(leaf_of(&cluster, own)), "keys");
     let conflict = Rejection::Conflict { object: Object::SealedSession(own), current: None };
-    check_refused("nothing stands there", &mut cluster, &mut alice, &draft, conflict);
+    check_rejected("nothing stands there", &mut cluster, &mut alice, &draft, conflict);
     let mut draft = Draft::new();
     draft.close_session(&cluster, own);
     draft.seal_session(own, None, "keys");
-    check_refused("closed just before", &mut cluster, &mut alice, &draft, rule());
+    check_rejected("closed just before", &mut cluster, &mut alice, &draft, rule());
     assert_eq!(sealed(&cluster, &own), None);
 }
 
@@ -114,15 +114,15 @@ fn leaf_of(cluster: &Cluster, session: CertificateHash) -> LeafHash {
 }
 
 #[test]
-fn before_version_2_nothing_is_sealed() {
+fn storing_session_keys_requires_version_2() {
     let mut cluster = Cluster::new();
     let mut alice = User::join_at_gateway(&mut cluster, "alice");
-    let mut cluster = cluster.of_version_1();
+    let mut cluster = cluster.at_version_1();
     let mut draft = Draft::new();
     draft.seal_session(alice.certificate, None, "keys");
     assert!(matches!(draft.ops[0], Op::SealSession { .. }));
     let later = Rejection::Invalid(Rule::LaterVersion);
-    check_refused("version 1", &mut cluster, &mut alice, &draft, later);
+    check_rejected("version 1", &mut cluster, &mut alice, &draft, later);
     cluster.system(coffer_model::log::SystemOp::CoreVersion { version: 2 });
     alice.act(&mut cluster, &draft);
 }

@@ -2,7 +2,7 @@
 //! step, queries must agree with the model, and nothing may be encrypted with a key that a revoked user knows.
 
 mod continuity;
-mod everybody;
+mod public;
 mod lookups;
 mod revoke;
 mod steps;
@@ -31,7 +31,7 @@ use crate::kit::{Cluster, Draft, User, inode, key, submission};
 use crate::renewals::Renewal;
 
 /// Alice, who owns the home, and three other users.
-const PEOPLE: [&str; 4] = ["alice", "bob", "carol", "dave"];
+const USERS: [&str; 4] = ["alice", "bob", "carol", "dave"];
 const ALICE: usize = 0;
 const BOB: usize = 1;
 const CAROL: usize = 2;
@@ -42,20 +42,20 @@ const TEAM: usize = 4;
 /// A cluster at core version 6 with four users and a group.
 struct World {
     cluster: Cluster,
-    people: Vec<User>,
-    made: u32,
+    users: Vec<User>,
+    inode_counter: u32,
     /// The group's ID, its identity on access lists, and its home.
     team: (PrincipalId, PublicKey, InodeId),
 }
 
 impl World {
     fn new() -> Self {
-        let mut cluster = Cluster::new().of_version_5();
+        let mut cluster = Cluster::new().at_version_5();
         cluster.system(coffer_model::log::SystemOp::CoreVersion { version: 6 });
-        let people = PEOPLE.iter().map(|name| User::join(&mut cluster, name)).collect();
+        let users = USERS.iter().map(|name| User::join(&mut cluster, name)).collect();
         let id = PrincipalId::from_bytes([9; 16]);
         let team = (id, PublicKey::from_bytes([0; 32]), inode("home of the team"));
-        let mut world = Self { cluster, people, made: 0, team };
+        let mut world = Self { cluster, users, inode_counter: 0, team };
         let mut draft = Draft::new();
         world.create_group(&mut draft);
         world.submit_citing(ALICE, &draft, Vec::new()).unwrap();
@@ -111,7 +111,7 @@ impl World {
         let role = |is_admin: bool| if is_admin { Role::Admin } else { Role::Writer };
         let mut members = vec![self.member(ALICE, Role::Admin, None)];
         members
-            .extend(others.iter().map(|(who, is_admin)| self.member(*who, role(*is_admin), None)));
+            .extend(others.iter().map(|(person, is_admin)| self.member(*person, role(*is_admin), None)));
         members.sort_by_key(|member| member.principal);
         let mut draft = Draft::new();
         let (leaf, home) = (self.team_record(&mut draft, &members), self.team.2);
@@ -121,11 +121,11 @@ impl World {
     }
 
     fn home(&self) -> InodeId {
-        self.people[ALICE].home
+        self.users[ALICE].home
     }
 
-    fn who(&self, person: usize) -> PrincipalId {
-        self.people[person].principal
+    fn principal_of(&self, person: usize) -> PrincipalId {
+        self.users[person].principal
     }
 
     fn state(&self, inode: InodeId) -> InodeState {
@@ -159,8 +159,8 @@ impl World {
     }
 
     fn next_inode(&mut self) -> InodeId {
-        self.made += 1;
-        inode(&format!("made {}", self.made))
+        self.inode_counter += 1;
+        inode(&format!("made {}", self.inode_counter))
     }
 
     /// Submits a draft that cites the current access records of these inodes.
@@ -186,7 +186,7 @@ impl World {
         draft: &Draft,
         vaults: Vec<LeafHash>,
     ) -> Result<(), Rejection> {
-        let user = &mut self.people[person];
+        let user = &mut self.users[person];
         let mut header = user.header(&self.cluster);
         header.vaults = vaults;
         let bundle = header.sign(&draft.ops, &user.session);
@@ -265,7 +265,7 @@ impl World {
             let (principal, identity, _) = self.team;
             return Member { principal, identity, role, until };
         }
-        let user = &self.people[person];
+        let user = &self.users[person];
         Member { principal: user.principal, identity: user.identity.public_key(), role, until }
     }
 
@@ -278,7 +278,7 @@ impl World {
         restricted: bool,
     ) {
         let mut members = vec![self.member(ALICE, Role::Admin, None)];
-        members.extend(others.iter().map(|(who, role, until)| self.member(*who, *role, *until)));
+        members.extend(others.iter().map(|(person, role, until)| self.member(*person, *role, *until)));
         members.sort_by_key(|member| member.principal);
         let (former, vaults) = (self.vault(inode), self.vaults(inode));
         let mut above = vaults.iter().filter(|(vault, _)| *vault != inode);
@@ -287,7 +287,7 @@ impl World {
         let generation = self.generation(inode);
         let leaf = AccessLeaf {
             home: self.home(),
-            owner: self.who(ALICE),
+            owner: self.principal_of(ALICE),
             epoch: generation + 1,
             key_commitment: Hash::from_bytes([4; 32]),
             public_key: [5; 32],
@@ -317,8 +317,8 @@ impl World {
 
     fn keys_for(&self, members: &[Member]) -> Vec<MemberKey> {
         let now = self.cluster.time();
-        let is_over = |member: &Member| member.until.is_some_and(|until| until <= now);
-        let sealed = |member: &Member| if is_over(member) { Vec::new() } else { vec![3; 112] };
+        let is_expired = |member: &Member| member.until.is_some_and(|until| until <= now);
+        let sealed = |member: &Member| if is_expired(member) { Vec::new() } else { vec![3; 112] };
         let epoch = |member: &Member| {
             if member.principal == self.team.0 { self.team_epoch() } else { 0 }
         };
@@ -372,13 +372,13 @@ impl World {
         draft.push(Op::Rekey { vault: change });
         // A rekey is rejected if nobody has lost access, or if the author cannot write there.
         let outcome = self.submit(person, &draft, &[vault]);
-        let is_fine = matches!(
+        let is_expected = matches!(
             outcome,
             Ok(())
                 | Err(Rejection::Invalid(Rule::NothingToRenew) | Rejection::Denied)
                 | Err(Rejection::KeysStale)
         );
-        assert!(is_fine, "{outcome:?}");
+        assert!(is_expected, "{outcome:?}");
     }
 
     fn record(&self, vault: InodeId) -> AccessLeaf {
@@ -391,7 +391,7 @@ impl World {
     }
 
     /// Submits a draft, rotating keys and retrying on `KeysStale` as a client does.
-    fn act(
+    fn submit_with_rotation(
         &mut self,
         person: usize,
         places: &[InodeId],
@@ -436,24 +436,24 @@ struct Model {
 }
 
 impl Model {
-    fn role(&self, who: usize, node: usize, now: LogTime) -> Option<Role> {
+    fn role(&self, person: usize, node: usize, now: LogTime) -> Option<Role> {
         let (mut at, mut role) = (node, None);
         loop {
             if let Some(list) = &self.nodes[at].list {
                 let most = self
                     .team
                     .iter()
-                    .find(|it| it.0 == who)
+                    .find(|it| it.0 == person)
                     .map(|(_, is_admin)| if *is_admin { Role::Admin } else { Role::Writer });
                 let gives = |(listed, role, until): &(usize, Role, Option<LogTime>)| {
-                    let counts = until.is_none_or(|until| until > now);
+                    let is_unexpired = until.is_none_or(|until| until > now);
                     match most {
-                        Some(most) if *listed == TEAM && counts => Some(*role.min(&most)),
-                        _ => (*listed == who && counts).then_some(*role),
+                        Some(most) if *listed == TEAM && is_unexpired => Some(*role.min(&most)),
+                        _ => (*listed == person && is_unexpired).then_some(*role),
                     }
                 };
                 role = role.max(list.others.iter().filter_map(gives).max());
-                if who == ALICE {
+                if person == ALICE {
                     return Some(Role::Admin);
                 }
                 if list.restricted {
@@ -462,7 +462,7 @@ impl Model {
             }
             match self.nodes[at].parent {
                 Some((above, _)) => at = above,
-                None => return if who == ALICE { Some(Role::Admin) } else { role },
+                None => return if person == ALICE { Some(Role::Admin) } else { role },
             }
         }
     }
@@ -536,14 +536,14 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-struct Play {
+struct Scenario {
     world: World,
     model: Model,
     /// The latest key generation of each inode that each user could ever decrypt.
     known: BTreeMap<(usize, InodeId), u32>,
 }
 
-impl Play {
+impl Scenario {
     fn new(version: u32) -> Self {
         let world = World::of_version(version);
         let home = world.home();
@@ -558,12 +558,12 @@ impl Play {
         good.get(usize::from(pick) % good.len().max(1)).copied()
     }
 
-    fn step(&mut self, who: usize, action: &Action) {
+    fn step(&mut self, person: usize, action: &Action) {
         let now = self.world.cluster.time();
         let (mut sealed, mut outcome, mut expected) = (Vec::new(), Ok(()), Ok(()));
         let model = &self.model;
         let allowed = |node: usize, needed: Role| {
-            if model.role(who, node, now) >= Some(needed) { Ok(()) } else { Err(Rejection::Denied) }
+            if model.role(person, node, now) >= Some(needed) { Ok(()) } else { Err(Rejection::Denied) }
         };
         let is_directory =
             |at: usize, node: &Node| node.kind == Kind::Directory && model.is_live(at);
@@ -577,7 +577,7 @@ impl Play {
                 let (inode, parent) = (self.world.next_inode(), self.model.nodes[at].inode);
                 let kind = if *is_new_directory { Kind::Directory } else { Kind::File };
                 let name_key = key(parent, &name.to_string());
-                outcome = self.world.act(who, &[parent], |world| {
+                outcome = self.world.submit_with_rotation(person, &[parent], |world| {
                     let mut draft = Draft::new();
                     world.create(&mut draft, name_key, inode, kind);
                     draft
@@ -596,7 +596,7 @@ impl Play {
                 let Some(at) = self.pick(*pick, good) else { return };
                 expected = allowed(at, Role::Writer);
                 let inode = model.nodes[at].inode;
-                outcome = self.world.act(who, &[inode], |world| {
+                outcome = self.world.submit_with_rotation(person, &[inode], |world| {
                     let mut draft = Draft::new();
                     if is_write {
                         world.write(&mut draft, inode)
@@ -617,13 +617,13 @@ impl Play {
                 }
                 let (old, old_name) = model.nodes[at].parent.unwrap();
                 expected = allowed(old, Role::Writer).and_then(|()| allowed(to, Role::Writer));
-                if expected.is_ok() && who != ALICE && model.is_restricted_in(at) {
+                if expected.is_ok() && person != ALICE && model.is_restricted_in(at) {
                     expected = Err(Rejection::Restricted);
                 }
                 let (from, into) = (model.nodes[old].inode, model.nodes[to].inode);
                 let names = (key(from, &old_name.to_string()), key(into, &name.to_string()));
                 let renewed = model.vault(old) != model.vault(to);
-                outcome = self.world.act(who, &[from, into, model.nodes[at].inode], |world| {
+                outcome = self.world.submit_with_rotation(person, &[from, into, model.nodes[at].inode], |world| {
                     let mut draft = Draft::new();
                     world.moved(&mut draft, names.0, names.1, renewed);
                     draft
@@ -639,23 +639,23 @@ impl Play {
                 };
                 let (above, name) = model.nodes[at].parent.unwrap();
                 expected = allowed(above, Role::Writer);
-                if expected.is_ok() && who != ALICE && model.is_restricted_in(at) {
+                if expected.is_ok() && person != ALICE && model.is_restricted_in(at) {
                     expected = Err(Rejection::Restricted);
                 }
                 let directory = model.nodes[above].inode;
                 let mut draft = Draft::new();
                 draft.remove(&self.world.cluster, key(directory, &name.to_string()), false);
-                outcome = self.world.submit(who, &draft, &[directory]);
+                outcome = self.world.submit(person, &draft, &[directory]);
                 if outcome.is_ok() {
                     self.model.nodes[at].is_live = false;
                 }
             }
             Action::Undelete { node, directory, name } => {
                 // Only Alice restores here. Another test covers items removed before a user joined.
-                let who_may = who == ALICE;
+                let is_owner = person == ALICE;
                 let Some(at) = self.pick(*node, |_, node| !node.is_live) else { return };
                 let Some(to) = self.pick(*directory, is_directory) else { return };
-                if !who_may || model.has_name(to, *name) || model.above(to).contains(&at) {
+                if !is_owner || model.has_name(to, *name) || model.above(to).contains(&at) {
                     return;
                 }
                 let (old, _) = model.nodes[at].parent.unwrap();
@@ -672,7 +672,7 @@ impl Play {
                 outcome = Err(Rejection::KeysStale);
                 for renewed in [other_vault, true] {
                     if outcome == Err(Rejection::KeysStale) {
-                        self.world.refresh(who, into);
+                        self.world.refresh(person, into);
                         let mut draft = Draft::new();
                         let (to, former) =
                             self.world.renamed(&mut draft, name_key, &row.leaf, renewed);
@@ -681,7 +681,7 @@ impl Play {
                         } else {
                             Op::Undelete { entry: to }
                         });
-                        outcome = self.world.submit(who, &draft, &[into, old_name.directory]);
+                        outcome = self.world.submit(person, &draft, &[into, old_name.directory]);
                     }
                 }
                 if outcome.is_ok() {
@@ -695,14 +695,14 @@ impl Play {
                 let until = ends.then(|| now.plus_ms(30_000));
                 let others: Vec<(usize, Role, Option<LogTime>)> = (1..=TEAM)
                     .zip(others)
-                    .filter_map(|(who, role)| role.map(|role| (who, role, until)))
+                    .filter_map(|(person, role)| role.map(|role| (person, role, until)))
                     .collect();
                 expected = allowed(at, Role::Admin);
                 let inode = model.nodes[at].inode;
                 let above = self.world.state(inode).parent.map(|name| name.directory);
                 let places: Vec<InodeId> = [inode].into_iter().chain(above).collect();
                 let restricted = *restricted && at > 0;
-                outcome = self.world.act(who, &places, |world| {
+                outcome = self.world.submit_with_rotation(person, &places, |world| {
                     let mut draft = Draft::new();
                     world.share(&mut draft, inode, &others, restricted);
                     draft
@@ -714,24 +714,24 @@ impl Play {
             Action::Team(others) => {
                 let others: Vec<(usize, bool)> = (1..TEAM)
                     .zip(others)
-                    .filter_map(|(who, is_admin)| is_admin.map(|is_admin| (who, is_admin)))
+                    .filter_map(|(person, is_admin)| is_admin.map(|is_admin| (person, is_admin)))
                     .collect();
                 self.world.set_team(&others);
                 self.model.team = others;
             }
             Action::Wait => self.world.cluster.tick_by(20_000),
         }
-        assert_eq!(outcome, expected, "{} does {action:?}", PEOPLE[who]);
+        assert_eq!(outcome, expected, "{} does {action:?}", USERS[person]);
         if outcome.is_ok() {
             for at in sealed {
-                self.check_sealed(at);
+                self.check_key_is_secret(at);
             }
         }
         self.check_readers();
     }
 
     /// Asserts that no user without read access knows the node's current key.
-    fn check_sealed(&self, node: usize) {
+    fn check_key_is_secret(&self, node: usize) {
         let (inode, now) = (self.model.nodes[node].inode, self.world.cluster.time());
         let vaults = self.world.vaults(inode);
         // A user revoked from an enclosing vault knows its key, and thus the nested vaults' keys, until the next write
@@ -740,33 +740,33 @@ impl Play {
         let is_pending = (1..=above).any(|at| {
             let next = vaults.get(at + 1).map(|(above, next)| (*above, next.epoch));
             vaults.get(at).is_some_and(|(_, state)| {
-                let is_elsewhere = !state.restricted && state.parent != next;
+                let has_new_parent = !state.restricted && state.parent != next;
                 let was_in_team =
                     state.groups.iter().any(|group| group.epoch != self.world.team_epoch());
-                state.next_until.is_some_and(|it| it <= now) || is_elsewhere || was_in_team
+                state.next_until.is_some_and(|it| it <= now) || has_new_parent || was_in_team
             })
         });
         if vaults.is_empty() || is_pending {
             return;
         }
         let generation = self.world.generation(inode);
-        for (who, name) in PEOPLE.iter().enumerate() {
-            if self.model.role(who, node, now).is_none() {
-                let known = self.known.get(&(who, inode)).copied().unwrap_or(0);
+        for (person, name) in USERS.iter().enumerate() {
+            if self.model.role(person, node, now).is_none() {
+                let known = self.known.get(&(person, inode)).copied().unwrap_or(0);
                 assert!(known < generation, "{name} can open generation {generation}");
             }
         }
     }
 
     /// Whether a user can obtain the nearest vault's root key, from its own list or through enclosing vaults.
-    fn can_open(&self, who: usize, inode: InodeId) -> bool {
+    fn can_open(&self, person: usize, inode: InodeId) -> bool {
         let vaults = self.world.vaults(inode);
         for (at, (vault, state)) in vaults.iter().enumerate() {
             let node = self.model.nodes.iter().find(|node| node.inode == *vault).unwrap();
             let list = node.list.as_ref().unwrap();
-            let in_team = self.model.team.iter().any(|(it, _)| *it == who);
-            let has_key = |listed: usize| listed == who || listed == TEAM && in_team;
-            if who == ALICE || list.others.iter().any(|(listed, ..)| has_key(*listed)) {
+            let in_team = self.model.team.iter().any(|(it, _)| *it == person);
+            let has_key = |listed: usize| listed == person || listed == TEAM && in_team;
+            if person == ALICE || list.others.iter().any(|(listed, ..)| has_key(*listed)) {
                 return true;
             }
             let above = vaults.get(at + 1).map(|(above, _)| *above);
@@ -774,7 +774,7 @@ impl Play {
                 return false;
             }
         }
-        who == ALICE
+        person == ALICE
     }
 
     /// Asserts that queries and the model agree on read access, and records the keys that readers learn.
@@ -785,20 +785,20 @@ impl Play {
                 continue;
             }
             let inode = self.model.nodes[node].inode;
-            for (who, name) in PEOPLE.iter().enumerate() {
+            for (person, name) in USERS.iter().enumerate() {
                 let found = query::object(
                     &self.world.cluster.tables,
-                    self.world.who(who),
+                    self.world.principal_of(person),
                     &Object::Attrs(inode),
                 );
-                let may_read = self.model.role(who, node, now).is_some();
+                let may_read = self.model.role(person, node, now).is_some();
                 match found {
                     Ok(Some(_)) => assert!(may_read, "{name} may not read"),
                     Err(QueryError::Denied) => assert!(!may_read, "{name} may read"),
                     other => panic!("{other:?}"),
                 }
-                if may_read && self.can_open(who, inode) {
-                    self.known.insert((who, inode), self.world.generation(inode));
+                if may_read && self.can_open(person, inode) {
+                    self.known.insert((person, inode), self.world.generation(inode));
                 }
             }
         }
@@ -816,10 +816,10 @@ proptest! {
         steps in prop::collection::vec((0usize..4, action()), 1..40),
         version in 6..=CORE_VERSION_MAX,
     ) {
-        let mut play = Play::new(version);
-        for (who, action) in steps {
+        let mut scenario = Scenario::new(version);
+        for (principal_of, action) in steps {
             // Give Alice more share actions, since all sharing starts with her.
-            play.step(if who == 3 && matches!(action, Action::Share { .. }) { ALICE } else { who }, &action);
+            play.step(if principal_of == 3 && matches!(action, Action::Share { .. }) { ALICE } else { principal_of }, &action);
         }
     }
 }
@@ -845,7 +845,7 @@ fn shared_folder(role: Role) -> (World, InodeId, InodeId) {
 
 impl World {
     fn write_as(&mut self, person: usize, file: InodeId) {
-        let written = self.act(person, &[file], |world| {
+        let written = self.submit_with_rotation(person, &[file], |world| {
             let mut draft = Draft::new();
             world.write(&mut draft, file);
             draft
@@ -856,7 +856,7 @@ impl World {
 
 /// A write that races with a change of the access list is rejected.
 #[test]
-fn a_change_under_a_former_list_is_refused() {
+fn write_citing_stale_list_is_rejected() {
     let (mut world, folder, file) = shared_folder(Role::Writer);
     let seen = world.vault(folder).unwrap().record;
     let mut draft = Draft::new();
@@ -864,7 +864,7 @@ fn a_change_under_a_former_list_is_refused() {
     world.submit(ALICE, &draft, &[folder]).unwrap();
     let mut draft = Draft::new();
     world.write(&mut draft, file);
-    let user = &mut world.people[BOB];
+    let user = &mut world.users[BOB];
     let mut header = user.header(&world.cluster);
     header.vaults = vec![seen];
     let bundle = header.sign(&draft.ops, &user.session);
@@ -880,7 +880,7 @@ fn a_change_under_a_former_list_is_refused() {
 /// A new member cannot see items that were deleted or replaced before they joined.
 /// Proves S61 of docs/semantics.md.
 #[test]
-fn newcomers_see_no_former_content() {
+fn new_members_see_no_earlier_history() {
     let (mut world, folder, file) = shared_folder(Role::Writer);
     let tables = |world: &World| world.cluster.tables.clone();
     world.write_as(ALICE, file);
@@ -895,24 +895,24 @@ fn newcomers_see_no_former_content() {
     let mut draft = Draft::new();
     world.share(&mut draft, folder, &[(1, Role::Writer, None), (2, Role::Writer, None)], false);
     world.submit(ALICE, &draft, &[folder]).unwrap();
-    let versions = |who: usize| {
-        query::versions(&tables(&world), world.who(who), &file, None, 9).unwrap().0.len()
+    let versions = |person: usize| {
+        query::versions(&tables(&world), world.principal_of(person), &file, None, 9).unwrap().0.len()
     };
     assert_eq!((versions(ALICE), versions(BOB), versions(2)), (2, 2, 1));
-    let content = |who: usize| {
-        query::content(&tables(&world), world.who(who), &file, 1, 0, 0).unwrap().is_some()
+    let content = |person: usize| {
+        query::content(&tables(&world), world.principal_of(person), &file, 1, 0, 0).unwrap().is_some()
     };
     assert_eq!((content(BOB), content(2)), (true, false));
     let want = query::Want::default();
-    let trash = |who: usize| {
-        query::trash(&tables(&world), world.who(who), &folder, None, 9, &want, true)
+    let trash = |person: usize| {
+        query::trash(&tables(&world), world.principal_of(person), &folder, None, 9, &want, true)
             .unwrap()
             .0
             .len()
     };
     assert_eq!((trash(BOB), trash(2)), (1, 0));
     let is_seen =
-        |who: usize| query::object(&tables(&world), world.who(who), &Object::Head(removed)).is_ok();
+        |person: usize| query::object(&tables(&world), world.principal_of(person), &Object::Head(removed)).is_ok();
     assert_eq!((is_seen(BOB), is_seen(2)), (true, false));
     let row = world.cluster.entry(&name).unwrap();
     let mut draft = Draft::new();
@@ -924,7 +924,7 @@ fn newcomers_see_no_former_content() {
 /// Moving an item into a share, or lifting its restriction, does not reveal its history.
 /// Proves S61 of docs/semantics.md.
 #[test]
-fn the_past_of_what_is_moved_in_stays_behind() {
+fn moved_in_item_hides_its_history() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
     let (home, private, letter) = (world.home(), inode("private"), inode("letter"));
     let (from, to) = (key(home, "private"), key(folder, "private"));
@@ -940,11 +940,11 @@ fn the_past_of_what_is_moved_in_stays_behind() {
     let mut draft = Draft::new();
     world.moved(&mut draft, from, to, true);
     world.submit(ALICE, &draft, &[folder]).unwrap();
-    let seen = |world: &World, who: usize| {
+    let seen = |world: &World, person: usize| {
         let tables = &world.cluster.tables;
-        let versions = query::versions(tables, world.who(who), &letter, None, 9).unwrap().0.len();
+        let versions = query::versions(tables, world.principal_of(person), &letter, None, 9).unwrap().0.len();
         let want = query::Want { head: true, ..query::Want::default() };
-        let past = query::list_at(tables, world.who(who), &private, None, 9, &want, then);
+        let past = query::list_at(tables, world.principal_of(person), &private, None, 9, &want, then);
         (versions, past.is_ok())
     };
     assert_eq!((seen(&world, ALICE), seen(&world, BOB)), ((3, true), (1, false)));
@@ -957,7 +957,7 @@ fn the_past_of_what_is_moved_in_stays_behind() {
         if restricted {
             world.write_as(ALICE, letter);
             world.write_as(ALICE, letter);
-            let found = query::versions(&world.cluster.tables, world.who(BOB), &letter, None, 9);
+            let found = query::versions(&world.cluster.tables, world.principal_of(BOB), &letter, None, 9);
             assert!(matches!(found, Err(QueryError::Denied)));
         }
     }
@@ -966,7 +966,7 @@ fn the_past_of_what_is_moved_in_stays_behind() {
 
 /// An expiry in the past requires a key rotation, as removing the member does.
 #[test]
-fn a_time_in_the_past_takes_the_key_away() {
+fn past_expiry_requires_key_rotation() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
     let over = LogTime::from_unix_ms(world.cluster.time().unix_ms() - 1000);
     let mut draft = Draft::new();
@@ -979,15 +979,15 @@ fn a_time_in_the_past_takes_the_key_away() {
 
 /// A writer can neither raise their own role nor force needless rotations.
 #[test]
-fn a_writer_changes_no_list() {
+fn writer_cannot_change_access_list() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
     let mut draft = Draft::new();
     world.share(&mut draft, folder, &[(1, Role::Admin, None)], false);
     assert_eq!(world.submit(BOB, &draft, &[folder]), Err(Rejection::Denied));
     let Some(Op::Share { vault, .. }) = draft.ops.pop() else { panic!() };
     draft.push(Op::Rekey { vault });
-    let refused = world.submit(BOB, &draft, &[folder]);
-    assert_eq!(refused, Err(Rejection::Invalid(Rule::NothingToRenew)));
+    let rejected = world.submit(BOB, &draft, &[folder]);
+    assert_eq!(rejected, Err(Rejection::Invalid(Rule::NothingToRenew)));
     // An expiry justifies a new key, but not a new list.
     let mut draft = Draft::new();
     let until = world.cluster.time().plus_ms(1000);
@@ -1013,9 +1013,9 @@ fn a_writer_changes_no_list() {
 
 /// The owner stays a permanent admin, and every member is listed with their own identity.
 #[test]
-fn a_list_names_whom_it_must() {
+fn list_requires_owner_and_valid_identities() {
     let (mut world, folder, _) = shared_folder(Role::Admin);
-    let mut refused = |change: &dyn Fn(&mut Vec<Member>)| {
+    let mut rejected = |change: &dyn Fn(&mut Vec<Member>)| {
         let mut draft = Draft::new();
         world.share(&mut draft, folder, &[(1, Role::Admin, None)], false);
         let mut members =
@@ -1029,32 +1029,32 @@ fn a_list_names_whom_it_must() {
         world.submit(BOB, &draft, &[folder])
     };
     let record = Err(Rejection::Invalid(Rule::AccessRecord));
-    assert_eq!(refused(&|members| *members = members.split_off(1)), record);
-    assert_eq!(refused(&|members| members[0].role = Role::Writer), record);
+    assert_eq!(rejected(&|members| *members = members.split_off(1)), record);
+    assert_eq!(rejected(&|members| members[0].role = Role::Writer), record);
     let until = LogTime::from_unix_ms(u64::MAX);
-    assert_eq!(refused(&|members| members[0].until = Some(until)), record);
+    assert_eq!(rejected(&|members| members[0].until = Some(until)), record);
     let carol = PrincipalId::from_bytes([9; 16]);
     let stranger = |members: &mut Vec<Member>| {
         let identity = members[0].identity;
         members.push(Member { principal: carol, identity, role: Role::Reader, until: None });
     };
-    assert_eq!(refused(&stranger), Err(Rejection::NotFound));
+    assert_eq!(rejected(&stranger), Err(Rejection::NotFound));
     let swapped = |members: &mut Vec<Member>| members[1].identity = members[0].identity;
-    assert_eq!(refused(&swapped), Err(Rejection::NotFound));
-    assert_eq!(refused(&|_| ()), Ok(()));
+    assert_eq!(rejected(&swapped), Err(Rejection::NotFound));
+    assert_eq!(rejected(&|_| ()), Ok(()));
 }
 
 /// Suspension takes effect at once, and lifting it does not revive old sessions.
 #[test]
-fn a_suspended_user_has_no_session() {
+fn suspension_ends_sessions() {
     let (mut world, _, file) = shared_folder(Role::Writer);
-    let principal = world.who(BOB);
-    world.cluster.give(Decision::Suspend { principal, suspended: true });
+    let principal = world.principal_of(BOB);
+    world.cluster.apply_order(Decision::Suspend { principal, suspended: true });
     let mut draft = Draft::new();
     world.write(&mut draft, file);
-    let mut bob = world.people[BOB].clone();
-    let refused = Reply::Refused(coffer_model::bundle::BundleRejection::Session);
-    assert_eq!(world.cluster.submit(&bob.sign(&world.cluster, &draft)), refused);
+    let mut bob = world.users[BOB].clone();
+    let rejected = Reply::Refused(coffer_model::bundle::BundleRejection::Session);
+    assert_eq!(world.cluster.submit(&bob.sign(&world.cluster, &draft)), rejected);
     let login = |world: &mut World, bob: &mut User, number: u64| {
         let mut draft = Draft::new();
         draft.push(bob.login(&world.cluster, number));
@@ -1062,13 +1062,13 @@ fn a_suspended_user_has_no_session() {
     };
     world.cluster.tick_by(1000);
     assert_eq!(login(&mut world, &mut bob, 1), 0);
-    world.cluster.give(Decision::Suspend { principal, suspended: false });
+    world.cluster.apply_order(Decision::Suspend { principal, suspended: false });
     assert_eq!(
-        world.cluster.submit(&world.people[BOB].clone().sign(&world.cluster, &draft)),
-        refused
+        world.cluster.submit(&world.users[BOB].clone().sign(&world.cluster, &draft)),
+        rejected
     );
     assert_eq!(login(&mut world, &mut bob, 2), 1);
-    world.people[BOB] = bob;
+    world.users[BOB] = bob;
     world.write_as(BOB, file);
 }
 
@@ -1076,7 +1076,7 @@ fn a_suspended_user_has_no_session() {
 /// its current key.
 /// Proves S63 of docs/semantics.md.
 #[test]
-fn what_a_group_may_be() {
+fn invalid_groups_are_rejected() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
     let home = world.team.2;
     let alice = world.member(ALICE, Role::Admin, None);
@@ -1093,8 +1093,8 @@ fn what_a_group_may_be() {
         let leaf = world.team_record(&mut draft, &members);
         let expected = world.vault(home).map(|state| state.record);
         draft.push(Op::Share { vault: Change { key: home, expected, leaf }, entry: None });
-        let refused = Err(Rejection::Invalid(Rule::GroupMembers));
-        assert_eq!(world.submit(ALICE, &draft, &[]), refused, "{members:?}");
+        let rejected = Err(Rejection::Invalid(Rule::GroupMembers));
+        assert_eq!(world.submit(ALICE, &draft, &[]), rejected, "{members:?}");
     }
 
     // The list was built before the group's key was rotated.
@@ -1123,7 +1123,7 @@ fn what_a_group_may_be() {
 /// Only a group's admins can change its members, or administer what is shared with it.
 /// Proves S64 of docs/semantics.md.
 #[test]
-fn members_of_a_group_administer_nothing() {
+fn ordinary_group_members_cannot_administer() {
     let (mut world, folder, file) = shared_folder(Role::Reader);
     world.set_team(&[(BOB, false), (2, true)]);
     let mut draft = Draft::new();
@@ -1131,7 +1131,7 @@ fn members_of_a_group_administer_nothing() {
     world.submit(ALICE, &draft, &[folder]).unwrap();
     world.write_as(BOB, file);
     let mut outcomes = Vec::new();
-    for who in [BOB, 2] {
+    for person in [BOB, 2] {
         let mut draft = Draft::new();
         world.share(
             &mut draft,
@@ -1139,7 +1139,7 @@ fn members_of_a_group_administer_nothing() {
             &[(TEAM, Role::Admin, None), (3, Role::Reader, None)],
             false,
         );
-        outcomes.push(world.submit(who, &draft, &[folder]));
+        outcomes.push(world.submit(person, &draft, &[folder]));
     }
     assert_eq!(outcomes, [Err(Rejection::Denied), Ok(())]);
     let alone = [world.member(BOB, Role::Admin, None)];
@@ -1153,52 +1153,52 @@ fn members_of_a_group_administer_nothing() {
 /// Each way of losing access invalidates the earlier tickets of exactly the affected users.
 /// Proves S59, S60 of docs/semantics.md.
 #[test]
-fn tickets_end_with_access() {
+fn losing_access_invalidates_tickets() {
     let (mut world, folder, file) = shared_folder(Role::Writer);
     let mut before: Vec<u64> = Vec::new();
-    let mut losers = |world: &mut World| {
-        let void = |who| query::void_tickets(&world.cluster.tables, &world.who(who)).unwrap();
+    let mut invalidated = |world: &mut World| {
+        let void = |person| query::void_tickets(&world.cluster.tables, &world.principal_of(person)).unwrap();
         let now: Vec<u64> = (0..4).map(void).collect();
         let known = std::mem::replace(&mut before, now.clone());
         world.cluster.tick_by(10_000);
-        (0..4).filter(|who| now[*who] > known.get(*who).copied().unwrap_or(0)).collect::<Vec<_>>()
+        (0..4).filter(|person| now[*person] > known.get(*person).copied().unwrap_or(0)).collect::<Vec<_>>()
     };
     let share =
         |world: &mut World, inode, others: &[(usize, Role, Option<LogTime>)], restricted| {
-            let shared = world.act(ALICE, &[inode], |world| {
+            let shared = world.submit_with_rotation(ALICE, &[inode], |world| {
                 let mut draft = Draft::new();
                 world.share(&mut draft, inode, others, restricted);
                 draft
             });
             shared.unwrap();
         };
-    assert_eq!(losers(&mut world), [] as [usize; 0]);
+    assert_eq!(invalidated(&mut world), [] as [usize; 0]);
     world.set_team(&[(2, false), (3, false)]);
     let (writer, reader) = (Role::Writer, Role::Reader);
     share(&mut world, folder, &[(BOB, writer, None), (TEAM, writer, None)], false);
-    assert_eq!(losers(&mut world), [] as [usize; 0], "a grant invalidates no ticket");
+    assert_eq!(invalidated(&mut world), [] as [usize; 0], "a grant invalidates no ticket");
     share(&mut world, folder, &[(BOB, reader, None), (TEAM, writer, None)], false);
-    assert_eq!(losers(&mut world), [BOB]);
+    assert_eq!(invalidated(&mut world), [BOB]);
     world.set_team(&[(2, false)]);
-    assert_eq!(losers(&mut world), [3]);
+    assert_eq!(invalidated(&mut world), [3]);
     share(&mut world, file, &[], true);
     assert_eq!(
-        losers(&mut world),
+        invalidated(&mut world),
         [ALICE, BOB, 2],
         "a restriction concerns all on the lists above"
     );
     let end = world.cluster.time().plus_ms(30_000);
     share(&mut world, folder, &[(BOB, reader, Some(end))], false);
     assert_eq!(
-        losers(&mut world),
+        invalidated(&mut world),
         [ALICE, BOB, 2],
         "the group, with Alice in it, and Bob's time is shorter"
     );
     world.cluster.tick_by(20_000);
-    assert_eq!(losers(&mut world), [BOB], "Bob's access has expired");
+    assert_eq!(invalidated(&mut world), [BOB], "Bob's access has expired");
     // The record expires once all affected tickets have.
     world.cluster.tick_by(1_000_000);
-    let void = query::void_tickets(&world.cluster.tables, &world.who(BOB)).unwrap();
+    let void = query::void_tickets(&world.cluster.tables, &world.principal_of(BOB)).unwrap();
     assert_eq!(void, 0);
 }
 
@@ -1206,12 +1206,12 @@ fn tickets_end_with_access() {
 /// Removing a user with gateway custody forces a check of every member.
 /// Proves S65 of docs/semantics.md.
 #[test]
-fn lists_name_former_identities() {
+fn lists_accept_previous_identities() {
     let (mut world, folder, file) = shared_folder(Role::Writer);
     // A filler user takes the index that `TEAM` reserves.
     let filler = User::join(&mut world.cluster, "erin");
     let gina = User::join_at_gateway(&mut world.cluster, "gina");
-    world.people.extend([filler, gina]);
+    world.users.extend([filler, gina]);
     let list = |world: &World, others: &[(usize, Role, Option<LogTime>)], at_gateway| {
         let mut draft = Draft::new();
         world.share(&mut draft, folder, others, false);
@@ -1222,7 +1222,7 @@ fn lists_name_former_identities() {
     let both = list(&world, &[(BOB, Role::Writer, None), (TEAM + 1, Role::Reader, None)], true);
     world.submit(ALICE, &both, &[folder]).unwrap();
     let mut draft = Draft::new();
-    let mut bob = world.people[BOB].clone();
+    let mut bob = world.users[BOB].clone();
     let op = Renewal::of(&world.cluster, &mut draft, &bob, "new").op(&world.cluster, &bob.identity);
     draft.push(op);
     let renewed = world.cluster.submit(&bob.by_identity(&world.cluster, &draft));
@@ -1237,14 +1237,14 @@ fn lists_name_former_identities() {
 /// A group's expiry also applies to members who joined after the grant.
 /// Proves S60, S63 of docs/semantics.md.
 #[test]
-fn who_joins_later_leaves_with_the_group() {
+fn late_member_inherits_group_expiry() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
     let end = world.cluster.time().plus_ms(60_000);
     let mut draft = Draft::new();
     world.share(&mut draft, folder, &[(TEAM, Role::Reader, Some(end))], false);
     world.submit(ALICE, &draft, &[folder]).unwrap();
     world.set_team(&[(3, false)]);
-    let void = |world: &World| query::void_tickets(&world.cluster.tables, &world.who(3)).unwrap();
+    let void = |world: &World| query::void_tickets(&world.cluster.tables, &world.principal_of(3)).unwrap();
     assert_eq!(void(&world), 0);
     world.cluster.tick_by(61_000);
     assert!(void(&world) > end.unix_ms());

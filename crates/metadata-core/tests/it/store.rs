@@ -54,7 +54,7 @@ impl Tables for Failing<'_> {
 }
 
 /// A cluster, and a bundle with one op of each kind.
-fn scene() -> (Cluster, Command) {
+fn fixture() -> (Cluster, Command) {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
     let mut draft = Draft::new();
@@ -106,8 +106,8 @@ fn run(cluster: &Cluster, command: &Command, failing: &Failing<'_>) -> Result<Ou
 type Outcome = (coffer_metadata_core::Reply, coffer_metadata_core::tables::Changes);
 
 #[test]
-fn no_failing_read_is_taken_for_an_answer() {
-    let (cluster, command) = scene();
+fn failed_read_aborts_apply() {
+    let (cluster, command) = fixture();
     let tables = |fails_at, garbage| Failing {
         below: &cluster.tables,
         reads: Cell::new(0),
@@ -123,9 +123,9 @@ fn no_failing_read_is_taken_for_an_answer() {
     let mut failed_in = Vec::new();
     for fails_at in 1..=reads {
         let failing = tables(fails_at, false);
-        let answer = run(&cluster, &command, &failing);
+        let result = run(&cluster, &command, &failing);
         let table = failing.failed_in.get().unwrap();
-        assert!(answer.is_err(), "read {fails_at}, of {}: {answer:?}", table.name());
+        assert!(result.is_err(), "read {fails_at}, of {}: {result:?}", table.name());
         failed_in.push(table);
     }
     for table in [Table::Pages, Table::Heads, Table::Staged, Table::Usage, Table::RepeatsByTime] {
@@ -137,10 +137,10 @@ fn no_failing_read_is_taken_for_an_answer() {
 
 /// Fails each read in the purge of a directory and of a file.
 #[test]
-fn no_failing_read_lets_a_purge_forget_something() {
-    let (mut cluster, _) = scene();
-    let mut alice = User { requests: 100, ..User::newcomer("alice") };
-    cluster.give(coffer_model::order::Decision::Retention { ms: 0 });
+fn failed_read_aborts_purge() {
+    let (mut cluster, _) = fixture();
+    let mut alice = User { requests: 100, ..User::unregistered("alice") };
+    cluster.apply_order(coffer_model::order::Decision::Retention { ms: 0 });
     let mut draft = Draft::new();
     draft.push(alice.login(&cluster, 1));
     cluster.submit(&alice.by_identity(&cluster, &draft));
@@ -166,10 +166,10 @@ fn no_failing_read_lets_a_purge_forget_something() {
             assert!(!expected.1.is_empty(), "{name} is due");
             for fails_at in 1..=healthy.reads.get() {
                 let failing = tables(fails_at);
-                let answer = run(&cluster, &command, &failing);
+                let result = run(&cluster, &command, &failing);
                 let table = failing.failed_in.get().unwrap();
-                let harmless = garbage && answer.as_ref().is_ok_and(|answer| *answer == expected);
-                assert!(answer.is_err() || harmless, "{name}, read {fails_at} of {}", table.name());
+                let harmless = garbage && result.as_ref().is_ok_and(|result| *result == expected);
+                assert!(result.is_err() || harmless, "{name}, read {fails_at} of {}", table.name());
             }
         }
         cluster.apply(&command);
@@ -180,8 +180,8 @@ fn no_failing_read_lets_a_purge_forget_something() {
 const OPAQUE: [Table; 3] = [Table::VaultHashes, Table::Principals, Table::RepeatsByTime];
 
 #[test]
-fn no_damaged_value_is_taken_for_an_answer() {
-    let (cluster, command) = scene();
+fn corrupt_value_aborts_apply() {
+    let (cluster, command) = fixture();
     let tables = |fails_at| Failing {
         below: &cluster.tables,
         reads: Cell::new(0),
@@ -196,9 +196,9 @@ fn no_damaged_value_is_taken_for_an_answer() {
         match run(&cluster, &command, &failing) {
             Err(_) => {}
             // The row was absent, or its value is never decoded.
-            Ok(answer) => {
+            Ok(result) => {
                 let table = failing.failed_in.get().unwrap();
-                assert!(answer == expected || OPAQUE.contains(&table), "{}", table.name());
+                assert!(result == expected || OPAQUE.contains(&table), "{}", table.name());
             }
         }
     }
@@ -206,34 +206,34 @@ fn no_damaged_value_is_taken_for_an_answer() {
 
 /// A query on a failing store returns an error, never a partial result.
 #[test]
-fn no_question_is_answered_from_a_failing_store() {
-    let (cluster, _) = scene();
-    let alice = User::newcomer("alice");
+fn failed_read_aborts_query() {
+    let (cluster, _) = fixture();
+    let alice = User::unregistered("alice");
     let want = query::Want { attrs: true, head: true, from_slot: 0, to_slot: 200 };
     let tags = [key(alice.home, "docs").tag, key(inode("docs"), "a").tag];
-    type Ask<'a> = Box<dyn Fn(&Failing<'_>) -> Result<String, String> + 'a>;
-    fn said<V: std::fmt::Debug, E: std::fmt::Debug>(
-        answer: Result<V, E>,
+    type Query<'a> = Box<dyn Fn(&Failing<'_>) -> Result<String, String> + 'a>;
+    fn debug_result<V: std::fmt::Debug, E: std::fmt::Debug>(
+        result: Result<V, E>,
     ) -> Result<String, String> {
-        answer.map(|value| format!("{value:?}")).map_err(|error| format!("{error:?}"))
+        result.map(|value| format!("{value:?}")).map_err(|error| format!("{error:?}"))
     }
-    let who = alice.principal;
+    let caller = alice.principal;
     let certificate = User::join(&mut Cluster::new(), "alice").certificate;
-    let questions: Vec<Ask<'_>> = vec![
-        Box::new(|t| said(query::walk(t, who, &alice.home, &tags, &want))),
-        Box::new(|t| said(query::list(t, who, &inode("docs"), None, 1, &want, true))),
-        Box::new(|t| said(query::content(t, who, &inode("a"), 1, 0, 9))),
-        Box::new(|t| said(query::versions(t, who, &inode("a"), None, 9))),
-        Box::new(|t| said(query::login_user(t, &alice.name))),
-        Box::new(|t| said(query::session(t, &certificate, &cluster.admin_key()))),
-        Box::new(|t| said(query::write_home(t, who, &inode("docs")))),
-        Box::new(|t| said(query::revision(t))),
-        Box::new(|t| said(query::totals(t))),
-        Box::new(|t| said(query::nodes(t))),
-        Box::new(|t| said(query::genesis(t))),
-        Box::new(|t| said(query::op_proof(t, cluster.head(inode("a")).unwrap().at))),
+    let queries: Vec<Query<'_>> = vec![
+        Box::new(|t| debug_result(query::walk(t, caller, &alice.home, &tags, &want))),
+        Box::new(|t| debug_result(query::list(t, caller, &inode("docs"), None, 1, &want, true))),
+        Box::new(|t| debug_result(query::content(t, caller, &inode("a"), 1, 0, 9))),
+        Box::new(|t| debug_result(query::versions(t, caller, &inode("a"), None, 9))),
+        Box::new(|t| debug_result(query::login_user(t, &alice.name))),
+        Box::new(|t| debug_result(query::session(t, &certificate, &cluster.admin_key()))),
+        Box::new(|t| debug_result(query::write_home(t, caller, &inode("docs")))),
+        Box::new(|t| debug_result(query::revision(t))),
+        Box::new(|t| debug_result(query::totals(t))),
+        Box::new(|t| debug_result(query::nodes(t))),
+        Box::new(|t| debug_result(query::genesis(t))),
+        Box::new(|t| debug_result(query::op_proof(t, cluster.head(inode("a")).unwrap().at))),
     ];
-    for (number, ask) in questions.iter().enumerate() {
+    for (number, run_query) in queries.iter().enumerate() {
         let tables = |fails_at| Failing {
             below: &cluster.tables,
             reads: Cell::new(0),
@@ -245,15 +245,15 @@ fn no_question_is_answered_from_a_failing_store() {
         ask(&healthy).unwrap_or_else(|error| panic!("query {number}: {error}"));
         assert!(healthy.reads.get() > 0);
         for fails_at in 1..=healthy.reads.get() {
-            let answer = ask(&tables(fails_at));
-            assert!(answer.is_err(), "query {number}, read {fails_at}: {answer:?}");
+            let result = ask(&tables(fails_at));
+            assert!(result.is_err(), "query {number}, read {fails_at}: {result:?}");
         }
     }
 }
 
 #[test]
-fn the_scene_is_what_it_seems() {
-    let (cluster, _) = scene();
+fn fixture_has_expected_staged_root() {
+    let (cluster, _) = fixture();
     let staged = cluster.staged(&StagedKey { inode: inode("b"), write: write("part") }).unwrap();
     let content = [(0, chunk(7)), (99, chunk(8))].into();
     assert_eq!(staged.leaf.root, manifest_of(100, &content).0);

@@ -30,13 +30,13 @@ pub(crate) fn check_logged(cluster: &mut Cluster, op: SystemOp) {
 // Genesis.
 
 #[test]
-fn a_cluster_begins_once() {
-    let mut cluster = Cluster::before_genesis(&ClusterOptions::usual());
+fn genesis_applies_once() {
+    let mut cluster = Cluster::before_genesis(&ClusterOptions::standard());
     let genesis = cluster.genesis.clone();
     check_logged(&mut cluster, genesis.clone());
     check_ignored("the same again", &mut cluster, genesis);
     let other =
-        Cluster::before_genesis(&ClusterOptions { word: "other", ..ClusterOptions::usual() });
+        Cluster::before_genesis(&ClusterOptions { word: "other", ..ClusterOptions::standard() });
     assert_ne!(other.id, cluster.id);
     check_ignored("another", &mut cluster, other.genesis);
     let (descriptor, _) = query::genesis(&cluster.tables).unwrap().unwrap();
@@ -45,8 +45,8 @@ fn a_cluster_begins_once() {
 }
 
 #[test]
-fn a_beginning_is_signed_by_its_administrators() {
-    let base = Cluster::before_genesis(&ClusterOptions::usual());
+fn genesis_requires_administrator_signatures() {
+    let base = Cluster::before_genesis(&ClusterOptions::standard());
     let SystemOp::Genesis { descriptor, layout } = base.genesis.clone() else { panic!() };
     let signed: SignedDescriptor = decode("descriptor", &descriptor).unwrap();
     let content: Descriptor = decode("descriptor", &signed.bytes).unwrap();
@@ -58,8 +58,8 @@ fn a_beginning_is_signed_by_its_administrators() {
         encode(&SignedDescriptor::first(&content, signers))
     };
     let admin: &dyn Signer = &base.admin;
-    let mut bent = layout.clone();
-    bent[10] ^= 1;
+    let mut tampered = layout.clone();
+    tampered[10] ^= 1;
     let mut long = descriptor.clone();
     long.push(0);
     let rows: Vec<(&str, Vec<u8>, Vec<u8>)> = vec![
@@ -71,7 +71,7 @@ fn a_beginning_is_signed_by_its_administrators() {
         ("another suite", with(&|d| d.suite = 2, &[admin]), layout.clone()),
         ("trailing bytes", long, layout.clone()),
         ("no layout", descriptor.clone(), Vec::new()),
-        ("a layout that was tampered with", descriptor.clone(), bent),
+        ("a layout that was tampered with", descriptor.clone(), tampered),
         ("a layout by somebody else", descriptor.clone(), planned.sign(&base.id, &mallory)),
         ("a layout for another cluster", descriptor.clone(), {
             planned.sign(&ClusterId::from_bytes([1; 32]), &base.admin)
@@ -87,7 +87,7 @@ fn a_beginning_is_signed_by_its_administrators() {
 // Core versions.
 
 #[test]
-fn a_version_comes_into_force_one_by_one() {
+fn core_version_rises_one_at_a_time() {
     let mut cluster = Cluster::new();
     assert_eq!(query::core_version(&cluster.tables).unwrap(), 2);
     for version in [0, 1, 2, CORE_VERSION_MAX + 2, u32::MAX] {
@@ -98,7 +98,7 @@ fn a_version_comes_into_force_one_by_one() {
     for version in [2, 3, CORE_VERSION_MAX + 2] {
         check_ignored("not the next", &mut cluster, SystemOp::CoreVersion { version });
     }
-    let mut cluster = Cluster::new().of_version_1();
+    let mut cluster = Cluster::new().at_version_1();
     for version in [0, 1, 3] {
         check_ignored("not the next", &mut cluster, SystemOp::CoreVersion { version });
     }
@@ -109,14 +109,14 @@ fn a_version_comes_into_force_one_by_one() {
 
 /// The value is hard-coded because existing clusters' logs depend on it.
 #[test]
-fn a_cluster_begins_with_the_version_it_always_began_with() {
+fn initial_core_version_is_stable() {
     assert_eq!(CORE_VERSION_FIRST, 2);
     assert_eq!(query::core_version(&Cluster::new().tables).unwrap(), CORE_VERSION_FIRST);
 }
 
 /// An outdated build stops instead of diverging from its Raft group.
 #[test]
-fn a_version_that_is_not_known_here_stops_the_replica() {
+fn unsupported_core_version_stops_replica() {
     let mut cluster = Cluster::new();
     while query::core_version(&cluster.tables).unwrap() < CORE_VERSION_MAX {
         let version = query::core_version(&cluster.tables).unwrap() + 1;
@@ -131,8 +131,8 @@ fn a_version_that_is_not_known_here_stops_the_replica() {
 }
 
 #[test]
-fn nothing_counts_before_the_beginning() {
-    let mut cluster = Cluster::before_genesis(&ClusterOptions::usual());
+fn ops_before_genesis_are_ignored() {
+    let mut cluster = Cluster::before_genesis(&ClusterOptions::standard());
     let readings = (0..3).map(|member| cluster.reading(member, START_MS)).collect();
     check_ignored("a tick", &mut cluster, SystemOp::Tick { readings });
     let report = cluster.report(0, 1);
@@ -145,7 +145,7 @@ fn nothing_counts_before_the_beginning() {
 // Ticks.
 
 #[test]
-fn log_time_is_the_lower_median_of_a_majority() {
+fn log_time_is_lower_median_of_majority() {
     let rows: &[(u64, &[u64], u64)] = &[
         (1, &[7], 7),
         (3, &[5, 9], 5),
@@ -159,7 +159,7 @@ fn log_time_is_the_lower_median_of_a_majority() {
     ];
     for (members, ahead, expected) in rows {
         let mut cluster =
-            Cluster::with(&ClusterOptions { members: *members, ..ClusterOptions::usual() });
+            Cluster::with(&ClusterOptions { members: *members, ..ClusterOptions::standard() });
         let readings = ahead
             .iter()
             .enumerate()
@@ -171,8 +171,8 @@ fn log_time_is_the_lower_median_of_a_majority() {
 }
 
 #[test]
-fn a_tick_that_does_not_check_out_is_ignored() {
-    let base = Cluster::with(&ClusterOptions { members: 5, ..ClusterOptions::usual() });
+fn invalid_tick_is_ignored() {
+    let base = Cluster::with(&ClusterOptions { members: 5, ..ClusterOptions::standard() });
     let later = START_MS + 1000;
     let good: Vec<ClockReading> = (0..5).map(|member| base.reading(member, later)).collect();
     let pick = |members: &[usize]| -> Vec<ClockReading> {
@@ -260,17 +260,17 @@ fn a_tick_that_does_not_check_out_is_ignored() {
 // Descriptor changes.
 
 #[test]
-fn each_descriptor_is_signed_by_the_one_before() {
+fn descriptor_needs_previous_administrators() {
     let mut cluster = Cluster::new();
     let first = cluster.descriptor();
     let other = Key::of("another administrator");
     cluster.change_descriptor(|next| next.administrators = vec![other.public_key()]);
-    let refused = SignedDescriptor::next(
+    let rejected = SignedDescriptor::next(
         &cluster.id,
         &cluster.next_descriptor(|next| next.open_registration = false),
         &[&cluster.admin],
     );
-    let op = SystemOp::NextDescriptor { descriptor: encode(&refused) };
+    let op = SystemOp::NextDescriptor { descriptor: encode(&rejected) };
     check_ignored("by an administrator of before", &mut cluster, op);
     cluster.admin = other;
     cluster.change_descriptor(|next| next.open_registration = false);
@@ -293,7 +293,7 @@ fn each_descriptor_is_signed_by_the_one_before() {
 }
 
 #[test]
-fn successors_are_given_64_at_a_time() {
+fn successors_are_paged_by_64() {
     let mut cluster = Cluster::new();
     for _ in 0..70 {
         cluster.change_descriptor(|_| {});
@@ -303,7 +303,7 @@ fn successors_are_given_64_at_a_time() {
 }
 
 #[test]
-fn a_descriptor_that_does_not_follow_is_ignored() {
+fn invalid_next_descriptor_is_ignored() {
     let base = Cluster::new();
     let mallory = Key::of("mallory");
     let sign = |cluster: &ClusterId, change: &dyn Fn(&mut Descriptor), by: &Key| {
@@ -330,7 +330,7 @@ fn a_descriptor_that_does_not_follow_is_ignored() {
         check_ignored(what, &mut base.clone(), SystemOp::NextDescriptor { descriptor });
     }
     let op = SystemOp::NextDescriptor { descriptor: good };
-    check_ignored("version 1", &mut base.clone().of_version_1(), op.clone());
+    check_ignored("version 1", &mut base.clone().at_version_1(), op.clone());
     let mut cluster = base.clone();
     check_logged(&mut cluster, op.clone());
     check_ignored("the same again", &mut cluster, op);
@@ -338,7 +338,7 @@ fn a_descriptor_that_does_not_follow_is_ignored() {
 
 /// The current descriptor determines the members, the nodes and whether registration is open.
 #[test]
-fn what_counts_is_the_descriptor_in_force() {
+fn current_descriptor_governs_membership() {
     let mut cluster = Cluster::new();
     let report = cluster.report(2, 1);
     cluster.change_descriptor(|next| {
@@ -352,7 +352,7 @@ fn what_counts_is_the_descriptor_in_force() {
     check_ignored("members that went", &mut cluster, SystemOp::Tick { readings: all });
     let one = vec![cluster.reading(0, later)];
     check_logged(&mut cluster, SystemOp::Tick { readings: one });
-    let mut late = crate::kit::User::newcomer("late");
+    let mut late = crate::kit::User::unregistered("late");
     let mut draft = crate::kit::Draft::new();
     let registration = late.registration(&mut draft);
     draft.push(registration);
@@ -364,7 +364,7 @@ fn what_counts_is_the_descriptor_in_force() {
 // Node reports.
 
 #[test]
-fn a_report_is_by_its_node_and_the_latest_counts() {
+fn latest_signed_node_report_wins() {
     let mut cluster = Cluster::new();
     let first = cluster.report(0, 5);
     check_logged(&mut cluster, first.clone());

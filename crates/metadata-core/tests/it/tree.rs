@@ -66,12 +66,12 @@ pub(crate) struct Name {
 
 /// A file, directory or symlink.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Thing {
+pub(crate) struct ModelInode {
     pub(crate) kind: Kind,
     pub(crate) home: InodeId,
     /// Its current or last name; `None` for a home's root.
     pub(crate) place: Option<EntryKey>,
-    pub(crate) named: bool,
+    pub(crate) is_linked: bool,
     pub(crate) names: BTreeMap<NameTag, Name>,
     pub(crate) versions: Vec<Version>,
     pub(crate) attrs: Hash,
@@ -88,14 +88,14 @@ pub(crate) struct Used {
 
 /// The complete state of the model.
 #[derive(Clone)]
-pub(crate) struct World {
+pub(crate) struct TreeModel {
     pub(crate) cluster: ClusterId,
     /// Whether name history is kept (core version 5).
     pub(crate) history: bool,
     pub(crate) owners: BTreeMap<InodeId, PrincipalId>,
-    pub(crate) things: BTreeMap<InodeId, Thing>,
+    pub(crate) inodes: BTreeMap<InodeId, ModelInode>,
     /// The current leaf hash of each object.
-    pub(crate) held: BTreeMap<Object, LeafHash>,
+    pub(crate) leaf_hashes: BTreeMap<Object, LeafHash>,
     pub(crate) partials: BTreeMap<StagedKey, Partial>,
     /// The chunk references, in commit order.
     pub(crate) feed: Vec<(ChunkId, u32, InodeId)>,
@@ -105,13 +105,13 @@ pub(crate) struct World {
     /// Usage by inode and home.
     charged: BTreeMap<(InodeId, InodeId), Used>,
     /// The inodes that await purging, with the time at which they were unlinked or last staged.
-    pub(crate) gone: BTreeMap<InodeId, LogTime>,
+    pub(crate) pending_purges: BTreeMap<InodeId, LogTime>,
     pages: BTreeSet<(InodeId, Hash)>,
 }
 
 /// An op with its payloads, author and log position.
-pub(crate) struct Case<'a> {
-    pub(crate) who: PrincipalId,
+pub(crate) struct OpInput<'a> {
+    pub(crate) author: PrincipalId,
     pub(crate) op: &'a Op,
     pub(crate) changes: &'a [(u64, Slot)],
     pub(crate) blobs: &'a BTreeMap<Hash, Vec<u8>>,
@@ -130,12 +130,12 @@ pub(crate) fn same(reason: &Rejection, given: &Rejection) -> bool {
     matches!((reason, given), (Rejection::Invalid(_), Rejection::Invalid(_))) || reason == given
 }
 
-impl World {
+impl TreeModel {
     /// Whether an inode exists and is connected to a home through its last name.
     pub(crate) fn is_reachable(&self, inode: InodeId) -> bool {
         let mut at = inode;
-        while let Some(thing) = self.things.get(&at) {
-            let Some(place) = thing.place else { return thing.home == at };
+        while let Some(item) = self.inodes.get(&at) {
+            let Some(place) = item.place else { return item.home == at };
             at = place.directory;
         }
         false
@@ -146,14 +146,14 @@ impl World {
             cluster,
             history: false,
             owners: BTreeMap::new(),
-            things: BTreeMap::new(),
-            held: BTreeMap::new(),
+            inodes: BTreeMap::new(),
+            leaf_hashes: BTreeMap::new(),
             partials: BTreeMap::new(),
             feed: Vec::new(),
             rows_made: 0,
             used: BTreeMap::new(),
             charged: BTreeMap::new(),
-            gone: BTreeMap::new(),
+            pending_purges: BTreeMap::new(),
             pages: BTreeSet::new(),
         }
     }
@@ -164,77 +164,77 @@ impl World {
         let home = user.leaf.home;
         self.owners.insert(home, owner);
         self.charge(home, home, Used { bytes: ENTRY_BYTES, inodes: 1, rows: 0 });
-        let root = Thing {
+        let root = ModelInode {
             kind: Kind::Directory,
             home,
             place: None,
-            named: true,
+            is_linked: true,
             names: BTreeMap::new(),
             versions: Vec::new(),
             attrs: attrs.leaf.payload,
             attrs_bytes: "attributes home".len() as u64,
         };
-        self.things.insert(home, root);
-        self.hold(registration);
+        self.inodes.insert(home, root);
+        self.record_hashes(registration);
     }
 
-    fn hold(&mut self, op: &Op) {
+    fn record_hashes(&mut self, op: &Op) {
         for change in op.changes() {
             let hash = change.leaf_hash(&self.cluster);
-            self.held.insert(change.object, hash);
+            self.leaf_hashes.insert(change.object, hash);
         }
     }
 
     // Queries.
 
     /// The inode and its ancestors, nearest first.
-    fn up(&self, inode: InodeId) -> Vec<(InodeId, &Thing)> {
-        let mut way = Vec::new();
+    fn ancestry(&self, inode: InodeId) -> Vec<(InodeId, &ModelInode)> {
+        let mut chain = Vec::new();
         let mut at = Some(inode);
         while let Some(id) = at {
-            let thing = &self.things[&id];
-            way.push((id, thing));
-            at = thing.place.map(|place| place.directory);
+            let item = &self.inodes[&id];
+            chain.push((id, item));
+            at = item.place.map(|place| place.directory);
         }
-        way
+        chain
     }
 
     /// Whether the inode and all its ancestors are linked.
     pub(crate) fn alive(&self, inode: InodeId) -> bool {
-        self.things.contains_key(&inode) && self.up(inode).iter().all(|(_, thing)| thing.named)
+        self.inodes.contains_key(&inode) && self.ancestry(inode).iter().all(|(_, item)| item.is_linked)
     }
 
     pub(crate) fn depth(&self, inode: InodeId) -> usize {
-        self.up(inode).len() - 1
+        self.ancestry(inode).len() - 1
     }
 
     fn is_below(&self, inode: InodeId, above: InodeId) -> bool {
-        self.up(inode).iter().any(|(id, _)| *id == above)
+        self.ancestry(inode).iter().any(|(id, _)| *id == above)
     }
 
     fn empty(&self, directory: InodeId) -> bool {
-        self.things[&directory].names.values().all(|name| name.leaf.state != EntryState::Live)
+        self.inodes[&directory].names.values().all(|name| name.leaf.state != EntryState::Live)
     }
 
     pub(crate) fn name(&self, key: &EntryKey) -> Option<&Name> {
-        self.things.get(&key.directory)?.names.get(&key.tag)
+        self.inodes.get(&key.directory)?.names.get(&key.tag)
     }
 
     // Validation.
 
     /// Every reason for which the op may be rejected.
-    pub(crate) fn against(&self, case: &Case<'_>) -> Reasons {
+    pub(crate) fn violations(&self, case: &OpInput<'_>) -> Reasons {
         let mut reasons = Reasons::new();
         let r = &mut reasons;
         match case.op {
             Op::Create { entry, attrs, head } => {
-                self.against_directory(case, entry.key.directory, r);
-                self.against_entry(case, entry, None, r);
+                self.check_parent(case, entry.key.directory, r);
+                self.check_entry(case, entry, None, r);
                 if entry.leaf.adopted_at != 0 {
                     r.push(invalid());
                 }
-                self.against_free_name(entry, r);
-                if self.things.contains_key(&entry.leaf.inode) {
+                self.check_free_name(entry, r);
+                if self.inodes.contains_key(&entry.leaf.inode) {
                     r.push(Rejection::InodeExists);
                 }
                 if (entry.leaf.kind == Kind::Directory) != head.is_none()
@@ -243,42 +243,42 @@ impl World {
                 {
                     r.push(invalid());
                 }
-                self.against_stale(Object::Attrs(attrs.key), attrs.expected, r);
-                self.against_payload(case, attrs.leaf.payload, None, r);
+                self.check_expected(Object::Attrs(attrs.key), attrs.expected, r);
+                self.check_payload(case, attrs.leaf.payload, None, r);
                 if let Some(head) = head {
-                    self.against_head(case, head, r);
+                    self.check_head(case, head, r);
                 }
             }
             Op::Commit { head, attrs } => {
                 let inode = head.change.key;
-                self.against_thing(case, inode, r);
-                if self.things.get(&inode).is_some_and(|thing| thing.kind == Kind::Directory) {
+                self.check_writable(case, inode, r);
+                if self.inodes.get(&inode).is_some_and(|item| item.kind == Kind::Directory) {
                     r.push(Rejection::IsADirectory);
                 }
-                self.against_head(case, head, r);
+                self.check_head(case, head, r);
                 if let Some(attrs) = attrs {
                     if attrs.key != inode {
                         r.push(invalid());
                     }
-                    self.against_stale(Object::Attrs(attrs.key), attrs.expected, r);
-                    let standing = self.things.get(&attrs.key).map(|thing| thing.attrs);
-                    self.against_payload(case, attrs.leaf.payload, standing, r);
+                    self.check_expected(Object::Attrs(attrs.key), attrs.expected, r);
+                    let existing = self.inodes.get(&attrs.key).map(|item| item.attrs);
+                    self.check_payload(case, attrs.leaf.payload, existing, r);
                 }
             }
             Op::Stage { staged, base, receipts_until } => {
                 let (key, leaf) = (staged.key, &staged.leaf);
-                self.against_directory(case, leaf.directory, r);
-                if let Some(thing) = self.things.get(&key.inode) {
-                    self.against_thing(case, key.inode, r);
-                    let home = self.things.get(&leaf.directory).map(|directory| directory.home);
-                    if home.is_some_and(|home| home != thing.home) {
+                self.check_parent(case, leaf.directory, r);
+                if let Some(item) = self.inodes.get(&key.inode) {
+                    self.check_writable(case, key.inode, r);
+                    let home = self.inodes.get(&leaf.directory).map(|directory| directory.home);
+                    if home.is_some_and(|home| home != item.home) {
                         r.push(Rejection::CrossHome);
                     }
-                    if thing.kind == Kind::Directory {
+                    if item.kind == Kind::Directory {
                         r.push(Rejection::IsADirectory);
                     }
                 }
-                self.against_stale(Object::Staged(key), staged.expected, r);
+                self.check_expected(Object::Staged(key), staged.expected, r);
                 let content = match (base, self.partials.get(&key)) {
                     (Base::Staged, Some(partial)) => {
                         if partial.class != leaf.class || partial.directory != leaf.directory {
@@ -294,18 +294,18 @@ impl World {
                     }
                 };
                 let slots = (leaf.slots, leaf.root);
-                self.against_slots(case, key.inode, content, slots, *receipts_until, r);
+                self.check_slots(case, key.inode, content, slots, *receipts_until, r);
             }
             Op::SetAttrs { attrs } => {
-                self.against_thing(case, attrs.key, r);
-                self.against_stale(Object::Attrs(attrs.key), attrs.expected, r);
-                let standing = self.things.get(&attrs.key).map(|thing| thing.attrs);
-                self.against_payload(case, attrs.leaf.payload, standing, r);
+                self.check_writable(case, attrs.key, r);
+                self.check_expected(Object::Attrs(attrs.key), attrs.expected, r);
+                let existing = self.inodes.get(&attrs.key).map(|item| item.attrs);
+                self.check_payload(case, attrs.leaf.payload, existing, r);
             }
-            Op::Rename { from, to } => self.against_rename(case, from, to, r),
+            Op::Rename { from, to } => self.check_rename(case, from, to, r),
             Op::Remove { entry, only_empty } => {
-                self.against_directory(case, entry.key.directory, r);
-                self.against_stale(Object::Entry(entry.key), entry.expected, r);
+                self.check_parent(case, entry.key.directory, r);
+                self.check_expected(Object::Entry(entry.key), entry.expected, r);
                 let Some(name) = self.live_name(&entry.key, r) else { return reasons };
                 if entry.leaf != (EntryLeaf { state: EntryState::Deleted, ..name.leaf.clone() }) {
                     r.push(invalid());
@@ -317,21 +317,21 @@ impl World {
             }
             Op::Undelete { entry } => {
                 let leaf = &entry.leaf;
-                self.against_directory(case, entry.key.directory, r);
+                self.check_parent(case, entry.key.directory, r);
                 let own = self.name(&entry.key).filter(|name| name.leaf.inode == leaf.inode);
-                self.against_entry(case, entry, own.map(|name| name.leaf.name), r);
-                self.against_free_name(entry, r);
+                self.check_entry(case, entry, own.map(|name| name.leaf.name), r);
+                self.check_free_name(entry, r);
                 if leaf.adopted_at > case.sequence {
                     r.push(invalid());
                 }
-                match self.things.get(&leaf.inode) {
+                match self.inodes.get(&leaf.inode) {
                     None => r.push(Rejection::NotFound),
-                    Some(thing) => {
-                        let directory = self.things.get(&entry.key.directory);
-                        if directory.is_some_and(|directory| directory.home != thing.home) {
+                    Some(item) => {
+                        let directory = self.inodes.get(&entry.key.directory);
+                        if directory.is_some_and(|directory| directory.home != item.home) {
                             r.push(Rejection::CrossHome);
                         }
-                        if thing.named || thing.kind != leaf.kind {
+                        if item.is_linked || item.kind != leaf.kind {
                             r.push(invalid());
                         }
                     }
@@ -342,29 +342,29 @@ impl World {
         reasons
     }
 
-    fn against_rename(
+    fn check_rename(
         &self,
-        case: &Case<'_>,
+        case: &OpInput<'_>,
         from: &Change<EntryKey, EntryLeaf>,
         to: &Change<EntryKey, EntryLeaf>,
         r: &mut Reasons,
     ) {
         if self.history {
-            self.against_taking_from(case, from.key.directory, r);
+            self.check_move_source(case, from.key.directory, r);
         } else {
-            self.against_directory(case, from.key.directory, r);
+            self.check_parent(case, from.key.directory, r);
         }
-        self.against_directory(case, to.key.directory, r);
-        self.against_entry(case, to, None, r);
-        self.against_stale(Object::Entry(from.key), from.expected, r);
-        self.against_stale(Object::Entry(to.key), to.expected, r);
+        self.check_parent(case, to.key.directory, r);
+        self.check_entry(case, to, None, r);
+        self.check_expected(Object::Entry(from.key), from.expected, r);
+        self.check_expected(Object::Entry(to.key), to.expected, r);
         if from.key == to.key {
             r.push(invalid());
         }
         if to.leaf.adopted_at > case.sequence {
             r.push(invalid());
         }
-        let home = |directory| self.things.get(directory).map(|thing| thing.home);
+        let home = |directory| self.inodes.get(directory).map(|item| item.home);
         if let (Some(source), Some(target)) = (home(&from.key.directory), home(&to.key.directory))
             && source != target
         {
@@ -380,7 +380,7 @@ impl World {
             r.push(invalid());
         }
         if kind == Kind::Directory
-            && self.things.contains_key(&to.key.directory)
+            && self.inodes.contains_key(&to.key.directory)
             && self.is_below(to.key.directory, inode)
         {
             r.push(Rejection::IntoItself);
@@ -400,12 +400,12 @@ impl World {
     }
 
     /// Checks a write to a live inode.
-    fn against_thing(&self, case: &Case<'_>, inode: InodeId, r: &mut Reasons) {
-        let Some(thing) = self.things.get(&inode) else { return r.push(Rejection::NotFound) };
+    fn check_writable(&self, case: &OpInput<'_>, inode: InodeId, r: &mut Reasons) {
+        let Some(item) = self.inodes.get(&inode) else { return r.push(Rejection::NotFound) };
         if !self.alive(inode) {
             r.push(Rejection::NotFound);
         }
-        if self.owners[&thing.home] != case.who {
+        if self.owners[&item.home] != case.author {
             r.push(Rejection::Denied);
         }
         if self.depth(inode) > PATH_DEPTH_MAX {
@@ -414,10 +414,10 @@ impl World {
     }
 
     /// Checks a change to a directory's entries.
-    fn against_directory(&self, case: &Case<'_>, inode: InodeId, r: &mut Reasons) {
-        self.against_thing(case, inode, r);
-        let Some(thing) = self.things.get(&inode) else { return };
-        if thing.kind != Kind::Directory {
+    fn check_parent(&self, case: &OpInput<'_>, inode: InodeId, r: &mut Reasons) {
+        self.check_writable(case, inode, r);
+        let Some(item) = self.inodes.get(&inode) else { return };
+        if item.kind != Kind::Directory {
             r.push(Rejection::NotADirectory);
         }
         if self.depth(inode) + 1 >= PATH_DEPTH_MAX {
@@ -426,32 +426,32 @@ impl World {
     }
 
     /// Checks a move out of a directory, which may be deleted.
-    fn against_taking_from(&self, case: &Case<'_>, inode: InodeId, r: &mut Reasons) {
-        let Some(thing) = self.things.get(&inode) else { return r.push(Rejection::NotFound) };
+    fn check_move_source(&self, case: &OpInput<'_>, inode: InodeId, r: &mut Reasons) {
+        let Some(item) = self.inodes.get(&inode) else { return r.push(Rejection::NotFound) };
         if !self.is_reachable(inode) {
             r.push(Rejection::NotFound);
         }
-        if self.owners[&thing.home] != case.who {
+        if self.owners[&item.home] != case.author {
             r.push(Rejection::Denied);
         }
-        if thing.kind != Kind::Directory {
+        if item.kind != Kind::Directory {
             r.push(Rejection::NotADirectory);
         }
     }
 
-    fn against_stale(&self, object: Object, expected: Option<LeafHash>, r: &mut Reasons) {
-        let current = self.held.get(&object).copied();
+    fn check_expected(&self, object: Object, expected: Option<LeafHash>, r: &mut Reasons) {
+        let current = self.leaf_hashes.get(&object).copied();
         if current != expected {
             r.push(Rejection::Conflict { object, current });
         }
     }
 
     /// Checks a new entry and its payload.
-    fn against_entry(
+    fn check_entry(
         &self,
-        case: &Case<'_>,
+        case: &OpInput<'_>,
         entry: &Change<EntryKey, EntryLeaf>,
-        standing: Option<Hash>,
+        existing: Option<Hash>,
         r: &mut Reasons,
     ) {
         let leaf = &entry.leaf;
@@ -460,14 +460,14 @@ impl World {
         if !known || !wrapped || leaf.state != EntryState::Live {
             r.push(invalid());
         }
-        self.against_payload(case, leaf.name, standing, r);
+        self.check_payload(case, leaf.name, existing, r);
     }
 
-    fn against_free_name(&self, entry: &Change<EntryKey, EntryLeaf>, r: &mut Reasons) {
+    fn check_free_name(&self, entry: &Change<EntryKey, EntryLeaf>, r: &mut Reasons) {
         let object = Object::Entry(entry.key);
-        self.against_stale(object.clone(), entry.expected, r);
+        self.check_expected(object.clone(), entry.expected, r);
         if self.name(&entry.key).is_some_and(|name| name.leaf.state == EntryState::Live) {
-            let current = self.held.get(&object).copied();
+            let current = self.leaf_hashes.get(&object).copied();
             r.push(Rejection::Conflict { object, current });
         }
     }
@@ -480,22 +480,22 @@ impl World {
         live
     }
 
-    fn against_payload(
+    fn check_payload(
         &self,
-        case: &Case<'_>,
+        case: &OpInput<'_>,
         hash: Hash,
-        standing: Option<Hash>,
+        existing: Option<Hash>,
         r: &mut Reasons,
     ) {
         match case.blobs.get(&hash) {
             Some(blob) if blob.len() <= PAYLOAD_BYTES_MAX => {}
-            None if standing == Some(hash) => {}
+            None if existing == Some(hash) => {}
             _ => r.push(Rejection::Payload),
         }
     }
 
     fn version(&self, inode: InodeId, number: u64, class: ChunkClass) -> Option<Content> {
-        let versions = &self.things.get(&inode)?.versions;
+        let versions = &self.inodes.get(&inode)?.versions;
         let version = versions.iter().find(|version| version.leaf.version == number)?;
         (version.leaf.class == class).then(|| version.content.clone())
     }
@@ -513,10 +513,10 @@ impl World {
         }
     }
 
-    fn against_head(&self, case: &Case<'_>, head: &HeadChange, r: &mut Reasons) {
+    fn check_head(&self, case: &OpInput<'_>, head: &HeadChange, r: &mut Reasons) {
         let (inode, leaf) = (head.change.key, &head.change.leaf);
-        self.against_stale(Object::Head(inode), head.change.expected, r);
-        let versions = self.things.get(&inode).map_or(0, |thing| thing.versions.len() as u64);
+        self.check_expected(Object::Head(inode), head.change.expected, r);
+        let versions = self.inodes.get(&inode).map_or(0, |item| item.versions.len() as u64);
         if leaf.version != versions + 1 {
             r.push(invalid());
         }
@@ -524,20 +524,20 @@ impl World {
             r.push(invalid());
         }
         let slots = (leaf.slots, leaf.root);
-        self.against_slots(case, inode, self.base(head), slots, head.receipts_until, r);
-        let former = self.things.get(&inode).and_then(|thing| {
-            thing.versions.iter().find(|version| version.leaf.version == leaf.restored)
+        self.check_slots(case, inode, self.base(head), slots, head.receipts_until, r);
+        let former = self.inodes.get(&inode).and_then(|item| {
+            item.versions.iter().find(|version| version.leaf.version == leaf.restored)
         });
         let same = former.filter(|former| self.history && former.leaf.payload == leaf.payload);
         if same.is_some_and(|former| former.leaf.write != leaf.write) {
             r.push(invalid());
         }
-        self.against_payload(case, leaf.payload, same.map(|former| former.leaf.payload), r);
+        self.check_payload(case, leaf.payload, same.map(|former| former.leaf.payload), r);
     }
 
-    fn against_slots(
+    fn check_slots(
         &self,
-        case: &Case<'_>,
+        case: &OpInput<'_>,
         inode: InodeId,
         base: Option<Content>,
         (slots, root): (u64, Option<Hash>),
@@ -570,22 +570,22 @@ impl World {
     // Applying ops.
 
     /// Applies an op and returns the bytes charged.
-    pub(crate) fn apply(&mut self, case: &Case<'_>) -> u64 {
+    pub(crate) fn apply(&mut self, case: &OpInput<'_>) -> u64 {
         let mut cost = 0;
         match case.op {
             Op::Create { entry, attrs, head } => {
-                let home = self.things[&entry.key.directory].home;
-                let thing = Thing {
+                let home = self.inodes[&entry.key.directory].home;
+                let item = ModelInode {
                     kind: entry.leaf.kind,
                     home,
                     place: Some(entry.key),
-                    named: true,
+                    is_linked: true,
                     names: BTreeMap::new(),
                     versions: Vec::new(),
                     attrs: attrs.leaf.payload,
                     attrs_bytes: case.blobs[&attrs.leaf.payload].len() as u64,
                 };
-                self.things.insert(entry.leaf.inode, thing);
+                self.inodes.insert(entry.leaf.inode, item);
                 self.put_name(entry);
                 if let Some(head) = head {
                     cost += self.put_version(case, head, home);
@@ -593,10 +593,10 @@ impl World {
                 cost += ENTRY_BYTES;
                 let used = Used { bytes: ENTRY_BYTES, inodes: 1, rows: 0 };
                 self.charge(home, entry.leaf.inode, used);
-                self.gone.remove(&entry.leaf.inode);
+                self.pending_purges.remove(&entry.leaf.inode);
             }
             Op::Commit { head, attrs } => {
-                let home = self.things[&head.change.key].home;
+                let home = self.inodes[&head.change.key].home;
                 cost += self.put_version(case, head, home);
                 if let Some(attrs) = attrs {
                     cost += self.put_attrs(case, attrs);
@@ -604,7 +604,7 @@ impl World {
             }
             Op::Stage { staged, base, .. } => {
                 let (key, leaf) = (staged.key, &staged.leaf);
-                let home = self.things[&leaf.directory].home;
+                let home = self.inodes[&leaf.directory].home;
                 let from = match base {
                     Base::Empty => Content::default(),
                     Base::Version(number) => self.version(key.inode, *number, leaf.class).unwrap(),
@@ -614,8 +614,8 @@ impl World {
                 cost += self.put_content(case, key.inode, home, &from, &content);
                 let partial = Partial { directory: leaf.directory, class: leaf.class, content };
                 self.partials.insert(key, partial);
-                if !self.things.contains_key(&key.inode) {
-                    self.gone.insert(key.inode, case.time);
+                if !self.inodes.contains_key(&key.inode) {
+                    self.pending_purges.insert(key.inode, case.time);
                 }
             }
             Op::SetAttrs { attrs } => cost += self.put_attrs(case, attrs),
@@ -625,51 +625,51 @@ impl World {
                     .filter(|name| name.leaf.state == EntryState::Live)
                     .map(|name| name.leaf.inode);
                 if let Some(replaced) = replaced {
-                    self.thing_mut(replaced).named = false;
-                    self.gone.insert(replaced, case.time);
+                    self.inode_mut(replaced).is_linked = false;
+                    self.pending_purges.insert(replaced, case.time);
                 }
                 self.put_name(from);
                 self.put_name(to);
-                self.thing_mut(to.leaf.inode).place = Some(to.key);
+                self.inode_mut(to.leaf.inode).place = Some(to.key);
                 cost += self.charge_name(to.leaf.inode);
             }
             Op::Remove { entry, .. } => {
                 self.put_name(entry);
-                self.thing_mut(entry.leaf.inode).named = false;
-                self.gone.insert(entry.leaf.inode, case.time);
+                self.inode_mut(entry.leaf.inode).is_linked = false;
+                self.pending_purges.insert(entry.leaf.inode, case.time);
             }
             Op::Undelete { entry } => {
                 let inode = entry.leaf.inode;
                 let own = self.name(&entry.key).is_some_and(|name| name.leaf.inode == inode);
                 self.put_name(entry);
-                let thing = self.thing_mut(inode);
-                thing.place = Some(entry.key);
-                thing.named = true;
-                self.gone.remove(&inode);
+                let item = self.inode_mut(inode);
+                item.place = Some(entry.key);
+                item.is_linked = true;
+                self.pending_purges.remove(&inode);
                 if !own && !self.history {
                     cost += self.charge_name(inode);
                 }
             }
             other => panic!("not an op of the tree: {}", other.verb()),
         }
-        self.hold(case.op);
+        self.record_hashes(case.op);
         if let Op::Create { head: Some(head), .. } | Op::Commit { head, .. } = case.op
             && head.base == Base::Staged
         {
             let key = StagedKey { inode: head.change.key, write: head.change.leaf.write };
             self.partials.remove(&key);
-            self.held.remove(&Object::Staged(key));
+            self.leaf_hashes.remove(&Object::Staged(key));
         }
         cost
     }
 
     /// Replaces the attributes. With history, the previous ones are kept and their size is charged.
-    fn put_attrs(&mut self, case: &Case<'_>, attrs: &Change<InodeId, AttrsLeaf>) -> u64 {
-        let thing = self.thing_mut(attrs.key);
-        let (home, former) = (thing.home, thing.attrs_bytes);
-        thing.attrs = attrs.leaf.payload;
+    fn put_attrs(&mut self, case: &OpInput<'_>, attrs: &Change<InodeId, AttrsLeaf>) -> u64 {
+        let item = self.inode_mut(attrs.key);
+        let (home, former) = (item.home, item.attrs_bytes);
+        item.attrs = attrs.leaf.payload;
         if let Some(blob) = case.blobs.get(&attrs.leaf.payload) {
-            thing.attrs_bytes = blob.len() as u64;
+            item.attrs_bytes = blob.len() as u64;
         }
         let cost = if self.history { former } else { 0 };
         self.charge(home, attrs.key, Used { bytes: cost, inodes: 0, rows: 0 });
@@ -679,95 +679,95 @@ impl World {
     /// Enables name history, and drops the tombstones of purged inodes.
     pub(crate) fn begin_history(&mut self) {
         self.history = true;
-        let all: Vec<InodeId> = self.things.keys().copied().collect();
-        self.forget_names(|inode| !all.contains(&inode));
+        let all: Vec<InodeId> = self.inodes.keys().copied().collect();
+        self.drop_tombstones(|inode| !all.contains(&inode));
     }
 
     /// Drops the tombstones of the matching inodes.
-    fn forget_names(&mut self, is_gone: impl Fn(InodeId) -> bool) {
-        for (directory, thing) in &mut self.things {
-            thing.names.retain(|tag, name| {
+    fn drop_tombstones(&mut self, is_gone: impl Fn(InodeId) -> bool) {
+        for (directory, item) in &mut self.inodes {
+            item.names.retain(|tag, name| {
                 let gone = name.leaf.state != EntryState::Live && is_gone(name.leaf.inode);
                 if gone {
-                    self.held.remove(&Object::Entry(EntryKey { directory: *directory, tag: *tag }));
+                    self.leaf_hashes.remove(&Object::Entry(EntryKey { directory: *directory, tag: *tag }));
                 }
                 !gone
             });
         }
     }
 
-    fn thing_mut(&mut self, inode: InodeId) -> &mut Thing {
-        self.things.get_mut(&inode).unwrap()
+    fn inode_mut(&mut self, inode: InodeId) -> &mut ModelInode {
+        self.inodes.get_mut(&inode).unwrap()
     }
 
-    fn charge(&mut self, home: InodeId, inode: InodeId, more: Used) {
+    fn charge(&mut self, home: InodeId, inode: InodeId, delta: Used) {
         let of_home = self.used.entry(home).or_default();
         let of_inode = self.charged.entry((inode, home)).or_default();
         for used in [of_home, of_inode] {
-            used.bytes += more.bytes;
-            used.inodes += more.inodes;
-            used.rows += more.rows;
+            used.bytes += delta.bytes;
+            used.inodes += delta.inodes;
+            used.rows += delta.rows;
         }
     }
 
     /// Removes an inode entirely, and unlinks its children.
     pub(crate) fn purge(&mut self, inode: InodeId) {
-        let since = self.gone.remove(&inode).unwrap();
-        if let Some(thing) = self.things.remove(&inode) {
-            assert!(!thing.named, "only unlinked inodes are purged");
-            if let Some(place) = thing.place
+        let since = self.pending_purges.remove(&inode).unwrap();
+        if let Some(item) = self.inodes.remove(&inode) {
+            assert!(!item.is_linked, "only unlinked inodes are purged");
+            if let Some(place) = item.place
                 && self.name(&place).is_some_and(|name| name.leaf.inode == inode)
             {
-                self.thing_mut(place.directory).names.remove(&place.tag);
-                self.held.remove(&Object::Entry(place));
+                self.inode_mut(place.directory).names.remove(&place.tag);
+                self.leaf_hashes.remove(&Object::Entry(place));
             }
-            for tag in thing.names.keys() {
-                self.held.remove(&Object::Entry(EntryKey { directory: inode, tag: *tag }));
+            for tag in item.names.keys() {
+                self.leaf_hashes.remove(&Object::Entry(EntryKey { directory: inode, tag: *tag }));
             }
-            for (id, child) in &mut self.things {
+            for (id, child) in &mut self.inodes {
                 if child.place.is_some_and(|place| place.directory == inode) {
                     child.place = None;
-                    if std::mem::take(&mut child.named) {
-                        self.gone.insert(*id, since);
+                    if std::mem::take(&mut child.is_linked) {
+                        self.pending_purges.insert(*id, since);
                     }
                 }
             }
         }
         if self.history {
-            self.forget_names(|id| id == inode);
+            self.drop_tombstones(|id| id == inode);
         }
-        self.held.remove(&Object::Head(inode));
-        self.held.remove(&Object::Attrs(inode));
+        self.leaf_hashes.remove(&Object::Head(inode));
+        self.leaf_hashes.remove(&Object::Attrs(inode));
         for key in self.partials.keys().filter(|key| key.inode == inode) {
-            self.held.remove(&Object::Staged(*key));
+            self.leaf_hashes.remove(&Object::Staged(*key));
         }
         self.partials.retain(|key, _| key.inode != inode);
         self.feed.retain(|(_, _, of)| *of != inode);
         self.pages.retain(|(of, _)| *of != inode);
         let charged = std::mem::take(&mut self.charged);
-        let (back, kept) = charged.into_iter().partition(|((of, _), _)| *of == inode);
+        let (refunded, kept) = charged.into_iter().partition(|((of, _), _)| *of == inode);
         self.charged = kept;
-        let back: BTreeMap<(InodeId, InodeId), Used> = back;
-        for ((_, home), back) in back {
+        let refunded: BTreeMap<(InodeId, InodeId), Used> = refunded;
+        for ((_, home), refunded) in refunded {
             let used = self.used.get_mut(&home).unwrap();
-            used.bytes -= back.bytes;
-            used.inodes -= back.inodes;
-            used.rows -= back.rows;
+            used.bytes -= refunded.bytes;
+            used.inodes -= refunded.inodes;
+            used.rows -= refunded.rows;
         }
     }
 
     fn charge_name(&mut self, inode: InodeId) -> u64 {
-        let home = self.things[&inode].home;
+        let home = self.inodes[&inode].home;
         self.charge(home, inode, Used { bytes: ENTRY_BYTES, inodes: 0, rows: 0 });
         ENTRY_BYTES
     }
 
     fn put_name(&mut self, entry: &Change<EntryKey, EntryLeaf>) {
         let name = Name { leaf: entry.leaf.clone() };
-        self.thing_mut(entry.key.directory).names.insert(entry.key.tag, name);
+        self.inode_mut(entry.key.directory).names.insert(entry.key.tag, name);
     }
 
-    fn put_version(&mut self, case: &Case<'_>, head: &HeadChange, home: InodeId) -> u64 {
+    fn put_version(&mut self, case: &OpInput<'_>, head: &HeadChange, home: InodeId) -> u64 {
         let (inode, leaf) = (head.change.key, &head.change.leaf);
         let from = self.base(head).unwrap();
         let content = from.changed(leaf.slots, case.changes);
@@ -775,20 +775,20 @@ impl World {
         let payload = match case.blobs.get(&leaf.payload) {
             Some(blob) => blob.len() as u64,
             None => {
-                let versions = &self.things[&inode].versions;
+                let versions = &self.inodes[&inode].versions;
                 versions.iter().find(|it| it.leaf.payload == leaf.payload).unwrap().payload_bytes
             }
         };
         self.charge(home, inode, Used { bytes: payload, inodes: 0, rows: 0 });
         let version = Version { leaf: leaf.clone(), content, payload_bytes: payload };
-        self.thing_mut(inode).versions.push(version);
+        self.inode_mut(inode).versions.push(version);
         cost + payload
     }
 
     /// Adds feed rows for new chunks, and charges the size of new chunks and pages.
     fn put_content(
         &mut self,
-        case: &Case<'_>,
+        case: &OpInput<'_>,
         inode: InodeId,
         home: InodeId,
         from: &Content,

@@ -332,7 +332,7 @@ impl Question {
                 pb::answer::Answer::Endings(pb::EndingsAnswer { ops, next })
             }
             Self::Request(request) => {
-                let answer = query::answer_to(tables, principal, &request).map_err(store_failed)?;
+                let answer = query::request_result(tables, principal, &request).map_err(store_failed)?;
                 pb::answer::Answer::Request(pb::RequestAnswer {
                     revision: answer.as_ref().map_or(0, |answer| answer.revision),
                     outcomes: answer.map(|answer| encode(&answer.outcomes).into()),

@@ -481,7 +481,7 @@ impl PeersService for PeerCalls {
             if !sharers.contains(&from) {
                 return Ok(Vec::new());
             }
-            query::people_behind(&caller.view, &to).map_err(store_failed)
+            query::users_of(&caller.view, &to).map_err(store_failed)
         });
         for to in told.await? {
             self.presence.tell(from, to);

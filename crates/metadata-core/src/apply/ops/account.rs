@@ -16,7 +16,7 @@ use coffer_model::session::CertificateHash;
 use coffer_model::time::LogTime;
 
 use super::{ENTRY_BYTES, Step, check_vault, expect, invalid};
-use crate::apply::{Stop, certificate_times_fit, open_session, suspension};
+use crate::apply::{OpError, are_certificate_times_valid, open_session, suspension};
 use crate::state::{CORE_VERSION_CHANGES, CORE_VERSION_PUBLIC, InodeState, Row, Usage, load};
 use crate::tables::{Table, Tables};
 
@@ -26,13 +26,13 @@ impl<T: Tables> Step<'_, '_, T> {
         user: &Change<UserName, UserLeaf>,
         vault: &Change<InodeId, VaultLeaf>,
         attrs: &Change<InodeId, AttrsLeaf>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let header = self.context.header;
         let leaf = &user.leaf;
         if leaf.principal != header.principal || leaf.identity != header.key {
             return Err(Rejection::Denied.into());
         }
-        if !self.use_invite(leaf.invite.as_ref())? && !self.context.open_registration {
+        if !self.consume_invite(leaf.invite.as_ref())? && !self.context.open_registration {
             return Err(Rejection::InviteRequired.into());
         }
         self.check_free(&user.key, &leaf.principal)?;
@@ -47,9 +47,9 @@ impl<T: Tables> Step<'_, '_, T> {
             return Err(invalid(Rule::HomeRoot));
         }
         check_vault(&vault.leaf)?;
-        let alone = vault.leaf.members.len() == 1
+        let is_sole_admin = vault.leaf.members.len() == 1
             && vault.leaf.role_of(leaf.principal) == Some(Role::Admin);
-        if !alone {
+        if !is_sole_admin {
             return Err(invalid(Rule::HomeMembers));
         }
         let keyring = self.context.payload(&leaf.keyring, None)?;
@@ -79,7 +79,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that neither the name nor the ID is taken. Users and groups share one namespace.
-    pub(super) fn check_free(&self, name: &UserName, principal: &PrincipalId) -> Result<(), Stop> {
+    pub(super) fn check_free(&self, name: &UserName, principal: &PrincipalId) -> Result<(), OpError> {
         let name = name.as_str().as_bytes();
         let is_everybody =
             *principal == EVERYBODY && self.context.core_version >= CORE_VERSION_PUBLIC;
@@ -91,22 +91,22 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Consumes the invite if it is valid and the bundle carries its secret. Returns whether it did.
-    pub(super) fn use_invite(&mut self, invite: Option<&Hash>) -> Result<bool, Stop> {
+    pub(super) fn consume_invite(&mut self, invite: Option<&Hash>) -> Result<bool, OpError> {
         let Some(invite) = invite.filter(|_| self.context.core_version >= CORE_VERSION_CHANGES)
         else {
             return Ok(false);
         };
         let expires: Option<LogTime> = load(self.tables, Table::Invites, invite.as_bytes())?;
         let secret = self.context.blobs.get(invite).map_or(0, |secret| secret.len());
-        let counts = expires.is_some_and(|expires| expires > self.context.time)
+        let is_valid = expires.is_some_and(|expires| expires > self.context.time)
             && (INVITE_SECRET_BYTES_MIN..=INVITE_SECRET_BYTES_MAX).contains(&secret);
-        if counts {
+        if is_valid {
             self.tables.delete(Table::Invites, invite.as_bytes());
         }
-        Ok(counts)
+        Ok(is_valid)
     }
 
-    pub(super) fn update_user(&mut self, user: &Change<UserName, UserLeaf>) -> Result<(), Stop> {
+    pub(super) fn update_user(&mut self, user: &Change<UserName, UserLeaf>) -> Result<(), OpError> {
         let key = user.key.as_str().as_bytes();
         let row: Row<UserLeaf> =
             load(self.tables, Table::Users, key)?.ok_or(Rejection::NotFound)?;
@@ -142,7 +142,7 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn open_session(
         &mut self,
         session: &Change<CertificateHash, SessionLeaf>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let header = self.context.header;
         let certificate = &session.leaf.certificate.certificate;
         let name = self
@@ -151,12 +151,12 @@ impl<T: Tables> Step<'_, '_, T> {
             .ok_or(Rejection::NotFound)?;
         let user: Row<UserLeaf> =
             load(self.tables, Table::Users, &name)?.ok_or(Rejection::NotFound)?;
-        let vouched = user.leaf.identity == header.key
+        let is_authorised = user.leaf.identity == header.key
             && certificate.principal == header.principal
             && certificate.cluster == self.context.cluster
             && certificate.suite == coffer_model::SUITE
             && session.leaf.certificate.verify(&user.leaf.identity).is_ok();
-        if !vouched {
+        if !is_authorised {
             return Err(Rejection::Denied.into());
         }
         if session.key != certificate.hash() || session.leaf.closed {
@@ -169,7 +169,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if suspension.is_some_and(|suspension| suspension.is_suspended) {
             return Err(Rejection::Denied.into());
         }
-        if !certificate_times_fit(certificate.issued, certificate.expires, self.context.time) {
+        if !are_certificate_times_valid(certificate.issued, certificate.expires, self.context.time) {
             return Err(invalid(Rule::SessionTimes));
         }
         self.put_session(session)
@@ -178,7 +178,7 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn close_session(
         &mut self,
         session: &Change<CertificateHash, SessionLeaf>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let key = session.key.as_hash().as_bytes();
         let row: Row<SessionLeaf> =
             load(self.tables, Table::Sessions, key)?.ok_or(Rejection::NotFound)?;
@@ -196,7 +196,7 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn seal_session(
         &mut self,
         sealed: &Change<CertificateHash, SealedSessionLeaf>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         if self.context.core_version < CORE_VERSION_CHANGES {
             return Err(invalid(Rule::LaterVersion));
         }
@@ -234,7 +234,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    fn put_session(&mut self, session: &Change<CertificateHash, SessionLeaf>) -> Result<(), Stop> {
+    fn put_session(&mut self, session: &Change<CertificateHash, SessionLeaf>) -> Result<(), OpError> {
         let key = session.key.as_hash().as_bytes();
         let current: Option<Row<SessionLeaf>> = load(self.tables, Table::Sessions, key)?;
         let object = Object::Session(session.key);

@@ -17,7 +17,7 @@ use coffer_model::time::LogTime;
 
 use super::{Allowance, ENTRY_BYTES, Step, check_entry, expect, invalid, length};
 use crate::apply::tree::inode_state;
-use crate::apply::{Stop, collect, pending_purge};
+use crate::apply::{OpError, collect, pending_purge};
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_CHANGES, CORE_VERSION_OWN_CHUNKS, InodeState, PendingPurge,
     Row, Usage, load, meta, page_key, parse, row_key, staged_key, version_key,
@@ -38,7 +38,7 @@ impl<'a, T: Tables> StoredPages<'a, T> {
     }
 
     /// Converts the result of a manifest operation. A store error takes precedence.
-    fn checked<V>(&self, result: Result<V, ManifestError>) -> Result<V, Stop> {
+    fn checked<V>(&self, result: Result<V, ManifestError>) -> Result<V, OpError> {
         match self.failure.take() {
             Some(failure) => Err(failure.into()),
             None => result.map_err(|_| Rejection::Manifest.into()),
@@ -71,7 +71,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         entry: &Change<EntryKey, EntryLeaf>,
         attrs: &Change<InodeId, AttrsLeaf>,
         head: Option<&HeadChange>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let (key, leaf) = (&entry.key, &entry.leaf);
         let place = self.writable_directory(&key.directory, None)?;
         let home = place.home;
@@ -120,7 +120,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         &mut self,
         head: &HeadChange,
         attrs: Option<&Change<InodeId, AttrsLeaf>>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let inode = &head.change.key;
         let place = self.writable(inode)?;
         let home = place.home;
@@ -133,8 +133,8 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         if let Some(generation) = self.key_at(&place)? {
             // A restored version need not be re-encrypted.
             let is_new = head.change.leaf.restored == 0;
-            let others = attrs.is_some_and(|attrs| attrs.leaf.generation != generation);
-            if is_new && head.change.leaf.generation != generation || others {
+            let has_stale_attrs = attrs.is_some_and(|attrs| attrs.leaf.generation != generation);
+            if is_new && head.change.leaf.generation != generation || has_stale_attrs {
                 return Err(Rejection::KeysStale.into());
             }
         }
@@ -150,7 +150,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         staged: &Change<coffer_model::object::StagedKey, StagedLeaf>,
         base: Base,
         receipts_until: Option<LogTime>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let (key, leaf) = (&staged.key, &staged.leaf);
         let place = self.writable_directory(&leaf.directory, None)?;
         let home = place.home;
@@ -193,7 +193,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         Ok(())
     }
 
-    pub(super) fn set_attrs(&mut self, attrs: &Change<InodeId, AttrsLeaf>) -> Result<(), Stop> {
+    pub(super) fn set_attrs(&mut self, attrs: &Change<InodeId, AttrsLeaf>) -> Result<(), OpError> {
         let place = self.writable(&attrs.key)?;
         if self.key_at(&place)?.is_some_and(|generation| generation != attrs.leaf.generation) {
             return Err(Rejection::KeysStale.into());
@@ -201,7 +201,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         self.replace_attrs(attrs)
     }
 
-    fn put_head(&mut self, head: &HeadChange, home: &InodeId) -> Result<(), Stop> {
+    fn put_head(&mut self, head: &HeadChange, home: &InodeId) -> Result<(), OpError> {
         let (inode, leaf) = (&head.change.key, &head.change.leaf);
         let current: Option<Row<HeadLeaf>> = load(self.tables, Table::Heads, inode.as_bytes())?;
         let object = Object::Head(*inode);
@@ -266,7 +266,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         inode: &InodeId,
         version: u64,
         class: coffer_model::chunk::ChunkClass,
-    ) -> Result<BaseManifest, Stop> {
+    ) -> Result<BaseManifest, OpError> {
         let leaf = self.version_row(inode, version)?.ok_or(Rejection::Manifest)?.leaf;
         if leaf.class != class {
             return Err(Rejection::Manifest.into());
@@ -296,7 +296,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         slots: u64,
         root: Root,
         receipts_until: Option<LogTime>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         if slots > SLOTS_MAX {
             return Err(Rejection::Manifest.into());
         }
@@ -350,7 +350,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
 
     /// Rejects a chunk that another file already references. Otherwise, knowing a chunk's ID would be enough to read
     /// it.
-    fn check_owner(&self, chunk: &ChunkId, inode: &InodeId) -> Result<(), Stop> {
+    fn check_owner(&self, chunk: &ChunkId, inode: &InodeId) -> Result<(), OpError> {
         let (from, to) = (row_key(chunk, 0), row_key(chunk, u64::MAX));
         match self.tables.scan(Table::Rows, &from, &to, 1)?.first() {
             Some((_, row)) if parse::<ChunkRow>(Table::Rows, row)?.inode != *inode => {

@@ -11,8 +11,8 @@ use coffer_model::op::Rejection;
 
 use super::{Step, length};
 use crate::access::{Readers, members_of, owner, shared_vault};
-use crate::apply::Stop;
-use crate::apply::tree::{Place, any_place};
+use crate::apply::OpError;
+use crate::apply::tree::{Location, locate_any};
 use crate::state::{CORE_VERSION_CONTINUITY, Continuity, ListedGroup, Usage, continuity_key, load};
 use crate::tables::{Table, TableError, Tables};
 
@@ -81,12 +81,12 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Records the arrival of an inode in the directory at `into`, before its name changes.
-    pub(super) fn adopt(&mut self, inode: &InodeId, into: &Place) -> Result<(), Stop> {
+    pub(super) fn adopt(&mut self, inode: &InodeId, into: &Location) -> Result<(), OpError> {
         if self.keeps_continuity() {
             let mut after = Audience::default();
             after.add_vaults(self.tables, &[*inode])?;
             after.add_vaults(self.tables, &into.vaults)?;
-            let usage = self.preserve_history(&any_place(self.tables, inode)?, &after)?;
+            let usage = self.preserve_history(&locate_any(self.tables, inode)?, &after)?;
             self.charge(&into.home, inode, usage)?;
         }
         self.tables.put(Table::Adopted, inode.as_bytes(), encode(&self.at.sequence));
@@ -94,8 +94,8 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Whether a move within a vault leaves or enters a directory whose visible history differs from the vault's.
-    pub(super) fn passes_adopted(&self, from: &Place, into: &Place) -> Result<bool, Stop> {
-        let above = |place: &Place| BTreeSet::from_iter(place.levels.iter().map(|it| it.inode));
+    pub(super) fn passes_adopted(&self, from: &Location, into: &Location) -> Result<bool, OpError> {
+        let above = |place: &Location| BTreeSet::from_iter(place.levels.iter().map(|it| it.inode));
         for directory in above(from).symmetric_difference(&above(into)) {
             if load::<u64>(self.tables, Table::Adopted, directory.as_bytes())?.is_some() {
                 return Ok(true);
@@ -108,9 +108,9 @@ impl<T: Tables> Step<'_, '_, T> {
     /// change. Returns the usage to charge for the record.
     pub(super) fn preserve_history(
         &mut self,
-        item: &Place,
+        item: &Location,
         after: &Audience,
-    ) -> Result<Usage, Stop> {
+    ) -> Result<Usage, OpError> {
         let entries_read = self.context.list_entries_read.get();
         if entries_read >= BUNDLE_ENTRIES_MAX {
             return Err(Rejection::AccessChanged.into());
@@ -123,9 +123,9 @@ impl<T: Tables> Step<'_, '_, T> {
         let (owner, at) = (owner(self.tables, &item.home)?, self.at.sequence);
         let staying = before.principals.intersection(&after.principals);
         let (mut readers, mut at_item) = (Vec::new(), Readers::at(item));
-        for who in staying.filter(|who| Some(**who) != owner).take(READERS_MAX) {
-            let since = at_item.find(self.tables, *who, self.context.time)?.map(|it| it.since);
-            readers.extend(since.filter(|since| *since < at).map(|since| (*who, since)));
+        for principal in staying.filter(|principal| Some(**principal) != owner).take(READERS_MAX) {
+            let since = at_item.find(self.tables, *principal, self.context.time)?.map(|it| it.since);
+            readers.extend(since.filter(|since| *since < at).map(|since| (*principal, since)));
         }
         let inode = item.levels[0].inode;
         if readers.is_empty() {

@@ -9,8 +9,8 @@ use coffer_model::op::{Change, Rejection, Rule};
 
 use super::sharing::{Former, check_group};
 use super::{ENTRY_BYTES, Step, invalid};
-use crate::apply::Stop;
-use crate::apply::tree::live_place;
+use crate::apply::OpError;
+use crate::apply::tree::locate_live;
 use crate::state::{InodeState, Row, Usage, load};
 use crate::tables::{Table, Tables};
 
@@ -23,7 +23,7 @@ impl<T: Tables> Step<'_, '_, T> {
         group: &Change<UserName, GroupLeaf>,
         vault: &Change<InodeId, AccessLeaf>,
         attrs: &Change<InodeId, AttrsLeaf>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let (leaf, record, founder) = (&group.leaf, &vault.leaf, self.context.header.principal);
         let name = self.tables.get(Table::Principals, founder.as_bytes())?;
         let name = name.ok_or(Rejection::NotFound)?;
@@ -32,7 +32,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if (leaf.founder, leaf.founder_identity) != (founder, user.leaf.identity) {
             return Err(Rejection::Denied.into());
         }
-        if !self.use_invite(leaf.invite.as_ref())? && !self.context.open_registration {
+        if !self.consume_invite(leaf.invite.as_ref())? && !self.context.open_registration {
             return Err(Rejection::InviteRequired.into());
         }
         self.check_free(&group.key, &leaf.principal)?;
@@ -49,7 +49,7 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         let lists = self.lists(record, None)?;
         check_group(record, &lists)?;
-        self.check_people(record, &Former::nothing(FIRST_EPOCH), &lists)?;
+        self.check_members(record, &Former::empty(FIRST_EPOCH), &lists)?;
         if record.path.len() > SEALED_PATH_BYTES_MAX {
             return Err(invalid(Rule::AccessRecord));
         }
@@ -74,8 +74,8 @@ impl<T: Tables> Step<'_, '_, T> {
         let object = Object::Group(group.key.clone());
         let row = self.row(object, None, leaf, Leaf::Group, Vec::new(), Vec::new());
         self.tables.put(Table::Groups, name.as_bytes(), encode(&row));
-        let place = live_place(self.tables, &leaf.home, None)?;
-        self.put_access(vault, Former::nothing(FIRST_EPOCH), &place, lists, (0, 0))?;
+        let place = locate_live(self.tables, &leaf.home, None)?;
+        self.put_access(vault, Former::empty(FIRST_EPOCH), &place, lists, (0, 0))?;
         self.put_attrs(attrs, None)?;
         self.charge(&leaf.home, &leaf.home, Usage { bytes: ENTRY_BYTES, inodes: 1, rows: 0 })
     }

@@ -7,10 +7,10 @@ use coffer_model::object::{EntryKey, EntryLeaf, WRAP_BYTES_MAX};
 use coffer_model::op::{Change, Rejection, Rule};
 
 use super::{Step, check_entry, invalid};
-use crate::access::{generation_at, home_as_registered, is_stale};
-use crate::apply::Stop;
-use crate::apply::tree::Place;
-use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, KeptKey, former_key_key, load};
+use crate::access::{generation_at, unshared_home, is_stale};
+use crate::apply::OpError;
+use crate::apply::tree::Location;
+use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, StoredKey, former_key_key, load};
 use crate::tables::{Table, Tables};
 
 /// What happens to an item's key when it is moved or restored.
@@ -27,7 +27,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
         former: &FormerKey,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let place = self.writable_directory(&entry.key.directory, None)?;
         let row = self.live_row(entry)?;
         let (old, new) = (&row.leaf, &entry.leaf);
@@ -49,12 +49,12 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_stale(self.tables, &entry.key, new)? {
             return Err(Rejection::KeysStale.into());
         }
-        self.keep_key(&old.inode, old, new, Some(former))?;
-        self.reseal(entry, &row)
+        self.archive_key(&old.inode, old, new, Some(former))?;
+        self.rewrap_entry(entry, &row)
     }
 
     /// Checks that a new entry is encrypted with its directory's current key.
-    pub(super) fn check_sealed_for(&self, leaf: &EntryLeaf, place: &Place) -> Result<(), Stop> {
+    pub(super) fn check_sealed_for(&self, leaf: &EntryLeaf, place: &Location) -> Result<(), OpError> {
         match self.key_at(place)? {
             Some(generation) if generation != leaf.generation => Err(Rejection::KeysStale.into()),
             _ => Ok(()),
@@ -64,56 +64,56 @@ impl<T: Tables> Step<'_, '_, T> {
     /// Validates the key of an item that is moved or restored, and stores its previous key.
     pub(super) fn check_key(
         &mut self,
-        old: (&EntryKey, &EntryLeaf, &Place),
-        new: (&EntryLeaf, &Place),
+        old: (&EntryKey, &EntryLeaf, &Location),
+        new: (&EntryLeaf, &Location),
         key: NewKey<'_>,
-    ) -> Result<(), Stop> {
-        let ((name, old, was_in), (new, place)) = (old, new);
+    ) -> Result<(), OpError> {
+        let ((name, old, source_place), (new, place)) = (old, new);
         if self.context.core_version >= CORE_VERSION_ACCESS
             && new.is_vault_root() != old.is_vault_root()
         {
             return Err(invalid(Rule::NextKey));
         }
-        let is_one_vault = was_in.vault() == place.vault();
+        let is_same_vault = source_place.vault() == place.vault();
         self.check_sealed_for(new, place)?;
-        if is_one_vault && self.keeps_continuity() {
-            if self.passes_adopted(was_in, place)? {
+        if is_same_vault && self.keeps_continuity() {
+            if self.passes_adopted(source_place, place)? {
                 self.adopt(&old.inode, place)?;
             }
-        } else if is_one_vault && self.context.core_version >= CORE_VERSION_REVOKE {
-            self.inherit_adoption(&old.inode, was_in)?;
+        } else if is_same_vault && self.context.core_version >= CORE_VERSION_REVOKE {
+            self.inherit_adoption(&old.inode, source_place)?;
         }
         match key {
-            NewKey::Same if !is_one_vault => Err(Rejection::AccessChanged.into()),
+            NewKey::Same if !is_same_vault => Err(Rejection::AccessChanged.into()),
             // Key exposure is irrelevant where only the owner writes.
             NewKey::Same if self.key_at(place)?.is_none() => Ok(()),
-            NewKey::Same if self.is_exposed(name, old, was_in)? => Err(Rejection::KeysStale.into()),
+            NewKey::Same if self.is_exposed(name, old, source_place)? => Err(Rejection::KeysStale.into()),
             NewKey::Same => {
                 let is_same = old.key_generation() == new.key_generation();
                 if is_same { Ok(()) } else { Err(invalid(Rule::NextKey)) }
             }
             NewKey::Renewed(_)
-                if is_one_vault
+                if is_same_vault
                     && self.context.core_version < CORE_VERSION_REVOKE
-                    && !self.is_exposed(name, old, was_in)? =>
+                    && !self.is_exposed(name, old, source_place)? =>
             {
                 Err(invalid(Rule::NothingToRenew))
             }
             NewKey::Renewed(former) => {
-                if !is_one_vault {
+                if !is_same_vault {
                     self.adopt(&old.inode, place)?;
-                    self.note_left_place(was_in)?;
+                    self.record_move_out(source_place)?;
                 }
-                self.keep_key(&old.inode, old, new, former)
+                self.archive_key(&old.inode, old, new, former)
             }
         }
     }
 
     /// In core versions 8 to 10, a file that came into a vault inside a directory keeps its earlier history hidden when it
     /// leaves that directory.
-    fn inherit_adoption(&mut self, inode: &InodeId, was_in: &Place) -> Result<(), Stop> {
+    fn inherit_adoption(&mut self, inode: &InodeId, source_place: &Location) -> Result<(), OpError> {
         let above =
-            was_in.levels.iter().map(|level| &level.inode).take_while(|it| *it != was_in.vault());
+            source_place.levels.iter().map(|level| &level.inode).take_while(|it| *it != source_place.vault());
         let mut latest: Option<u64> = None;
         for inode in above.chain([inode]) {
             latest = latest.max(load(self.tables, Table::Adopted, inode.as_bytes())?);
@@ -125,34 +125,34 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Whether a revoked user may know an entry's key. Any exposed key on the path from the vault exposes it.
-    fn is_exposed(&self, name: &EntryKey, leaf: &EntryLeaf, was_in: &Place) -> Result<bool, Stop> {
+    fn is_exposed(&self, name: &EntryKey, leaf: &EntryLeaf, source_place: &Location) -> Result<bool, OpError> {
         if leaf.is_vault_root() {
             return Ok(false);
         }
         if is_stale(self.tables, name, leaf)? {
             return Ok(true);
         }
-        match self.key_at(was_in) {
+        match self.key_at(source_place) {
             Ok(Some(_)) => Ok(false),
             // An unshared home can contain items that were moved in with keys that others know.
             Ok(None) => {
-                let home = home_as_registered(self.tables, was_in.vault())?;
+                let home = unshared_home(self.tables, source_place.vault())?;
                 let epoch = home.map_or(1, |home| home.leaf.epoch);
-                Ok(generation_at(self.tables, was_in, epoch)?.is_none())
+                Ok(generation_at(self.tables, source_place, epoch)?.is_none())
             }
-            Err(Stop::Refused(_)) => Ok(true),
+            Err(OpError::Refused(_)) => Ok(true),
             Err(error) => Err(error),
         }
     }
 
     /// Checks that the new leaf has the next key generation, and stores the previous key.
-    fn keep_key(
+    fn archive_key(
         &mut self,
         inode: &InodeId,
         old: &EntryLeaf,
         new: &EntryLeaf,
         former: Option<&FormerKey>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         match (old.is_vault_root(), former) {
             (true, None) if new.is_vault_root() => Ok(()),
             (false, Some(former))
@@ -171,11 +171,11 @@ impl<T: Tables> Step<'_, '_, T> {
         inode: &InodeId,
         sealed_under: u32,
         former: &FormerKey,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         if former.sealed.is_empty() || former.sealed.len() > WRAP_BYTES_MAX {
             return Err(invalid(Rule::SealedKeyLength));
         }
-        let kept = KeptKey { sealed_under, sealed: former.sealed.clone() };
+        let kept = StoredKey { sealed_under, sealed: former.sealed.clone() };
         let key = former_key_key(inode, former.generation);
         self.tables.put(Table::FormerKeys, &key, encode(&kept));
         Ok(())

@@ -8,20 +8,20 @@ use coffer_model::time::LogTime;
 
 use super::Step;
 use crate::access::{group, members_of, shared_vault};
-use crate::apply::Stop;
-use crate::apply::tree::Place;
-use crate::state::{AccessRow, LOSSES_KEPT_MS, access_key, load, loss_key};
+use crate::apply::OpError;
+use crate::apply::tree::Location;
+use crate::state::{AccessRow, LOSS_RETENTION_MS, access_key, load, loss_key};
 use crate::tables::{Table, Tables};
 
 /// A change that affects more users than this records nothing; their tickets expire normally.
-const PEOPLE_MAX: usize = 4096;
+const PRINCIPALS_MAX: usize = 4096;
 /// Expired records removed for each new one.
-const NOTES_CLEARED: usize = 4;
+const EXPIRED_PER_INSERT: usize = 4;
 /// Losing access that lasted less than this is not recorded. Otherwise anyone could keep invalidating another user's
 /// tickets by sharing and revoking.
 const ACCESS_MS_MIN: u64 = 10_000;
 /// The most pending expiries of a group that are copied to a new member.
-const ENDS_MAX: usize = 64;
+const EXPIRIES_MAX: usize = 64;
 
 /// The principals who lose access, by the time at which they do.
 type Losses = BTreeMap<LogTime, BTreeSet<PrincipalId>>;
@@ -29,13 +29,13 @@ type Losses = BTreeMap<LogTime, BTreeSet<PrincipalId>>;
 impl<T: Tables> Step<'_, '_, T> {
     /// Records the members whose access a new list reduces, now or at an expiry. Call it before the new list is
     /// written.
-    pub(super) fn note_shorter_list(
+    pub(super) fn record_reduced_access(
         &mut self,
         vault: &InodeId,
         record: &AccessLeaf,
         former: &[Member],
         members: &[Member],
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let now = self.context.time;
         let until = |member: &Member| member.until.map_or(u64::MAX, LogTime::unix_ms);
         let (mut losses, mut joined) = (Losses::new(), Vec::new());
@@ -57,16 +57,16 @@ impl<T: Tables> Step<'_, '_, T> {
                 joined.push(member.principal);
             }
         }
-        self.note_losses(losses)?;
+        self.record_losses(losses)?;
         let is_group = *vault == record.home && group(self.tables, &record.owner)?.is_some();
-        if is_group { self.note_ends_of(&record.owner, &joined) } else { Ok(()) }
+        if is_group { self.inherit_group_expiries(&record.owner, &joined) } else { Ok(()) }
     }
 
     /// Copies a group's pending expiries to its new members.
-    fn note_ends_of(&mut self, group: &PrincipalId, joined: &[PrincipalId]) -> Result<(), Stop> {
+    fn inherit_group_expiries(&mut self, group: &PrincipalId, joined: &[PrincipalId]) -> Result<(), OpError> {
         let from = loss_key(group, LogTime::from_unix_ms(u64::MAX));
         let to = loss_key(group, self.context.time);
-        for (key, _) in self.tables.scan(Table::Losses, &from, &to, ENDS_MAX)? {
+        for (key, _) in self.tables.scan(Table::Losses, &from, &to, EXPIRIES_MAX)? {
             for principal in joined {
                 let key = [principal.as_bytes(), &key[16..]].concat();
                 self.tables.put(Table::Losses, &key, Vec::new());
@@ -77,8 +77,8 @@ impl<T: Tables> Step<'_, '_, T> {
 
     /// Records a loss for the members of these vaults, up to the first restricted one, because an item stops inheriting
     /// their lists.
-    pub(super) fn note_left_lists(&mut self, vaults: &[InodeId]) -> Result<(), Stop> {
-        let (now, mut people) = (self.context.time, BTreeSet::new());
+    pub(super) fn record_lost_inheritance(&mut self, vaults: &[InodeId]) -> Result<(), OpError> {
+        let (now, mut principals) = (self.context.time, BTreeSet::new());
         for vault in vaults {
             let Some(state) = shared_vault(self.tables, vault)? else { break };
             // Record this once per vault and log time. Vault and user IDs are both random, so the vault ID can serve as
@@ -87,24 +87,24 @@ impl<T: Tables> Step<'_, '_, T> {
             if self.tables.get(Table::Losses, &noted)?.is_none() {
                 self.tables.put(Table::Losses, &noted, Vec::new());
                 let members = members_of(self.tables, &state)?;
-                people.extend(members.iter().map(|member| member.principal));
+                principals.extend(members.iter().map(|member| member.principal));
             }
             if state.restricted {
                 break;
             }
         }
-        self.note_losses([(now, people)].into())
+        self.record_losses([(now, principals)].into())
     }
 
     /// Records a loss for the members of the vaults that an item is moved out of.
-    pub(super) fn note_left_place(&mut self, was_in: &Place) -> Result<(), Stop> {
-        self.note_left_lists(&was_in.vaults)
+    pub(super) fn record_move_out(&mut self, source_place: &Location) -> Result<(), OpError> {
+        self.record_lost_inheritance(&source_place.vaults)
     }
 
-    fn note_losses(&mut self, losses: Losses) -> Result<(), Stop> {
+    fn record_losses(&mut self, losses: Losses) -> Result<(), OpError> {
         let mut noted: BTreeSet<(PrincipalId, LogTime)> = BTreeSet::new();
-        for (from, who) in losses {
-            for principal in who {
+        for (from, affected) in losses {
+            for principal in affected {
                 noted.insert((principal, from));
                 if let Some(group) = group(self.tables, &principal)?
                     && let Some(home) = shared_vault(self.tables, &group.leaf.home)?
@@ -112,23 +112,23 @@ impl<T: Tables> Step<'_, '_, T> {
                     let members = members_of(self.tables, &home)?;
                     noted.extend(members.iter().map(|member| (member.principal, from)));
                 }
-                if noted.len() > PEOPLE_MAX {
+                if noted.len() > PRINCIPALS_MAX {
                     return Ok(());
                 }
             }
         }
-        let long_ago = self.context.time.unix_ms().saturating_sub(LOSSES_KEPT_MS);
-        for (who, mut from) in noted {
-            let old = loss_key(&who, LogTime::from_unix_ms(long_ago));
-            let end = loss_key(&who, LogTime::ZERO);
-            for (key, _) in self.tables.scan(Table::Losses, &old, &end, NOTES_CLEARED)? {
+        let cutoff = self.context.time.unix_ms().saturating_sub(LOSS_RETENTION_MS);
+        for (affected, mut from) in noted {
+            let old = loss_key(&affected, LogTime::from_unix_ms(cutoff));
+            let end = loss_key(&affected, LogTime::ZERO);
+            for (key, _) in self.tables.scan(Table::Losses, &old, &end, EXPIRED_PER_INSERT)? {
                 self.tables.delete(Table::Losses, &key);
             }
             // A ticket may have been issued since the first loss at this log time.
-            if self.tables.get(Table::Losses, &loss_key(&who, from))?.is_some() {
+            if self.tables.get(Table::Losses, &loss_key(&affected, from))?.is_some() {
                 from = from.plus_ms(1);
             }
-            self.tables.put(Table::Losses, &loss_key(&who, from), Vec::new());
+            self.tables.put(Table::Losses, &loss_key(&affected, from), Vec::new());
         }
         Ok(())
     }

@@ -6,10 +6,10 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, Object};
 use coffer_model::op::{Change, Rejection, Rule};
 
 use super::keys::NewKey;
-use super::{ENTRY_BYTES, Step, check_entry, expect, invalid, kept};
+use super::{ENTRY_BYTES, Step, check_entry, expect, invalid, history};
 use crate::access;
-use crate::apply::tree::{Place, add_restricted, directory, inode_state};
-use crate::apply::{Stop, pending_purge};
+use crate::apply::tree::{Location, add_restricted, directory, inode_state};
+use crate::apply::{OpError, pending_purge};
 use crate::query::last_name;
 use crate::state::{CORE_VERSION_ACCESS, InodeState, Usage, load};
 use crate::tables::{Table, Tables};
@@ -20,8 +20,8 @@ impl<T: Tables> Step<'_, '_, T> {
         from: &Change<EntryKey, EntryLeaf>,
         to: &Change<EntryKey, EntryLeaf>,
         new_key: NewKey<'_>,
-    ) -> Result<(), Stop> {
-        let was_in = if self.keeps_history() {
+    ) -> Result<(), OpError> {
+        let source_place = if self.keeps_history() {
             self.writable_or_deleted(&from.key.directory)?
         } else {
             self.writable_directory(&from.key.directory, None)?
@@ -32,7 +32,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let place =
             self.writable_directory(&to.key.directory, moving_directory.then_some(&inode))?;
         let home = place.home;
-        if home != was_in.home {
+        if home != source_place.home {
             return Err(Rejection::CrossHome.into());
         }
         if from.key == to.key {
@@ -44,18 +44,18 @@ impl<T: Tables> Step<'_, '_, T> {
             return Err(invalid(Rule::MovedTombstone));
         }
         check_entry(&to.leaf)?;
-        let fits = to.leaf.inode == inode
+        let is_valid = to.leaf.inode == inode
             && to.leaf.kind == source.leaf.kind
             && to.leaf.state == EntryState::Live
             && to.leaf.adopted_at <= self.at.sequence;
-        if !fits {
+        if !is_valid {
             return Err(invalid(Rule::MovedEntry));
         }
-        let target = kept::standing(self.tables, &to.key)?;
+        let target = history::current_entry(self.tables, &to.key)?;
         expect(Object::Entry(to.key), target.as_ref(), to.expected)?;
         self.check_restricted(&inode, &source.leaf, &home)?;
         self.check_adopted(&source.leaf, &to.leaf)?;
-        self.check_key((&from.key, &source.leaf, &was_in), (&to.leaf, &place), new_key)?;
+        self.check_key((&from.key, &source.leaf, &source_place), (&to.leaf, &place), new_key)?;
         let replaced = target.as_ref().filter(|target| target.leaf.state == EntryState::Live);
         let replaced_live = replaced.is_some();
         if let Some(target) = replaced {
@@ -63,9 +63,9 @@ impl<T: Tables> Step<'_, '_, T> {
             self.check_restricted(&target.leaf.inode, &target.leaf, &home)?;
             self.unlink(&target.leaf.inode, &place, target.began()?)?;
         }
-        self.count_restricted(&inode, Some(&was_in), Some(&place))?;
+        self.count_restricted(&inode, Some(&source_place), Some(&place))?;
         self.end_name(from, &source)?;
-        self.note_left(&inode, &from.key, source.began()?);
+        self.record_left_name(&inode, &from.key, source.began()?);
         self.link(to, None, target)?;
         let mut state = inode_state(self.tables, &inode)?.ok_or(Rejection::NotFound)?;
         state.parent = Some(to.key);
@@ -78,7 +78,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that a rename may replace `target`.
-    fn check_replaceable(&self, target: &EntryLeaf, by_directory: bool) -> Result<(), Stop> {
+    fn check_replaceable(&self, target: &EntryLeaf, by_directory: bool) -> Result<(), OpError> {
         match (target.kind == Kind::Directory, by_directory) {
             (true, false) => Err(Rejection::IsADirectory.into()),
             (false, true) => Err(Rejection::NotADirectory.into()),
@@ -93,7 +93,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
         only_empty: bool,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let place = self.writable_directory(&entry.key.directory, None)?;
         let row = self.live_row(entry)?;
         if entry.leaf != (EntryLeaf { state: EntryState::Deleted, ..row.leaf.clone() }) {
@@ -116,7 +116,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
         new_key: NewKey<'_>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let (key, leaf) = (&entry.key, &entry.leaf);
         let place = self.writable_directory(&key.directory, None)?;
         let home = place.home;
@@ -145,7 +145,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.take_from_trash(&leaf.inode, &state)?;
         // Migration may have moved the row to another table, so reload it.
         let existing =
-            if self.keeps_history() { kept::standing(self.tables, key)? } else { existing };
+            if self.keeps_history() { history::current_entry(self.tables, key)? } else { existing };
         self.link(entry, payload.as_deref(), existing)?;
         self.count_restricted(&leaf.inode, None, Some(&place))?;
         state.parent = Some(*key);
@@ -163,31 +163,31 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         state: &InodeState,
         leaf: &EntryLeaf,
-        place: &Place,
+        place: &Location,
         new_key: NewKey<'_>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         if self.context.core_version < CORE_VERSION_ACCESS {
             return Ok(());
         }
-        let who = self.context.header.principal;
+        let author = self.context.header.principal;
         let last = last_name(self.tables, &leaf.inode, state)?;
         let Some((name, row)) = last else {
             // Its directory was purged, so the access list is unknown and only the owner may restore it.
-            let owns = access::owns(self.tables, who, &state.home)?;
+            let owns = access::owns(self.tables, author, &state.home)?;
             return if owns { Ok(()) } else { Err(Rejection::Denied.into()) };
         };
-        let was_in = self.writable_or_deleted(&name.directory)?;
-        let reader = access::reader(self.tables, who, &was_in, self.context.time)?;
+        let source_place = self.writable_or_deleted(&name.directory)?;
+        let reader = access::reader(self.tables, author, &source_place, self.context.time)?;
         let since = reader.ok_or(Rejection::Denied)?.since;
         if row.ended()?.is_some_and(|ended| ended.sequence < since) {
             return Err(Rejection::Denied.into());
         }
         self.check_adopted(&row.leaf, leaf)?;
-        self.check_key((&name, &row.leaf, &was_in), (leaf, place), new_key)
+        self.check_key((&name, &row.leaf, &source_place), (leaf, place), new_key)
     }
 
     /// A move must not lower `adopted_at`: other clients would treat the changes after it as forged.
-    fn check_adopted(&self, old: &EntryLeaf, new: &EntryLeaf) -> Result<(), Stop> {
+    fn check_adopted(&self, old: &EntryLeaf, new: &EntryLeaf) -> Result<(), OpError> {
         let is_lowered = new.adopted_at < old.adopted_at;
         if is_lowered && self.context.core_version >= CORE_VERSION_ACCESS {
             return Err(invalid(Rule::MovedEntry));
@@ -201,10 +201,10 @@ impl<T: Tables> Step<'_, '_, T> {
         inode: &InodeId,
         leaf: &EntryLeaf,
         home: &InodeId,
-    ) -> Result<(), Stop> {
-        let may_have = leaf.kind == Kind::Directory || leaf.is_vault_root();
+    ) -> Result<(), OpError> {
+        let can_contain_vault = leaf.kind == Kind::Directory || leaf.is_vault_root();
         if self.context.core_version < CORE_VERSION_ACCESS
-            || !may_have
+            || !can_contain_vault
             || self.restricted_in(inode)? == 0
             || access::owns(self.tables, self.context.header.principal, home)?
         {
@@ -214,7 +214,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// The number of live restricted vaults at or below an inode.
-    fn restricted_in(&self, inode: &InodeId) -> Result<u64, Stop> {
+    fn restricted_in(&self, inode: &InodeId) -> Result<u64, OpError> {
         Ok(load(self.tables, Table::Restricted, inode.as_bytes())?.unwrap_or(0))
     }
 
@@ -222,17 +222,17 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn count_restricted(
         &mut self,
         inode: &InodeId,
-        from: Option<&Place>,
-        to: Option<&Place>,
-    ) -> Result<(), Stop> {
+        from: Option<&Location>,
+        to: Option<&Location>,
+    ) -> Result<(), OpError> {
         if self.context.core_version < CORE_VERSION_ACCESS {
             return Ok(());
         }
         match self.restricted_in(inode)? {
             0 => Ok(()),
-            brought => {
-                add_restricted(self.tables, from, |count| count.saturating_sub(brought))?;
-                Ok(add_restricted(self.tables, to, |count| count.saturating_add(brought))?)
+            moved_count => {
+                add_restricted(self.tables, from, |count| count.saturating_sub(moved_count))?;
+                Ok(add_restricted(self.tables, to, |count| count.saturating_add(moved_count))?)
             }
         }
     }

@@ -8,8 +8,8 @@ use coffer_model::op::{Change, Rejection, Rule, renewal_bytes};
 use coffer_model::signing::{Domain, Signature};
 
 use super::{Step, check_vault, expect, invalid};
-use crate::access::{home_as_registered, shared_vault, vaults_listing};
-use crate::apply::{Stop, suspension};
+use crate::access::{unshared_home, shared_vault, vaults_listing};
+use crate::apply::{OpError, suspension};
 use crate::state::{Row, Suspension, after_prefix, load, renewal_key};
 use crate::tables::{Table, Tables};
 
@@ -18,14 +18,14 @@ const RENEWALS_MAX: u32 = 16;
 
 impl<T: Tables> Step<'_, '_, T> {
     /// Invalidates all of the author's sessions that were opened before this log entry.
-    pub(super) fn end_sessions(&mut self) -> Result<(), Stop> {
-        let who = self.context.header.principal;
-        if self.tables.get(Table::Principals, who.as_bytes())?.is_none() {
+    pub(super) fn end_sessions(&mut self) -> Result<(), OpError> {
+        let principal = self.context.header.principal;
+        if self.tables.get(Table::Principals, principal.as_bytes())?.is_none() {
             return Err(Rejection::NotFound.into());
         }
-        let is_suspended = suspension(self.tables, &who)?.is_some_and(|it| it.is_suspended);
+        let is_suspended = suspension(self.tables, &principal)?.is_some_and(|it| it.is_suspended);
         let ended = Suspension { is_suspended, at: self.at.sequence };
-        self.tables.put(Table::Suspended, who.as_bytes(), encode(&ended));
+        self.tables.put(Table::Suspended, principal.as_bytes(), encode(&ended));
         Ok(())
     }
 
@@ -34,7 +34,7 @@ impl<T: Tables> Step<'_, '_, T> {
         user: &Change<UserName, UserLeaf>,
         vault: &Change<InodeId, VaultLeaf>,
         consent: &Signature,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let name = user.key.as_str().as_bytes();
         let row: Row<UserLeaf> =
             load(self.tables, Table::Users, name)?.ok_or(Rejection::NotFound)?;
@@ -72,7 +72,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let renewal = Row { payload: Vec::new(), second_payload: Vec::new(), ..row.clone() };
         self.tables.put(Table::Users, name, encode(&row));
         self.tables.put(Table::Renewals, &renewal_key(&old.principal, number), encode(&renewal));
-        self.expose_vaults_of(&old.principal)?;
+        self.mark_vaults_exposed(&old.principal)?;
         self.end_sessions()
     }
 
@@ -81,8 +81,8 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         user: &UserLeaf,
         vault: &Change<InodeId, VaultLeaf>,
-    ) -> Result<(), Stop> {
-        let home = home_as_registered(self.tables, &user.home)?.ok_or(Rejection::NotFound)?;
+    ) -> Result<(), OpError> {
+        let home = unshared_home(self.tables, &user.home)?.ok_or(Rejection::NotFound)?;
         expect(Object::Vault(vault.key), Some(&home), vault.expected)?;
         let (old, new) = (&home.leaf, &vault.leaf);
         check_vault(new)?;
@@ -92,10 +92,10 @@ impl<T: Tables> Step<'_, '_, T> {
             members: new.members.clone(),
             ..old.clone()
         } == *new;
-        let is_theirs = new.members.len() == 1 && new.role_of(user.principal) == Some(Role::Admin);
+        let is_sole_admin = new.members.len() == 1 && new.role_of(user.principal) == Some(Role::Admin);
         if vault.key != user.home
             || !only_keys_change
-            || !is_theirs
+            || !is_sole_admin
             || Some(new.epoch) != old.epoch.checked_add(1)
         {
             return Err(invalid(Rule::UserRenewal));
@@ -105,8 +105,8 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// The number of the user's next key rotation.
-    fn count_renewals(&self, who: &PrincipalId) -> Result<u32, Stop> {
-        let (from, to) = (who.as_bytes(), after_prefix(who.as_bytes()));
+    fn count_renewals(&self, principal: &PrincipalId) -> Result<u32, OpError> {
+        let (from, to) = (principal.as_bytes(), after_prefix(principal.as_bytes()));
         let known = self.tables.scan(Table::Renewals, from, &to, usize::MAX)?.len();
         match u32::try_from(known) {
             Ok(known) if known < RENEWALS_MAX => Ok(known),
@@ -115,13 +115,13 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Marks every vault that lists the user as needing a root key rotation before its next write.
-    fn expose_vaults_of(&mut self, who: &PrincipalId) -> Result<(), Stop> {
+    fn mark_vaults_exposed(&mut self, principal: &PrincipalId) -> Result<(), OpError> {
         let now = self.context.time;
-        for vault in vaults_listing(self.tables, who)? {
+        for vault in vaults_listing(self.tables, principal)? {
             let Some(mut state) = shared_vault(self.tables, &vault)? else { continue };
             state.next_until = Some(state.next_until.map_or(now, |until| until.min(now)));
-            if !state.renewed.contains(who) {
-                state.renewed.push(*who);
+            if !state.renewed.contains(principal) {
+                state.renewed.push(*principal);
             }
             self.tables.put(Table::SharedVaults, vault.as_bytes(), encode(&state));
         }

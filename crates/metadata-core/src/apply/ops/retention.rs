@@ -7,8 +7,8 @@ use coffer_model::retention::{PURGES_MAX, PurgeParts, PurgeTarget, RetentionRule
 
 use super::{Step, invalid};
 use crate::access;
-use crate::apply::Stop;
-use crate::apply::tree::{any_place, directory};
+use crate::apply::OpError;
+use crate::apply::tree::{locate_any, directory};
 use crate::query::is_suspended;
 use crate::retention::rules::{
     DirectoryRule, PurgeRequest, home_key, request_key, requests_of, rule_key,
@@ -21,7 +21,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         directory: &InodeId,
         rule: Option<&RetentionRule>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let home = self.own_home(directory)?;
         if rule.is_some_and(|rule| rule.steps.len() > STEPS_MAX) {
             return Err(invalid(Rule::RetentionSteps));
@@ -44,7 +44,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         target: PurgeTarget,
         parts: PurgeParts,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let home = self.own_home(&target.directory)?;
         if requests_of(self.tables, &home)?.len() >= PURGES_MAX {
             return Err(invalid(Rule::PendingPurges));
@@ -60,7 +60,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    pub(super) fn cancel_purge(&mut self, target: &PurgeTarget) -> Result<(), Stop> {
+    pub(super) fn cancel_purge(&mut self, target: &PurgeTarget) -> Result<(), OpError> {
         let home = self.own_home(&target.directory)?;
         let mut requests = requests_of(self.tables, &home)?;
         requests.retain(|request| request.target == *target);
@@ -71,10 +71,10 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// The home of a directory, if the author owns it.
-    fn own_home(&self, inode: &InodeId) -> Result<InodeId, Stop> {
-        let (home, who) = (any_place(self.tables, inode)?.home, self.context.header.principal);
+    fn own_home(&self, inode: &InodeId) -> Result<InodeId, OpError> {
+        let (home, author) = (locate_any(self.tables, inode)?.home, self.context.header.principal);
         // A suspension ends sessions, but the identity key still signs.
-        if is_suspended(self.tables, &who)? || !access::owns(self.tables, who, &home)? {
+        if is_suspended(self.tables, &author)? || !access::owns(self.tables, author, &home)? {
             return Err(Rejection::Denied.into());
         }
         directory(self.tables, inode)?;

@@ -10,15 +10,15 @@ use coffer_model::time::LogTime;
 use super::sharing::Lists;
 use super::{Allowance, Step, expect, invalid};
 use crate::access::{group, owns, record, shared_vault};
-use crate::apply::Stop;
-use crate::apply::tree::live_place;
+use crate::apply::OpError;
+use crate::apply::tree::locate_live;
 use crate::state::{AccessRow, ListedGroup, access_key, load, parse};
 use crate::tables::{Table, Tables};
 
 impl<T: Tables> Step<'_, '_, T> {
-    pub(super) fn revoke(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), Stop> {
+    pub(super) fn revoke(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), OpError> {
         let (inode, author) = (&vault.key, self.context.header.principal);
-        let place = live_place(self.tables, inode, None)?;
+        let place = locate_live(self.tables, inode, None)?;
         let state = shared_vault(self.tables, inode)?.ok_or(Rejection::Denied)?;
         let is_home = *inode == place.home;
         let may_revoke = is_home || owns(self.tables, author, &place.home)?;
@@ -45,14 +45,14 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         match revocation {
             Revocation::Revokes(_) => self.allowance = Allowance::Unbounded,
-            Revocation::Reinstates(who) => {
+            Revocation::Reinstates(reinstated) => {
                 let keys: Vec<MemberKey> = parse(Table::AccessRecords, &row.second_payload)?;
                 let holders = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
                 // Only a member with the highest role among those who still have the key can be reinstated.
                 let highest = holders.clone().map(|(member, _)| member.role).max();
                 if !holders
                     .into_iter()
-                    .any(|(member, _)| member.principal == who && Some(member.role) == highest)
+                    .any(|(member, _)| member.principal == reinstated && Some(member.role) == highest)
                 {
                     return Err(invalid(Rule::SealedKeyLength));
                 }

@@ -19,11 +19,11 @@ use coffer_model::time::LogTime;
 use super::continuity::Audience;
 use super::{Allowance, Step, check_entry, invalid, length};
 use crate::access::{
-    group, home_as_registered, is_in_force, is_stale, owner, parent_of, reader, record,
+    group, unshared_home, is_root_key_current, is_stale, owner, parent_of, reader, record,
     shared_vault,
 };
-use crate::apply::Stop;
-use crate::apply::tree::{Place, add_restricted, inode_state, live_place};
+use crate::apply::OpError;
+use crate::apply::tree::{Location, add_restricted, inode_state, locate_live};
 use crate::state::{
     AccessRecord, AccessRow, CORE_VERSION_PUBLIC, CORE_VERSION_REVOKE, ListedGroup, Row, Usage,
     VaultState, access_key, load, parse, renewal_key,
@@ -42,7 +42,7 @@ pub(super) struct Former {
     restricted: bool,
     parent: Option<InodeId>,
     /// Whether the root key is unknown to every revoked user.
-    is_in_force: bool,
+    is_root_key_current: bool,
     since: u64,
     inherits_since: u64,
     groups: Vec<ListedGroup>,
@@ -50,7 +50,7 @@ pub(super) struct Former {
 
 impl Former {
     /// The empty state that precedes a vault's first record.
-    pub(super) const fn nothing(epoch: u32) -> Self {
+    pub(super) const fn empty(epoch: u32) -> Self {
         Self {
             hash: None,
             epoch,
@@ -58,7 +58,7 @@ impl Former {
             members: Vec::new(),
             restricted: false,
             parent: None,
-            is_in_force: true,
+            is_root_key_current: true,
             since: 0,
             inherits_since: 0,
             groups: Vec::new(),
@@ -82,9 +82,9 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         vault: &Change<InodeId, AccessLeaf>,
         entry: Option<&Change<EntryKey, EntryLeaf>>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let inode = &vault.key;
-        let place = self.permitted(live_place(self.tables, inode, None)?, Role::Admin)?;
+        let place = self.permitted(locate_live(self.tables, inode, None)?, Role::Admin)?;
         let mut state = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?;
         let is_first = !state.vault;
         if entry.is_some() != is_first {
@@ -101,8 +101,8 @@ impl<T: Tables> Step<'_, '_, T> {
         let new = &vault.leaf;
         let lists = self.lists(new, former.record.as_ref())?;
         let members = &lists.members;
-        self.check_fixed(new, &place, inode, &lists)?;
-        self.check_people(new, &former, &lists)?;
+        self.check_invariants(new, &place, inode, &lists)?;
+        self.check_members(new, &former, &lists)?;
         let visible = self.visible_history(&place, &former.members, members)?;
         let mut preserved = None;
         if self.keeps_continuity() && new.restricted != former.restricted {
@@ -118,41 +118,41 @@ impl<T: Tables> Step<'_, '_, T> {
             let row = self.live_row(entry)?;
             state.vault = true;
             self.tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
-            self.reseal(entry, &row)?;
+            self.rewrap_entry(entry, &row)?;
         }
         // Locate the inode again, since it is now its own nearest vault.
-        let place = live_place(self.tables, inode, None)?;
+        let place = locate_live(self.tables, inode, None)?;
         let wanted = parent_of(self.tables, &place, new.restricted)?;
         if new.parent.as_ref().map(|parent| (parent.vault, parent.epoch)) != wanted {
             return Err(Rejection::AccessChanged.into());
         }
         let now = self.context.time;
         let has_access = |member: &&Member| member.until.is_none_or(|until| until > now);
-        let stay: BTreeSet<PrincipalId> =
+        let remaining: BTreeSet<PrincipalId> =
             members.iter().filter(has_access).map(|member| member.principal).collect();
-        let loses_somebody = former
+        let revokes_member = former
             .members
             .iter()
             .filter(has_access)
-            .any(|member| !stay.contains(&member.principal));
-        let is_elsewhere = new.parent.as_ref().map(|parent| parent.vault) != former.parent;
-        let must_rise = loses_somebody
-            || !former.is_in_force
+            .any(|member| !remaining.contains(&member.principal));
+        let has_new_parent = new.parent.as_ref().map(|parent| parent.vault) != former.parent;
+        let must_rotate = revokes_member
+            || !former.is_root_key_current
             || new.restricted && !former.restricted
-            || is_elsewhere && !is_first;
-        self.check_epoch(new, &former, must_rise)?;
+            || has_new_parent && !is_first;
+        self.check_epoch(new, &former, must_rotate)?;
         // Only if the list shrinks. Otherwise, repeatedly swapping members would bypass the quota.
-        if loses_somebody && members.len() < former.members.len() {
+        if revokes_member && members.len() < former.members.len() {
             self.allowance = Allowance::Unbounded;
         }
-        let others_count = is_elsewhere || new.restricted != former.restricted;
-        let since = if is_first || others_count { self.at.sequence } else { former.since };
+        let inheritance_changed = has_new_parent || new.restricted != former.restricted;
+        let since = if is_first || inheritance_changed { self.at.sequence } else { former.since };
         let hides_history =
-            new.restricted != former.restricted || is_elsewhere && !self.keeps_visible_history();
+            new.restricted != former.restricted || has_new_parent && !self.keeps_visible_history();
         let inherits_since =
             if hides_history && !is_first { self.at.sequence } else { former.inherits_since };
         if new.restricted && !former.restricted {
-            self.note_left_lists(place.vaults.get(1..).unwrap_or_default())?;
+            self.record_lost_inheritance(place.vaults.get(1..).unwrap_or_default())?;
         }
         self.put_access(vault, former, &place, lists, (since, inherits_since))?;
         for (principal, since) in visible {
@@ -174,10 +174,10 @@ impl<T: Tables> Step<'_, '_, T> {
     /// The users who join a list and already have access through another, with the log entry from which they see its history.
     fn visible_history(
         &self,
-        place: &Place,
+        place: &Location,
         before: &[Member],
         members: &[Member],
-    ) -> Result<Vec<(PrincipalId, u64)>, Stop> {
+    ) -> Result<Vec<(PrincipalId, u64)>, OpError> {
         // The group that owns the home sees everything, but its members do not.
         let (mut visible, owner) = (Vec::new(), owner(self.tables, &place.home)?);
         for Member { principal, .. } in members.iter().filter(|_| self.keeps_visible_history()) {
@@ -193,9 +193,9 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(visible)
     }
 
-    pub(super) fn rekey(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), Stop> {
+    pub(super) fn rekey(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), OpError> {
         let inode = &vault.key;
-        let place = self.permitted(live_place(self.tables, inode, None)?, Role::Writer)?;
+        let place = self.permitted(locate_live(self.tables, inode, None)?, Role::Writer)?;
         let former = self.former(inode, &place)?;
         let Some(record) = former.record.as_ref().filter(|_| place.vault() == inode) else {
             return Err(invalid(Rule::NothingToRenew));
@@ -205,7 +205,7 @@ impl<T: Tables> Step<'_, '_, T> {
             let current = former.hash;
             return Err(Rejection::Conflict { object: Object::Vault(*inode), current }.into());
         }
-        if former.is_in_force {
+        if former.is_root_key_current {
             return Err(invalid(Rule::NothingToRenew));
         }
         if !new.changes_only_keys(old) {
@@ -223,8 +223,8 @@ impl<T: Tables> Step<'_, '_, T> {
             return Err(Rejection::AccessChanged.into());
         }
         self.check_epoch(new, &former, true)?;
-        let is_elsewhere = new.parent.as_ref().map(|parent| parent.vault) != former.parent;
-        let since = if is_elsewhere {
+        let has_new_parent = new.parent.as_ref().map(|parent| parent.vault) != former.parent;
+        let since = if has_new_parent {
             let keeps = self.keeps_visible_history();
             (self.at.sequence, if keeps { former.inherits_since } else { self.at.sequence })
         } else {
@@ -238,7 +238,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &self,
         entry: &Change<EntryKey, EntryLeaf>,
         inode: &InodeId,
-    ) -> Result<Former, Stop> {
+    ) -> Result<Former, OpError> {
         let row = self.live_row(entry)?;
         let without_key = EntryLeaf { wrap: VAULT_ROOT_WRAP.to_vec(), ..row.leaf.clone() };
         if row.leaf.inode != *inode || entry.leaf != without_key {
@@ -248,15 +248,15 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_stale(self.tables, &entry.key, &row.leaf)? {
             return Err(Rejection::KeysStale.into());
         }
-        let above = live_place(self.tables, &entry.key.directory, None)?;
+        let above = locate_live(self.tables, &entry.key.directory, None)?;
         self.key_at(&above)?;
-        Ok(Former::nothing(row.leaf.key_generation()))
+        Ok(Former::empty(row.leaf.key_generation()))
     }
 
     /// Loads a vault's state before the change.
-    pub(super) fn former(&self, vault: &InodeId, place: &Place) -> Result<Former, Stop> {
-        if let Some(row) = home_as_registered(self.tables, vault)? {
-            return Ok(Former { hash: Some(row.hash), ..Former::nothing(row.leaf.epoch) });
+    pub(super) fn former(&self, vault: &InodeId, place: &Location) -> Result<Former, OpError> {
+        if let Some(row) = unshared_home(self.tables, vault)? {
+            return Ok(Former { hash: Some(row.hash), ..Former::empty(row.leaf.epoch) });
         }
         let state = shared_vault(self.tables, vault)?.ok_or(Rejection::NotFound)?;
         let record = record(self.tables, &state)?;
@@ -267,7 +267,7 @@ impl<T: Tables> Step<'_, '_, T> {
             members,
             restricted: state.restricted,
             parent: state.parent.map(|(vault, _)| vault),
-            is_in_force: is_in_force(self.tables, place, &state, self.context.time)?,
+            is_root_key_current: is_root_key_current(self.tables, place, &state, self.context.time)?,
             since: state.since,
             inherits_since: state.inherits_since,
             groups: state.groups,
@@ -280,7 +280,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &self,
         new: &AccessLeaf,
         former: Option<&AccessRecord>,
-    ) -> Result<Lists, Stop> {
+    ) -> Result<Lists, OpError> {
         let members = self.context.payload(&new.members, former.map(|it| &*it.row.payload))?;
         let members: Vec<Member> =
             decode("list of members", &members).map_err(|_| invalid(Rule::VaultMembers))?;
@@ -293,7 +293,7 @@ impl<T: Tables> Step<'_, '_, T> {
             Some(blob) => blob,
             None => existing
                 .filter(|keys| payload_hash(keys) == new.keys)
-                .ok_or(Stop::Refused(Rejection::Payload))?,
+                .ok_or(OpError::Refused(Rejection::Payload))?,
         };
         if sealed.len() > MEMBER_KEYS_BYTES_MAX {
             return Err(Rejection::Payload.into());
@@ -301,17 +301,17 @@ impl<T: Tables> Step<'_, '_, T> {
         let keys: Vec<MemberKey> =
             decode("list of keys", sealed).map_err(|_| invalid(Rule::SealedKeyLength))?;
         // A member's access may have expired while the bundle was in flight.
-        let is_over = |until: Option<LogTime>| {
+        let is_long_expired = |until: Option<LogTime>| {
             until.is_some_and(|it| it.plus_ms(NOT_AFTER_MS_MAX) <= self.context.time)
         };
-        let has_none = |until: Option<LogTime>| until.is_some_and(|it| it <= self.context.time);
-        let fits = |(member, key): (&Member, &MemberKey)| {
-            let may_be_empty = has_none(member.until);
-            let must_be_empty = is_over(member.until);
-            let is_as_it_must = if key.sealed.is_empty() { may_be_empty } else { !must_be_empty };
-            is_as_it_must && key.sealed.len() <= WRAP_BYTES_MAX
+        let is_expired = |until: Option<LogTime>| until.is_some_and(|it| it <= self.context.time);
+        let is_valid = |(member, key): (&Member, &MemberKey)| {
+            let may_be_empty = is_expired(member.until);
+            let must_be_empty = is_long_expired(member.until);
+            let is_consistent = if key.sealed.is_empty() { may_be_empty } else { !must_be_empty };
+            is_consistent && key.sealed.len() <= WRAP_BYTES_MAX
         };
-        if keys.len() != members.len() || !members.iter().zip(&keys).all(fits) {
+        if keys.len() != members.len() || !members.iter().zip(&keys).all(is_valid) {
             return Err(invalid(Rule::SealedKeyLength));
         }
         let with_key = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
@@ -325,7 +325,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &self,
         members: &[Member],
         keys: &[MemberKey],
-    ) -> Result<Vec<ListedGroup>, Stop> {
+    ) -> Result<Vec<ListedGroup>, OpError> {
         let mut groups = Vec::new();
         for (member, key) in members.iter().zip(keys).filter(|(_, key)| key.epoch > 0) {
             let Member { principal, role, until, .. } = *member;
@@ -344,13 +344,13 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks the invariants that every access record at this location must keep.
-    fn check_fixed(
+    fn check_invariants(
         &self,
         new: &AccessLeaf,
-        place: &Place,
+        place: &Location,
         inode: &InodeId,
         lists: &Lists,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let (owner, members) = (owner(self.tables, &place.home)?, &lists.members);
         let group = owner.map(|owner| group(self.tables, &owner)).transpose()?.flatten();
         if group.is_some() && *inode == place.home {
@@ -361,32 +361,32 @@ impl<T: Tables> Step<'_, '_, T> {
         let administers = |member: &Member| {
             may_be_owner(member) && member.role == Role::Admin && member.until.is_none()
         };
-        let fits = new.home == place.home
+        let is_valid = new.home == place.home
             && Some(new.owner) == owner
             && members.iter().any(administers)
             && new.path.len() <= SEALED_PATH_BYTES_MAX
             && new.parent.as_ref().is_none_or(|parent| parent.sealed.len() <= WRAP_BYTES_MAX);
-        if fits { Ok(()) } else { Err(invalid(Rule::AccessRecord)) }
+        if is_valid { Ok(()) } else { Err(invalid(Rule::AccessRecord)) }
     }
 
     /// Checks that each new member exists with the listed identity and may receive the key. Existing members stay
     /// valid, even under an identity from before a key rotation.
-    pub(super) fn check_people(
+    pub(super) fn check_members(
         &self,
         new: &AccessLeaf,
         former: &Former,
         lists: &Lists,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let is_group = |groups: &[ListedGroup], member: &Member| {
             groups.iter().any(|group| group.principal == member.principal)
         };
-        let was_wider = former.record.as_ref().is_none_or(|it| it.row.leaf.gateway_custody);
-        let looks_at_custody = was_wider && !new.gateway_custody;
+        let allowed_gateway_custody = former.record.as_ref().is_none_or(|it| it.row.leaf.gateway_custody);
+        let must_check_custody = allowed_gateway_custody && !new.gateway_custody;
         let known: BTreeMap<PrincipalId, &Member> =
             former.members.iter().map(|member| (member.principal, member)).collect();
         for member in &lists.members {
             if self.context.core_version >= CORE_VERSION_PUBLIC && member.is_everybody() {
-                self.check_everybody(new, member)?;
+                self.check_public_grant(new, member)?;
                 continue;
             }
             let is_listed_group = is_group(&lists.groups, member);
@@ -394,7 +394,7 @@ impl<T: Tables> Step<'_, '_, T> {
                 it.identity == member.identity
                     && is_listed_group == is_group(&former.groups, member)
             });
-            if is_known && !looks_at_custody {
+            if is_known && !must_check_custody {
                 continue;
             }
             if is_listed_group {
@@ -417,16 +417,16 @@ impl<T: Tables> Step<'_, '_, T> {
 
     /// A public grant must be read-only, permanent and on a restricted vault, since inherited access lists would
     /// otherwise become public.
-    fn check_everybody(&self, new: &AccessLeaf, member: &Member) -> Result<(), Stop> {
+    fn check_public_grant(&self, new: &AccessLeaf, member: &Member) -> Result<(), OpError> {
         if self.tables.get(Table::Principals, EVERYBODY.as_bytes())?.is_some() {
             return Err(Rejection::NotFound.into());
         }
-        let fits = *member == Member::everybody() && new.restricted && new.gateway_custody;
-        if fits { Ok(()) } else { Err(invalid(Rule::AccessRecord)) }
+        let is_valid = *member == Member::everybody() && new.restricted && new.gateway_custody;
+        if is_valid { Ok(()) } else { Err(invalid(Rule::AccessRecord)) }
     }
 
     /// The members who have rotated their keys, and may be listed under an earlier identity.
-    fn renewed_among(&self, members: &[Member]) -> Result<Vec<PrincipalId>, Stop> {
+    fn renewed_among(&self, members: &[Member]) -> Result<Vec<PrincipalId>, OpError> {
         let mut renewed = Vec::new();
         for Member { principal, .. } in members {
             if self.tables.get(Table::Renewals, &renewal_key(principal, 0))?.is_some() {
@@ -436,7 +436,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(renewed)
     }
 
-    fn check_listed_group(&self, new: &AccessLeaf, member: &Member) -> Result<(), Stop> {
+    fn check_listed_group(&self, new: &AccessLeaf, member: &Member) -> Result<(), OpError> {
         let group = group(self.tables, &member.principal)?.ok_or(Rejection::NotFound)?;
         if group.hash.as_identity() != member.identity {
             return Err(Rejection::NotFound.into());
@@ -449,15 +449,15 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that the epoch is unchanged, or rises by one and carries a previous key.
-    fn check_epoch(&self, new: &AccessLeaf, former: &Former, must_rise: bool) -> Result<(), Stop> {
+    fn check_epoch(&self, new: &AccessLeaf, former: &Former, must_rotate: bool) -> Result<(), OpError> {
         let is_same_key = |record: &AccessRecord| {
             let old = &record.row.leaf;
             (old.key_commitment, old.public_key) == (new.key_commitment, new.public_key)
         };
-        let fits = match &new.former_key {
+        let is_valid = match &new.former_key {
             None => {
                 new.epoch == former.epoch
-                    && !must_rise
+                    && !must_rotate
                     && former.record.as_ref().is_none_or(is_same_key)
             }
             Some(key) => {
@@ -466,7 +466,7 @@ impl<T: Tables> Step<'_, '_, T> {
                     && (1..=WRAP_BYTES_MAX).contains(&key.sealed.len())
             }
         };
-        if fits { Ok(()) } else { Err(invalid(Rule::NextKey)) }
+        if is_valid { Ok(()) } else { Err(invalid(Rule::NextKey)) }
     }
 
     /// Replaces a vault's access record, and updates its index rows.
@@ -474,10 +474,10 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         vault: &Change<InodeId, AccessLeaf>,
         former: Former,
-        place: &Place,
+        place: &Location,
         lists: Lists,
         (since, inherits_since): (u64, u64),
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let Lists { members, groups, keys, next_until } = lists;
         let (inode, leaf) = (&vault.key, &vault.leaf);
         let object = Object::Vault(*inode);
@@ -513,8 +513,8 @@ impl<T: Tables> Step<'_, '_, T> {
         if let Some(former_key) = &leaf.former_key {
             self.put_former_key(inode, leaf.epoch, former_key)?;
         }
-        self.note_shorter_list(inode, leaf, &former.members, &members)?;
-        self.list_members(inode, &former.members, &members)?;
+        self.record_reduced_access(inode, leaf, &former.members, &members)?;
+        self.index_members(inode, &former.members, &members)?;
         if leaf.restricted != former.restricted {
             let by = if leaf.restricted { 1 } else { -1 };
             add_restricted(self.tables, Some(place), |count| count.saturating_add_signed(by))?;
@@ -523,19 +523,19 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Rewrites the vault's rows in [`Table::Access`]. Continuing members keep their start time.
-    fn list_members(
+    fn index_members(
         &mut self,
         vault: &InodeId,
         former: &[Member],
         members: &[Member],
-    ) -> Result<(), Stop> {
-        let mut gone: BTreeMap<PrincipalId, AccessRow> = BTreeMap::new();
+    ) -> Result<(), OpError> {
+        let mut old_rows: BTreeMap<PrincipalId, AccessRow> = BTreeMap::new();
         for member in former {
             let key = access_key(&member.principal, vault);
             let row: Option<AccessRow> = load(self.tables, Table::Access, &key)?;
             // A member whose access has expired counts as new.
-            let was_over = member.until.is_some_and(|until| until <= self.context.time);
-            gone.extend(row.filter(|_| !was_over).map(|row| (member.principal, row)));
+            let had_expired = member.until.is_some_and(|until| until <= self.context.time);
+            old_rows.extend(row.filter(|_| !had_expired).map(|row| (member.principal, row)));
             self.tables.delete(Table::Access, &key);
         }
         // Membership of a group is looked up without its expiry, so a revoked member has no row.
@@ -543,7 +543,7 @@ impl<T: Tables> Step<'_, '_, T> {
             && inode_state(self.tables, vault)?.is_some_and(|state| state.home == *vault);
         let listed = members.iter().filter(|member| !(drops_revoked && member.is_revoked()));
         for Member { principal, role, until, .. } in listed {
-            let before = gone.get(principal);
+            let before = old_rows.get(principal);
             let row = AccessRow {
                 role: *role,
                 until: *until,
@@ -557,10 +557,10 @@ impl<T: Tables> Step<'_, '_, T> {
 }
 
 /// Checks the access list of a group's home, which defines the group's membership.
-pub(super) fn check_group(new: &AccessLeaf, lists: &Lists) -> Result<(), Stop> {
-    let fits = |member: &Member| member.role >= Role::Writer && member.until.is_none();
+pub(super) fn check_group(new: &AccessLeaf, lists: &Lists) -> Result<(), OpError> {
+    let is_valid = |member: &Member| member.role >= Role::Writer && member.until.is_none();
     let is_group = lists.groups.is_empty()
-        && lists.members.iter().all(fits)
+        && lists.members.iter().all(is_valid)
         && lists.members.iter().any(|member| member.role == Role::Admin)
         && !new.restricted;
     if is_group { Ok(()) } else { Err(invalid(Rule::GroupMembers)) }

@@ -127,14 +127,14 @@ impl World {
 
 /// Proves S74 of docs/semantics.md.
 #[test]
-fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
+fn pruning_keeps_retained_states_and_frees_rest() {
     let mut pruned = 0;
     for seed in 0..SEEDS {
         let version = if seed % 4 < 2 { 9 } else { CORE_VERSION_MAX };
         let (mut world, mut random) =
             (World::of_version(version), Random(fastrand::Rng::with_seed(seed)));
-        world.cluster.give(Decision::Retention { ms: RETENTION });
-        world.cluster.give(Decision::PurgeHold { ms: 700 });
+        world.cluster.apply_order(Decision::Retention { ms: RETENTION });
+        world.cluster.apply_order(Decision::PurgeHold { ms: 700 });
         world.set_rule(world.home, RULE);
         let (mut inodes, mut past, mut purged) = (vec![world.home], BTreeMap::new(), 0);
         let (mut checker, mut scans) = (Checker::new(world.cluster.id), Vec::new());
@@ -144,7 +144,7 @@ fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
             past.insert(world.cluster.revision(), world.tree_at(world.cluster.revision()));
             if step == STEPS / 2 && seed % 2 == 0 {
                 purged = world.cluster.revision();
-                world.request(whole(world.home), ALL);
+                world.request(directory_target(world.home), ALL);
             }
             if scans.is_empty() {
                 scans = world.scans();
@@ -164,7 +164,7 @@ fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
         pruned += before - world.rows(Table::Versions);
 
         let present = world.tree_at(world.cluster.revision());
-        world.request(whole(world.home), ALL);
+        world.request(directory_target(world.home), ALL);
         world.pass(700);
         assert_eq!(world.tree_at(world.cluster.revision()), present, "seed {seed}");
         assert_eq!(world.rows(Table::Inodes), present.len() + 1, "seed {seed}");
@@ -176,14 +176,14 @@ fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
 
 /// After each step of a collection, commits a version that references the garbage again.
 #[test]
-fn a_commit_during_a_collection_keeps_what_it_names() {
+fn commit_during_collection_keeps_its_chunks() {
     let content = |variant: u64| (0..400).map(|slot| 1000 + slot * 2 + variant).collect::<Vec<_>>();
     let mut start = World::with_history();
     for variant in [0, 1] {
         start.act(|draft, cluster| draft.commit(cluster, inode("a"), &content(variant)));
     }
-    start.cluster.give(Decision::PurgeHold { ms: 0 });
-    start.request(whole(start.home), ALL);
+    start.cluster.apply_order(Decision::PurgeHold { ms: 0 });
+    start.request(directory_target(start.home), ALL);
     let records = (1..5).map(HistoryRecord::Version).collect();
     start.cluster.system(SystemOp::Prune { inode: inode("a"), records });
     let mut steps = 0;

@@ -70,8 +70,8 @@ impl World {
     }
 
     fn trash_rows(&self, replaced: bool) -> usize {
-        let (tables, who) = (&self.cluster.tables, self.alice.principal);
-        query::trash(tables, who, &self.home, None, 99, &Want::default(), replaced).unwrap().0.len()
+        let (tables, caller) = (&self.cluster.tables, self.alice.principal);
+        query::trash(tables, caller, &self.home, None, 99, &Want::default(), replaced).unwrap().0.len()
     }
 
     /// The bytes of versions and of trash.
@@ -83,13 +83,13 @@ impl World {
 
 /// Proves S16, S28 of docs/semantics.md.
 #[test]
-fn saved_versions_outlast_the_retention_period_and_a_purge_of_the_trash() {
+fn saved_versions_survive_expiry_and_trash_purge() {
     for editor in EDITORS.into_iter().chain([Editor::KeepsBackup]) {
         for (version, kept) in [(10, 0), (11, 2)] {
             let mut expiring = World::with_saves(version, editor);
             expiring.pass(2 * RETENTION_MS);
             let mut purged = World::with_saves(version, editor);
-            purged.request(whole(purged.home), TRASH);
+            purged.request(directory_target(purged.home), TRASH);
             purged.pass(HOLD_MS);
             assert_eq!([expiring.saves(), purged.saves()], [kept; 2], "{editor:?} {version}");
             assert_eq!(query::next_purge(&expiring.cluster.tables).unwrap(), None);
@@ -98,7 +98,7 @@ fn saved_versions_outlast_the_retention_period_and_a_purge_of_the_trash() {
 }
 
 #[test]
-fn a_leader_cannot_purge_a_version_that_was_saved_before_the_upgrade() {
+fn upgrade_protects_earlier_saved_versions() {
     let mut world = World::with_saves(10, Editor::Renames);
     world.cluster.system(SystemOp::CoreVersion { version: 11 });
     world.pass(2 * RETENTION_MS);
@@ -107,14 +107,14 @@ fn a_leader_cannot_purge_a_version_that_was_saved_before_the_upgrade() {
 }
 
 #[test]
-fn a_purge_of_a_files_versions_frees_what_was_announced() {
+fn version_purge_frees_predicted_size() {
     for editor in EDITORS {
         let mut world = World::with_saves(11, editor);
         let (docs, before) = (inode("docs"), world.cluster.revision());
         let target = PurgeTarget { directory: docs, tag: Some(key(docs, "f").tag) };
         assert_eq!((world.trash_rows(false), world.trash_rows(true) >= 2), (0, true));
         let (versions, trash) = world.measure(&target);
-        assert_eq!((world.measure(&whole(docs)), trash), ((versions, 0), 0), "{editor:?}");
+        assert_eq!((world.measure(&directory_target(docs)), trash), ((versions, 0), 0), "{editor:?}");
         let used = |world: &World| query::usage(&world.cluster.tables, &world.home).unwrap().bytes;
         let expected = used(&world) - versions;
         world.request(target, VERSIONS);
@@ -126,7 +126,7 @@ fn a_purge_of_a_files_versions_frees_what_was_announced() {
 
 /// Proves S28 of docs/semantics.md.
 #[test]
-fn saved_versions_follow_a_rename_and_expire_with_their_file() {
+fn saved_versions_follow_renames_and_deletion() {
     for editor in EDITORS {
         let mut world = World::with_saves(11, editor);
         world.rename("f", "g");
@@ -136,7 +136,7 @@ fn saved_versions_follow_a_rename_and_expire_with_their_file() {
         assert_eq!((world.saves(), world.trash_rows(false)), (2, 0), "{editor:?}");
         world.remove("g");
         assert_eq!(world.trash_rows(false), world.trash_rows(true));
-        assert_eq!(world.measure(&whole(inode("docs"))).0, 0);
+        assert_eq!(world.measure(&directory_target(inode("docs"))).0, 0);
         world.pass(RETENTION_MS);
         assert_eq!(world.saves(), 2, "{editor:?}");
         world.pass(1);
@@ -146,15 +146,15 @@ fn saved_versions_follow_a_rename_and_expire_with_their_file() {
 }
 
 #[test]
-fn saved_versions_are_purged_with_their_deleted_file_or_directory() {
+fn saved_versions_are_purged_with_deleted_item() {
     for (editor, directory) in EDITORS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let mut world = World::with_saves(11, editor);
         let name = if directory { key(world.home, "docs") } else { key(inode("docs"), "f") };
         world.act(|draft, cluster| draft.remove(cluster, name, false));
-        world.request(whole(world.home), VERSIONS);
+        world.request(directory_target(world.home), VERSIONS);
         world.pass(HOLD_MS);
         assert_eq!(world.saves(), 2, "{editor:?}");
-        world.request(whole(world.home), TRASH);
+        world.request(directory_target(world.home), TRASH);
         world.pass(HOLD_MS);
         assert_eq!((world.saves(), world.trash_rows(true)), (0, 0), "{editor:?}");
     }
@@ -162,7 +162,7 @@ fn saved_versions_are_purged_with_their_deleted_file_or_directory() {
 
 /// Proves S74 of docs/semantics.md.
 #[test]
-fn a_rule_applies_to_saved_versions() {
+fn rule_applies_to_saved_versions() {
     for editor in EDITORS {
         let mut world = World::with_saves(11, editor);
         world.set_rule(inode("docs"), "all:90d");
@@ -175,7 +175,7 @@ fn a_rule_applies_to_saved_versions() {
 
 /// Proves S15 of docs/semantics.md.
 #[test]
-fn what_a_user_deletes_is_trash_even_if_its_name_is_reused() {
+fn deleted_file_stays_trash_after_name_reuse() {
     let scenarios: [fn(&mut World); 3] = [
         |world| {
             world.remove("f");
@@ -210,14 +210,14 @@ fn what_a_user_deletes_is_trash_even_if_its_name_is_reused() {
 
 /// Proves S73 of docs/semantics.md.
 #[test]
-fn a_purge_removes_what_it_listed_whatever_takes_the_name_during_the_hold() {
+fn name_reuse_during_hold_keeps_purge_scope() {
     for editor in EDITORS {
         for (parts, restores, kept) in
             [(TRASH, false, 0), (TRASH, true, 2), (VERSIONS, false, 2), (VERSIONS, true, 2)]
         {
             let mut world = World::with_saves(11, editor);
             world.remove("f");
-            world.request(whole(world.home), parts);
+            world.request(directory_target(world.home), parts);
             if restores {
                 let name = key(inode("docs"), "f");
                 world.act(|draft, it| draft.undelete(it, name, inode("f3"), Kind::File));
@@ -231,7 +231,7 @@ fn a_purge_removes_what_it_listed_whatever_takes_the_name_during_the_hold() {
 }
 
 #[test]
-fn a_purge_finds_the_versions_whose_successors_it_has_removed() {
+fn purge_finds_versions_of_purged_successors() {
     for (from, to) in [("g", "h"), ("h", "g")] {
         let mut world = World::with_saves(11, Editor::Renames);
         world.create("new", 4);
@@ -241,7 +241,7 @@ fn a_purge_finds_the_versions_whose_successors_it_has_removed() {
         world.rename(from, to);
         world.create("new", 6);
         world.rename("new", to);
-        world.request(whole(world.home), VERSIONS);
+        world.request(directory_target(world.home), VERSIONS);
         world.pass(HOLD_MS);
         assert_eq!(world.trash_rows(true), 0, "{from} to {to}");
     }

@@ -16,7 +16,7 @@ fn history(version: u32) -> (World, InodeId, InodeId) {
 }
 
 #[test]
-fn a_current_key_can_be_rotated() {
+fn current_key_can_be_rotated() {
     for (version, expected) in [(7, Err(Rejection::Invalid(Rule::NothingToRenew))), (8, Ok(()))] {
         let (mut world, folder, file) = history(version);
         let (name, before) = (key(folder, "file"), world.generation(file));
@@ -31,7 +31,7 @@ fn a_current_key_can_be_rotated() {
 }
 
 #[test]
-fn joining_a_list_keeps_the_visible_history_and_adds_none() {
+fn joining_list_leaves_visible_history_unchanged() {
     for (version, expected) in [(7, [1, 1]), (8, [2, 1])] {
         let (mut world, _, file) = history(version);
         // The second record must not reset it.
@@ -43,7 +43,7 @@ fn joining_a_list_keeps_the_visible_history_and_adds_none() {
 }
 
 #[test]
-fn a_new_vault_in_between_hides_no_history() {
+fn intermediate_vault_hides_no_history() {
     for (version, by_rekey, expected) in [(7, true, 1), (7, false, 1), (8, true, 2), (8, false, 2)]
     {
         let (mut world, folder, _) = history(version);
@@ -62,7 +62,7 @@ fn a_new_vault_in_between_hides_no_history() {
 }
 
 #[test]
-fn history_from_another_share_or_a_restricted_period_stays_hidden() {
+fn foreign_or_restricted_history_stays_hidden() {
     for version in [7, 8, 11] {
         let (mut world, folder, file) = history(version);
         let private = world.make(world.home(), "private", Kind::File);
@@ -80,19 +80,19 @@ fn history_from_another_share_or_a_restricted_period_stays_hidden() {
 }
 
 #[test]
-fn an_expiry_of_zero_removes_the_access_row_of_a_home() {
+fn zero_expiry_removes_home_access_row() {
     for (version, rows) in [(7, 1), (8, 0)] {
         let mut world = World::of_version(version);
         let home = world.home();
         let mut draft = Draft::new();
         world.share(&mut draft, home, &[(BOB, Role::Writer, Some(LogTime::ZERO))], false);
         world.submit(ALICE, &draft, &[home]).unwrap();
-        assert_eq!(query::sharers(&world.cluster.tables, &world.who(BOB)).unwrap().len(), rows);
+        assert_eq!(query::sharers(&world.cluster.tables, &world.principal_of(BOB)).unwrap().len(), rows);
     }
 }
 
 #[test]
-fn leaving_a_directory_that_was_moved_in_reveals_no_history() {
+fn leaving_adopted_directory_reveals_no_history() {
     // Version 7 reveals it, and must keep doing so: members replay its log entries.
     for (version, expected) in [(7, 2), (8, 1), (11, 1)] {
         let (mut world, folder, _) = history(version);
@@ -106,7 +106,7 @@ fn leaving_a_directory_that_was_moved_in_reveals_no_history() {
 }
 
 #[test]
-fn a_user_whose_entry_has_expired_joins_the_list_again() {
+fn expired_member_can_rejoin_with_history() {
     for (version, expected) in [(7, 1), (8, 2)] {
         let (mut world, _, file) = history(version);
         let mut draft = Draft::new();
@@ -119,7 +119,7 @@ fn a_user_whose_entry_has_expired_joins_the_list_again() {
 
 /// Proves S61 of docs/semantics.md.
 #[test]
-fn a_move_between_shares_keeps_the_history_of_those_who_keep_access() {
+fn move_preserves_history_for_continuing_readers() {
     for (version, expected) in [(10, [1, 1, 1]), (11, [2, 1, 1])] {
         let (mut world, folder, file) = history(version);
         let other = world.make(world.home(), "other", Kind::Directory);
@@ -133,7 +133,7 @@ fn a_move_between_shares_keeps_the_history_of_those_who_keep_access() {
 }
 
 #[test]
-fn an_interruption_ends_the_preserved_history() {
+fn interrupted_access_ends_preserved_history() {
     let interruptions: [fn(&mut World, InodeId, InodeId); 2] = [
         |world, other, _| {
             world.set_list(other, &[], false);
@@ -157,7 +157,7 @@ fn an_interruption_ends_the_preserved_history() {
 
 /// Bob has seen `older` for longer than the share that it moves into, and `file` is in that share.
 #[test]
-fn entering_and_leaving_a_directory_that_was_moved_in_changes_no_history() {
+fn moves_through_adopted_directory_preserve_history() {
     let mut world = World::of_version(11);
     let first = world.make(world.home(), "first", Kind::Directory);
     let older = world.make(first, "older", Kind::Directory);
@@ -179,7 +179,7 @@ fn entering_and_leaving_a_directory_that_was_moved_in_changes_no_history() {
 }
 
 #[test]
-fn lifting_a_restriction_keeps_the_history_of_those_who_were_on_its_list() {
+fn lifting_restriction_preserves_members_history() {
     for (version, expected) in [(10, [1, 1]), (11, [3, 1])] {
         let (mut world, folder, file) = history(version);
         world.set_list(folder, &[BOB, CAROL], false);
@@ -192,7 +192,7 @@ fn lifting_a_restriction_keeps_the_history_of_those_who_were_on_its_list() {
 
 /// Proves S61 of docs/semantics.md.
 #[test]
-fn members_of_a_group_keep_the_history_of_what_moves_into_their_restricted_folder() {
+fn group_members_keep_history_in_restricted_folder() {
     for (version, expected) in [(10, [1, 1]), (11, [3, 2])] {
         let mut world = World::of_version(version);
         let plans = world.make(world.team.2, "plans", Kind::Directory);
@@ -209,7 +209,7 @@ fn members_of_a_group_keep_the_history_of_what_moves_into_their_restricted_folde
 }
 
 #[test]
-fn a_group_on_the_items_own_list_keeps_the_history_that_it_had_inherited() {
+fn listed_group_keeps_inherited_history() {
     let (mut world, _, file) = history(11);
     world.write_as(ALICE, file);
     world.set_team(&[(BOB, false)]);

@@ -22,16 +22,16 @@ fn allowed<T>(answer: Result<T, QueryError>) -> Option<T> {
 
 /// The inodes on a path, beginning with its root.
 fn path(world: &World, person: usize, inode: InodeId) -> Option<Vec<InodeId>> {
-    let found = allowed(query::path(&world.cluster.tables, world.who(person), &inode))?;
+    let found = allowed(query::path(&world.cluster.tables, world.principal_of(person), &inode))?;
     Some([found.root].into_iter().chain(found.steps.iter().map(|step| step.inode)).collect())
 }
 
 fn below(world: &World, person: usize, inode: InodeId) -> Option<Vec<InodeId>> {
-    allowed(query::vaults_below(&world.cluster.tables, world.who(person), &inode))
+    allowed(query::vaults_below(&world.cluster.tables, world.principal_of(person), &inode))
 }
 
 #[test]
-fn a_path_starts_at_the_outermost_readable_vault_and_follows_moves() {
+fn path_starts_at_outermost_readable_vault() {
     let (mut world, [outer, middle, inner, file]) = nested();
     assert_eq!(path(&world, ALICE, file).unwrap(), [world.home(), outer, middle, inner, file]);
     assert_eq!(path(&world, BOB, file).unwrap(), [outer, middle, inner, file]);
@@ -46,10 +46,10 @@ fn a_path_starts_at_the_outermost_readable_vault_and_follows_moves() {
 }
 
 #[test]
-fn a_removed_inode_keeps_its_last_path() {
+fn removed_inode_keeps_last_path() {
     let (mut world, [outer, middle, _, file]) = nested();
     let ask = |world: &World, person, inode| {
-        query::path(&world.cluster.tables, world.who(person), &inode)
+        query::path(&world.cluster.tables, world.principal_of(person), &inode)
     };
     let live = ask(&world, BOB, file).unwrap();
     assert!(live.is_live && live.steps.last().unwrap().head.is_some());
@@ -77,15 +77,15 @@ fn vaults_below_are_linked_readable_and_outermost_first() {
 }
 
 #[test]
-fn a_group_admin_sees_the_list_of_a_restricted_folder_and_nothing_inside() {
+fn group_admin_sees_restricted_list_only() {
     let (mut world, folder, file) = restricted_folder(8);
     world.set_team(&[(DAVE, false)]);
-    let (tables, alice) = (&world.cluster.tables, world.who(ALICE));
+    let (tables, alice) = (&world.cluster.tables, world.principal_of(ALICE));
     for (person, expected) in [(ALICE, Some(folder)), (DAVE, None)] {
-        let vaults = allowed(query::vaults(tables, world.who(person), &folder));
+        let vaults = allowed(query::vaults(tables, world.principal_of(person), &folder));
         assert_eq!(vaults.map(|vaults| vaults[0].vault), expected);
         let (shared, _) =
-            query::shared_with(tables, world.who(person), &world.who(CAROL), None, 9).unwrap();
+            query::shared_with(tables, world.principal_of(person), &world.principal_of(CAROL), None, 9).unwrap();
         assert_eq!(shared.first().map(|it| it.vault.vault), expected);
         assert_eq!(path(&world, person, file), expected.map(|folder| vec![world.team.2, folder]));
     }
@@ -95,7 +95,7 @@ fn a_group_admin_sees_the_list_of_a_restricted_folder_and_nothing_inside() {
 }
 
 #[test]
-fn previous_records_lead_back_to_the_first() {
+fn previous_records_chain_to_first() {
     let mut world = World::of_version(8);
     let home = world.team.2;
     let current = |world: &World| world.vault(home).unwrap().record;
@@ -118,25 +118,25 @@ fn previous_records_lead_back_to_the_first() {
 }
 
 #[test]
-fn earlier_keys_continue_where_those_of_a_vault_end() {
+fn earlier_keys_continue_vault_keys() {
     let mut world = World::of_version(8);
     for _ in 0..1027 {
         world.set_team(&[]);
     }
     let (tables, home) = (&world.cluster.tables, world.team.2);
-    let mut vault = query::vaults(tables, world.who(ALICE), &home).unwrap().remove(0);
+    let mut vault = query::vaults(tables, world.principal_of(ALICE), &home).unwrap().remove(0);
     assert_eq!(vault.former_keys, []);
     vault.load_former_keys(tables).unwrap();
     let mut keys = vault.former_keys;
     let oldest = keys.last().unwrap().generation;
     assert_eq!(keys.len(), 1024);
-    keys.extend(query::earlier_keys(tables, world.who(ALICE), &home, oldest).unwrap());
+    keys.extend(query::earlier_keys(tables, world.principal_of(ALICE), &home, oldest).unwrap());
     assert!(keys.iter().map(|key| key.generation).eq((1..=1027).rev()));
-    assert_eq!(allowed(query::earlier_keys(tables, world.who(BOB), &home, oldest)), None);
+    assert_eq!(allowed(query::earlier_keys(tables, world.principal_of(BOB), &home, oldest)), None);
 }
 
 #[test]
-fn vaults_in_a_restricted_folder_of_a_group_are_found_through_its_admins() {
+fn restricted_group_vaults_are_found_via_admins() {
     let (mut world, folder, file) = restricted_folder(8);
     world.set_group_list(BOB, file, &[(BOB, Role::Admin)], false);
     assert_eq!(below(&world, CAROL, folder).unwrap(), [file]);

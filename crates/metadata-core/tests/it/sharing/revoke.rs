@@ -30,8 +30,8 @@ impl World {
         draft
     }
 
-    fn with_expiry(&self, vault: InodeId, whom: usize, until: Option<LogTime>) -> Draft {
-        let principal = self.member(whom, Role::Reader, None).principal;
+    fn with_expiry(&self, vault: InodeId, target: usize, until: Option<LogTime>) -> Draft {
+        let principal = self.member(target, Role::Reader, None).principal;
         self.revocation(vault, |members| {
             members.iter_mut().find(|member| member.principal == principal).unwrap().until = until;
         })
@@ -41,17 +41,17 @@ impl World {
         &mut self,
         author: usize,
         vault: InodeId,
-        whom: usize,
+        target: usize,
     ) -> Result<(), Rejection> {
-        self.submit(author, &self.with_expiry(vault, whom, Some(LogTime::ZERO)), &[vault])
+        self.submit(author, &self.with_expiry(vault, target, Some(LogTime::ZERO)), &[vault])
     }
 
-    fn reinstate(&mut self, author: usize, vault: InodeId, whom: usize) -> Result<(), Rejection> {
-        self.submit(author, &self.with_expiry(vault, whom, None), &[vault])
+    fn reinstate(&mut self, author: usize, vault: InodeId, target: usize) -> Result<(), Rejection> {
+        self.submit(author, &self.with_expiry(vault, target, None), &[vault])
     }
 
     fn can_read(&self, person: usize, inode: InodeId) -> bool {
-        query::may_read(&self.cluster.tables, self.who(person), &inode).unwrap().is_some()
+        query::may_read(&self.cluster.tables, self.principal_of(person), &inode).unwrap().is_some()
     }
 
     fn write_without_rotation(&mut self, person: usize, file: InodeId) -> Result<(), Rejection> {
@@ -62,17 +62,17 @@ impl World {
 }
 
 #[test]
-fn version_7_rejects_the_bundle_without_logging_it() {
+fn version_7_rejects_revoke_without_logging() {
     let (mut world, ..) = restricted_folder(7);
     let draft = world.with_expiry(world.team.2, BOB, Some(LogTime::ZERO));
     let (revision, signed) =
-        (world.cluster.revision(), world.people[BOB].sign(&world.cluster, &draft));
+        (world.cluster.revision(), world.users[BOB].sign(&world.cluster, &draft));
     assert!(matches!(world.cluster.submit(&signed), Reply::Refused(BundleRejection::Malformed(_))));
     assert_eq!(world.cluster.revision(), revision);
 }
 
 #[test]
-fn a_member_who_leaves_is_denied_at_once_and_the_next_writer_rotates() {
+fn leaving_denies_access_and_forces_rotation() {
     let (mut world, ..) = restricted_folder(8);
     let (group, _, home) = world.team;
     let inside = world.make(home, "inside", Kind::File);
@@ -82,9 +82,9 @@ fn a_member_who_leaves_is_denied_at_once_and_the_next_writer_rotates() {
     assert!(world.can_read(BOB, inside) && world.can_read(BOB, outside));
 
     world.revoke(BOB, home, BOB).unwrap();
-    assert!(query::void_tickets(&world.cluster.tables, &world.who(BOB)).unwrap() > 0);
+    assert!(query::void_tickets(&world.cluster.tables, &world.principal_of(BOB)).unwrap() > 0);
     assert!(
-        !query::people_behind(&world.cluster.tables, &group).unwrap().contains(&world.who(BOB))
+        !query::users_of(&world.cluster.tables, &group).unwrap().contains(&world.principal_of(BOB))
     );
     assert_eq!(world.reinstate(BOB, home, BOB), MALFORMED);
     assert!(!world.can_read(BOB, inside) && !world.can_read(BOB, outside));
@@ -100,7 +100,7 @@ fn a_member_who_leaves_is_denied_at_once_and_the_next_writer_rotates() {
 }
 
 #[test]
-fn members_revoke_only_themselves_and_the_last_admin_stays() {
+fn only_self_revocation_except_last_admin() {
     let (mut world, ..) = restricted_folder(8);
     let home = world.team.2;
     for author in [ALICE, CAROL, DAVE] {
@@ -110,13 +110,13 @@ fn members_revoke_only_themselves_and_the_last_admin_stays() {
     world.revoke(BOB, home, BOB).unwrap();
     assert_eq!(world.revoke(ALICE, home, ALICE), Err(Rejection::Invalid(Rule::GroupMembers)));
 
-    let principal = world.who(ALICE);
-    world.cluster.give(Decision::Suspend { principal, suspended: true });
+    let principal = world.principal_of(ALICE);
+    world.cluster.apply_order(Decision::Suspend { principal, suspended: true });
     assert_eq!(query::groups_without_admin(&world.cluster.tables, &principal).unwrap(), ["team"]);
 }
 
 #[test]
-fn only_a_group_admin_revokes_access_to_a_folder_and_gains_none() {
+fn group_admin_revokes_without_gaining_access() {
     let (mut world, folder, file) = restricted_folder(8);
     for author in [BOB, CAROL, DAVE] {
         assert_eq!(world.revoke(author, folder, CAROL), Err(Rejection::Denied));
@@ -129,7 +129,7 @@ fn only_a_group_admin_revokes_access_to_a_folder_and_gains_none() {
 }
 
 #[test]
-fn revoking_a_group_denies_its_members() {
+fn revoking_group_denies_its_members() {
     let (mut world, folder, file) = restricted_folder(8);
     world.set_group_list(BOB, folder, &[(ALICE, Role::Admin), (TEAM, Role::Writer)], true);
     assert!(world.can_read(CAROL, file));
@@ -140,7 +140,7 @@ fn revoking_a_group_denies_its_members() {
 }
 
 #[test]
-fn the_op_is_denied_in_the_home_of_a_user() {
+fn revoke_is_denied_in_user_home() {
     let mut world = World::of_version(8);
     for vault in [world.make(world.home(), "folder", Kind::Directory), world.home()] {
         world.set_list(vault, &[BOB], false);
@@ -151,7 +151,7 @@ fn the_op_is_denied_in_the_home_of_a_user() {
 }
 
 #[test]
-fn nothing_but_one_expiry_changes() {
+fn revoke_may_change_only_one_expiry() {
     const REVOKED: Option<LogTime> = Some(LogTime::ZERO);
     let (mut world, folder, _) = restricted_folder(8);
     let list_edits: [fn(&mut Vec<Member>); 7] = [
@@ -186,7 +186,7 @@ fn nothing_but_one_expiry_changes() {
 }
 
 #[test]
-fn the_bundle_cites_both_records_and_expects_the_current_one() {
+fn revoke_requires_both_current_records() {
     let (mut world, folder, _) = restricted_folder(8);
     let draft = world.with_expiry(folder, CAROL, Some(LogTime::ZERO));
     for only in [folder, world.team.2] {
@@ -198,7 +198,7 @@ fn the_bundle_cites_both_records_and_expects_the_current_one() {
 }
 
 #[test]
-fn the_last_admin_of_a_folder_can_be_reinstated_until_its_key_is_rotated() {
+fn last_admin_is_reinstatable_until_rotation() {
     let (mut world, folder, file) = restricted_folder(8);
     world.revoke(ALICE, folder, BOB).unwrap();
     assert_eq!(world.reinstate(BOB, folder, BOB), Err(Rejection::Denied));
@@ -212,7 +212,7 @@ fn the_last_admin_of_a_folder_can_be_reinstated_until_its_key_is_rotated() {
 }
 
 #[test]
-fn only_the_highest_role_is_reinstated_and_only_without_an_admin() {
+fn reinstating_requires_highest_role_and_no_admin() {
     let (mut world, folder, _) = restricted_folder(8);
     world.revoke(ALICE, folder, CAROL).unwrap();
     assert_eq!(world.reinstate(ALICE, folder, CAROL), MALFORMED);
@@ -224,9 +224,9 @@ fn only_the_highest_role_is_reinstated_and_only_without_an_admin() {
 }
 
 #[test]
-fn a_full_quota_does_not_prevent_revoking() {
+fn full_quota_does_not_prevent_revoking() {
     let (mut world, folder, _) = restricted_folder(8);
-    world.cluster.give(Decision::Quota { home: None, bytes: Some(0) });
+    world.cluster.apply_order(Decision::Quota { home: None, bytes: Some(0) });
     world.revoke(CAROL, world.team.2, CAROL).unwrap();
     world.revoke(ALICE, folder, BOB).unwrap();
     assert_eq!(world.reinstate(ALICE, folder, BOB), Err(Rejection::QuotaExceeded));

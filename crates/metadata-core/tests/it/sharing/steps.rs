@@ -14,7 +14,7 @@ impl World {
     }
 
     fn step(&mut self, person: usize, places: &[InodeId], fill: impl Fn(&Self, &mut Draft)) {
-        let outcome = self.act(person, places, |world| {
+        let outcome = self.submit_with_rotation(person, places, |world| {
             let mut draft = Draft::new();
             fill(world, &mut draft);
             draft
@@ -83,6 +83,6 @@ impl World {
     }
 
     pub(super) fn visible_versions(&self, person: usize, file: InodeId) -> usize {
-        query::versions(&self.cluster.tables, self.who(person), &file, None, 9).unwrap().0.len()
+        query::versions(&self.cluster.tables, self.principal_of(person), &file, None, 9).unwrap().0.len()
     }
 }

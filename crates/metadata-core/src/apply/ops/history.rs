@@ -11,16 +11,16 @@ use coffer_model::object::{
 use coffer_model::op::{Change, Rejection, Rule};
 
 use super::{SEALED_NAME_BYTES_MAX, Step, expect, invalid, length};
-use crate::apply::tree::{any_place, inode_state};
-use crate::apply::{Stop, pending_purge, takeover};
+use crate::apply::tree::{locate_any, inode_state};
+use crate::apply::{OpError, pending_purge, migration};
 use crate::state::{
-    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, NameNote, OpRef, OtherEnd, Row, Usage, entry_key,
+    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, EntryHistory, OpRef, IntervalBound, Row, Usage, entry_key,
     former_attrs_key, former_key, left_name_key, load, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// The current row of a name: its live entry or its latest tombstone.
-pub(crate) fn standing(
+pub(crate) fn current_entry(
     tables: &impl Tables,
     key: &EntryKey,
 ) -> Result<Option<Row<EntryLeaf>>, TableError> {
@@ -39,18 +39,18 @@ pub(crate) fn versions_of(tables: &impl Tables, inode: &InodeId) -> Result<u64, 
 
 /// Moves the row of a replaced or reused name to [`Table::Former`], and returns the name's version count at the end of
 /// that row. A tombstone from before core version 5 has no recorded start, so its own op is used.
-pub(crate) fn keep_former<T: Tables>(
+pub(crate) fn archive_entry<T: Tables>(
     tables: &mut Overlay<T>,
     key: &EntryKey,
     row: Row<EntryLeaf>,
-    replaced_by: OtherEnd,
+    replaced_by: IntervalBound,
 ) -> Result<u64, TableError> {
     let mut note = row.note()?;
     let versions = versions_of(tables, &row.leaf.inode)?;
     let other = if row.leaf.state == EntryState::Live {
-        OtherEnd { versions, ..replaced_by }
+        IntervalBound { versions, ..replaced_by }
     } else {
-        let itself = OtherEnd { at: row.at, time: row.time, hash: row.hash, versions };
+        let itself = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions };
         note.other_end.unwrap_or(itself)
     };
     note.other_end = Some(other);
@@ -69,8 +69,8 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
         existing: Option<&[u8]>,
-        stood: Option<Row<EntryLeaf>>,
-    ) -> Result<(), Stop> {
+        displaced: Option<Row<EntryLeaf>>,
+    ) -> Result<(), OpError> {
         let mut row = self.name_row(entry, existing)?;
         if self.keeps_history() && row.payload.len() > SEALED_NAME_BYTES_MAX {
             return Err(Rejection::Payload.into());
@@ -80,23 +80,23 @@ impl<T: Tables> Step<'_, '_, T> {
             return Err(invalid(Rule::NewEntry));
         }
         let key = entry_key(&entry.key);
-        let stood = match stood {
-            Some(stood) if self.keeps_history() => {
-                takeover::before_it_is_replaced(self.tables, entry.key, stood)?
+        let displaced = match displaced {
+            Some(displaced) if self.keeps_history() => {
+                migration::migrate_before_reuse(self.tables, entry.key, displaced)?
             }
-            stood => stood,
+            displaced => displaced,
         };
-        if let Some(stood) = stood {
+        if let Some(displaced) = displaced {
             if self.keeps_history() {
-                let comes_back = stood.leaf.inode == entry.leaf.inode;
-                let before = stood.note()?.before;
-                let by = OtherEnd { at: row.at, time: row.time, hash: row.hash, versions: 0 };
-                let counted = keep_former(self.tables, &entry.key, stood, by)?;
-                let before = if comes_back { before } else { counted };
-                row = row.with_note(&NameNote { before, ..NameNote::default() });
+                let is_restore = displaced.leaf.inode == entry.leaf.inode;
+                let before = displaced.note()?.before;
+                let by = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions: 0 };
+                let counted = archive_entry(self.tables, &entry.key, displaced, by)?;
+                let before = if is_restore { before } else { counted };
+                row = row.with_note(&EntryHistory { before, ..EntryHistory::default() });
                 self.tables.delete(Table::Removed, &key);
-            } else if stood.leaf.inode != entry.leaf.inode {
-                self.keep_in_trash(&entry.key, &stood)?;
+            } else if displaced.leaf.inode != entry.leaf.inode {
+                self.keep_in_trash(&entry.key, &displaced)?;
             }
         }
         self.tables.put(Table::Entries, &key, encode(&row));
@@ -107,34 +107,34 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn end_name(
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
-        was: &Row<EntryLeaf>,
-    ) -> Result<(), Stop> {
-        let row = self.name_row(entry, Some(&was.payload))?;
+        old_row: &Row<EntryLeaf>,
+    ) -> Result<(), OpError> {
+        let row = self.name_row(entry, Some(&old_row.payload))?;
         let key = entry_key(&entry.key);
         if !self.keeps_history() {
             self.tables.put(Table::Entries, &key, encode(&row));
             return Ok(());
         }
-        let versions = versions_of(self.tables, &was.leaf.inode)?;
-        let began = OtherEnd { at: was.at, time: was.time, hash: was.hash, versions };
-        let note = NameNote { other_end: Some(began), ..was.note()? };
+        let versions = versions_of(self.tables, &old_row.leaf.inode)?;
+        let began = IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions };
+        let note = EntryHistory { other_end: Some(began), ..old_row.note()? };
         self.tables.delete(Table::Entries, &key);
         self.tables.put(Table::Removed, &key, encode(&row.with_note(&note)));
         Ok(())
     }
 
     /// Rewraps an entry's key without changing its inode. This adds nothing to the name's history.
-    pub(super) fn reseal(
+    pub(super) fn rewrap_entry(
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
-        was: &Row<EntryLeaf>,
-    ) -> Result<(), Stop> {
-        let row = self.name_row(entry, Some(&was.payload))?;
+        old_row: &Row<EntryLeaf>,
+    ) -> Result<(), OpError> {
+        let row = self.name_row(entry, Some(&old_row.payload))?;
         if row.payload.len() > SEALED_NAME_BYTES_MAX {
             return Err(Rejection::Payload.into());
         }
-        let mut note = was.note()?;
-        let itself = OtherEnd { at: was.at, time: was.time, hash: was.hash, versions: 0 };
+        let mut note = old_row.note()?;
+        let itself = IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions: 0 };
         note.first.get_or_insert(itself);
         self.tables.put(Table::Entries, &entry_key(&entry.key), encode(&row.with_note(&note)));
         Ok(())
@@ -142,7 +142,7 @@ impl<T: Tables> Step<'_, '_, T> {
 
     /// Before core version 5: keeps the row of a reused name if its inode is unlinked and had this name last. An inode
     /// that was moved, or restored under another name, is tracked under that name.
-    fn keep_in_trash(&mut self, key: &EntryKey, row: &Row<EntryLeaf>) -> Result<(), Stop> {
+    fn keep_in_trash(&mut self, key: &EntryKey, row: &Row<EntryLeaf>) -> Result<(), OpError> {
         let state = inode_state(self.tables, &row.leaf.inode)?;
         if state.is_some_and(|state| !state.linked && state.parent == Some(*key)) {
             let trash = trash_key(&key.directory, &row.leaf.inode);
@@ -152,7 +152,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Records a name that the inode had since the op `began` and has now left, so that a purge can find the row.
-    pub(super) fn note_left(&mut self, inode: &InodeId, key: &EntryKey, began: OpRef) {
+    pub(super) fn record_left_name(&mut self, inode: &InodeId, key: &EntryKey, began: OpRef) {
         if self.keeps_history() {
             self.tables.put(Table::LeftNames, &left_name_key(inode, began, key), Vec::new());
         }
@@ -163,16 +163,16 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         inode: &InodeId,
         state: &InodeState,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let Some(last) = &state.parent else { return Ok(()) };
         let old = trash_key(&last.directory, inode);
         if !self.keeps_history() {
             self.tables.delete(Table::Trash, &old);
             return Ok(());
         }
-        takeover::trashed(self.tables, &last.directory, inode)?;
-        if let Some(row) = standing(self.tables, last)?.filter(|row| row.leaf.inode == *inode) {
-            takeover::before_it_is_replaced(self.tables, *last, row)?;
+        migration::migrate_trash_row(self.tables, &last.directory, inode)?;
+        if let Some(row) = current_entry(self.tables, last)?.filter(|row| row.leaf.inode == *inode) {
+            migration::migrate_before_reuse(self.tables, *last, row)?;
         }
         let since = pending_purge::find(self.tables, inode)?.map(|pending| pending.since);
         let key = since.map(|since| trash_by_home_key(&state.home, since, inode));
@@ -186,23 +186,23 @@ impl<T: Tables> Step<'_, '_, T> {
         // Inodes unlinked under core version 1 were never in this table.
         let began = match began {
             Some(began) => Some(began),
-            None => standing(self.tables, last)?
+            None => current_entry(self.tables, last)?
                 .filter(|row| row.leaf.inode == *inode)
                 .map(|row| row.began())
                 .transpose()?,
         };
         if let Some(began) = began {
-            self.note_left(inode, last, began);
+            self.record_left_name(inode, last, began);
         }
         Ok(())
     }
 
     /// Archives replaced attributes, and charges their payload size.
-    pub(super) fn keep_attrs(
+    pub(super) fn archive_attrs(
         &mut self,
         inode: &InodeId,
         former: &Row<AttrsLeaf>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), OpError> {
         let key = former_attrs_key(inode, former.at);
         self.tables.put(Table::Former, &key, encode(former));
         let home = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?.home;
@@ -211,8 +211,8 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that the file's current version is `head`.
-    pub(super) fn require(&self, inode: &InodeId, head: LeafHash) -> Result<(), Stop> {
-        self.permitted(any_place(self.tables, inode)?, Role::Reader)?;
+    pub(super) fn require(&self, inode: &InodeId, head: LeafHash) -> Result<(), OpError> {
+        self.permitted(locate_any(self.tables, inode)?, Role::Reader)?;
         let current: Option<Row<HeadLeaf>> = load(self.tables, Table::Heads, inode.as_bytes())?;
         Ok(expect(Object::Head(*inode), current.as_ref(), Some(head))?)
     }

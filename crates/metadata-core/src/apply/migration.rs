@@ -6,10 +6,10 @@ use coffer_model::id::{InodeId, NameTag};
 use coffer_model::merkle::Frontier;
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
 
-use crate::apply::ops::kept::{keep_former, versions_of};
+use crate::apply::ops::history::{archive_entry, versions_of};
 use crate::apply::pending_purge;
 use crate::state::{
-    InodeState, NameNote, OpRef, OtherEnd, Row, after_prefix, entry_key, left_name_key, load, meta,
+    InodeState, EntryHistory, OpRef, IntervalBound, Row, after_prefix, entry_key, left_name_key, load, meta,
     parse, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
@@ -24,26 +24,26 @@ pub(crate) fn step<T: Tables>(tables: &mut Overlay<T>) -> Result<bool, TableErro
     if tables.get(Table::Meta, meta::HISTORY_SINCE)?.is_some() {
         return Ok(false);
     }
-    let reached: Option<(u8, Vec<u8>)> = load(tables, Table::Meta, meta::TAKEN_OVER)?;
+    let reached: Option<(u8, Vec<u8>)> = load(tables, Table::Meta, meta::MIGRATION_CURSOR)?;
     let (mut at, mut key) = reached.unwrap_or_default();
     let mut rows_left = STEP_ROWS_MAX;
     while let Some(table) = TABLES.get(usize::from(at)).copied() {
         let from = if key.is_empty() { Vec::new() } else { after_prefix(&key) };
         let rows = tables.scan(table, &from, &[u8::MAX; 49], rows_left)?;
-        let all = rows.len() < rows_left;
+        let is_complete = rows.len() < rows_left;
         rows_left -= rows.len();
         for (row_key, value) in rows {
             let row: Row<EntryLeaf> = parse(table, &value)?;
             let directory = id(&row_key)?;
             match table {
-                Table::Trash => trashed(tables, &directory, &row.leaf.inode)?,
+                Table::Trash => migrate_trash_row(tables, &directory, &row.leaf.inode)?,
                 _ if row.leaf.state == EntryState::Live => {}
-                _ => removed(tables, EntryKey { directory, tag: tag(&row_key)? }, &row_key, row)?,
+                _ => migrate_tombstone(tables, EntryKey { directory, tag: tag(&row_key)? }, &row_key, row)?,
             }
             key = row_key;
         }
-        if !all {
-            tables.put(Table::Meta, meta::TAKEN_OVER, encode(&(at, key)));
+        if !is_complete {
+            tables.put(Table::Meta, meta::MIGRATION_CURSOR, encode(&(at, key)));
             return Ok(true);
         }
         (at, key) = (at + 1, Vec::new());
@@ -51,12 +51,12 @@ pub(crate) fn step<T: Tables>(tables: &mut Overlay<T>) -> Result<bool, TableErro
     let frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
     // History is readable from this log entry on.
     tables.put(Table::Meta, meta::HISTORY_SINCE, encode(&(frontier.size() + 1)));
-    tables.delete(Table::Meta, meta::TAKEN_OVER);
+    tables.delete(Table::Meta, meta::MIGRATION_CURSOR);
     Ok(true)
 }
 
 /// Migrates a tombstone on demand, before its name is reused. Returns the name's row afterwards.
-pub(crate) fn before_it_is_replaced<T: Tables>(
+pub(crate) fn migrate_before_reuse<T: Tables>(
     tables: &mut Overlay<T>,
     name: EntryKey,
     row: Row<EntryLeaf>,
@@ -65,12 +65,12 @@ pub(crate) fn before_it_is_replaced<T: Tables>(
         return Ok(Some(row));
     }
     let key = entry_key(&name);
-    removed(tables, name, &key, row)?;
+    migrate_tombstone(tables, name, &key, row)?;
     load(tables, Table::Removed, &key)
 }
 
 /// Moves a legacy tombstone out of [`Table::Entries`], or drops it if its inode was purged.
-fn removed<T: Tables>(
+fn migrate_tombstone<T: Tables>(
     tables: &mut Overlay<T>,
     name: EntryKey,
     key: &[u8],
@@ -82,8 +82,8 @@ fn removed<T: Tables>(
     let is_purged = pending_purge::purge_has_begun(tables, &inode)?;
     let Some(state) = state.filter(|_| !is_purged) else { return Ok(()) };
     let versions = versions_of(tables, &inode)?;
-    let itself = OtherEnd { at: row.at, time: row.time, hash: row.hash, versions };
-    let note = NameNote { other_end: Some(itself), ..NameNote::default() };
+    let itself = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions };
+    let note = EntryHistory { other_end: Some(itself), ..EntryHistory::default() };
     if !state.linked && state.parent == Some(name) {
         put_into_trash(tables, &inode, &state, row.at)?;
     } else {
@@ -94,7 +94,7 @@ fn removed<T: Tables>(
 }
 
 /// Migrates a replaced inode's row out of the legacy [`Table::Trash`].
-pub(crate) fn trashed<T: Tables>(
+pub(crate) fn migrate_trash_row<T: Tables>(
     tables: &mut Overlay<T>,
     directory: &InodeId,
     inode: &InodeId,
@@ -106,9 +106,9 @@ pub(crate) fn trashed<T: Tables>(
     let Some(state) = state else { return Ok(()) };
     let Some(name) = state.parent else { return Ok(()) };
     let since = pending_purge::find(tables, inode)?.map_or(row.time, |pending| pending.since);
-    let end = OtherEnd { at: row.at, time: since, hash: row.hash, versions: 0 };
+    let end = IntervalBound { at: row.at, time: since, hash: row.hash, versions: 0 };
     let began = row.began()?;
-    keep_former(tables, &name, row, end)?;
+    archive_entry(tables, &name, row, end)?;
     put_into_trash(tables, inode, &state, began)
 }
 

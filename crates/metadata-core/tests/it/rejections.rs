@@ -30,16 +30,16 @@ use crate::tree::same;
 /// A cluster with two users. Alice has `docs/a` (three chunks, two versions), `docs/sub`, `empty`, `file`, and
 /// the deleted `gone`, a directory with a file in it.
 #[derive(Clone)]
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     alice: User,
     bob: User,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        static SCENE: OnceLock<Scene> = OnceLock::new();
-        SCENE.get_or_init(Self::make).clone()
+        static FIXTURE: OnceLock<Fixture> = OnceLock::new();
+        FIXTURE.get_or_init(Self::make).clone()
     }
 
     fn make() -> Self {
@@ -67,7 +67,7 @@ impl Scene {
     }
 
     /// A valid op by Alice.
-    fn good(&self) -> Draft {
+    fn valid_draft(&self) -> Draft {
         let mut draft = Draft::new();
         draft.create_file(&self.cluster, self.home("new"), inode("new"), &[9]);
         draft
@@ -77,7 +77,7 @@ impl Scene {
     fn signed(&mut self, change: impl Fn(&mut Header, &Self)) -> Submission {
         let mut header = self.alice.header(&self.cluster);
         change(&mut header, self);
-        let draft = self.good();
+        let draft = self.valid_draft();
         submission(header.sign(&draft.ops, &self.alice.session), &draft)
     }
 }
@@ -96,18 +96,18 @@ fn objects(tables: &MemoryTables) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
 
 // Bundle rejections.
 
-fn check_bundle(what: &str, expected: &BundleRejection, make: impl Fn(&mut Scene) -> Vec<u8>) {
-    let mut scene = Scene::new();
-    let bytes = make(&mut scene);
-    let before = scene.cluster.tables.clone();
-    let reply = scene.cluster.apply(&Command::Submission(bytes));
+fn check_bundle(what: &str, expected: &BundleRejection, make: impl Fn(&mut Fixture) -> Vec<u8>) {
+    let mut fixture = Fixture::new();
+    let bytes = make(&mut fixture);
+    let before = fixture.cluster.tables.clone();
+    let reply = fixture.cluster.apply(&Command::Submission(bytes));
     let same = match (&reply, expected) {
         (Reply::Refused(BundleRejection::Malformed(_)), BundleRejection::Malformed(_)) => true,
         (Reply::Refused(found), expected) => found == expected,
         _ => false,
     };
     assert!(same, "{what}: {reply:?}, not {expected:?}");
-    assert_eq!(scene.cluster.tables, before, "{what}: changed something");
+    assert_eq!(fixture.cluster.tables, before, "{what}: changed something");
 }
 
 fn malformed() -> BundleRejection {
@@ -115,12 +115,12 @@ fn malformed() -> BundleRejection {
 }
 
 #[test]
-fn a_bundle_that_was_tampered_with_is_refused() {
-    let good = |scene: &mut Scene| {
-        let draft = scene.good();
+fn tampered_bundle_is_rejected() {
+    let good = |fixture: &mut Fixture| {
+        let draft = fixture.valid_draft();
         let mut more = draft.clone();
-        more.set_attrs(&scene.cluster, inode("a"), "more");
-        scene.alice.sign(&scene.cluster, &more)
+        more.set_attrs(&fixture.cluster, inode("a"), "more");
+        fixture.alice.sign(&fixture.cluster, &more)
     };
     type Tamper = fn(&mut Submission);
     let rows: [(&str, BundleRejection, Tamper); 12] = [
@@ -154,8 +154,8 @@ fn a_bundle_that_was_tampered_with_is_refused() {
         ("trailing bytes on the header", malformed(), |s| s.bundle.header.push(0)),
     ];
     for (what, expected, tamper) in rows {
-        check_bundle(what, &expected, |scene| {
-            let mut submission = good(scene);
+        check_bundle(what, &expected, |fixture| {
+            let mut submission = good(fixture);
             tamper(&mut submission);
             encode(&submission)
         });
@@ -169,66 +169,66 @@ fn tamper_header(submission: &mut Submission, change: impl Fn(&mut Header)) {
 }
 
 #[test]
-fn a_header_that_says_the_wrong_thing_is_refused() {
-    type Say = fn(&mut Header, &Scene);
-    let rows: [(&str, BundleRejection, Say); 9] = [
+fn invalid_header_is_rejected() {
+    type EditHeader = fn(&mut Header, &Fixture);
+    let rows: [(&str, BundleRejection, EditHeader); 9] = [
         ("another cluster", BundleRejection::Cluster, |header, _| {
             header.cluster = ClusterId::from_bytes([1; 32]);
         }),
         ("another suite", BundleRejection::Cluster, |header, _| header.suite = SUITE + 1),
         ("no suite", BundleRejection::Cluster, |header, _| header.suite = 0),
-        ("nine vaults", malformed(), |header, scene| {
-            let hash = scene.cluster.vault(scene.alice.home).unwrap().hash;
+        ("nine vaults", malformed(), |header, fixture| {
+            let hash = fixture.cluster.vault(fixture.alice.home).unwrap().hash;
             header.vaults = vec![hash; 9];
         }),
-        ("a vault record that never was", BundleRejection::VaultChanged, |header, scene| {
-            let hash = scene.cluster.vault(scene.alice.home).unwrap().hash;
+        ("a vault record that never was", BundleRejection::VaultChanged, |header, fixture| {
+            let hash = fixture.cluster.vault(fixture.alice.home).unwrap().hash;
             header.vaults = vec![hash, LeafHash::from_hash(Hash::from_bytes([1; 32]))];
         }),
         ("an unknown session", BundleRejection::Session, |header, _| {
             header.author = Author::Session(CertificateHash::from_hash(Hash::from_bytes([1; 32])));
         }),
-        ("somebody else's session", BundleRejection::Session, |header, scene| {
-            header.author = Author::Session(scene.bob.certificate);
+        ("somebody else's session", BundleRejection::Session, |header, fixture| {
+            header.author = Author::Session(fixture.bob.certificate);
         }),
-        ("somebody else", BundleRejection::Session, |header, scene| {
-            header.principal = scene.bob.principal;
+        ("somebody else", BundleRejection::Session, |header, fixture| {
+            header.principal = fixture.bob.principal;
         }),
         ("ops of a session by identity", BundleRejection::Signature, |header, _| {
             header.author = Author::Identity;
         }),
     ];
-    for (what, expected, say) in rows {
-        check_bundle(what, &expected, |scene| encode(&scene.signed(say)));
+    for (what, expected, edit_header) in rows {
+        check_bundle(what, &expected, |fixture| encode(&fixture.signed(edit_header)));
     }
     // A session cannot sign ops that need the identity key, and the reverse.
-    check_bundle("identity ops by a session", &BundleRejection::Session, |scene| {
-        let login = scene.alice.clone().login(&scene.cluster, 1);
-        let mut draft = scene.good();
+    check_bundle("identity ops by a session", &BundleRejection::Session, |fixture| {
+        let login = fixture.alice.clone().login(&fixture.cluster, 1);
+        let mut draft = fixture.valid_draft();
         draft.push(login);
-        encode(&scene.alice.sign(&scene.cluster, &draft))
+        encode(&fixture.alice.sign(&fixture.cluster, &draft))
     });
-    check_bundle("session ops by the identity", &BundleRejection::Session, |scene| {
-        let mut draft = scene.good();
-        draft.push(scene.alice.clone().login(&scene.cluster, 1));
-        encode(&scene.alice.by_identity(&scene.cluster, &draft))
+    check_bundle("session ops by the identity", &BundleRejection::Session, |fixture| {
+        let mut draft = fixture.valid_draft();
+        draft.push(fixture.alice.clone().login(&fixture.cluster, 1));
+        encode(&fixture.alice.by_identity(&fixture.cluster, &draft))
     });
 }
 
 #[test]
-fn the_vault_records_that_stand_may_be_relied_on() {
-    let mut scene = Scene::new();
-    let submission = scene.signed(|header, scene| {
-        let hash = |home| scene.cluster.vault(home).unwrap().hash;
-        header.vaults = vec![hash(scene.alice.home), hash(scene.bob.home)];
-        header.vaults.resize(8, hash(scene.alice.home));
+fn current_vault_records_can_be_cited() {
+    let mut fixture = Fixture::new();
+    let submission = fixture.signed(|header, fixture| {
+        let hash = |home| fixture.cluster.vault(home).unwrap().hash;
+        header.vaults = vec![hash(fixture.alice.home), hash(fixture.bob.home)];
+        header.vaults.resize(8, hash(fixture.alice.home));
     });
-    assert_eq!(applied(&scene.cluster.submit(&submission)), 1);
+    assert_eq!(applied(&fixture.cluster.submit(&submission)), 1);
 }
 
 #[test]
-fn a_bundle_counts_from_now_until_its_not_after() {
-    let time = Scene::new().cluster.time();
+fn not_after_must_be_within_window() {
+    let time = Fixture::new().cluster.time();
     let at = |ms: u64| LogTime::from_unix_ms(ms);
     let (now, latest) = (time.unix_ms(), time.unix_ms() + NOT_AFTER_MS_MAX);
     for (not_after, good) in [
@@ -239,9 +239,9 @@ fn a_bundle_counts_from_now_until_its_not_after() {
         (latest + 1, false),
         (u64::MAX, false),
     ] {
-        let mut scene = Scene::new();
-        let submission = scene.signed(|header, _| header.not_after = at(not_after));
-        let reply = scene.cluster.submit(&submission);
+        let mut fixture = Fixture::new();
+        let submission = fixture.signed(|header, _| header.not_after = at(not_after));
+        let reply = fixture.cluster.submit(&submission);
         if good {
             assert_eq!(applied(&reply), 1);
         } else {
@@ -251,17 +251,17 @@ fn a_bundle_counts_from_now_until_its_not_after() {
 }
 
 #[test]
-fn a_bundle_has_1_to_256_ops() {
+fn bundle_has_1_to_256_ops() {
     for (count, good) in
         [(0, false), (1, true), (BUNDLE_OPS_MAX, true), (BUNDLE_OPS_MAX + 1, false)]
     {
-        let mut scene = Scene::new();
+        let mut fixture = Fixture::new();
         let mut draft = Draft::new();
         for number in 0..count {
             let name = format!("n{number}");
-            draft.create_directory(&scene.cluster, scene.home(&name), inode(&name));
+            draft.create_directory(&fixture.cluster, fixture.home(&name), inode(&name));
         }
-        let reply = scene.cluster.submit(&scene.alice.sign(&scene.cluster, &draft));
+        let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, &draft));
         match reply {
             Reply::Bundle { .. } if good => assert_eq!(applied(&reply), count),
             Reply::Refused(BundleRejection::Malformed(_)) if !good => {}
@@ -271,16 +271,16 @@ fn a_bundle_has_1_to_256_ops() {
 }
 
 #[test]
-fn a_submission_has_at_most_4_mib() {
+fn submission_is_limited_to_4_mib() {
     for (extra, good) in [(0, true), (1, false)] {
-        let mut scene = Scene::new();
-        let submission = scene.signed(|_, _| {});
+        let mut fixture = Fixture::new();
+        let submission = fixture.signed(|_, _| {});
         let mut padded = submission.clone();
         padded.payloads.blobs.push(Vec::new());
         let missing = SUBMISSION_BYTES_MAX - encode(&padded).len();
         *padded.payloads.blobs.last_mut().unwrap() = vec![0; missing + extra];
         assert_eq!(encode(&padded).len(), SUBMISSION_BYTES_MAX + extra);
-        let reply = scene.cluster.submit(&padded);
+        let reply = fixture.cluster.submit(&padded);
         match reply {
             Reply::Bundle { .. } if good => {}
             Reply::Refused(BundleRejection::Malformed(_)) if !good => {}
@@ -290,9 +290,9 @@ fn a_submission_has_at_most_4_mib() {
 }
 
 #[test]
-fn nothing_is_applied_before_there_is_a_cluster() {
-    let mut cluster = Cluster::before_genesis(&ClusterOptions::usual());
-    let mut user = User::newcomer("early");
+fn bundle_before_genesis_is_rejected() {
+    let mut cluster = Cluster::before_genesis(&ClusterOptions::standard());
+    let mut user = User::unregistered("early");
     let mut draft = Draft::new();
     let registration = user.registration(&mut draft);
     draft.push(registration);
@@ -306,83 +306,83 @@ fn nothing_is_applied_before_there_is_a_cluster() {
 // Sessions.
 
 #[test]
-fn a_closed_session_signs_nothing_more() {
-    let mut scene = Scene::new();
+fn closed_session_cannot_sign() {
+    let mut fixture = Fixture::new();
     let mut draft = Draft::new();
-    draft.close_session(&scene.cluster, scene.alice.certificate);
-    let closing = scene.alice.sign(&scene.cluster, &draft);
-    let first = scene.cluster.submit(&closing);
+    draft.close_session(&fixture.cluster, fixture.alice.certificate);
+    let closing = fixture.alice.sign(&fixture.cluster, &draft);
+    let first = fixture.cluster.submit(&closing);
     assert_eq!(applied(&first), 1);
-    let submission = scene.signed(|_, _| {});
-    assert_eq!(scene.cluster.submit(&submission), Reply::Refused(BundleRejection::Session));
+    let submission = fixture.signed(|_, _| {});
+    assert_eq!(fixture.cluster.submit(&submission), Reply::Refused(BundleRejection::Session));
     // A retry still gets the original result.
     let Reply::Bundle { outcomes, revision, .. } = first else { panic!() };
     let again = Reply::Bundle { outcomes, revision, repeated: true };
-    assert_eq!(scene.cluster.submit(&closing), again);
+    assert_eq!(fixture.cluster.submit(&closing), again);
     // The user can still open another session.
     let mut login = Draft::new();
-    login.push(scene.alice.login(&scene.cluster, 1));
-    let submission = scene.alice.by_identity(&scene.cluster, &login);
-    assert_eq!(applied(&scene.cluster.submit(&submission)), 1);
-    let draft = scene.good();
-    scene.alice.act(&mut scene.cluster, &draft);
+    login.push(fixture.alice.login(&fixture.cluster, 1));
+    let submission = fixture.alice.by_identity(&fixture.cluster, &login);
+    assert_eq!(applied(&fixture.cluster.submit(&submission)), 1);
+    let draft = fixture.valid_draft();
+    fixture.alice.act(&mut fixture.cluster, &draft);
 }
 
 #[test]
-fn a_session_ends_with_its_certificate() {
-    let mut scene = Scene::new();
-    let expires = scene.cluster.session(scene.alice.certificate).unwrap().leaf;
+fn session_expires_with_certificate() {
+    let mut fixture = Fixture::new();
+    let expires = fixture.cluster.session(fixture.alice.certificate).unwrap().leaf;
     let expires = expires.certificate.certificate.expires.unix_ms();
-    scene.cluster.tick_to(expires - 1);
-    let draft = scene.good();
-    scene.alice.act(&mut scene.cluster, &draft);
-    scene.cluster.tick_to(expires);
-    let late = scene.signed(|_, _| {});
-    assert_eq!(scene.cluster.submit(&late), Reply::Refused(BundleRejection::Session));
+    fixture.cluster.tick_to(expires - 1);
+    let draft = fixture.valid_draft();
+    fixture.alice.act(&mut fixture.cluster, &draft);
+    fixture.cluster.tick_to(expires);
+    let late = fixture.signed(|_, _| {});
+    assert_eq!(fixture.cluster.submit(&late), Reply::Refused(BundleRejection::Session));
 }
 
 // Idempotent retries.
 
 #[test]
-fn a_repeat_gets_the_first_answer_whatever_it_asks() {
-    let mut scene = Scene::new();
-    let first = scene.signed(|_, _| {});
-    let reply = scene.cluster.submit(&first);
+fn retry_returns_original_result() {
+    let mut fixture = Fixture::new();
+    let first = fixture.signed(|_, _| {});
+    let reply = fixture.cluster.submit(&first);
     assert_eq!(applied(&reply), 1);
     let Reply::Bundle { outcomes, revision, .. } = reply else { panic!() };
     let expected = Reply::Bundle { outcomes, revision, repeated: true };
     let header: Header = coffer_model::encoding::decode("header", &first.bundle.header).unwrap();
 
     // Retry with the same bytes, with a re-signed request, and with other ops under the same request ID.
-    let before = scene.cluster.tables.clone();
-    assert_eq!(scene.cluster.submit(&first), expected);
-    let mut draft = scene.good();
+    let before = fixture.cluster.tables.clone();
+    assert_eq!(fixture.cluster.submit(&first), expected);
+    let mut draft = fixture.valid_draft();
     draft.payloads.blobs.push(b"sealed anew".to_vec());
-    let anew = Header { not_after: header.not_after.plus_ms(5), ..header.clone() };
-    let anew = submission(anew.sign(&draft.ops, &scene.alice.session), &draft);
-    assert_eq!(scene.cluster.submit(&anew), expected);
+    let re_signed = Header { not_after: header.not_after.plus_ms(5), ..header.clone() };
+    let re_signed = submission(re_signed.sign(&draft.ops, &fixture.alice.session), &draft);
+    assert_eq!(fixture.cluster.submit(&re_signed), expected);
     let mut other = Draft::new();
-    other.remove(&scene.cluster, scene.home("docs"), false);
-    let other = submission(header.clone().sign(&other.ops, &scene.alice.session), &other);
-    assert_eq!(scene.cluster.submit(&other), expected);
-    assert_eq!(scene.cluster.tables, before);
+    other.remove(&fixture.cluster, fixture.home("docs"), false);
+    let other = submission(header.clone().sign(&other.ops, &fixture.alice.session), &other);
+    assert_eq!(fixture.cluster.submit(&other), expected);
+    assert_eq!(fixture.cluster.tables, before);
 
     // Retry from a new session.
     let mut login = Draft::new();
-    login.push(scene.alice.login(&scene.cluster, 1));
-    let login = scene.alice.by_identity(&scene.cluster, &login);
-    assert_eq!(applied(&scene.cluster.submit(&login)), 1);
-    let mut later = scene.alice.header(&scene.cluster);
+    login.push(fixture.alice.login(&fixture.cluster, 1));
+    let login = fixture.alice.by_identity(&fixture.cluster, &login);
+    assert_eq!(applied(&fixture.cluster.submit(&login)), 1);
+    let mut later = fixture.alice.header(&fixture.cluster);
     later.request = header.request;
-    let draft = scene.good();
-    let later = submission(later.sign(&draft.ops, &scene.alice.session), &draft);
-    assert_eq!(scene.cluster.submit(&later), expected);
+    let draft = fixture.valid_draft();
+    let later = submission(later.sign(&draft.ops, &fixture.alice.session), &draft);
+    assert_eq!(fixture.cluster.submit(&later), expected);
 
     // Request IDs are scoped per user.
-    let mut theirs = scene.bob.header(&scene.cluster);
+    let mut theirs = fixture.bob.header(&fixture.cluster);
     theirs.request = header.request;
-    let theirs = submission(theirs.sign(&draft.ops, &scene.bob.session), &draft);
-    let Reply::Bundle { outcomes, repeated: false, .. } = scene.cluster.submit(&theirs) else {
+    let theirs = submission(theirs.sign(&draft.ops, &fixture.bob.session), &draft);
+    let Reply::Bundle { outcomes, repeated: false, .. } = fixture.cluster.submit(&theirs) else {
         panic!("not Bob's own answer")
     };
     assert_eq!(outcomes, [Err(Rejection::Denied)]);
@@ -390,111 +390,111 @@ fn a_repeat_gets_the_first_answer_whatever_it_asks() {
 
 /// A29: a request whose result was cleared cannot be replayed, because it has expired.
 #[test]
-fn a_forgotten_request_is_too_late() {
-    let mut scene = Scene::new();
-    let first = scene.signed(|_, _| {});
-    assert_eq!(applied(&scene.cluster.submit(&first)), 1);
-    scene.cluster.tick_by(60_001);
+fn expired_request_cannot_be_replayed() {
+    let mut fixture = Fixture::new();
+    let first = fixture.signed(|_, _| {});
+    assert_eq!(applied(&fixture.cluster.submit(&first)), 1);
+    fixture.cluster.tick_by(60_001);
     // Each bundle clears a few expired results.
     for number in 0..20 {
         let mut draft = Draft::new();
-        draft.set_attrs(&scene.cluster, inode("a"), &format!("{number}"));
-        scene.alice.act(&mut scene.cluster, &draft);
+        draft.set_attrs(&fixture.cluster, inode("a"), &format!("{number}"));
+        fixture.alice.act(&mut fixture.cluster, &draft);
     }
-    let time = scene.cluster.time();
-    let reply = scene.cluster.submit(&first);
+    let time = fixture.cluster.time();
+    let reply = fixture.cluster.submit(&first);
     assert_eq!(reply, Reply::Refused(BundleRejection::Expired(time)));
-    let kept = scene.cluster.tables.rows().filter(|(table, ..)| *table == Table::Repeats).count();
+    let kept = fixture.cluster.tables.rows().filter(|(table, ..)| *table == Table::Repeats).count();
     assert_eq!(kept, 20, "only unexpired request results are kept");
 }
 
 /// Only a user's own keys can use up their request IDs or write to the log in their name.
 #[test]
-fn nobody_can_speak_for_another() {
-    let mut scene = Scene::new();
+fn impersonation_is_rejected() {
+    let mut fixture = Fixture::new();
     let mallory = Key::of("mallory");
-    let victim = scene.alice.header(&scene.cluster);
-    let login = scene.alice.clone().login(&scene.cluster, 1);
+    let victim = fixture.alice.header(&fixture.cluster);
+    let login = fixture.alice.clone().login(&fixture.cluster, 1);
     let rows: [(Author, BundleRejection); 2] = [
         (Author::Identity, BundleRejection::Signature),
-        (Author::Session(scene.alice.certificate), BundleRejection::Session),
+        (Author::Session(fixture.alice.certificate), BundleRejection::Session),
     ];
     for (author, expected) in rows {
-        let before = scene.cluster.tables.clone();
-        let mut draft = if author == Author::Identity { Draft::new() } else { scene.good() };
+        let before = fixture.cluster.tables.clone();
+        let mut draft = if author == Author::Identity { Draft::new() } else { fixture.valid_draft() };
         if author == Author::Identity {
             draft.push(login.clone());
         }
         let forged = Header { author, key: mallory.public_key(), ..victim.clone() };
         let forged = submission(forged.sign(&draft.ops, &mallory), &draft);
-        assert_eq!(scene.cluster.submit(&forged), Reply::Refused(expected));
-        assert_eq!(scene.cluster.tables, before);
+        assert_eq!(fixture.cluster.submit(&forged), Reply::Refused(expected));
+        assert_eq!(fixture.cluster.tables, before);
     }
-    let draft = scene.good();
-    let genuine = submission(victim.sign(&draft.ops, &scene.alice.session), &draft);
-    assert_eq!(applied(&scene.cluster.submit(&genuine)), 1);
+    let draft = fixture.valid_draft();
+    let genuine = submission(victim.sign(&draft.ops, &fixture.alice.session), &draft);
+    assert_eq!(applied(&fixture.cluster.submit(&genuine)), 1);
 
     // An unregistered user can only register.
-    let mut newcomer = User::newcomer("mallory");
+    let mut newcomer = User::unregistered("mallory");
     let mut draft = Draft::new();
-    draft.push(newcomer.login(&scene.cluster, 0));
-    let submission = newcomer.by_identity(&scene.cluster, &draft);
-    assert_eq!(scene.cluster.submit(&submission), Reply::Refused(BundleRejection::Signature));
+    draft.push(newcomer.login(&fixture.cluster, 0));
+    let submission = newcomer.by_identity(&fixture.cluster, &draft);
+    assert_eq!(fixture.cluster.submit(&submission), Reply::Refused(BundleRejection::Signature));
 }
 
 /// Knowing a request ID is not enough to read its result.
 #[test]
-fn a_repeat_by_a_foreign_key_gets_no_answer() {
-    let mut scene = Scene::new();
-    let first = scene.signed(|_, _| {});
-    assert_eq!(applied(&scene.cluster.submit(&first)), 1);
+fn retry_with_foreign_key_is_rejected() {
+    let mut fixture = Fixture::new();
+    let first = fixture.signed(|_, _| {});
+    assert_eq!(applied(&fixture.cluster.submit(&first)), 1);
     let header: Header = coffer_model::encoding::decode("header", &first.bundle.header).unwrap();
     let mallory = Key::of("mallory");
-    let draft = scene.good();
+    let draft = fixture.valid_draft();
     for (author, expected) in [
         (Author::Identity, BundleRejection::Signature),
         (header.author, BundleRejection::Session),
-        (Author::Session(scene.bob.certificate), BundleRejection::Session),
+        (Author::Session(fixture.bob.certificate), BundleRejection::Session),
     ] {
         let forged = Header { author, key: mallory.public_key(), ..header.clone() };
         let forged = submission(forged.sign(&draft.ops, &mallory), &draft);
-        assert_eq!(scene.cluster.submit(&forged), Reply::Refused(expected));
+        assert_eq!(fixture.cluster.submit(&forged), Reply::Refused(expected));
     }
 }
 
 /// Each set of changed slots must belong to exactly one op.
 #[test]
-fn slots_that_belong_to_no_op_or_come_twice_are_refused() {
+fn orphaned_or_duplicate_slots_are_rejected() {
     let rows: &[fn(&mut Vec<coffer_model::bundle::OpSlots>)] = &[
         |slots| slots[0].op = 1,
         |slots| slots.push(slots[0].clone()),
         |slots| slots.insert(0, coffer_model::bundle::OpSlots { op: 1, changes: Vec::new() }),
     ];
-    for spoil in rows {
-        let mut scene = Scene::new();
+    for corrupt in rows {
+        let mut fixture = Fixture::new();
         let mut draft = Draft::new();
-        draft.commit(&scene.cluster, inode("a"), &[1]);
+        draft.commit(&fixture.cluster, inode("a"), &[1]);
         spoil(&mut draft.payloads.slots);
-        let before = scene.cluster.tables.clone();
-        let reply = scene.cluster.submit(&scene.alice.sign(&scene.cluster, &draft));
+        let before = fixture.cluster.tables.clone();
+        let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, &draft));
         assert!(matches!(reply, Reply::Refused(BundleRejection::Malformed(_))), "{reply:?}");
-        assert_eq!(scene.cluster.tables, before);
+        assert_eq!(fixture.cluster.tables, before);
     }
 }
 
 // Op rejections.
 
-fn check_op(what: &str, expected: &Rejection, scene: &mut Scene, draft: &Draft) {
-    let before = objects(&scene.cluster.tables);
-    let reply = scene.cluster.submit(&scene.alice.sign(&scene.cluster, draft));
-    check_refused(what, expected, &reply, draft.ops.len() - 1);
+fn check_op(what: &str, expected: &Rejection, fixture: &mut Fixture, draft: &Draft) {
+    let before = objects(&fixture.cluster.tables);
+    let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, draft));
+    check_rejected(what, expected, &reply, draft.ops.len() - 1);
     assert!(
-        draft.ops.len() > 1 || objects(&scene.cluster.tables) == before,
+        draft.ops.len() > 1 || objects(&fixture.cluster.tables) == before,
         "{what}: left a trace"
     );
 }
 
-fn check_refused(what: &str, expected: &Rejection, reply: &Reply, at: usize) {
+fn check_rejected(what: &str, expected: &Rejection, reply: &Reply, at: usize) {
     let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
     match &outcomes[at] {
         Err(rejection) if same(expected, rejection) => {}
@@ -506,11 +506,11 @@ fn invalid() -> Rejection {
     Rejection::Invalid(Rule::TwoNames)
 }
 
-type Make = fn(&Scene, &mut Draft);
+type Make = fn(&Fixture, &mut Draft);
 
 /// Proves S11, S14, S20 of docs/semantics.md.
 #[test]
-fn ops_that_break_a_rule_are_refused_for_it() {
+fn invalid_ops_get_specific_rejections() {
     let rows: Vec<(&str, Rejection, Make)> = vec![
         ("create in what does not exist", Rejection::NotFound, |s, d| {
             d.create_directory(&s.cluster, key(inode("nowhere"), "x"), inode("x"));
@@ -859,10 +859,10 @@ fn ops_that_break_a_rule_are_refused_for_it() {
         }),
     ];
     for (what, expected, make) in rows {
-        let mut scene = Scene::new();
+        let mut fixture = Fixture::new();
         let mut draft = Draft::new();
-        make(&scene, &mut draft);
-        check_op(what, &expected, &mut scene, &draft);
+        make(&fixture, &mut draft);
+        check_op(what, &expected, &mut fixture, &draft);
     }
 }
 
@@ -896,10 +896,10 @@ fn edit_session(draft: &mut Draft, edit: impl FnOnce(&mut Change<CertificateHash
 
 /// Every expected hash must match the current one, which the conflict reports.
 #[test]
-fn a_stale_expectation_is_answered_with_what_stands() {
+fn conflict_reports_current_hash() {
     let wrong = Some(LeafHash::from_hash(Hash::from_bytes([1; 32])));
-    type Spoil = fn(&Scene, &mut Draft, Option<LeafHash>) -> Object;
-    let rows: Vec<(&str, bool, Spoil)> = vec![
+    type Corrupt = fn(&Fixture, &mut Draft, Option<LeafHash>) -> Object;
+    let rows: Vec<(&str, bool, Corrupt)> = vec![
         ("create: name", false, |s, d, wrong| {
             d.create_file(&s.cluster, s.home("x"), inode("x"), &[]);
             edit_entry(d, |entry| entry.expected = wrong);
@@ -985,39 +985,39 @@ fn a_stale_expectation_is_answered_with_what_stands() {
             Object::Session(s.alice.certificate)
         }),
     ];
-    for (what, stands, spoil) in rows {
-        let mut scene = Scene::new();
+    for (what, exists, corrupt) in rows {
+        let mut fixture = Fixture::new();
         let mut draft = Draft::new();
-        let object = spoil(&scene, &mut draft, wrong);
+        let object = spoil(&fixture, &mut draft, wrong);
         let current = match &object {
-            Object::Entry(key) => scene.cluster.entry(key).map(|row| row.hash),
-            Object::Head(inode) => scene.cluster.head(*inode).map(|row| row.hash),
-            Object::Attrs(inode) => scene.cluster.attrs(*inode).map(|row| row.hash),
-            Object::Staged(key) => scene.cluster.staged(key).map(|row| row.hash),
-            Object::Session(of) => scene.cluster.session(*of).map(|row| row.hash),
+            Object::Entry(key) => fixture.cluster.entry(key).map(|row| row.hash),
+            Object::Head(inode) => fixture.cluster.head(*inode).map(|row| row.hash),
+            Object::Attrs(inode) => fixture.cluster.attrs(*inode).map(|row| row.hash),
+            Object::Staged(key) => fixture.cluster.staged(key).map(|row| row.hash),
+            Object::Session(of) => fixture.cluster.session(*of).map(|row| row.hash),
             other => panic!("{other:?}"),
         };
-        assert_eq!(current.is_some(), stands, "{what}");
-        check_op(what, &Rejection::Conflict { object, current }, &mut scene, &draft);
+        assert_eq!(current.is_some(), exists, "{what}");
+        check_op(what, &Rejection::Conflict { object, current }, &mut fixture, &draft);
     }
 }
 
 /// Only the ops that depend on a rejected op fail with it.
 #[test]
-fn an_op_that_relies_on_a_refused_one_falls_with_it() {
-    let mut scene = Scene::new();
+fn dependent_op_fails_with_rejected_op() {
+    let mut fixture = Fixture::new();
     let mut draft = Draft::new();
-    draft.create_directory(&scene.cluster, scene.home("ok"), inode("ok"));
-    draft.create_directory(&scene.cluster, scene.home("bad"), inode("bad"));
+    draft.create_directory(&fixture.cluster, fixture.home("ok"), inode("ok"));
+    draft.create_directory(&fixture.cluster, fixture.home("bad"), inode("bad"));
     edit_entry(&mut draft, |entry| entry.leaf.wrap.clear());
-    draft.create_directory(&scene.cluster, key(inode("bad"), "below"), inode("below"));
-    draft.create_directory(&scene.cluster, key(inode("ok"), "below"), inode("other"));
-    draft.set_attrs(&scene.cluster, inode("a"), "one");
+    draft.create_directory(&fixture.cluster, key(inode("bad"), "below"), inode("below"));
+    draft.create_directory(&fixture.cluster, key(inode("ok"), "below"), inode("other"));
+    draft.set_attrs(&fixture.cluster, inode("a"), "one");
     let stale = draft.ops.last().cloned().unwrap();
     draft.push(stale);
-    let reply = scene.cluster.submit(&scene.alice.sign(&scene.cluster, &draft));
+    let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, &draft));
     let Reply::Bundle { outcomes, .. } = reply else { panic!("{reply:?}") };
-    let current = scene.cluster.attrs(inode("a")).map(|row| row.hash);
+    let current = fixture.cluster.attrs(inode("a")).map(|row| row.hash);
     let conflict = Rejection::Conflict { object: Object::Attrs(inode("a")), current };
     let expected = [None, Some(invalid()), Some(Rejection::NotFound), None, None, Some(conflict)];
     for (at, (outcome, expected)) in outcomes.iter().zip(&expected).enumerate() {
@@ -1031,96 +1031,96 @@ fn an_op_that_relies_on_a_refused_one_falls_with_it() {
 
 /// A commit is accepted until log time passes its receipts' expiry, inclusive.
 #[test]
-fn a_commit_comes_before_its_receipts_run_out() {
+fn commit_requires_unexpired_receipts() {
     for (late, good) in [(0, true), (1, false)] {
-        let mut scene = Scene::new();
-        let until = scene.cluster.time().plus_ms(30_000);
+        let mut fixture = Fixture::new();
+        let until = fixture.cluster.time().plus_ms(30_000);
         let mut draft = Draft::new();
-        draft.commit(&scene.cluster, inode("a"), &[7, 8]);
+        draft.commit(&fixture.cluster, inode("a"), &[7, 8]);
         edit_head(&mut draft, |head| head.receipts_until = Some(until));
-        scene.cluster.tick_to(until.unix_ms() + late);
-        let reply = scene.cluster.submit(&scene.alice.sign(&scene.cluster, &draft));
+        fixture.cluster.tick_to(until.unix_ms() + late);
+        let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, &draft));
         if good {
             assert_eq!(applied(&reply), 1);
         } else {
-            check_refused("late", &Rejection::ReceiptsExpired, &reply, 0);
+            check_rejected("late", &Rejection::ReceiptsExpired, &reply, 0);
         }
     }
 }
 
 #[test]
-fn a_path_has_a_bounded_depth() {
-    let mut scene = Scene::new();
+fn path_depth_is_limited() {
+    let mut fixture = Fixture::new();
     let mut draft = Draft::new();
-    let mut at = scene.alice.home;
+    let mut at = fixture.alice.home;
     // A home's root is one component, so 255 more fit.
     for depth in 1..PATH_DEPTH_MAX {
         let next = inode(&format!("depth {depth}"));
-        draft.create_directory(&scene.cluster, key(at, "d"), next);
+        draft.create_directory(&fixture.cluster, key(at, "d"), next);
         at = next;
     }
-    scene.alice.act(&mut scene.cluster, &draft);
+    fixture.alice.act(&mut fixture.cluster, &draft);
     let mut draft = Draft::new();
-    draft.create_directory(&scene.cluster, key(at, "d"), inode("too deep"));
-    check_op("create", &Rejection::TooDeep, &mut scene, &draft);
+    draft.create_directory(&fixture.cluster, key(at, "d"), inode("too deep"));
+    check_op("create", &Rejection::TooDeep, &mut fixture, &draft);
     let mut draft = Draft::new();
-    draft.rename(&scene.cluster, scene.home("file"), key(at, "f"));
-    check_op("rename", &Rejection::TooDeep, &mut scene, &draft);
+    draft.rename(&fixture.cluster, fixture.home("file"), key(at, "f"));
+    check_op("rename", &Rejection::TooDeep, &mut fixture, &draft);
     let mut draft = Draft::new();
-    draft.undelete(&scene.cluster, key(at, "f"), inode("gone"), Kind::Directory);
-    check_op("undelete", &Rejection::TooDeep, &mut scene, &draft);
+    draft.undelete(&fixture.cluster, key(at, "f"), inode("gone"), Kind::Directory);
+    check_op("undelete", &Rejection::TooDeep, &mut fixture, &draft);
     // The deepest directory can be changed itself, and removed.
     let above = inode(&format!("depth {}", PATH_DEPTH_MAX - 2));
     let mut draft = Draft::new();
-    draft.set_attrs(&scene.cluster, at, "deep");
-    draft.remove(&scene.cluster, key(above, "d"), true);
-    scene.alice.act(&mut scene.cluster, &draft);
+    draft.set_attrs(&fixture.cluster, at, "deep");
+    draft.remove(&fixture.cluster, key(above, "d"), true);
+    fixture.alice.act(&mut fixture.cluster, &draft);
 }
 
 // Users.
 
-fn register(scene: &mut Scene, user: &mut User, edit: impl FnOnce(&mut Op, &mut Draft)) -> Reply {
+fn register(fixture: &mut Fixture, user: &mut User, edit: impl FnOnce(&mut Op, &mut Draft)) -> Reply {
     let mut draft = Draft::new();
     let mut registration = user.registration(&mut draft);
     edit(&mut registration, &mut draft);
     draft.push(registration);
-    let submission = user.by_identity(&scene.cluster, &draft);
-    scene.cluster.submit(&submission)
+    let submission = user.by_identity(&fixture.cluster, &draft);
+    fixture.cluster.submit(&submission)
 }
 
 /// A47: of concurrent registrations, the first in the log gets the name permanently.
 #[test]
-fn a_name_belongs_to_its_first_registrant() {
-    let mut scene = Scene::new();
+fn first_registration_wins_name() {
+    let mut fixture = Fixture::new();
     let mut both: Vec<User> = ["one", "two"]
         .map(|word| User {
             name: "carol".parse().unwrap(),
             identity: Key::of(word),
             principal: coffer_model::id::PrincipalId::from_bytes(crate::kit::id16(word)),
             home: inode(word),
-            ..User::newcomer("carol")
+            ..User::unregistered("carol")
         })
         .into();
-    let before = scene.cluster.clone();
-    assert_eq!(applied(&register(&mut scene, &mut both[0], |_, _| {})), 1);
-    let reply = register(&mut scene, &mut both[1], |_, _| {});
-    check_refused("second", &Rejection::NameTaken, &reply, 0);
+    let before = fixture.cluster.clone();
+    assert_eq!(applied(&register(&mut fixture, &mut both[0], |_, _| {})), 1);
+    let reply = register(&mut fixture, &mut both[1], |_, _| {});
+    check_rejected("second", &Rejection::NameTaken, &reply, 0);
     let name = both[0].name.clone();
-    assert_eq!(scene.cluster.user(&name).unwrap().leaf.home, inode("one"));
+    assert_eq!(fixture.cluster.user(&name).unwrap().leaf.home, inode("one"));
     // Whichever comes first, exactly one wins.
-    scene.cluster = before;
-    assert_eq!(applied(&register(&mut scene, &mut both[1], |_, _| {})), 1);
-    let reply = register(&mut scene, &mut both[0], |_, _| {});
-    check_refused("second", &Rejection::NameTaken, &reply, 0);
+    fixture.cluster = before;
+    assert_eq!(applied(&register(&mut fixture, &mut both[1], |_, _| {})), 1);
+    let reply = register(&mut fixture, &mut both[0], |_, _| {});
+    check_rejected("second", &Rejection::NameTaken, &reply, 0);
     // Registering again fails even with the same keys.
-    let reply = register(&mut scene, &mut both[1], |_, _| {});
-    check_refused("again", &Rejection::NameTaken, &reply, 0);
+    let reply = register(&mut fixture, &mut both[1], |_, _| {});
+    check_rejected("again", &Rejection::NameTaken, &reply, 0);
 }
 
 #[test]
-fn registrations_that_break_a_rule_are_refused() {
-    type Spoil = fn(&mut Op, &mut Draft, &Scene);
-    let rows: Vec<(&str, Rejection, Spoil)> = vec![
+fn invalid_registrations_are_rejected() {
+    type Corrupt = fn(&mut Op, &mut Draft, &Fixture);
+    let rows: Vec<(&str, Rejection, Corrupt)> = vec![
         ("the home of another", Rejection::InodeExists, |op, _, s| move_home(op, s.alice.home)),
         ("a file as a home", Rejection::InodeExists, |op, _, _| move_home(op, inode("a"))),
         ("the second keyring first", invalid(), |op, _, _| user_of(op).keyring_epoch = 2),
@@ -1176,15 +1176,15 @@ fn registrations_that_break_a_rule_are_refused() {
             attrs.expected = s.cluster.attrs(s.alice.home).map(|row| row.hash);
         }),
     ];
-    for (what, expected, spoil) in rows {
-        let mut scene = Scene::new();
-        let untouched = Scene::new();
-        let before = scene.cluster.tables.clone();
-        let mut carol = User::newcomer("carol");
-        let reply = register(&mut scene, &mut carol, |op, draft| spoil(op, draft, &untouched));
-        check_refused(what, &expected, &reply, 0);
+    for (what, expected, corrupt) in rows {
+        let mut fixture = Fixture::new();
+        let untouched = Fixture::new();
+        let before = fixture.cluster.tables.clone();
+        let mut carol = User::unregistered("carol");
+        let reply = register(&mut fixture, &mut carol, |op, draft| spoil(op, draft, &untouched));
+        check_rejected(what, &expected, &reply, 0);
         // Nothing is logged either, since anyone could fill the log this way.
-        assert_eq!(scene.cluster.tables, before, "{what}: left a trace");
+        assert_eq!(fixture.cluster.tables, before, "{what}: left a trace");
     }
 }
 
@@ -1206,10 +1206,10 @@ fn move_home(op: &mut Op, to: InodeId) {
 }
 
 #[test]
-fn who_registers_brings_the_key_that_signs() {
+fn registration_must_match_signing_key() {
     // If the principal or identity differs from the header's, the bundle is unauthenticated.
-    type Spoil = fn(&mut Op, &Scene);
-    let rows: [(&str, Spoil); 3] = [
+    type Corrupt = fn(&mut Op, &Fixture);
+    let rows: [(&str, Corrupt); 3] = [
         ("another identity", |op, _| user_of(op).identity = Key::of("other").public_key()),
         ("another principal", |op, _| {
             user_of(op).principal = coffer_model::id::PrincipalId::from_bytes([1; 16]);
@@ -1218,63 +1218,63 @@ fn who_registers_brings_the_key_that_signs() {
             user_of(op).identity = s.alice.identity.public_key();
         }),
     ];
-    for (what, spoil) in rows {
-        let mut scene = Scene::new();
-        let untouched = Scene::new();
+    for (what, corrupt) in rows {
+        let mut fixture = Fixture::new();
+        let untouched = Fixture::new();
         let reply =
-            register(&mut scene, &mut User::newcomer("carol"), |op, _| spoil(op, &untouched));
+            register(&mut fixture, &mut User::unregistered("carol"), |op, _| spoil(op, &untouched));
         assert_eq!(reply, Reply::Refused(BundleRejection::Signature), "{what}");
     }
     // Reusing a principal ID fails authentication with another key, and is a conflict with the same key.
-    let mut scene = Scene::new();
-    let mut twin = User { principal: scene.alice.principal, ..User::newcomer("carol") };
-    let reply = register(&mut scene, &mut twin, |_, _| {});
+    let mut fixture = Fixture::new();
+    let mut twin = User { principal: fixture.alice.principal, ..User::unregistered("carol") };
+    let reply = register(&mut fixture, &mut twin, |_, _| {});
     assert_eq!(reply, Reply::Refused(BundleRejection::Signature));
-    let mut twin = User { identity: scene.alice.identity.clone(), ..twin };
-    let reply = register(&mut scene, &mut twin, |_, _| {});
-    check_refused("the same id", &Rejection::NameTaken, &reply, 0);
+    let mut twin = User { identity: fixture.alice.identity.clone(), ..twin };
+    let reply = register(&mut fixture, &mut twin, |_, _| {});
+    check_rejected("the same id", &Rejection::NameTaken, &reply, 0);
     // A bundle can only register its own author.
-    let (mut carol, dave) = (User::newcomer("carol"), User::newcomer("dave"));
+    let (mut carol, dave) = (User::unregistered("carol"), User::unregistered("dave"));
     let mut draft = Draft::new();
     let (first, second) = (carol.registration(&mut draft), dave.registration(&mut draft));
     draft.push(first).push(second);
-    let reply = scene.cluster.submit(&carol.by_identity(&scene.cluster, &draft));
-    check_refused("a second user", &Rejection::Denied, &reply, 1);
+    let reply = fixture.cluster.submit(&carol.by_identity(&fixture.cluster, &draft));
+    check_rejected("a second user", &Rejection::Denied, &reply, 1);
     assert_eq!(applied(&reply), 1);
 }
 
 #[test]
-fn a_closed_cluster_wants_an_invite() {
-    let options = ClusterOptions { open_registration: false, ..ClusterOptions::usual() };
+fn closed_registration_requires_invite() {
+    let options = ClusterOptions { open_registration: false, ..ClusterOptions::standard() };
     let mut cluster = Cluster::with(&options);
-    let mut user = User::newcomer("carol");
+    let mut user = User::unregistered("carol");
     let mut draft = Draft::new();
     let registration = user.registration(&mut draft);
     draft.push(registration);
     let reply = cluster.submit(&user.by_identity(&cluster, &draft));
-    check_refused("closed", &Rejection::InviteRequired, &reply, 0);
+    check_rejected("closed", &Rejection::InviteRequired, &reply, 0);
 }
 
 fn update(
-    scene: &mut Scene,
+    fixture: &mut Fixture,
     edit: impl FnOnce(&mut Change<coffer_model::name::UserName, coffer_model::object::UserLeaf>),
 ) -> Reply {
-    let row = scene.cluster.user(&scene.alice.name).unwrap();
+    let row = fixture.cluster.user(&fixture.alice.name).unwrap();
     let mut draft = Draft::new();
     let mut leaf = row.leaf.clone();
     leaf.keyring = draft.blob("a new keyring");
     leaf.keyring_epoch += 1;
     leaf.login_record = draft.blob("a new login record");
-    let mut user = Change { key: scene.alice.name.clone(), expected: Some(row.hash), leaf };
+    let mut user = Change { key: fixture.alice.name.clone(), expected: Some(row.hash), leaf };
     edit(&mut user);
     draft.push(Op::UpdateUser { user });
-    scene.cluster.submit(&scene.alice.by_identity(&scene.cluster, &draft))
+    fixture.cluster.submit(&fixture.alice.by_identity(&fixture.cluster, &draft))
 }
 
 #[test]
-fn a_password_change_changes_keys_and_nothing_else() {
-    type Spoil = fn(&mut Change<coffer_model::name::UserName, coffer_model::object::UserLeaf>);
-    let rows: Vec<(&str, Rejection, Spoil)> = vec![
+fn password_change_may_only_change_keys() {
+    type Corrupt = fn(&mut Change<coffer_model::name::UserName, coffer_model::object::UserLeaf>);
+    let rows: Vec<(&str, Rejection, Corrupt)> = vec![
         ("somebody else", Rejection::Denied, |user| user.key = "bob".parse().unwrap()),
         ("nobody", Rejection::NotFound, |user| user.key = "nobody".parse().unwrap()),
         ("the epoch stays", invalid(), |user| user.leaf.keyring_epoch -= 1),
@@ -1286,35 +1286,35 @@ fn a_password_change_changes_keys_and_nothing_else() {
             user.leaf.keyring = Hash::from_bytes([1; 32]);
         }),
     ];
-    for (what, expected, spoil) in rows {
-        let mut scene = Scene::new();
-        let before = objects(&scene.cluster.tables);
-        let reply = update(&mut scene, spoil);
-        check_refused(what, &expected, &reply, 0);
-        assert_eq!(objects(&scene.cluster.tables), before, "{what}: left a trace");
+    for (what, expected, corrupt) in rows {
+        let mut fixture = Fixture::new();
+        let before = objects(&fixture.cluster.tables);
+        let reply = update(&mut fixture, corrupt);
+        check_rejected(what, &expected, &reply, 0);
+        assert_eq!(objects(&fixture.cluster.tables), before, "{what}: left a trace");
     }
-    let mut scene = Scene::new();
-    assert_eq!(applied(&update(&mut scene, |_| {})), 1);
-    let row = scene.cluster.user(&scene.alice.name).unwrap();
+    let mut fixture = Fixture::new();
+    assert_eq!(applied(&update(&mut fixture, |_| {})), 1);
+    let row = fixture.cluster.user(&fixture.alice.name).unwrap();
     assert_eq!((row.leaf.keyring_epoch, row.payload), (2, b"a new keyring".to_vec()));
     // An update based on a stale record conflicts.
     let current = Some(row.hash);
-    let object = Object::User(scene.alice.name.clone());
-    let reply = update(&mut scene, |user| user.expected = None);
-    check_refused("stale", &Rejection::Conflict { object, current }, &reply, 0);
+    let object = Object::User(fixture.alice.name.clone());
+    let reply = update(&mut fixture, |user| user.expected = None);
+    check_rejected("stale", &Rejection::Conflict { object, current }, &reply, 0);
     // An unchanged login record need not be resent.
     let record = row.leaf.login_record;
-    assert_eq!(applied(&update(&mut scene, |user| user.leaf.login_record = record)), 1);
+    assert_eq!(applied(&update(&mut fixture, |user| user.leaf.login_record = record)), 1);
     assert_eq!(
-        scene.cluster.user(&scene.alice.name).unwrap().second_payload,
+        fixture.cluster.user(&fixture.alice.name).unwrap().second_payload,
         b"a new login record"
     );
 }
 
 #[test]
-fn sessions_that_break_a_rule_are_not_opened() {
-    type Spoil = fn(&mut coffer_model::session::Certificate, &Scene);
-    let certificates: Vec<(&str, Rejection, Spoil)> = vec![
+fn invalid_sessions_are_rejected() {
+    type Corrupt = fn(&mut coffer_model::session::Certificate, &Fixture);
+    let certificates: Vec<(&str, Rejection, Corrupt)> = vec![
         ("of another user", Rejection::Denied, |c, s| c.principal = s.bob.principal),
         ("for another cluster", Rejection::Denied, |c, _| {
             c.cluster = ClusterId::from_bytes([1; 32]);
@@ -1332,18 +1332,18 @@ fn sessions_that_break_a_rule_are_not_opened() {
         }),
         ("upside down", invalid(), |c, _| c.issued = c.expires.plus_ms(1)),
     ];
-    for (what, expected, spoil) in certificates {
-        let mut scene = Scene::new();
-        let mut certificate = scene.alice.certificate(&scene.cluster, &Key::of("new"));
-        spoil(&mut certificate, &scene);
+    for (what, expected, corrupt) in certificates {
+        let mut fixture = Fixture::new();
+        let mut certificate = fixture.alice.certificate(&fixture.cluster, &Key::of("new"));
+        spoil(&mut certificate, &fixture);
         let hash = certificate.hash();
-        let certificate = certificate.sign(&scene.alice.identity);
+        let certificate = certificate.sign(&fixture.alice.identity);
         let leaf = SessionLeaf { certificate, closed: false };
-        let reply = open(&mut scene, Change { key: hash, expected: None, leaf });
-        check_refused(what, &expected, &reply, 0);
+        let reply = open(&mut fixture, Change { key: hash, expected: None, leaf });
+        check_rejected(what, &expected, &reply, 0);
     }
-    type SpoilChange = fn(&mut Change<CertificateHash, SessionLeaf>, &Scene);
-    let changes: Vec<(&str, Rejection, SpoilChange)> = vec![
+    type CorruptChange = fn(&mut Change<CertificateHash, SessionLeaf>, &Fixture);
+    let changes: Vec<(&str, Rejection, CorruptChange)> = vec![
         ("by another key", Rejection::Denied, |session, s| {
             let certificate = session.leaf.certificate.certificate.clone();
             session.leaf.certificate = certificate.sign(&s.bob.identity);
@@ -1358,51 +1358,51 @@ fn sessions_that_break_a_rule_are_not_opened() {
             session.expected = s.cluster.session(s.alice.certificate).map(|row| row.hash);
         }),
     ];
-    for (what, expected, spoil) in changes {
-        let mut scene = Scene::new();
-        let certificate = scene.alice.certificate(&scene.cluster, &Key::of("new"));
+    for (what, expected, corrupt) in changes {
+        let mut fixture = Fixture::new();
+        let certificate = fixture.alice.certificate(&fixture.cluster, &Key::of("new"));
         let key = certificate.hash();
-        let certificate = certificate.sign(&scene.alice.identity);
+        let certificate = certificate.sign(&fixture.alice.identity);
         let leaf = SessionLeaf { certificate, closed: false };
         let mut session = Change { key, expected: None, leaf };
-        spoil(&mut session, &scene);
-        let reply = open(&mut scene, session);
-        check_refused(what, &expected, &reply, 0);
+        spoil(&mut session, &fixture);
+        let reply = open(&mut fixture, session);
+        check_rejected(what, &expected, &reply, 0);
     }
 }
 
-fn open(scene: &mut Scene, session: Change<CertificateHash, SessionLeaf>) -> Reply {
+fn open(fixture: &mut Fixture, session: Change<CertificateHash, SessionLeaf>) -> Reply {
     let mut draft = Draft::new();
     draft.push(Op::OpenSession { session });
-    scene.cluster.submit(&scene.alice.by_identity(&scene.cluster, &draft))
+    fixture.cluster.submit(&fixture.alice.by_identity(&fixture.cluster, &draft))
 }
 
 /// Even the user cannot reopen a closed session.
 #[test]
-fn a_closed_session_is_not_opened_again() {
-    let mut scene = Scene::new();
-    let open_row = scene.cluster.session(scene.alice.certificate).unwrap();
+fn closed_session_cannot_be_reopened() {
+    let mut fixture = Fixture::new();
+    let open_row = fixture.cluster.session(fixture.alice.certificate).unwrap();
     let mut draft = Draft::new();
-    draft.close_session(&scene.cluster, scene.alice.certificate);
-    scene.alice.act(&mut scene.cluster, &draft);
-    let closed = scene.cluster.session(scene.alice.certificate).unwrap();
+    draft.close_session(&fixture.cluster, fixture.alice.certificate);
+    fixture.alice.act(&mut fixture.cluster, &draft);
+    let closed = fixture.cluster.session(fixture.alice.certificate).unwrap();
     for expected in [None, Some(open_row.hash), Some(closed.hash)] {
         let session =
-            Change { key: scene.alice.certificate, expected, leaf: open_row.leaf.clone() };
-        let reply = open(&mut scene, session);
+            Change { key: fixture.alice.certificate, expected, leaf: open_row.leaf.clone() };
+        let reply = open(&mut fixture, session);
         let Reply::Bundle { outcomes, .. } = reply else { panic!("{reply:?}") };
         assert!(outcomes[0].is_err(), "{expected:?}");
     }
-    assert!(scene.cluster.session(scene.alice.certificate).unwrap().leaf.closed);
-    let bundle = scene.signed(|_, _| {});
-    assert_eq!(scene.cluster.submit(&bundle), Reply::Refused(BundleRejection::Session));
+    assert!(fixture.cluster.session(fixture.alice.certificate).unwrap().leaf.closed);
+    let bundle = fixture.signed(|_, _| {});
+    assert_eq!(fixture.cluster.submit(&bundle), Reply::Refused(BundleRejection::Session));
 }
 
 #[test]
-fn the_manifest_of_the_kit_is_the_one_of_the_core() {
+fn fixture_manifest_matches_core() {
     // The tests above rely on roots that the fixtures compute, so validate those.
-    let scene = Scene::new();
-    let row = scene.cluster.head(inode("a")).unwrap();
+    let fixture = Fixture::new();
+    let row = fixture.cluster.head(inode("a")).unwrap();
     let chunks = [(0, chunk(1)), (1, chunk(5))].into();
     assert_eq!(row.leaf.root, manifest_of(2, &chunks).0);
     assert_eq!(row.leaf.version, 2);
@@ -1411,9 +1411,9 @@ fn the_manifest_of_the_kit_is_the_one_of_the_core() {
 /// Knowing a chunk's ID must not give access to it. Bob references Alice's chunk in a new file and in a new version,
 /// which was allowed before core version 4.
 #[test]
-fn a_chunk_belongs_to_the_file_that_named_it_first() {
+fn chunk_belongs_to_first_referencing_file() {
     let tried = |cluster: Cluster| {
-        let Scene { mut cluster, alice, mut bob } = Scene { cluster, ..Scene::new() };
+        let Fixture { mut cluster, alice, mut bob } = Fixture { cluster, ..Fixture::new() };
         let mut new = Draft::new();
         new.create_file(&cluster, key(bob.home, "hers"), inode("hers"), &[5]);
         let first = cluster.submit(&bob.sign(&cluster, &new));
@@ -1425,12 +1425,12 @@ fn a_chunk_belongs_to_the_file_that_named_it_first() {
         let second = cluster.submit(&bob.sign(&cluster, &next));
         (cluster, alice, [first, second])
     };
-    let (_, _, before) = tried(Scene::new().cluster);
+    let (_, _, before) = tried(Fixture::new().cluster);
     assert_eq!(before.map(|reply| applied(&reply)), [1, 1]);
 
-    let (mut cluster, mut alice, refused) = tried(Scene::new().cluster.of_version_4());
-    for reply in refused {
-        check_refused("a chunk of hers", &Rejection::Manifest, &reply, 0);
+    let (mut cluster, mut alice, rejected) = tried(Fixture::new().cluster.at_version_4());
+    for reply in rejected {
+        check_rejected("a chunk of hers", &Rejection::Manifest, &reply, 0);
     }
     // Alice can reuse the chunk: in another slot, and after a version without it.
     for chunks in [&[5, 1][..], &[2], &[1, 5]] {
@@ -1442,20 +1442,20 @@ fn a_chunk_belongs_to_the_file_that_named_it_first() {
 
 /// Bob hides the removal of Alice's file in a full bundle of his own valid ops.
 #[test]
-fn each_op_of_a_bundle_is_judged_by_itself() {
-    let Scene { mut cluster, alice, mut bob } = Scene::new();
-    let hers = key(alice.home, "file");
-    let before = cluster.entry(&hers);
+fn each_op_is_authorised_separately() {
+    let Fixture { mut cluster, alice, mut bob } = Fixture::new();
+    let alices_file = key(alice.home, "file");
+    let before = cluster.entry(&alices_file);
     let mut draft = Draft::new();
     for number in 0..BUNDLE_OPS_MAX - 1 {
         if number == 100 {
-            draft.remove(&cluster, hers, false);
+            draft.remove(&cluster, alices_file, false);
         }
         let name = format!("own {number}");
         draft.create_directory(&cluster, key(bob.home, &name), inode(&name));
     }
     let reply = cluster.submit(&bob.sign(&cluster, &draft));
-    check_refused("a file of hers", &Rejection::Denied, &reply, 100);
+    check_rejected("a file of hers", &Rejection::Denied, &reply, 100);
     assert_eq!(applied(&reply), BUNDLE_OPS_MAX - 1);
-    assert_eq!(cluster.entry(&hers), before);
+    assert_eq!(cluster.entry(&alices_file), before);
 }

@@ -21,7 +21,7 @@ fn published(version: u32) -> (World, InodeId, InodeId) {
 }
 
 /// Adds a public grant to a directory's list, applying `change` to the record first.
-fn open(
+fn publish(
     world: &mut World,
     inode: InodeId,
     everybody: Member,
@@ -41,21 +41,21 @@ fn open(
 
 /// Any logged-in user, here Carol, can read a published file's current version but not its history.
 #[test]
-fn everybody_reads_the_present_of_what_is_published() {
+fn public_readers_see_only_current_version() {
     let (mut world, public, file) = published(7);
     let may_read =
-        |world: &World, who| query::may_read(&world.cluster.tables, world.who(who), &file).unwrap();
+        |world: &World, person| query::may_read(&world.cluster.tables, world.principal_of(person), &file).unwrap();
     assert_eq!(may_read(&world, CAROL), None);
-    open(&mut world, public, Member::everybody(), |_| ()).unwrap();
+    publish(&mut world, public, Member::everybody(), |_| ()).unwrap();
     assert_eq!(may_read(&world, CAROL), Some(query::ReadsAs::Everybody));
     assert_eq!(may_read(&world, ALICE), Some(query::ReadsAs::Member));
     let tables = &world.cluster.tables;
     let content =
-        |version| query::content(tables, world.who(CAROL), &file, version, 0, 0).unwrap().is_some();
+        |version| query::content(tables, world.principal_of(CAROL), &file, version, 0, 0).unwrap().is_some();
     assert_eq!((content(0), content(2), content(1)), (true, true, false));
-    let (shared, _) = query::shared_with(tables, world.who(CAROL), &EVERYBODY, None, 9).unwrap();
+    let (shared, _) = query::shared_with(tables, world.principal_of(CAROL), &EVERYBODY, None, 9).unwrap();
     assert_eq!(shared.iter().map(|it| it.vault.vault).collect::<Vec<_>>(), [public]);
-    let keys = shared[0].vault.keys_of(tables, world.who(CAROL)).unwrap();
+    let keys = shared[0].vault.keys_of(tables, world.principal_of(CAROL)).unwrap();
     assert_eq!((keys.sealed.len(), keys.group), (112, Some((EVERYBODY, 0))));
     // A public grant does not allow writing.
     let mut draft = Draft::new();
@@ -65,42 +65,42 @@ fn everybody_reads_the_present_of_what_is_published() {
 
 /// A malformed public grant must not publish anything. Each case has one fault.
 #[test]
-fn everybody_is_on_a_list_only_as_a_reader_of_a_restricted_place() {
+fn public_grant_must_be_restricted_read_only() {
     let (mut world, public, _) = published(7);
     let writer = Member { role: Role::Writer, ..Member::everybody() };
-    let for_a_time = Member { until: Some(LogTime::from_unix_ms(u64::MAX)), ..Member::everybody() };
-    let refused = Err(Rejection::Invalid(Rule::AccessRecord));
-    assert_eq!(open(&mut world, public, writer, |_| ()), refused);
-    assert_eq!(open(&mut world, public, for_a_time, |_| ()), refused);
+    let expiring = Member { until: Some(LogTime::from_unix_ms(u64::MAX)), ..Member::everybody() };
+    let rejected = Err(Rejection::Invalid(Rule::AccessRecord));
+    assert_eq!(publish(&mut world, public, writer, |_| ()), rejected);
+    assert_eq!(publish(&mut world, public, expiring, |_| ()), rejected);
     assert_eq!(
-        open(&mut world, public, Member::everybody(), |it| it.gateway_custody = false),
-        refused
+        publish(&mut world, public, Member::everybody(), |it| it.gateway_custody = false),
+        rejected
     );
-    assert_eq!(open(&mut world, public, Member::everybody(), |it| it.restricted = false), refused);
+    assert_eq!(publish(&mut world, public, Member::everybody(), |it| it.restricted = false), rejected);
     // With another identity, the entry denotes a user who does not exist.
     let user = Member { identity: PublicKey::from_bytes([1; 32]), ..Member::everybody() };
-    assert_eq!(open(&mut world, public, user, |_| ()), Err(Rejection::NotFound));
+    assert_eq!(publish(&mut world, public, user, |_| ()), Err(Rejection::NotFound));
 }
 
 #[test]
-fn members_of_the_version_before_know_nobody_of_that_id() {
+fn public_grant_requires_version_7() {
     let (mut world, public, _) = published(6);
-    assert_eq!(open(&mut world, public, Member::everybody(), |_| ()), Err(Rejection::NotFound));
+    assert_eq!(publish(&mut world, public, Member::everybody(), |_| ()), Err(Rejection::NotFound));
 }
 
 /// Only logged-in users' downloads of published items are counted.
 #[test]
-fn a_download_counts_once_for_each_user() {
+fn download_counts_once_per_user() {
     let (mut world, public, file) = published(7);
-    let count = |world: &mut World, who: usize, inode: InodeId| {
+    let count = |world: &mut World, person: usize, inode: InodeId| {
         let mut draft = Draft::new();
         draft.push(Op::CountDownload { inode });
-        world.submit(who, &draft, &[])
+        world.submit(person, &draft, &[])
     };
     assert_eq!(count(&mut world, BOB, file), Err(Rejection::Denied), "it is not published yet");
-    open(&mut world, public, Member::everybody(), |_| ()).unwrap();
-    for who in [BOB, BOB, CAROL] {
-        count(&mut world, who, file).unwrap();
+    publish(&mut world, public, Member::everybody(), |_| ()).unwrap();
+    for person in [BOB, BOB, CAROL] {
+        count(&mut world, person, file).unwrap();
     }
     assert_eq!(count(&mut world, ALICE, file), Err(Rejection::Denied), "it is her own");
     assert_eq!(count(&mut world, BOB, public), Err(Rejection::Denied), "the directory itself is not counted");

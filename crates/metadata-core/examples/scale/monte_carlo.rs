@@ -6,40 +6,40 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use crate::loss::{Part, Times};
 
 /// Simulates until `count` cuts have occurred, and returns their rate per hour.
-pub(crate) fn watch(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, seed: u64) -> f64 {
+pub(crate) fn simulate(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, seed: u64) -> f64 {
     let mut of_part: BTreeMap<Part, Vec<&Vec<Part>>> = BTreeMap::new();
     for cut in cuts {
         for part in cut {
             of_part.entry(*part).or_default().push(cut);
         }
     }
-    let mut chance = Chance(seed);
+    let mut rng = SplitMix64(seed);
     // Future failures. Times are integer millionths of an hour, so that they are `Ord`.
     let ticks = |hours: f64| (hours * 1e6) as u64;
     let mut losses: BinaryHeap<Reverse<(u64, Part)>> = of_part
         .keys()
-        .map(|part| Reverse((ticks(chance.life(times.of(*part).0)), *part)))
+        .map(|part| Reverse((ticks(rng.life(times.of(*part).0)), *part)))
         .collect();
-    let mut back_at: BTreeMap<Part, u64> = BTreeMap::new();
+    let mut repaired_at: BTreeMap<Part, u64> = BTreeMap::new();
     let mut seen = 0;
     while let Some(Reverse((now, part))) = losses.pop() {
         let (life, repair) = times.of(part);
-        let back = now + ticks(repair);
-        back_at.insert(part, back);
-        let away = |other: &Part| back_at.get(other).is_some_and(|back| *back > now);
-        seen += of_part[&part].iter().filter(|cut| cut.iter().all(away)).count() as u64;
+        let repaired = now + ticks(repair);
+        repaired_at.insert(part, repaired);
+        let is_down = |other: &Part| repaired_at.get(other).is_some_and(|repaired| *repaired > now);
+        seen += of_part[&part].iter().filter(|cut| cut.iter().all(is_down)).count() as u64;
         if seen >= count {
             return seen as f64 / (now as f64 / 1e6);
         }
-        losses.push(Reverse((back + ticks(chance.life(life)), part)));
+        losses.push(Reverse((repaired + ticks(rng.life(life)), part)));
     }
     0.0
 }
 
 /// A seeded SplitMix64 generator.
-struct Chance(u64);
+struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -16,7 +16,7 @@ use coffer_model::op::{Base, Op, Rejection};
 use crate::invariants::Checker;
 use crate::kit::{Cluster, Draft, Key, User, applied, chunk, inode, key, write};
 
-fn alone() -> (Cluster, User) {
+fn setup() -> (Cluster, User) {
     let mut cluster = Cluster::new();
     let alice = User::join(&mut cluster, "alice");
     (cluster, alice)
@@ -43,8 +43,8 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<u64,
 
 /// Compare-and-swap is safe from the ABA problem.
 #[test]
-fn the_same_value_again_is_another_leaf() {
-    let (mut cluster, mut alice) = alone();
+fn repeated_value_gets_new_leaf_hash() {
+    let (mut cluster, mut alice) = setup();
     let (a, b) = (key(alice.home, "a"), key(alice.home, "b"));
     let mut draft = Draft::new();
     draft.create_file(&cluster, a, inode("a"), &[]);
@@ -52,9 +52,9 @@ fn the_same_value_again_is_another_leaf() {
     let (name, attrs) = (cluster.entry(&a).unwrap(), cluster.attrs(inode("a")).unwrap());
     let mut stale = Draft::new();
     stale.set_attrs(&cluster, inode("a"), "stale");
-    for word in ["other", "new"] {
+    for label in ["other", "new"] {
         let mut draft = Draft::new();
-        draft.set_attrs(&cluster, inode("a"), word);
+        draft.set_attrs(&cluster, inode("a"), label);
         alice.act(&mut cluster, &draft);
     }
     for (from, to) in [(a, b), (b, a)] {
@@ -67,17 +67,17 @@ fn the_same_value_again_is_another_leaf() {
     assert_eq!((&name_again.leaf, &attrs_again.leaf), (&name.leaf, &attrs.leaf));
     assert_ne!(name_again.hash, name.hash);
     assert_ne!(attrs_again.hash, attrs.hash);
-    let refused = outcome(&mut cluster, &mut alice, &stale).unwrap_err();
+    let rejection = outcome(&mut cluster, &mut alice, &stale).unwrap_err();
     let current = Some(attrs_again.hash);
-    assert_eq!(refused, Rejection::Conflict { object: Object::Attrs(inode("a")), current });
+    assert_eq!(rejection, Rejection::Conflict { object: Object::Attrs(inode("a")), current });
 }
 
 // Trash.
 
 /// Proves S16 of docs/semantics.md.
 #[test]
-fn what_a_reused_name_pointed_at_is_kept_until_it_is_restored() {
-    let (mut cluster, mut alice) = alone();
+fn displaced_file_stays_in_trash_until_restored() {
+    let (mut cluster, mut alice) = setup();
     let (a, b) = (key(alice.home, "a"), key(alice.home, "b"));
     let mut draft = Draft::new();
     draft.create_file(&cluster, a, inode("old"), &[1]);
@@ -107,8 +107,8 @@ fn what_a_reused_name_pointed_at_is_kept_until_it_is_restored() {
 
 /// Reusing a tombstone's name must not trash an inode that was restored elsewhere.
 #[test]
-fn what_was_restored_elsewhere_is_not_in_the_trash() {
-    let (mut cluster, mut alice) = alone();
+fn file_restored_elsewhere_is_not_trashed() {
+    let (mut cluster, mut alice) = setup();
     let (a, b) = (key(alice.home, "a"), key(alice.home, "b"));
     let step = |cluster: &mut Cluster, alice: &mut User, make: &dyn Fn(&Cluster, &mut Draft)| {
         let mut draft = Draft::new();
@@ -150,8 +150,8 @@ fn what_was_restored_elsewhere_is_not_in_the_trash() {
 
 /// A relay cannot increase a bundle's cost by adding unchanged slots.
 #[test]
-fn slots_that_say_nothing_new_cost_nothing() {
-    let (mut cluster, mut alice) = alone();
+fn unchanged_slots_are_not_charged() {
+    let (mut cluster, mut alice) = setup();
     let all: Vec<u64> = (0..70).collect();
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "a"), inode("a"), &all);
@@ -164,11 +164,11 @@ fn slots_that_say_nothing_new_cost_nothing() {
     draft.slots(vec![(3, Slot::Chunk(chunk(1000)))]);
     draft.push(Op::Commit { head: change, attrs: None });
     let submission = alice.sign(&cluster, &draft);
-    let mut carried = submission.clone();
-    carried.payloads.slots[0].changes =
+    let mut relayed = submission.clone();
+    relayed.payloads.slots[0].changes =
         content.iter().map(|(slot, chunk)| (*slot, Slot::Chunk(*chunk))).collect();
     let mut other = cluster.clone();
-    assert_eq!(cluster.submit(&submission), other.submit(&carried));
+    assert_eq!(cluster.submit(&submission), other.submit(&relayed));
     assert!(cluster.tables.rows().eq(other.tables.rows()));
     assert_eq!(rows(&cluster, Table::Feed), 71);
     check(&cluster);
@@ -176,8 +176,8 @@ fn slots_that_say_nothing_new_cost_nothing() {
 
 /// Proves S17 of docs/semantics.md.
 #[test]
-fn a_restored_version_costs_its_payload_and_needs_no_receipts() {
-    let (mut cluster, mut alice) = alone();
+fn restore_charges_payload_and_needs_no_receipts() {
+    let (mut cluster, mut alice) = setup();
     let all: Vec<u64> = (0..200).collect();
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "a"), inode("a"), &all);
@@ -203,8 +203,8 @@ fn a_restored_version_costs_its_payload_and_needs_no_receipts() {
 }
 
 #[test]
-fn a_partial_version_is_taken_up_once() {
-    let (mut cluster, mut alice) = alone();
+fn partial_version_commits_only_once() {
+    let (mut cluster, mut alice) = setup();
     let part = StagedKey { inode: inode("a"), write: write("w") };
     let first: BTreeMap<_, _> = (0..100).map(|slot| (slot, chunk(slot))).collect();
     let mut draft = Draft::new();
@@ -245,8 +245,8 @@ fn a_partial_version_is_taken_up_once() {
 }
 
 #[test]
-fn an_answer_names_the_chunks_that_were_asked_for_and_no_more() {
-    let (mut cluster, mut alice) = alone();
+fn content_query_returns_only_requested_chunks() {
+    let (mut cluster, mut alice) = setup();
     let all: Vec<u64> = (0..200).collect();
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "a"), inode("a"), &all);
@@ -275,8 +275,8 @@ fn an_answer_names_the_chunks_that_were_asked_for_and_no_more() {
 // The chunk feed.
 
 #[test]
-fn a_node_follows_the_rows_of_its_partitions() {
-    let (mut cluster, mut alice) = alone();
+fn feed_returns_rows_of_node_partitions() {
+    let (mut cluster, mut alice) = setup();
     let all: Vec<u64> = (0..50).collect();
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "a"), inode("a"), &all);
@@ -334,17 +334,17 @@ fn parts(number: u64) -> SlotParts {
 // Sessions and logins.
 
 #[test]
-fn a_session_is_known_by_its_key_while_it_is_open() {
+fn session_lookup_requires_key_and_open_session() {
     use coffer_model::signing::Signer;
-    let (mut cluster, mut alice) = alone();
+    let (mut cluster, mut alice) = setup();
     let key = alice.session.public_key();
     let ask =
         |cluster: &Cluster, key| query::session(&cluster.tables, &alice.certificate, &key).unwrap();
     assert_eq!(ask(&cluster, key), Some(alice.principal));
     assert_eq!(ask(&cluster, Key::of("other").public_key()), None);
-    let mut over = cluster.clone();
-    over.tick_by(12 * 3_600_000);
-    assert_eq!(ask(&over, key), None);
+    let mut expired = cluster.clone();
+    expired.tick_by(12 * 3_600_000);
+    assert_eq!(ask(&expired, key), None);
     let certificate = alice.certificate;
     let mut draft = Draft::new();
     draft.close_session(&cluster, certificate);
@@ -354,8 +354,8 @@ fn a_session_is_known_by_its_key_while_it_is_open() {
 
 /// The session is checked once per bundle, so ops after its own `CloseSession` still apply.
 #[test]
-fn a_bundle_is_signed_as_of_its_beginning() {
-    let (mut cluster, mut alice) = alone();
+fn session_is_checked_once_per_bundle() {
+    let (mut cluster, mut alice) = setup();
     let mut draft = Draft::new();
     draft.close_session(&cluster, alice.certificate);
     draft.create_directory(&cluster, key(alice.home, "last"), inode("last"));
@@ -363,8 +363,8 @@ fn a_bundle_is_signed_as_of_its_beginning() {
 }
 
 #[test]
-fn a_login_finds_the_keyring_and_the_record() {
-    let (cluster, alice) = alone();
+fn login_returns_keyring_and_record() {
+    let (cluster, alice) = setup();
     let found = query::login_user(&cluster.tables, &alice.name).unwrap().unwrap();
     assert_eq!(found.principal, alice.principal);
     assert_eq!(found.keyring, b"keyring of alice");
@@ -375,9 +375,9 @@ fn a_login_finds_the_keyring_and_the_record() {
 /// One bundle registers a user and opens their first session, so the second op depends on the first.
 /// Proves S2 of docs/semantics.md.
 #[test]
-fn a_session_of_a_user_who_was_refused_is_refused() {
-    let (mut cluster, _) = alone();
-    let mut twin = User::newcomer("alice");
+fn failed_registration_rejects_its_session() {
+    let (mut cluster, _) = setup();
+    let mut twin = User::unregistered("alice");
     twin.principal = coffer_model::id::PrincipalId::from_bytes([5; 16]);
     twin.identity = Key::of("twin");
     let mut draft = Draft::new();
@@ -393,8 +393,8 @@ fn a_session_of_a_user_who_was_refused_is_refused() {
 // Quota charges.
 
 #[test]
-fn every_name_is_paid_for() {
-    let (mut cluster, mut alice) = alone();
+fn each_new_name_is_charged() {
+    let (mut cluster, mut alice) = setup();
     let (a, b) = (key(alice.home, "a"), key(alice.home, "b"));
     let mut draft = Draft::new();
     draft.create_directory(&cluster, a, inode("a"));
@@ -416,7 +416,7 @@ fn every_name_is_paid_for() {
 /// FIXME: names and attributes of up to 64 KiB each cost nothing beyond the entry's 256 bytes.
 #[test]
 fn large_names_and_attributes_are_not_charged() {
-    let (mut cluster, mut alice) = alone();
+    let (mut cluster, mut alice) = setup();
     let mut draft = Draft::new();
     draft.create_directory(&cluster, key(alice.home, "a"), inode("a"));
     let (name, payload) = (draft.blob(vec![1; 64 << 10]), draft.blob(vec![2; 64 << 10]));
@@ -427,10 +427,10 @@ fn large_names_and_attributes_are_not_charged() {
 
 // Path depth.
 
-fn chain(cluster: &Cluster, from: InodeId, word: &str, length: usize) -> (Draft, InodeId) {
+fn chain(cluster: &Cluster, from: InodeId, label: &str, length: usize) -> (Draft, InodeId) {
     let (mut draft, mut at) = (Draft::new(), from);
     for depth in 0..length {
-        let next = inode(&format!("{word} {depth}"));
+        let next = inode(&format!("{label} {depth}"));
         draft.create_directory(cluster, key(at, "d"), next);
         at = next;
     }
@@ -440,8 +440,8 @@ fn chain(cluster: &Cluster, from: InodeId, word: &str, length: usize) -> (Draft,
 /// FIXME: a rename checks the destination's depth, but not the subtree's. Items that end up beyond the limit cannot be
 /// read or changed until the subtree is moved back up.
 #[test]
-fn a_rename_can_put_a_subtree_too_deep() {
-    let (mut cluster, mut alice) = alone();
+fn rename_can_push_subtree_past_depth_limit() {
+    let (mut cluster, mut alice) = setup();
     let (draft, low) = chain(&cluster, alice.home, "left", 200);
     alice.act(&mut cluster, &draft);
     let mut draft = Draft::new();
