@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_model::descriptor::{Descriptor, Followed};
+use coffer_model::descriptor::{Descriptor, DescriptorChain};
 use coffer_model::id::{ClusterId, NodeId};
 use coffer_model::layout::Layout;
 use coffer_proto::v1 as pb;
@@ -31,7 +31,7 @@ const NODE_IN_FLIGHT_BYTES: usize = 24 << 20;
 
 pub(crate) struct Cluster {
     id: ClusterId,
-    followed: RwLock<Arc<Followed>>,
+    followed: RwLock<Arc<DescriptorChain>>,
     members: Arc<Members>,
     channels: ChannelPool,
     view: RwLock<Option<Arc<View>>>,
@@ -47,7 +47,7 @@ impl Cluster {
         let options =
             ChannelOptions { request_timeout: Some(NODE_TIMEOUT), ..ChannelOptions::standard() };
         let channels = ChannelPool::new(tls, options, 4096);
-        let followed = RwLock::new(Arc::new(Followed::new(descriptor)));
+        let followed = RwLock::new(Arc::new(DescriptorChain::new(descriptor)));
         Self { id, followed, members, channels, view: RwLock::new(None) }
     }
 
@@ -93,7 +93,7 @@ impl Cluster {
             .await?;
         let (records, status) = answer;
         let damaged = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-        let mut followed = Followed::clone(&known);
+        let mut followed = DescriptorChain::clone(&known);
         followed.follow(&self.id, &records.successors).map_err(|error| damaged(&error))?;
         let followed = Arc::new(followed);
         let descriptor = &followed.descriptor;

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use coffer_join::volume::{DESCRIPTORS, descriptor_name};
-use coffer_model::descriptor::{Descriptor, DescriptorError, Followed, SignedDescriptor};
+use coffer_model::descriptor::{Descriptor, DescriptorError, DescriptorChain, SignedDescriptor};
 use coffer_model::encoding::decode;
 use coffer_model::id::{ChunkId, ClusterId, MemberId, NodeId};
 use coffer_model::layout::{Layout, LayoutError};
@@ -82,7 +82,7 @@ impl MemberKeys for Cluster {
 pub(crate) struct Cluster {
     id: ClusterId,
     folder: PathBuf,
-    followed: Mutex<Followed>,
+    followed: Mutex<DescriptorChain>,
     view: RwLock<View>,
     /// Set if the members do not recognise this node.
     is_unknown: AtomicBool,
@@ -100,7 +100,7 @@ impl Cluster {
         folder: PathBuf,
     ) -> Result<Self, ClusterError> {
         create_private_dir(&folder)?;
-        let mut followed = Followed::new(first);
+        let mut followed = DescriptorChain::new(first);
         while let Some(number) = followed.descriptor.number.checked_add(1) {
             let bytes = match std::fs::read(folder.join(descriptor_name(number))) {
                 Ok(bytes) => bytes,
@@ -232,7 +232,7 @@ impl Cluster {
     }
 }
 
-fn step(followed: &mut Followed, bytes: &[u8], cluster: &ClusterId) -> Result<(), DescriptorError> {
+fn step(followed: &mut DescriptorChain, bytes: &[u8], cluster: &ClusterId) -> Result<(), DescriptorError> {
     let signed: SignedDescriptor = decode("cluster descriptor", bytes)?;
     followed.step(cluster, &signed)
 }

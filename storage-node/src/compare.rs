@@ -338,7 +338,7 @@ impl<D: Disk> Comparer<D> {
     async fn prove(&mut self) -> Result<(), Failure> {
         let Parts { cluster, node, identity, store, .. } = &self.parts;
         let Some(claim) = &mut self.claim else { return Ok(()) };
-        if cluster.view().layout().is_some_and(|layout| !layout.holders_all().contains(node)) {
+        if cluster.view().layout().is_some_and(|layout| !layout.all_holders().contains(node)) {
             // A node without partitions has nothing to prove, and its proof would be rejected.
             self.claim = None;
             self.parts.caught_up.note();

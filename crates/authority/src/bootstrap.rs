@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use coffer_metadata_core::layout;
 use coffer_model::SUITE;
 use coffer_model::descriptor::{
-    Descriptor, DescriptorError, Followed, Member, ReplacementPolicy, SignedDescriptor, StorageNode,
+    Descriptor, DescriptorError, DescriptorChain, Member, ReplacementPolicy, SignedDescriptor, StorageNode,
 };
 use coffer_model::encoding::{decode, encode};
 use coffer_model::enrolment::{Applicant, Statement};
@@ -117,7 +117,7 @@ impl Records {
         let signed: SignedDescriptor =
             decode("cluster descriptor", &descriptor).map_err(DescriptorError::Malformed)?;
         let (cluster, first) = signed.verify_first(None)?;
-        Followed::new(first.clone()).verify_layout(&layout, &cluster)?;
+        DescriptorChain::new(first.clone()).verify_layout(&layout, &cluster)?;
         Ok(Self { cluster, first, descriptor, layout })
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn id_of(chunk: &pb::ListedChunk) -> Result<ChunkId, Status> {
 impl Nodes {
     pub(crate) fn of(cluster: &Cluster, list: &pb::ListChunksResponse) -> Result<Self, Status> {
         let layouts =
-            list.layouts.iter().map(|signed| Layout::of_checked(signed).map_err(invalid_answer));
+            list.layouts.iter().map(|signed| Layout::decode_trusted(signed).map_err(invalid_answer));
         let client = |node: &pb::ListedNode| {
             let id = NodeId::try_from(&node.node_id[..]).ok()?;
             let process = ProcessId::new("storage", *id.as_bytes()).ok()?;

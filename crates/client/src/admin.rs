@@ -8,13 +8,13 @@ mod alerts;
 pub(crate) mod audit;
 pub(crate) mod recovery;
 
-use coffer_model::descriptor::{Descriptor, Followed};
+use coffer_model::descriptor::{Descriptor, DescriptorChain};
 use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
 use coffer_model::layout::Layout;
 use coffer_model::name::UserName;
 use coffer_model::order::{Decision, Order};
-use coffer_model::proposal::{Present, Proposal, Proposed, Review, Signed};
+use coffer_model::proposal::{ClusterState, Proposal, Proposed, Review, Signed};
 use coffer_model::signing::{PublicKey, Signer};
 use coffer_model::users::{USER_QUERY_MS_MAX, UserQuery};
 use coffer_proto::v1 as pb;
@@ -30,7 +30,7 @@ use crate::util::boxed;
 /// An administrator's connection to a cluster.
 pub struct Administration {
     cluster: ClusterId,
-    followed: Followed,
+    followed: DescriptorChain,
     pinned: Pinned,
     state_dir: StateDir,
     transport: GatewayTransport,
@@ -174,7 +174,7 @@ impl Administration {
     /// Submits a proposal that has a quorum of signatures. If it suspends a user, returns who is affected.
     #[boxed]
     pub async fn submit(&mut self, proposal: &Proposal) -> Result<Affected, ClientError> {
-        let signed = proposal.enough(self.current_state().await?.borrowed())?;
+        let signed = proposal.finalise(self.current_state().await?.borrowed())?;
         let to_error = |status| ClientError::of_status(&status);
         match signed {
             Signed::Descriptor(descriptor) => {
@@ -282,8 +282,8 @@ struct ClusterState {
 }
 
 impl ClusterState {
-    fn borrowed(&self) -> Present<'_> {
-        Present {
+    fn borrowed(&self) -> ClusterState<'_> {
+        ClusterState {
             cluster: self.cluster,
             descriptor: &self.descriptor,
             order_number: self.order_number,

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_model::descriptor::{Descriptor, Followed};
+use coffer_model::descriptor::{Descriptor, DescriptorChain};
 use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, MemberId, NodeId};
 use coffer_model::signing::{Domain, PublicKey, Signer};
@@ -112,7 +112,7 @@ async fn retry_until_admitted(
         ),
         was_listed: false,
         requested: None,
-        followed: Followed::new(first),
+        followed: DescriptorChain::new(first),
         successors: Vec::new(),
         asking: params,
     };
@@ -180,7 +180,7 @@ struct Joiner<'a> {
     asking: JoinParams<'a>,
     description: Description,
     channels: ChannelPool,
-    followed: Followed,
+    followed: DescriptorChain,
     successors: Vec<Vec<u8>>,
     /// Whether any descriptor so far listed this volume.
     was_listed: bool,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coffer_model::id::NodeId;
 use coffer_model::signing::PublicKey;
-use coffer_model::text::steers;
+use coffer_model::text::is_control_or_bidi;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::newcomer_service_server::{NewcomerService, NewcomerServiceServer};
 use coffer_service::grpc::server::{GrpcServer, ServerLimits};
@@ -28,7 +28,7 @@ const TEXT_BYTES_MAX: usize = 259;
 pub fn identify(node: &pb::WaitingNode) -> Option<(NodeId, PublicKey)> {
     let id = NodeId::from_bytes(node.id[..].try_into().ok()?);
     let key = PublicKey::from_bytes(node.key[..].try_into().ok()?);
-    let is_plain = |text: &str| text.len() <= TEXT_BYTES_MAX && !text.contains(steers);
+    let is_plain = |text: &str| text.len() <= TEXT_BYTES_MAX && !text.contains(is_control_or_bidi);
     (key.is_usable() && is_plain(&node.address) && is_plain(&node.zone)).then_some((id, key))
 }
 

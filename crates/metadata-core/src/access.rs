@@ -2,7 +2,7 @@
 //! ([`VaultState`], [`AccessRow`]) accompany each access record, so that an op never has to read a long list.
 
 use coffer_model::access::{EVERYBODY, Member};
-use coffer_model::authorize::{AccessList, Grant, Listed, access, highest_role};
+use coffer_model::authorize::{AccessList, Grant, AccessEntry, access, highest_role};
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, GroupLeaf, Role, VaultLeaf};
 use coffer_model::time::LogTime;
@@ -148,13 +148,13 @@ pub(crate) fn lists(
         let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&principal_id, vault))?;
         // Only a restricted vault can be public.
         let everybody = if restricted { public_grant(tables, vault)? } else { None };
-        let own = |AccessRow { role, until, .. }| Listed { principal: principal_id, role, until };
-        let mut listed: Vec<Listed> = row.into_iter().chain(everybody).map(own).collect();
+        let own = |AccessRow { role, until, .. }| AccessEntry { principal: principal_id, role, until };
+        let mut listed: Vec<AccessEntry> = row.into_iter().chain(everybody).map(own).collect();
         for group in &groups {
             let Some(row) = group_membership(tables, principal_id, group)? else { continue };
             if include(&group.home) {
                 let ListedGroup { principal, role, until, .. } = *group;
-                let group = Listed { principal, role, until };
+                let group = AccessEntry { principal, role, until };
                 listed.push(group.through_group(principal_id, row.role));
             } else {
                 is_truncated = true;

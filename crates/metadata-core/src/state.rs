@@ -336,7 +336,7 @@ impl Layouts {
         let mut signed = vec![current];
         signed.extend(former);
         let read = |signed: &Vec<u8>| {
-            Layout::of_checked(signed).map_err(|error| TableError(error.to_string()))
+            Layout::decode_trusted(signed).map_err(|error| TableError(error.to_string()))
         };
         let layouts = signed.iter().map(read).collect::<Result<_, _>>()?;
         let since = load(tables, Table::Meta, meta::LAYOUT_SINCE)?.unwrap_or(0);

@@ -56,7 +56,7 @@ impl EventQuery {
         signature: &Signature,
         now_ms: u64,
     ) -> bool {
-        is_in_time(self.signed_until_ms, now_ms)
+        is_unexpired(self.signed_until_ms, now_ms)
             && key.verify(Domain::EventQuery, cluster, &encode(self), signature).is_ok()
     }
 }
@@ -104,12 +104,12 @@ impl AlertRequest {
         signature: &Signature,
         now_ms: u64,
     ) -> bool {
-        is_in_time(self.signed_until_ms, now_ms)
+        is_unexpired(self.signed_until_ms, now_ms)
             && key.verify(Domain::AlertRequest, cluster, &encode(self), signature).is_ok()
     }
 }
 
-const fn is_in_time(signed_until_ms: u64, now_ms: u64) -> bool {
+const fn is_unexpired(signed_until_ms: u64, now_ms: u64) -> bool {
     now_ms < signed_until_ms && signed_until_ms <= now_ms.saturating_add(EVENT_QUERY_MS_MAX)
 }
 

@@ -39,25 +39,25 @@ pub fn required_role(op: &Op) -> Option<Role> {
 
 /// The fields of an access list entry that decide authorisation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Listed {
+pub struct AccessEntry {
     pub principal: PrincipalId,
     pub role: Role,
     /// When access expires.
     pub until: Option<LogTime>,
 }
 
-impl From<&Member> for Listed {
+impl From<&Member> for AccessEntry {
     fn from(member: &Member) -> Self {
         Self { principal: member.principal, role: member.role, until: member.until }
     }
 }
 
-impl Listed {
+impl AccessEntry {
     /// The entry that a group member derives from the group's entry. Only the group's admins can inherit the admin
     /// role.
-    pub fn through_group(self, who: PrincipalId, role_in_group: Role) -> Self {
-        let most = if role_in_group == Role::Admin { Role::Admin } else { Role::Writer };
-        Self { principal: who, role: self.role.min(most), until: self.until }
+    pub fn through_group(self, principal: PrincipalId, role_in_group: Role) -> Self {
+        let role_max = if role_in_group == Role::Admin { Role::Admin } else { Role::Writer };
+        Self { principal: principal, role: self.role.min(role_max), until: self.until }
     }
 }
 
@@ -65,7 +65,7 @@ impl Listed {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AccessList {
     pub vault: InodeId,
-    pub listed: Vec<Listed>,
+    pub listed: Vec<AccessEntry>,
     /// Whether access is not inherited from parent vaults.
     pub restricted: bool,
 }
@@ -73,7 +73,7 @@ pub struct AccessList {
 impl AccessList {
     /// The access list of a home that is not itself shared.
     pub fn of_home(vault: InodeId, leaf: &VaultLeaf) -> Self {
-        let listed = |member: &crate::object::VaultMember| Listed {
+        let listed = |member: &crate::object::VaultMember| AccessEntry {
             principal: member.principal,
             role: member.role,
             until: None,
@@ -91,11 +91,11 @@ pub struct Grant {
 
 /// All grants that `principal` has on an object. `lists` are those of its vault and the enclosing vaults, nearest
 /// first. The effective role is the [`highest_role`].
-pub fn access(who: PrincipalId, lists: &[AccessList], now: LogTime) -> Vec<Grant> {
+pub fn access(principal: PrincipalId, lists: &[AccessList], now: LogTime) -> Vec<Grant> {
     let mut grants = Vec::new();
     for list in lists {
-        let counts = |it: &&Listed| it.principal == who && it.until.is_none_or(|until| until > now);
-        let listed = list.listed.iter().filter(counts);
+        let applies = |it: &&AccessEntry| it.principal == principal && it.until.is_none_or(|until| until > now);
+        let listed = list.listed.iter().filter(applies);
         grants.extend(listed.map(|it| Grant { vault: list.vault, role: it.role }));
         if list.restricted {
             break;

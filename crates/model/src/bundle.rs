@@ -269,7 +269,7 @@ mod tests {
 
     /// A validly signed op of an unknown kind is reported as newer; with one byte changed, as forged.
     #[test]
-    fn an_op_of_a_newer_version_is_no_forgery() {
+    fn unknown_op_is_distinguished_from_forgery() {
         let (cluster, key) = (ClusterId::from_bytes([1; 32]), SigningKey::from_bytes(&[2; 32]));
         let op = vec![250, 1, 2, 3];
         let header = Header {

@@ -217,11 +217,11 @@ impl SignedDescriptor {
         former: &Descriptor,
         next: &Descriptor,
     ) -> Result<Replaced, DescriptorError> {
-        if !former.has_token_signed(cluster, &self.bytes, &self.signatures) {
+        if !former.is_signed_by_join_token(cluster, &self.bytes, &self.signatures) {
             return Err(DescriptorError::Signature);
         }
-        let replaced = next.replaces_in(former).map_err(DescriptorError::NotReplacement)?;
-        if !former.members_vouch(cluster, replaced, &self.bytes, &self.signatures) {
+        let replaced = next.check_replacement(former).map_err(DescriptorError::NotReplacement)?;
+        if !former.has_member_majority(cluster, replaced, &self.bytes, &self.signatures) {
             let why = "it is not signed by a majority of the members";
             return Err(DescriptorError::NotReplacement(why));
         }
@@ -231,36 +231,36 @@ impl SignedDescriptor {
 
 impl Descriptor {
     /// The successor in which `new` replaces the member `lost`. `None` if there is no such member or the number would
-    /// overflow. [`Self::replaces_in`] checks the policy.
+    /// overflow. [`Self::check_replacement`] checks the policy.
     pub fn with_member_replaced(
         &self,
         lost: MemberId,
         new: MemberId,
         key: PublicKey,
     ) -> Option<Self> {
-        let mut next = self.following()?;
-        let seat = next.members.iter_mut().find(|member| member.id == lost)?;
-        (seat.id, seat.key) = (new, key);
+        let mut next = self.successor()?;
+        let server = next.members.iter_mut().find(|member| member.id == lost)?;
+        (server.id, server.key) = (new, key);
         Some(next)
     }
 
     /// The successor in which `new` replaces the storage node `lost`.
     pub fn with_node_replaced(&self, lost: NodeId, new: NodeId, key: PublicKey) -> Option<Self> {
-        let mut next = self.following()?;
-        let seat = next.nodes.iter_mut().find(|node| node.id == lost)?;
-        (seat.id, seat.key) = (new, key);
+        let mut next = self.successor()?;
+        let server = next.nodes.iter_mut().find(|node| node.id == lost)?;
+        (server.id, server.key) = (new, key);
         Some(next)
     }
 
     /// An otherwise unchanged successor.
-    fn following(&self) -> Option<Self> {
+    fn successor(&self) -> Option<Self> {
         let number = self.number.checked_add(1)?;
         Some(Self { number, former: Some(self.hash()), ..self.clone() })
     }
 
     /// Checks that this is `former` with exactly one server's ID and key changed, and that `former` has a replacement
     /// policy. Does not check signatures.
-    pub fn replaces_in(&self, former: &Self) -> Result<Replaced, &'static str> {
+    pub fn check_replacement(&self, former: &Self) -> Result<Replaced, &'static str> {
         if former.replacement.is_none() {
             return Err("the previous descriptor has no replacement policy");
         }
@@ -284,7 +284,7 @@ impl Descriptor {
             (None, None) => return Err("it replaces no server"),
             (Some(_), Some(_)) => return Err("more than one id and key changed"),
         };
-        if former.names_key(&key) {
+        if former.uses_key(&key) {
             return Err("the new server's key is already in use");
         }
         // Catches every other difference, including the number and the predecessor's hash.
@@ -295,7 +295,7 @@ impl Descriptor {
     }
 
     /// Whether the descriptor already uses this key, including as the join token.
-    fn names_key(&self, key: &PublicKey) -> bool {
+    fn uses_key(&self, key: &PublicKey) -> bool {
         self.administrators.contains(key)
             || self.cosigners.contains(key)
             || self.members.iter().any(|member| member.key == *key)
@@ -309,7 +309,7 @@ impl Descriptor {
     }
 
     /// Whether the policy's join token signed the successor `bytes`.
-    pub fn has_token_signed(
+    pub fn is_signed_by_join_token(
         &self,
         cluster: &ClusterId,
         bytes: &[u8],
@@ -323,14 +323,14 @@ impl Descriptor {
 
     /// Whether a majority of the members signed. A member being replaced counts towards the total, but its signature is
     /// ignored.
-    fn members_vouch(
+    fn has_member_majority(
         &self,
         cluster: &ClusterId,
         replaced: Replaced,
         bytes: &[u8],
         signatures: &[(PublicKey, Signature)],
     ) -> bool {
-        let counts = |member: &&Member| {
+        let is_valid = |member: &&Member| {
             !matches!(replaced, Replaced::Member { lost, .. } if lost == member.id)
                 && signatures.iter().any(|(key, signature)| {
                     *key == member.key
@@ -339,7 +339,7 @@ impl Descriptor {
         };
         // Members that share a key count as one signer.
         let keys: BTreeSet<PublicKey> =
-            self.members.iter().filter(counts).map(|member| member.key).collect();
+            self.members.iter().filter(is_valid).map(|member| member.key).collect();
         keys.len() > self.members.len() / 2
     }
 }
@@ -355,10 +355,10 @@ impl Descriptor {
     ) -> bool {
         let mut signed: Vec<PublicKey> = Vec::new();
         for (key, signature) in signatures {
-            let counts = self.administrators.contains(key)
+            let is_valid = self.administrators.contains(key)
                 && !signed.contains(key)
                 && key.verify(domain, cluster, bytes, signature).is_ok();
-            if counts {
+            if is_valid {
                 signed.push(*key);
             }
         }
@@ -371,9 +371,9 @@ impl Descriptor {
         cluster: &ClusterId,
         successors: impl IntoIterator<Item = B>,
     ) -> Result<Self, DescriptorError> {
-        let mut followed = Followed::new(self);
-        followed.follow(cluster, successors)?;
-        Ok(followed.descriptor)
+        let mut chain = DescriptorChain::new(self);
+        chain.follow(cluster, successors)?;
+        Ok(chain.descriptor)
     }
 
     pub(crate) fn check_follows(&self, former: &Self) -> Result<(), &'static str> {
@@ -392,15 +392,15 @@ impl Descriptor {
         if self.members.is_empty() {
             return Err("it has no members");
         }
-        let twice = |at: usize| {
+        let is_duplicate = |at: usize| {
             let member = &self.members[at];
             self.members[..at].iter().any(|it| it.id == member.id || it.address == member.address)
         };
-        if (0..self.members.len()).any(twice) {
+        if (0..self.members.len()).any(is_duplicate) {
             return Err("two members have the same ID or address");
         }
-        let twice = |at: usize| self.nodes[..at].iter().any(|it| it.id == self.nodes[at].id);
-        if (0..self.nodes.len()).any(twice) {
+        let is_duplicate = |at: usize| self.nodes[..at].iter().any(|it| it.id == self.nodes[at].id);
+        if (0..self.nodes.len()).any(is_duplicate) {
             return Err("two storage nodes have the same ID");
         }
         let key_changed = |own: Option<PublicKey>, key| own.is_some_and(|own| own != key);
@@ -426,7 +426,7 @@ impl Descriptor {
 /// The result of verifying the descriptor chain: the latest descriptor, and the replacements and recoveries leading to
 /// it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Followed {
+pub struct DescriptorChain {
     /// The latest descriptor.
     pub descriptor: Descriptor,
     /// Pairs of lost and replacement storage nodes, oldest first.
@@ -435,7 +435,7 @@ pub struct Followed {
     pub recoveries: Vec<(u64, Recovery)>,
 }
 
-impl Followed {
+impl DescriptorChain {
     /// Starts at `descriptor`. Layouts that depend on an earlier node replacement are rejected.
     pub const fn new(descriptor: Descriptor) -> Self {
         Self { descriptor, replaced: Vec::new(), recoveries: Vec::new() }

@@ -69,7 +69,7 @@ mod tests {
 
     /// The vector of docs/formats/enrolment.md.
     #[test]
-    fn the_encoding_is_fixed() {
+    fn encoding_matches_vector() {
         let statement = Statement {
             version: STATEMENT_VERSION,
             applicant: Applicant::Node,
@@ -82,7 +82,7 @@ mod tests {
             request: vec![0x30, 0x00],
             cluster: Some(ClusterId::from_bytes([0x33; 32])),
         };
-        let wanted = format!(
+        let expected = format!(
             "010001{}{}08000000{}01000000610100000001000000030000006e2d30020000003000{}{}",
             "11".repeat(16),
             "22".repeat(32),
@@ -92,7 +92,7 @@ mod tests {
         );
         let bytes = encode(&statement);
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(digits, wanted);
+        assert_eq!(digits, expected);
         assert_eq!(decode::<Statement>("statement", &bytes).unwrap(), statement);
         assert!(decode::<Statement>("statement", &bytes[..bytes.len() - 1]).is_err());
     }

@@ -99,7 +99,7 @@ impl Evidence {
         for CheckReply { verdicts, signed, .. } in &self.replies {
             match verdicts.get(index).map(|verdict| judge(claim, signed, verdict, None)) {
                 Some(Opinion::Confirms) => _ = confirming.insert(signed.member),
-                Some(Opinion::Contradicts(how)) => _ = contradicting.insert(signed.member, how),
+                Some(Opinion::Contradicts(kind)) => _ = contradicting.insert(signed.member, kind),
                 Some(Opinion::Abstains) | None => {}
             }
         }
@@ -129,10 +129,10 @@ impl Dispute {
         let claimed = &self.claim.signed;
         let signer = [claimed.member].into_iter().chain(claimed.unchecked_from);
         let dissenters = self.contradicting.keys().copied();
-        let all = |how| self.contradicting.values().all(|it| *it == how);
+        let all = |kind| self.contradicting.values().all(|it| *it == kind);
         // A leader can give honest followers different logs, so being outvoted on a head proves nothing.
-        let is_own_word = all(Contradiction::Answer) || all(Contradiction::LostWrite);
-        if is_own_word && self.contradicting.len() > 1 && self.confirming.is_empty() {
+        let is_signer_at_fault = all(Contradiction::Answer) || all(Contradiction::LostWrite);
+        if is_signer_at_fault && self.contradicting.len() > 1 && self.confirming.is_empty() {
             signer.collect()
         } else if all(Contradiction::Answer) && !self.confirming.is_empty() {
             dissenters.collect()

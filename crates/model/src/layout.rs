@@ -136,8 +136,8 @@ impl Layout {
             return Err(LayoutError::Inconsistent("the table has the wrong length"));
         }
         for row in self.table.chunks_exact(replicas) {
-            for (place, node) in row.iter().enumerate() {
-                if usize::from(*node) >= self.nodes.len() || row[..place].contains(node) {
+            for (position, node) in row.iter().enumerate() {
+                if usize::from(*node) >= self.nodes.len() || row[..position].contains(node) {
                     return Err(LayoutError::Inconsistent(
                         "a partition names a node twice or none",
                     ));
@@ -176,7 +176,7 @@ impl Layout {
     }
 
     /// The nodes that hold any partition, ascending.
-    pub fn holders_all(&self) -> BTreeSet<NodeId> {
+    pub fn all_holders(&self) -> BTreeSet<NodeId> {
         let mut is_used = vec![false; self.nodes.len()];
         for index in &self.table {
             is_used[usize::from(*index)] = true;
@@ -212,8 +212,8 @@ impl Layout {
         if self.nodes.contains(&new) {
             return Err(not_replaced);
         }
-        let place = self.nodes.iter_mut().find(|node| **node == lost).ok_or(not_replaced)?;
-        *place = new;
+        let position = self.nodes.iter_mut().find(|node| **node == lost).ok_or(not_replaced)?;
+        *position = new;
         self.version = self
             .version
             .checked_add(1)
@@ -275,7 +275,7 @@ impl Layout {
 
     /// Decodes a stored layout without checking its signature, which was verified before it was stored. The
     /// administrators may have changed since.
-    pub fn of_checked(signed: &[u8]) -> Result<Self, LayoutError> {
+    pub fn decode_trusted(signed: &[u8]) -> Result<Self, LayoutError> {
         SignedLayout::decode(signed)?.layout()
     }
 }

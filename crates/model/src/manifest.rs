@@ -88,11 +88,11 @@ impl Page {
     pub fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let what = "manifest page";
         let page: Self = decode(what, bytes)?;
-        let (length, ends_well) = match &page {
+        let (length, has_valid_end) = match &page {
             Self::Leaf(slots) => (slots.len(), !matches!(slots.last(), None | Some(Slot::Hole))),
             Self::Interior(children) => (children.len(), matches!(children.last(), Some(Some(_)))),
         };
-        if length > 64 || !ends_well {
+        if length > 64 || !has_valid_end {
             let reason = "empty, too long, or ending in a hole".to_owned();
             return Err(Malformed { what, reason }.into());
         }
@@ -130,7 +130,7 @@ fn span(level: u32) -> u64 {
 
 /// A manifest after a change: its root and the pages that are new.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Changed {
+pub struct ManifestUpdate {
     /// The new root.
     pub root: Root,
     /// The pages along the changed paths, by hash.
@@ -145,20 +145,20 @@ pub fn change(
     old_slots: u64,
     new_slots: u64,
     changes: &[(u64, Slot)],
-) -> Result<Changed, ManifestError> {
+) -> Result<ManifestUpdate, ManifestError> {
     if old_slots > SLOTS_MAX || new_slots > SLOTS_MAX {
         return Err(ManifestError::TooLong);
     }
     let ascending = changes.windows(2).all(|pair| pair[0].0 < pair[1].0);
-    let inside = changes.last().is_none_or(|(slot, _)| *slot < new_slots);
-    if !ascending || !inside || changes.len() > CHANGES_MAX {
+    let in_range = changes.last().is_none_or(|(slot, _)| *slot < new_slots);
+    if !ascending || !in_range || changes.len() > CHANGES_MAX {
         return Err(ManifestError::Changes);
     }
-    let mut writer = Writer { pages, written: Vec::new(), places: BTreeMap::new() };
+    let mut writer = Writer { pages, written: Vec::new(), positions: BTreeMap::new() };
     let (mut root, mut level) = (old, height(old_slots));
     let target = height(new_slots);
     if new_slots < old_slots {
-        root = writer.cut(root, level, new_slots)?;
+        root = writer.truncate_subtree(root, level, new_slots)?;
         while level > target {
             root = writer.first_child(root, level)?;
             level -= 1;
@@ -176,7 +176,7 @@ pub fn change(
     // Drop intermediate pages that a later step replaced.
     let live = writer.reachable(root);
     let written = writer.written;
-    Ok(Changed {
+    Ok(ManifestUpdate {
         root,
         pages: written.into_iter().filter(|(hash, _)| live.contains(hash)).collect(),
     })
@@ -186,13 +186,13 @@ struct Writer<'a, P> {
     pages: &'a P,
     written: Vec<(Hash, Vec<u8>)>,
     /// Each page's index in `written`.
-    places: BTreeMap<Hash, usize>,
+    positions: BTreeMap<Hash, usize>,
 }
 
 impl<P: Pages> Writer<'_, P> {
     fn write(&mut self, page: &Page) -> Hash {
         let (hash, bytes) = page.seal();
-        self.places.entry(hash).or_insert_with(|| {
+        self.positions.entry(hash).or_insert_with(|| {
             self.written.push((hash, bytes));
             self.written.len() - 1
         });
@@ -200,7 +200,7 @@ impl<P: Pages> Writer<'_, P> {
     }
 
     fn bytes(&self, hash: &Hash) -> Option<&[u8]> {
-        let (_, bytes) = self.written.get(*self.places.get(hash)?)?;
+        let (_, bytes) = self.written.get(*self.positions.get(hash)?)?;
         Some(bytes)
     }
 
@@ -214,13 +214,13 @@ impl<P: Pages> Writer<'_, P> {
     /// The written pages that are part of the tree below `root`.
     fn reachable(&self, root: Root) -> BTreeSet<Hash> {
         let mut live = BTreeSet::new();
-        let mut open: Vec<Hash> = root.into_iter().collect();
-        while let Some(hash) = open.pop() {
+        let mut stack: Vec<Hash> = root.into_iter().collect();
+        while let Some(hash) = stack.pop() {
             let Some(bytes) = self.bytes(&hash) else { continue };
             if live.insert(hash)
                 && let Ok(Page::Interior(children)) = Page::parse(bytes)
             {
-                open.extend(children.into_iter().flatten());
+                stack.extend(children.into_iter().flatten());
             }
         }
         live
@@ -264,7 +264,7 @@ impl<P: Pages> Writer<'_, P> {
     }
 
     /// Truncates the subtree `node` to `keep` slots.
-    fn cut(&mut self, node: Root, level: u32, keep: u64) -> Result<Root, ManifestError> {
+    fn truncate_subtree(&mut self, node: Root, level: u32, keep: u64) -> Result<Root, ManifestError> {
         if node.is_none() || level == 0 || keep == 0 {
             return Ok(None);
         }
@@ -283,7 +283,7 @@ impl<P: Pages> Writer<'_, P> {
         if !keep.is_multiple_of(below)
             && let Some(child) = children.get(cut_at).copied()
         {
-            children[cut_at] = self.cut(child, level - 1, keep % below)?;
+            children[cut_at] = self.truncate_subtree(child, level - 1, keep % below)?;
         }
         Ok(self.interior(children))
     }
@@ -341,7 +341,7 @@ pub fn read(
 ) -> Result<Vec<(u64, SlotChunk)>, ManifestError> {
     let mut found = Vec::new();
     let mut visit = |hash: &Hash| pages.page(hash)?.ok_or(ManifestError::MissingPage(*hash));
-    read_below(&mut visit, root, height(slots), 0, from, to.min(slots), &mut found)?;
+    read_subtree(&mut visit, root, height(slots), 0, from, to.min(slots), &mut found)?;
     Ok(found)
 }
 
@@ -355,10 +355,10 @@ pub fn walk(
     to: u64,
 ) -> Result<(), ManifestError> {
     let mut found = Vec::new();
-    read_below(visit, root, height(slots), 0, from, to.min(slots), &mut found)
+    read_subtree(visit, root, height(slots), 0, from, to.min(slots), &mut found)
 }
 
-fn read_below(
+fn read_subtree(
     visit: &mut impl FnMut(&Hash) -> Result<Page, ManifestError>,
     node: Root,
     level: u32,
@@ -382,7 +382,7 @@ fn read_below(
         Page::Interior(children) if level > 1 => {
             let below = span(level - 1);
             for (child, at) in children.into_iter().zip(0u64..) {
-                read_below(visit, child, level - 1, start + at * below, from, to, found)?;
+                read_subtree(visit, child, level - 1, start + at * below, from, to, found)?;
             }
         }
         _ => return Err(ManifestError::Misplaced(hash)),

@@ -116,10 +116,10 @@ impl FromStr for UserName {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        let allowed = |byte: u8| inner(byte) || matches!(byte, b'.' | b'_' | b'-');
+        let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let allowed = |byte: u8| is_alphanumeric(byte) || matches!(byte, b'.' | b'_' | b'-');
         let bytes = text.as_bytes();
-        if (2..=32).contains(&bytes.len()) && inner(bytes[0]) && bytes.iter().copied().all(allowed)
+        if (2..=32).contains(&bytes.len()) && is_alphanumeric(bytes[0]) && bytes.iter().copied().all(allowed)
         {
             Ok(Self(text.to_owned()))
         } else {
@@ -175,8 +175,8 @@ impl RemotePath {
 
     /// The parent directory and the last name; `None` for `/` and for a home.
     pub fn split(&self) -> Option<(Self, &FileName)> {
-        let (last, above) = self.names.split_last()?;
-        Some((Self { home: self.home.clone(), names: above.to_vec() }, last))
+        let (last, parents) = self.names.split_last()?;
+        Some((Self { home: self.home.clone(), names: parents.to_vec() }, last))
     }
 
     /// Appends a name. Under `/` it must be a user name.
@@ -212,8 +212,8 @@ impl FromStr for RemotePath {
 
     /// Parses a path. Repeated slashes count as one.
     fn from_str(text: &str) -> Result<Self, NameError> {
-        let below = text.strip_prefix('/').ok_or(NameError::NotAbsolute)?;
-        let mut components = below.split('/').filter(|component| !component.is_empty());
+        let relative = text.strip_prefix('/').ok_or(NameError::NotAbsolute)?;
+        let mut components = relative.split('/').filter(|component| !component.is_empty());
         let Some(home) = components.next() else {
             return Ok(Self { home: None, names: Vec::new() });
         };
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_hurt_are_refused_and_say_why() {
+    fn invalid_names_are_rejected_with_reason() {
         let long = "x".repeat(256);
         let rows: &[(&[u8], NameError)] = &[
             (b"", NameError::Empty),
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_control_characters_is_kept_and_shown_on_one_line() {
+    fn control_characters_are_preserved_and_escaped() {
         let rows = [
             ("Icon\r", "Icon\\r"),
             ("two\nlines", "two\\nlines"),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_absolute_and_cannot_climb() {
+    fn paths_reject_relative_and_dot_components() {
         for bad in ["", "alice", "/alice/../bob", "/Alice", "/a", "/alice/./x"] {
             assert!(bad.parse::<RemotePath>().is_err(), "{bad}");
         }

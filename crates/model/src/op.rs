@@ -232,22 +232,22 @@ impl Op {
     pub fn changes(&self) -> Vec<AnyChange> {
         match self {
             Self::Register { user, vault, attrs } => {
-                vec![of_user(user), of_vault(vault), of_attrs(attrs)]
+                vec![user_change(user), vault_change(vault), attrs_change(attrs)]
             }
-            Self::UpdateUser { user } => vec![of_user(user)],
+            Self::UpdateUser { user } => vec![user_change(user)],
             Self::OpenSession { session } | Self::CloseSession { session } => vec![AnyChange {
                 object: Object::Session(session.key),
                 expected: session.expected,
                 leaf: Leaf::Session(session.leaf.clone()),
             }],
             Self::Create { entry, attrs, head } => {
-                let mut changes = vec![of_entry(entry), of_attrs(attrs)];
-                changes.extend(head.as_ref().map(|head| of_head(&head.change)));
+                let mut changes = vec![entry_change(entry), attrs_change(attrs)];
+                changes.extend(head.as_ref().map(|head| head_change(&head.change)));
                 changes
             }
             Self::Commit { head, attrs } => {
-                let mut changes = vec![of_head(&head.change)];
-                changes.extend(attrs.as_ref().map(of_attrs));
+                let mut changes = vec![head_change(&head.change)];
+                changes.extend(attrs.as_ref().map(attrs_change));
                 changes
             }
             Self::Stage { staged, .. } => vec![AnyChange {
@@ -255,9 +255,9 @@ impl Op {
                 expected: staged.expected,
                 leaf: Leaf::Staged(staged.leaf.clone()),
             }],
-            Self::SetAttrs { attrs } => vec![of_attrs(attrs)],
-            Self::Rename { from, to } => vec![of_entry(from), of_entry(to)],
-            Self::Remove { entry, .. } | Self::Undelete { entry } => vec![of_entry(entry)],
+            Self::SetAttrs { attrs } => vec![attrs_change(attrs)],
+            Self::Rename { from, to } => vec![entry_change(from), entry_change(to)],
+            Self::Remove { entry, .. } | Self::Undelete { entry } => vec![entry_change(entry)],
             Self::SealSession { sealed } => vec![AnyChange {
                 object: Object::SealedSession(sealed.key),
                 expected: sealed.expected,
@@ -265,22 +265,22 @@ impl Op {
             }],
             Self::Require { .. } => Vec::new(),
             Self::Share { vault, entry } => {
-                let mut changes = vec![of_access(vault)];
-                changes.extend(entry.as_ref().map(of_entry));
+                let mut changes = vec![access_change(vault)];
+                changes.extend(entry.as_ref().map(entry_change));
                 changes
             }
-            Self::Rekey { vault } | Self::Revoke { vault } => vec![of_access(vault)],
-            Self::Renew { entry, .. } => vec![of_entry(entry)],
-            Self::Move { from, to, .. } => from.iter().chain([to]).map(of_entry).collect(),
+            Self::Rekey { vault } | Self::Revoke { vault } => vec![access_change(vault)],
+            Self::Renew { entry, .. } => vec![entry_change(entry)],
+            Self::Move { from, to, .. } => from.iter().chain([to]).map(entry_change).collect(),
             Self::CreateGroup { group, vault, attrs } => {
-                vec![of_group(group), of_access(vault), of_attrs(attrs)]
+                vec![group_change(group), access_change(vault), attrs_change(attrs)]
             }
             Self::EndSessions
             | Self::CountDownload { .. }
             | Self::SetRetention { .. }
             | Self::RequestPurge { .. }
             | Self::CancelPurge { .. } => Vec::new(),
-            Self::RenewUser { user, vault, .. } => vec![of_user(user), of_vault(vault)],
+            Self::RenewUser { user, vault, .. } => vec![user_change(user), vault_change(vault)],
         }
     }
 
@@ -376,7 +376,7 @@ impl Op {
     }
 }
 
-fn of_entry(change: &Change<EntryKey, EntryLeaf>) -> AnyChange {
+fn entry_change(change: &Change<EntryKey, EntryLeaf>) -> AnyChange {
     AnyChange {
         object: Object::Entry(change.key),
         expected: change.expected,
@@ -384,7 +384,7 @@ fn of_entry(change: &Change<EntryKey, EntryLeaf>) -> AnyChange {
     }
 }
 
-fn of_head(change: &Change<InodeId, HeadLeaf>) -> AnyChange {
+fn head_change(change: &Change<InodeId, HeadLeaf>) -> AnyChange {
     AnyChange {
         object: Object::Head(change.key),
         expected: change.expected,
@@ -392,7 +392,7 @@ fn of_head(change: &Change<InodeId, HeadLeaf>) -> AnyChange {
     }
 }
 
-fn of_attrs(change: &Change<InodeId, AttrsLeaf>) -> AnyChange {
+fn attrs_change(change: &Change<InodeId, AttrsLeaf>) -> AnyChange {
     AnyChange {
         object: Object::Attrs(change.key),
         expected: change.expected,
@@ -400,7 +400,7 @@ fn of_attrs(change: &Change<InodeId, AttrsLeaf>) -> AnyChange {
     }
 }
 
-fn of_vault(change: &Change<InodeId, VaultLeaf>) -> AnyChange {
+fn vault_change(change: &Change<InodeId, VaultLeaf>) -> AnyChange {
     AnyChange {
         object: Object::Vault(change.key),
         expected: change.expected,
@@ -408,7 +408,7 @@ fn of_vault(change: &Change<InodeId, VaultLeaf>) -> AnyChange {
     }
 }
 
-fn of_access(change: &Change<InodeId, AccessLeaf>) -> AnyChange {
+fn access_change(change: &Change<InodeId, AccessLeaf>) -> AnyChange {
     AnyChange {
         object: Object::Vault(change.key),
         expected: change.expected,
@@ -416,7 +416,7 @@ fn of_access(change: &Change<InodeId, AccessLeaf>) -> AnyChange {
     }
 }
 
-fn of_user(change: &Change<UserName, UserLeaf>) -> AnyChange {
+fn user_change(change: &Change<UserName, UserLeaf>) -> AnyChange {
     AnyChange {
         object: Object::User(change.key.clone()),
         expected: change.expected,
@@ -424,7 +424,7 @@ fn of_user(change: &Change<UserName, UserLeaf>) -> AnyChange {
     }
 }
 
-fn of_group(change: &Change<UserName, GroupLeaf>) -> AnyChange {
+fn group_change(change: &Change<UserName, GroupLeaf>) -> AnyChange {
     AnyChange {
         object: Object::Group(change.key.clone()),
         expected: change.expected,

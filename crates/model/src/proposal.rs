@@ -74,7 +74,7 @@ pub enum Proposed {
 
 /// The current cluster state, against which a proposal is validated.
 #[derive(Clone, Copy, Debug)]
-pub struct Present<'a> {
+pub struct ClusterState<'a> {
     pub cluster: ClusterId,
     pub descriptor: &'a Descriptor,
     /// The number of the last order.
@@ -96,7 +96,7 @@ pub struct Review {
 
 impl Review {
     /// The number of signatures still needed.
-    pub fn lacking(&self) -> usize {
+    pub fn missing_signatures(&self) -> usize {
         usize::from(self.quorum).saturating_sub(self.signed_by.len())
     }
 }
@@ -135,7 +135,7 @@ pub enum ProposalError {
     #[error("the cluster would reject this proposal: {0}")]
     Refused(&'static str),
     #[error("administrator {key} has already signed; a different administrator must sign")]
-    SignedAlready {
+    AlreadySigned {
         key: PublicKey,
     },
     #[error("{key} is not an administrator key of this cluster")]
@@ -143,7 +143,7 @@ pub enum ProposalError {
         key: PublicKey,
     },
     #[error("the signature of {key} does not match this proposal")]
-    OtherBytes {
+    SignatureMismatch {
         key: PublicKey,
     },
     #[error(
@@ -201,57 +201,57 @@ impl Proposal {
     }
 
     /// Validates the proposal against the current cluster state, and checks every signature.
-    pub fn review(&self, present: Present<'_>) -> Result<Review, ProposalError> {
-        if self.cluster != present.cluster {
-            let (expected, found) = (present.cluster, self.cluster);
+    pub fn review(&self, state: ClusterState<'_>) -> Result<Review, ProposalError> {
+        if self.cluster != state.cluster {
+            let (expected, found) = (state.cluster, self.cluster);
             return Err(ProposalError::OtherCluster { expected, found });
         }
-        let proposed = self.proposed(present)?;
+        let proposed = self.proposed(state)?;
         let (mut signed_by, mut not_counted) = (Vec::new(), Vec::new());
         for (key, signature) in &self.signatures {
             if signed_by.contains(key) || not_counted.contains(key) {
-                return Err(ProposalError::SignedAlready { key: *key });
+                return Err(ProposalError::AlreadySigned { key: *key });
             }
             key.verify(self.record.domain(), &self.cluster, self.record.bytes(), signature)
-                .map_err(|_| ProposalError::OtherBytes { key: *key })?;
-            let is_theirs = present.descriptor.administrators.contains(key);
-            if is_theirs { &mut signed_by } else { &mut not_counted }.push(*key);
+                .map_err(|_| ProposalError::SignatureMismatch { key: *key })?;
+            let is_administrator = state.descriptor.administrators.contains(key);
+            if is_administrator { &mut signed_by } else { &mut not_counted }.push(*key);
         }
-        Ok(Review { proposed, signed_by, not_counted, quorum: present.descriptor.quorum })
+        Ok(Review { proposed, signed_by, not_counted, quorum: state.descriptor.quorum })
     }
 
-    fn proposed(&self, present: Present<'_>) -> Result<Proposed, ProposalError> {
+    fn proposed(&self, state: ClusterState<'_>) -> Result<Proposed, ProposalError> {
         match &self.record {
             Record::Descriptor(bytes) => {
                 let next: Descriptor = decode("descriptor", bytes)?;
-                if next == *present.descriptor {
+                if next == *state.descriptor {
                     return Err(ProposalError::InForce);
                 }
-                let (number, now) = (next.number, present.descriptor.number);
+                let (number, now) = (next.number, state.descriptor.number);
                 if now.checked_add(1) != Some(number)
-                    || next.former != Some(present.descriptor.hash())
+                    || next.former != Some(state.descriptor.hash())
                 {
                     return Err(ProposalError::Stale { what: "descriptor", number, now });
                 }
                 if next.suite != crate::SUITE {
                     return Err(ProposalError::Refused("unknown cipher suite"));
                 }
-                next.check_follows(present.descriptor).map_err(ProposalError::Refused)?;
+                next.check_follows(state.descriptor).map_err(ProposalError::Refused)?;
                 Ok(Proposed::Descriptor(Box::new(next)))
             }
             Record::Order(bytes) => {
                 let order: Order = decode("order", bytes)?;
-                let (number, now) = (order.number, present.order_number);
+                let (number, now) = (order.number, state.order_number);
                 if now.checked_add(1) != Some(number) {
                     return Err(ProposalError::Stale { what: "order", number, now });
                 }
                 let user = self.user.as_deref().map(str::parse::<UserName>).transpose();
                 let user = user.map_err(|_| ProposalError::Refused("invalid user name"))?;
-                let is_about_one = matches!(
+                let targets_one_user = matches!(
                     order.what,
                     Decision::Quota { home: Some(_), .. } | Decision::Suspend { .. }
                 );
-                if user.is_some() && !is_about_one {
+                if user.is_some() && !targets_one_user {
                     return Err(ProposalError::Refused("it names a user but applies to all users"));
                 }
                 Ok(Proposed::Order { order, user })
@@ -262,15 +262,15 @@ impl Proposal {
     /// Adds an administrator's signature and returns the updated review.
     pub fn sign(
         &mut self,
-        present: Present<'_>,
+        state: ClusterState<'_>,
         administrator: &dyn Signer,
     ) -> Result<Review, ProposalError> {
-        let mut review = self.review(present)?;
+        let mut review = self.review(state)?;
         let key = administrator.public_key();
         if review.signed_by.contains(&key) {
-            return Err(ProposalError::SignedAlready { key });
+            return Err(ProposalError::AlreadySigned { key });
         }
-        if !present.descriptor.administrators.contains(&key) {
+        if !state.descriptor.administrators.contains(&key) {
             return Err(ProposalError::NotAnAdministrator { key });
         }
         if self.signatures.len() >= SIGNATURES_MAX {
@@ -284,14 +284,14 @@ impl Proposal {
     }
 
     /// Returns the record and its valid signatures. Fails without a quorum.
-    pub fn enough(&self, present: Present<'_>) -> Result<Signed, ProposalError> {
-        let review = self.review(present)?;
-        if review.lacking() > 0 || review.signed_by.is_empty() {
+    pub fn finalise(&self, state: ClusterState<'_>) -> Result<Signed, ProposalError> {
+        let review = self.review(state)?;
+        if review.missing_signatures() > 0 || review.signed_by.is_empty() {
             let (signed, quorum) = (review.signed_by.len(), review.quorum);
             return Err(ProposalError::TooFew { signed, quorum });
         }
-        let counts = |(key, _): &&(PublicKey, Signature)| review.signed_by.contains(key);
-        let signatures = self.signatures.iter().filter(counts).copied().collect();
+        let is_counted = |(key, _): &&(PublicKey, Signature)| review.signed_by.contains(key);
+        let signatures = self.signatures.iter().filter(is_counted).copied().collect();
         Ok(match &self.record {
             Record::Descriptor(bytes) => {
                 Signed::Descriptor(SignedDescriptor { bytes: bytes.clone(), signatures })

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_parsed_as_people_type_them() {
+    fn rule_parsing_normalises_input() {
         for (typed, shown) in [
             ("none", "none"),
             (" All:90d, Daily : 1y ,weekly:FOREVER\r\n", "all:90d,daily:1y,weekly:forever"),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_kept_if_it_was_current_at_a_kept_time() {
+    fn version_current_at_retained_time_is_kept() {
         let keeps = |rule: &str, began, ended| {
             let at = LogTime::from_unix_ms;
             rule.parse::<RetentionRule>().unwrap().keeps(at(began), at(ended), at(1000))

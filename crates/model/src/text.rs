@@ -5,35 +5,35 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 /// Whether a character is a control character or a bidirectional formatting character.
-pub fn steers(character: char) -> bool {
-    let direction = matches!(character, '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}');
-    direction || character.is_control()
+pub fn is_control_or_bidi(character: char) -> bool {
+    let is_bidi = matches!(character, '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}');
+    is_bidi || character.is_control()
 }
 
 /// Escapes control characters in Rust syntax, such as `\u{1b}`, so that the text stays on one line.
 pub fn one_line(text: &str) -> Cow<'_, str> {
-    escaped(text, steers)
+    escaped(text, is_control_or_bidi)
 }
 
 /// Like [`one_line`], but keeps newlines and tabs.
 pub fn lines(text: &str) -> Cow<'_, str> {
-    escaped(text, |character| steers(character) && !matches!(character, '\n' | '\t'))
+    escaped(text, |character| is_control_or_bidi(character) && !matches!(character, '\n' | '\t'))
 }
 
 fn escaped(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(&is_escaped) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len() + 8);
+    let mut output = String::with_capacity(text.len() + 8);
     for character in text.chars() {
         if is_escaped(character) {
             // Writing to a String cannot fail.
-            let _ = write!(shown, "{}", character.escape_default());
+            let _ = write!(output, "{}", character.escape_default());
         } else {
-            shown.push(character);
+            output.push(character);
         }
     }
-    Cow::Owned(shown)
+    Cow::Owned(output)
 }
 
 #[cfg(test)]
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_steers_a_terminal_is_shown() {
+    fn control_characters_are_escaped() {
         let rows = [
             ("Grüße, 世界 👩‍🚀", "Grüße, 世界 👩‍🚀", "Grüße, 世界 👩‍🚀"),
             ("x\u{1b}]0;owned\u{7}", "x\\u{1b}]0;owned\\u{7}", "x\\u{1b}]0;owned\\u{7}"),
@@ -53,8 +53,8 @@ mod tests {
             ),
             ("C:\\new", "C:\\new", "C:\\new"),
         ];
-        for (text, line, of_lines) in rows {
-            assert_eq!((&*one_line(text), &*lines(text)), (line, of_lines));
+        for (text, line, multiline) in rows {
+            assert_eq!((&*one_line(text), &*lines(text)), (line, multiline));
         }
     }
 }

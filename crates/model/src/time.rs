@@ -43,14 +43,14 @@ impl LogTime {
 pub fn utc_text(unix_ns: i64) -> String {
     let seconds = unix_ns.div_euclid(1_000_000_000);
     let (day, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    let (year, month, day) = civil(day);
+    let (year, month, day) = civil_from_days(day);
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
 }
 
 /// The calendar date of a day counted from 1970-01-01 (Howard Hinnant, "chrono-compatible low-level
 /// date algorithms": years are taken to begin in March, so that the leap day comes last).
-fn civil(days: i64) -> (i64, i64, i64) {
+fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
     let year_of_era =
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_read_as_people_expect() {
+    fn utc_text_formats_known_dates() {
         assert_eq!(utc_text(0), "1970-01-01 00:00:00Z");
         assert_eq!(utc_text(951_782_400_000_000_000), "2000-02-29 00:00:00Z");
         assert_eq!(utc_text(1_795_242_355_000_000_000), "2026-11-21 06:25:55Z");

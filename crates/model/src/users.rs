@@ -35,8 +35,8 @@ impl UserQuery {
         signature: &Signature,
         now_ms: u64,
     ) -> bool {
-        let is_in_time = now_ms < self.signed_until_ms
+        let is_unexpired = now_ms < self.signed_until_ms
             && self.signed_until_ms <= now_ms.saturating_add(USER_QUERY_MS_MAX);
-        is_in_time && key.verify(Domain::UserQuery, cluster, &encode(self), signature).is_ok()
+        is_unexpired && key.verify(Domain::UserQuery, cluster, &encode(self), signature).is_ok()
     }
 }

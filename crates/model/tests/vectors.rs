@@ -42,7 +42,7 @@ use coffer_model::object::{
 };
 use coffer_model::op::{Base, Change, HeadChange, Op, Outcome, Rejection, Rule};
 use coffer_model::order::{Decision, Order};
-use coffer_model::proposal::{Present, Proposal, Proposed};
+use coffer_model::proposal::{ClusterState, Proposal, Proposed};
 use coffer_model::receipt::{Flush, Held, Receipt};
 use coffer_model::retention::{PurgeParts, PurgeTarget};
 use coffer_model::session::{Certificate, CertificateHash, Scope, SessionProof};
@@ -233,9 +233,9 @@ fn members() -> Vec<coffer_model::access::Member> {
 }
 
 /// The root key encrypted to both members, or only to the first if the second has expired.
-fn member_keys(is_over: bool) -> Vec<MemberKey> {
+fn member_keys(is_expired: bool) -> Vec<MemberKey> {
     let key = |sealed: &[u8]| MemberKey { epoch: 0, sealed: sealed.to_vec() };
-    vec![key(&[0x5e; 112]), key(if is_over { &[] } else { &[0x5f; 112] })]
+    vec![key(&[0x5e; 112]), key(if is_expired { &[] } else { &[0x5f; 112] })]
 }
 
 /// The first access record of a directory, which keeps its key.
@@ -353,13 +353,13 @@ fn ops() -> Vec<(&'static str, Op)> {
     let session_hash =
         leaf_hash_of(&Object::Session(certificate_hash), None, Leaf::Session(session_leaf(false)));
     let moved = EntryLeaf { state: EntryState::Moved { to: entry_key(2) }, ..entry.clone() };
-    let arrived = entry_leaf(file(), Kind::File);
-    let arrived_hash =
-        leaf_hash_of(&Object::Entry(entry_key(2)), None, Leaf::Entry(arrived.clone()));
-    let removed = EntryLeaf { state: EntryState::Deleted, ..arrived.clone() };
+    let destination = entry_leaf(file(), Kind::File);
+    let destination_hash =
+        leaf_hash_of(&Object::Entry(entry_key(2)), None, Leaf::Entry(destination.clone()));
+    let removed = EntryLeaf { state: EntryState::Deleted, ..destination.clone() };
     let removed_hash = leaf_hash_of(
         &Object::Entry(entry_key(2)),
-        Some(arrived_hash),
+        Some(destination_hash),
         Leaf::Entry(removed.clone()),
     );
     let directory = shared();
@@ -461,20 +461,20 @@ fn ops() -> Vec<(&'static str, Op)> {
             "rename",
             Op::Rename {
                 from: Change { key: entry_key(1), expected: Some(entry_hash), leaf: moved },
-                to: first(entry_key(2), arrived.clone()),
+                to: first(entry_key(2), destination.clone()),
             },
         ),
         (
             "remove",
             Op::Remove {
-                entry: Change { key: entry_key(2), expected: Some(arrived_hash), leaf: removed },
+                entry: Change { key: entry_key(2), expected: Some(destination_hash), leaf: removed },
                 only_empty: true,
             },
         ),
         (
             "undelete",
             Op::Undelete {
-                entry: Change { key: entry_key(2), expected: Some(removed_hash), leaf: arrived },
+                entry: Change { key: entry_key(2), expected: Some(removed_hash), leaf: destination },
             },
         ),
         (
@@ -560,11 +560,11 @@ fn create_group() -> Op {
 
 /// Shares and rekeys the directory, rotates the file's key, then moves both.
 fn sharing_ops() -> Vec<(&'static str, Op)> {
-    let was = entry_leaf(shared(), Kind::Directory);
-    let was_hash = leaf_hash_of(&Object::Entry(entry_key(3)), None, Leaf::Entry(was.clone()));
-    let root = EntryLeaf { wrap: VAULT_ROOT_WRAP.to_vec(), ..was };
+    let original = entry_leaf(shared(), Kind::Directory);
+    let original_hash = leaf_hash_of(&Object::Entry(entry_key(3)), None, Leaf::Entry(original.clone()));
+    let root = EntryLeaf { wrap: VAULT_ROOT_WRAP.to_vec(), ..original };
     let root_hash =
-        leaf_hash_of(&Object::Entry(entry_key(3)), Some(was_hash), Leaf::Entry(root.clone()));
+        leaf_hash_of(&Object::Entry(entry_key(3)), Some(original_hash), Leaf::Entry(root.clone()));
     let vault = Object::Vault(shared());
     let first_hash = leaf_hash_of(&vault, None, Leaf::Access(access_leaf()));
     let restricted = AccessLeaf { parent: None, restricted: true, ..next_access_leaf() };
@@ -576,7 +576,7 @@ fn sharing_ops() -> Vec<(&'static str, Op)> {
     let inside = EntryKey { directory: shared(), tag: NameTag::from_bytes([4; 32]) };
     let moved =
         |leaf: &EntryLeaf, to| EntryLeaf { state: EntryState::Moved { to }, ..leaf.clone() };
-    let arrived = EntryLeaf { wrap: numbered_wrap(3, 48), adopted_at: 7, ..renewed.clone() };
+    let destination = EntryLeaf { wrap: numbered_wrap(3, 48), adopted_at: 7, ..renewed.clone() };
     vec![
         (
             "share, the first time",
@@ -584,7 +584,7 @@ fn sharing_ops() -> Vec<(&'static str, Op)> {
                 vault: first(shared(), access_leaf()),
                 entry: Some(Change {
                     key: entry_key(3),
-                    expected: Some(was_hash),
+                    expected: Some(original_hash),
                     leaf: root.clone(),
                 }),
             },
@@ -625,7 +625,7 @@ fn sharing_ops() -> Vec<(&'static str, Op)> {
                     expected: Some(renewed_hash),
                     leaf: moved(&renewed, inside),
                 }),
-                to: first(inside, arrived.clone()),
+                to: first(inside, destination.clone()),
                 former: Some(former_key(2, 48)),
             },
         ),
@@ -643,7 +643,7 @@ fn sharing_ops() -> Vec<(&'static str, Op)> {
         ),
         (
             "move, of what was removed",
-            Op::Move { from: None, to: first(inside, arrived), former: Some(former_key(2, 48)) },
+            Op::Move { from: None, to: first(inside, destination), former: Some(former_key(2, 48)) },
         ),
     ]
 }
@@ -758,7 +758,7 @@ impl Vectors {
     }
 
     /// Adds a value's encoding. Checks that it round-trips, and that one byte more or less fails to decode.
-    fn encoding<T>(&mut self, name: &str, value: &T, more: Value) -> Vec<u8>
+    fn encoding<T>(&mut self, name: &str, value: &T, extra: Value) -> Vec<u8>
     where
         T: borsh::BorshSerialize + BorshDeserialize + PartialEq + std::fmt::Debug,
     {
@@ -767,7 +767,7 @@ impl Vectors {
         assert!(decode::<T>("vector", &[bytes.as_slice(), &[0]].concat()).is_err(), "{name}");
         assert!(decode::<T>("vector", &bytes[..bytes.len() - 1]).is_err(), "{name}");
         let mut fields = json!({"encoding": hex::encode(&bytes)});
-        fields.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        fields.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         self.add(name, fields);
         bytes
     }
@@ -788,7 +788,7 @@ impl Vectors {
     }
 }
 
-fn shown(hash: &[u8]) -> String {
+fn to_hex(hash: &[u8]) -> String {
     hex::encode(hash)
 }
 
@@ -807,7 +807,7 @@ fn build() -> Vec<Value> {
     sessions(&mut vectors);
     tickets_and_receipts(&mut vectors);
     descriptor_and_layout(&mut vectors);
-    changes_of_the_cluster(&mut vectors);
+    cluster_changes(&mut vectors);
     replacements(&mut vectors);
     answers(&mut vectors);
     vectors.list
@@ -830,11 +830,11 @@ fn names(vectors: &mut Vectors) {
     vectors.encoding("user name", &user_name(), json!({"text": "alice"}));
     let bytes = b"coffer".to_vec();
     let id = SealedChunk::hash(bytes.as_slice()).unwrap().id();
-    vectors.add("chunk id", json!({"bytes": shown(&bytes), "chunk_id": id.to_string()}));
+    vectors.add("chunk id", json!({"bytes": to_hex(&bytes), "chunk_id": id.to_string()}));
     vectors.encoding("shard key", &ShardKey::replica(id), json!({}));
     vectors.add(
         "payload hash",
-        json!({"bytes": shown(&bytes), "hash": payload_hash(&bytes).to_string()}),
+        json!({"bytes": to_hex(&bytes), "hash": payload_hash(&bytes).to_string()}),
     );
     let file_names: [&[u8]; 26] = [
         b"a",
@@ -871,7 +871,7 @@ fn names(vectors: &mut Vectors) {
         } else {
             &mut bad
         };
-        list.push(shown(name));
+        list.push(to_hex(name));
     }
     vectors.add("file names", json!({"accepted": good, "refused": bad}));
     let user_names = [
@@ -979,7 +979,7 @@ fn objects(vectors: &mut Vectors) {
     assert_eq!(Hash::of("coffer/v1/leaf", &preimage), *hash.as_hash());
     vectors.add(
         "leaf hash: what is hashed",
-        json!({"preimage": shown(&preimage), "hash": hash.as_hash().to_string()}),
+        json!({"preimage": to_hex(&preimage), "hash": hash.as_hash().to_string()}),
     );
     let hash = |list: &[u8]| json!({"payload_hash": payload_hash(list).to_string()});
     vectors.encoding("list of members", &members(), hash(&encode(&members())));
@@ -999,9 +999,9 @@ fn objects(vectors: &mut Vectors) {
     ] {
         let (generation, sealed) = key_in_wrap(&wrap);
         let fields = json!({
-            "wrap": shown(&wrap),
+            "wrap": to_hex(&wrap),
             "generation": generation,
-            "sealed": shown(sealed),
+            "sealed": to_hex(sealed),
         });
         vectors.add(name, fields);
     }
@@ -1034,12 +1034,12 @@ fn bundles(vectors: &mut Vectors) {
         let Bundle { header, .. } = bundle.clone().verify(&cluster()).unwrap().into_inner();
         let tree = tree(&bundle.ops);
         assert_eq!(tree.root(), header.ops_root);
-        let leaves: Vec<String> = bundle.ops.iter().map(|op| shown(&leaf_hash(op))).collect();
+        let leaves: Vec<String> = bundle.ops.iter().map(|op| to_hex(&leaf_hash(op))).collect();
         let paths: Vec<Vec<String>> = (0..bundle.ops.len())
-            .map(|index| tree.path(index).unwrap().iter().map(|hash| shown(hash)).collect())
+            .map(|index| tree.path(index).unwrap().iter().map(|hash| to_hex(hash)).collect())
             .collect();
-        let more = json!({"op_leaves": leaves, "op_paths": paths, "ops_root": shown(&tree.root())});
-        vectors.encoding(&format!("header, {name}"), &header, more);
+        let extra = json!({"op_leaves": leaves, "op_paths": paths, "ops_root": to_hex(&tree.root())});
+        vectors.encoding(&format!("header, {name}"), &header, extra);
         let signature = vectors.signature(
             &format!("signature of the header, {name}"),
             &key,
@@ -1148,7 +1148,7 @@ fn manifests(vectors: &mut Vectors) {
     ];
     for (why, bytes) in refused {
         assert!(Page::parse(&bytes).is_err(), "{why}");
-        vectors.add(&format!("refused: {why}"), json!({"page_bytes": shown(&bytes)}));
+        vectors.add(&format!("refused: {why}"), json!({"page_bytes": to_hex(&bytes)}));
     }
 }
 
@@ -1212,7 +1212,7 @@ fn log(vectors: &mut Vectors) {
         ),
     ];
     let mut frontier = Frontier::default();
-    vectors.encoding("frontier of no entries", &frontier, json!({"root": shown(&frontier.root())}));
+    vectors.encoding("frontier of no entries", &frontier, json!({"root": to_hex(&frontier.root())}));
     let mut leaves = Vec::new();
     for ((name, time, body), sequence) in bodies.into_iter().zip(0u64..) {
         let entry = LogEntry { sequence, time, body };
@@ -1222,12 +1222,12 @@ fn log(vectors: &mut Vectors) {
         vectors.encoding(
             &format!("log entry {sequence}: {name}"),
             &entry,
-            json!({"leaf": shown(&entry.leaf())}),
+            json!({"leaf": to_hex(&entry.leaf())}),
         );
         vectors.encoding(
             &format!("frontier of {} entries", sequence + 1),
             &frontier,
-            json!({"root": shown(&frontier.root())}),
+            json!({"root": to_hex(&frontier.root())}),
         );
     }
     let row = ChunkRow {
@@ -1264,16 +1264,16 @@ fn sessions(vectors: &mut Vectors) {
     vectors.signature("signature of the session proof", &session(), Domain::SessionProof, &bytes);
     let header = proof.sign(&session());
     SessionProof::verify(&header, &cluster(), time(0).unix_ms()).unwrap();
-    vectors.add("session proof header", json!({"value": shown(&header)}));
+    vectors.add("session proof header", json!({"value": to_hex(&header)}));
     // A proof for a peer, whose audience is the hash of its certificate.
     let peer = Hash::of("coffer/v1/peer", b"a certificate");
     let audience = ClusterId::from_bytes(*peer.as_bytes());
     let header = SessionProof { audience, ..proof }.sign(&session());
     SessionProof::verify(&header, &audience, time(0).unix_ms()).unwrap();
     assert!(SessionProof::verify(&header, &cluster(), time(0).unix_ms()).is_err());
-    let certificate = shown(b"a certificate");
+    let certificate = to_hex(b"a certificate");
     let fields =
-        json!({"certificate": certificate, "peer_id": peer.to_string(), "value": shown(&header)});
+        json!({"certificate": certificate, "peer_id": peer.to_string(), "value": to_hex(&header)});
     vectors.add("session proof header for a peer", fields);
 }
 
@@ -1298,7 +1298,7 @@ fn tickets_and_receipts(vectors: &mut Vectors) {
         vectors.signature(&name, &member(0), Domain::Ticket, &bytes);
         vectors.add(
             &format!("{name}, as it travels"),
-            json!({"value": shown(&ticket.sign(&member(0)))}),
+            json!({"value": to_hex(&ticket.sign(&member(0)))}),
         );
     }
 
@@ -1312,7 +1312,7 @@ fn tickets_and_receipts(vectors: &mut Vectors) {
         .collect();
     let tree = tree(&held.iter().map(encode).collect::<Vec<_>>());
     for (held, index) in held.iter().zip(0..) {
-        vectors.encoding(&format!("held {index}"), held, json!({"leaf": shown(&held.leaf())}));
+        vectors.encoding(&format!("held {index}"), held, json!({"leaf": to_hex(&held.leaf())}));
     }
     let flush = Flush { node: node_id(0), root: tree.root(), size: 3 };
     let bytes = vectors.encoding("flush", &flush, json!({}));
@@ -1355,7 +1355,7 @@ fn descriptor_and_layout(vectors: &mut Vectors) {
     let signed = layout.sign(&cluster(), &administrator());
     let administrators = [administrator().public_key()];
     assert_eq!(Layout::verify(&signed, &cluster(), &administrators), Ok(layout.clone()));
-    vectors.add("layout, as it travels", json!({"value": shown(&signed)}));
+    vectors.add("layout, as it travels", json!({"value": to_hex(&signed)}));
     let id = chunk(0).chunk;
     let holders: Vec<String> = layout.nodes_of(&id).map(|node| node.to_string()).collect();
     let partition = Partition::of(&id, layout.partition_bits()).number();
@@ -1388,7 +1388,7 @@ fn next_layout() -> Layout {
     Layout::new(2, 10, 2, (0..4).map(node_id).collect(), table.collect()).unwrap()
 }
 
-fn changes_of_the_cluster(vectors: &mut Vectors) {
+fn cluster_changes(vectors: &mut Vectors) {
     vectors.page("descriptor.md");
     let hash = json!({"hash": next_descriptor().hash().to_string()});
     let bytes = vectors.encoding("next descriptor", &next_descriptor(), hash);
@@ -1436,7 +1436,7 @@ fn changes_of_the_cluster(vectors: &mut Vectors) {
     }
     vectors.add(
         "secret of the invite",
-        json!({"secret": shown(secret), "payload_hash": payload_hash(secret).to_string()}),
+        json!({"secret": to_hex(secret), "payload_hash": payload_hash(secret).to_string()}),
     );
 
     proposals(vectors);
@@ -1532,7 +1532,7 @@ fn replacements(vectors: &mut Vectors) {
     vectors.add(
         "join token",
         json!({
-            "key": shown(token.public_key().as_bytes()),
+            "key": to_hex(token.public_key().as_bytes()),
             "hash": join_token_hash(&token.public_key()).to_string(),
         }),
     );
@@ -1560,7 +1560,7 @@ fn replacements(vectors: &mut Vectors) {
     vectors.encoding("signed replacement of a node", &signed, json!({}));
     let next = former.with_member_replaced(member_id(1), member_id(3), member(3).public_key());
     let next = next.unwrap();
-    assert!(next.replaces_in(&former).is_ok());
+    assert!(next.check_replacement(&former).is_ok());
     vectors.encoding("replacement of a member", &next, json!({}));
 
     vectors.page("layout.md");
@@ -1570,7 +1570,7 @@ fn replacements(vectors: &mut Vectors) {
     let pairs = [(node_id(1), node_id(4))];
     let found = Layout::verify_replaced(&replaced, &cluster(), &administrators, &pairs).unwrap();
     assert_eq!(found.version(), 3);
-    vectors.add("layout with a replacement, as it travels", json!({"value": shown(&replaced)}));
+    vectors.add("layout with a replacement, as it travels", json!({"value": to_hex(&replaced)}));
 }
 
 // Tests
@@ -1580,7 +1580,7 @@ fn repository() -> PathBuf {
 }
 
 #[test]
-fn every_format_gives_the_bytes_it_always_gave() {
+fn formats_match_vectors() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/coffer_v1_formats.json");
     let built = json!({
         "about": "Vectors of docs/formats. All byte strings are hexadecimal.",
@@ -1594,17 +1594,17 @@ fn every_format_gives_the_bytes_it_always_gave() {
         return;
     }
     let expected: Value = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-    let (found, kept) =
+    let (found, stored) =
         (built["vectors"].as_array().unwrap(), expected["vectors"].as_array().unwrap());
-    for (found, kept) in found.iter().zip(kept) {
-        assert_eq!(found, kept, "{} in {}", kept["name"], kept["page"]);
+    for (found, stored) in found.iter().zip(stored) {
+        assert_eq!(found, stored, "{} in {}", stored["name"], stored["page"]);
     }
-    assert_eq!(found.len(), kept.len());
+    assert_eq!(found.len(), stored.len());
     assert_eq!(built["cluster_id"], expected["cluster_id"]);
 }
 
 #[test]
-fn no_two_vectors_of_a_page_have_one_name() {
+fn vector_names_are_unique_per_page() {
     let mut names = BTreeSet::new();
     for vector in build() {
         let name = (vector["page"].to_string(), vector["name"].to_string());
@@ -1613,7 +1613,7 @@ fn no_two_vectors_of_a_page_have_one_name() {
 }
 
 #[test]
-fn what_is_not_canonical_does_not_decode() {
+fn non_canonical_encodings_are_rejected() {
     let object = encode(&Object::Head(file()));
     let unknown = [&[9u8], &object[1..]].concat();
     assert!(decode::<Object>("object", &unknown).is_err(), "unknown number");
@@ -1631,7 +1631,7 @@ fn what_is_not_canonical_does_not_decode() {
 }
 
 /// Every string literal that starts with `coffer/v1/` in this crate's sources.
-fn domains_in_the_source() -> BTreeSet<String> {
+fn source_domains() -> BTreeSet<String> {
     let mut open = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
     let mut domains = BTreeSet::new();
     while let Some(directory) = open.pop() {
@@ -1651,9 +1651,9 @@ fn domains_in_the_source() -> BTreeSet<String> {
 }
 
 #[test]
-fn the_documents_list_every_domain_string() {
+fn spec_lists_every_domain() {
     let readme = std::fs::read_to_string(repository().join("docs/formats/README.md")).unwrap();
-    let domains = domains_in_the_source();
+    let domains = source_domains();
     assert!(domains.len() >= 16, "{domains:?}");
     for domain in domains {
         assert!(readme.contains(&format!("`{domain}`")), "{domain} is not in the document");
@@ -1661,7 +1661,7 @@ fn the_documents_list_every_domain_string() {
 }
 
 #[test]
-fn the_documents_number_every_rejection() {
+fn spec_numbers_every_rejection() {
     let page = std::fs::read_to_string(repository().join("docs/formats/bundles.md")).unwrap();
     let op_rows = rejections().iter().map(variant).collect::<Vec<_>>();
     let bundle_rows = bundle_rejections().iter().map(variant).collect::<Vec<_>>();
@@ -1680,7 +1680,7 @@ fn the_documents_number_every_rejection() {
 }
 
 #[test]
-fn every_vector_is_of_a_page_that_exists() {
+fn vector_pages_exist() {
     let pages: BTreeSet<String> =
         build().iter().map(|vector| vector["page"].as_str().unwrap().to_owned()).collect();
     for page in pages {
@@ -1689,7 +1689,7 @@ fn every_vector_is_of_a_page_that_exists() {
 }
 
 #[test]
-fn the_table_of_limits_is_the_code_s() {
+fn documented_limits_match_constants() {
     let page = std::fs::read_to_string(repository().join("docs/semantics.md")).unwrap();
     let kib = |bytes: usize| format!("{} KiB", bytes >> 10);
     let mib = |bytes: usize| format!("{} MiB", bytes >> 20);
@@ -1722,7 +1722,7 @@ fn the_table_of_limits_is_the_code_s() {
 }
 
 #[test]
-fn a_certificate_hash_is_not_the_hash_of_something_else() {
+fn certificate_hash_is_domain_separated() {
     let bytes = encode(&certificate());
     let hash = CertificateHash::from_hash(Hash::of("coffer/v1/session-certificate", &bytes));
     assert_eq!(hash, certificate().hash());
@@ -1733,7 +1733,7 @@ fn a_certificate_hash_is_not_the_hash_of_something_else() {
 fn proposals(vectors: &mut Vectors) {
     vectors.page("proposals.md");
     let descriptor = descriptor();
-    let present = Present { cluster: cluster(), descriptor: &descriptor, order_number: 1 };
+    let state = ClusterState { cluster: cluster(), descriptor: &descriptor, order_number: 1 };
     let what = Decision::Quota { home: Some(home()), bytes: Some(1 << 30) };
     let order = Order { number: 2, what };
     let next = Proposed::Descriptor(Box::new(next_descriptor()));
@@ -1746,10 +1746,10 @@ fn proposals(vectors: &mut Vectors) {
             Proposed::Order { order: order.clone(), user: Some(user.clone()) },
         ),
     ] {
-        proposal.sign(present, &administrator()).unwrap();
+        proposal.sign(state, &administrator()).unwrap();
         let bytes = proposal.to_bytes();
         assert_eq!(Proposal::from_bytes(&bytes), Ok(proposal.clone()));
-        assert_eq!(proposal.review(present).unwrap().proposed, proposed);
+        assert_eq!(proposal.review(state).unwrap().proposed, proposed);
         vectors.add(&format!("proposal of a {name}"), json!({"file": hex::encode(&bytes)}));
     }
 }
@@ -1760,12 +1760,12 @@ fn answers(vectors: &mut Vectors) {
     let hash = answer::message_hash(&message);
     let request =
         Request { nonce: [7; 16], session, since: 3, method: Method::Submit, message: hash };
-    let more = json!({"message": shown(&message), "hash": shown(request.hash().as_bytes())});
-    vectors.encoding("request", &request, more);
+    let extra = json!({"message": to_hex(&message), "hash": to_hex(request.hash().as_bytes())});
+    vectors.encoding("request", &request, extra);
     let facts = vec![("since".to_owned(), "4".to_owned())];
     let refusal = Refusal { code: 9, reason: "NO_HISTORY".to_owned(), facts };
     let hash = answer::answer_hash(true, &encode(&refusal));
-    vectors.encoding("refusal", &refusal, json!({"hash": shown(hash.as_bytes())}));
+    vectors.encoding("refusal", &refusal, json!({"hash": to_hex(hash.as_bytes())}));
     let head = LogHead::new(5, leaf_hash(b"log"));
     let logged = Some(Logged::new(5, principal(), RequestId::from_bytes([8; 16]), &outcomes()));
     let statement = Statement {
@@ -1779,7 +1779,7 @@ fn answers(vectors: &mut Vectors) {
         logged,
     };
     let bytes =
-        vectors.encoding("statement", &statement, json!({"response": shown(&payload("response"))}));
+        vectors.encoding("statement", &statement, json!({"response": to_hex(&payload("response"))}));
     vectors.signature("signature of the statement", &member(0), Domain::Answer, &bytes);
     let signed = statement.sign(&cluster(), &member(0));
     let subjects = [Subject::Head, Subject::Write, Subject::Read { request, message }];

@@ -423,7 +423,7 @@ fn keeps_holders(view: &View, former: &Descriptor, next: &Descriptor) -> Result<
     let gone = layouts
         .layouts
         .iter()
-        .flat_map(Layout::holders_all)
+        .flat_map(Layout::all_holders)
         .find(|node| former.node_key(*node).is_some() && next.node_key(*node).is_none());
     match gone {
         None => Ok(()),

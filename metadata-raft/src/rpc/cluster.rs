@@ -91,7 +91,7 @@ impl ClusterService for Cluster {
             let logged = query::nodes(view).map_err(store_failed)?;
             let totals = query::totals(view).map_err(store_failed)?;
             let layouts = query::layouts(view).map_err(store_failed)?;
-            let in_layout = layouts.as_ref().map(|layouts| layouts.in_force().holders_all());
+            let in_layout = layouts.as_ref().map(|layouts| layouts.in_force().all_holders());
             let policy = query::policy(view).map_err(store_failed)?;
             let proofs = query::proofs(view).map_err(store_failed)?;
             let (core_version, now) =

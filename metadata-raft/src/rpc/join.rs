@@ -119,7 +119,7 @@ impl Vouching {
             let former = latest_descriptor(&view).map_err(store_failed)?.ok_or_else(busy)?;
             let next = asked.decode()?;
             policy_of(&former)?;
-            if !former.has_token_signed(&cluster, &asked.descriptor, &[asked.token]) {
+            if !former.is_signed_by_join_token(&cluster, &asked.descriptor, &[asked.token]) {
                 let text = "the join token does not match the cluster's replacement policy";
                 return Err(status(Code::PermissionDenied, Reason::WrongToken, text, &[]));
             }
@@ -129,7 +129,7 @@ impl Vouching {
                 return Err(changed());
             }
             let replaced = next
-                .replaces_in(&former)
+                .check_replacement(&former)
                 .map_err(|why| status(Code::PermissionDenied, Reason::NotAReplacement, why, &[]))?;
             check_new(&view, &next, &replaced)?;
             check_understood(&view)?;

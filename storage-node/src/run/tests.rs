@@ -301,7 +301,7 @@ impl MemberService for MemberServer {
         };
         let signature = Signature::from_bytes(request.signature[..].try_into().unwrap());
         key.verify(Domain::ShareProof, &self.0.cluster, &request.proof, &signature).unwrap();
-        if !world.layouts[0].holders_all().contains(&proof.node) {
+        if !world.layouts[0].all_holders().contains(&proof.node) {
             return Err(status(
                 Code::FailedPrecondition,
                 Reason::ProofRefused,

@@ -245,7 +245,7 @@ impl<'a> Operator<'a> {
 
     async fn sign_and_submit(&mut self, mut proposal: Proposal) -> Result<()> {
         let review = self.cluster.sign(&mut proposal, &self.key).await?;
-        if review.lacking() == 0 && self.sign_to.is_none() {
+        if review.missing_signatures() == 0 && self.sign_to.is_none() {
             report_affected(&self.cluster.submit(&proposal).await?);
             return sync_dev_cluster(self.dir.as_deref(), &self.cluster);
         }

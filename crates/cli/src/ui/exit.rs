@@ -171,7 +171,7 @@ pub(crate) fn number(error: &ClientError) -> u8 {
         | E::QuotaExceeded { .. }
         | E::Proposal(
             ProposalError::NotAnAdministrator { .. }
-            | ProposalError::SignedAlready { .. }
+            | ProposalError::AlreadySigned { .. }
             | ProposalError::TooFew { .. },
         ) => 6,
         E::WrongPassword | E::WrongRecoveryCode => 7,

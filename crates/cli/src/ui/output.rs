@@ -216,7 +216,7 @@ pub(crate) fn json(value: &Value) {
 fn json_text(value: &Value) -> String {
     let mut text = String::new();
     for character in value.to_string().chars() {
-        if text::steers(character) {
+        if text::is_control_or_bidi(character) {
             // None of these needs a surrogate pair. Writing to a `String` cannot fail.
             let _ = write!(text, "\\u{:04x}", u32::from(character));
         } else {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use coffer_model::answer::Method;
-use coffer_model::descriptor::Followed;
+use coffer_model::descriptor::DescriptorChain;
 use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
 use futures_util::future::BoxFuture;
@@ -91,7 +91,7 @@ impl ClusterTransport {
     pub(crate) fn new(
         gateway: GatewayTransport,
         pinned: &Pinned,
-        followed: Followed,
+        followed: DescriptorChain,
         route: ChunkRoute,
     ) -> Self {
         let gateway = Arc::new(gateway);

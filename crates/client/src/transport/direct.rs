@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coffer_model::descriptor::Followed;
+use coffer_model::descriptor::DescriptorChain;
 use coffer_model::id::{ChunkId, ClusterId, NodeId};
 use coffer_model::layout::REPLICAS_DURABLE;
 use coffer_model::text::one_line;
@@ -127,7 +127,7 @@ impl Discovered {
 }
 
 struct State {
-    followed: Followed,
+    followed: DescriptorChain,
     discovered: Option<Arc<Discovered>>,
     is_discovering: bool,
     /// When the latest discovery round started.
@@ -155,7 +155,7 @@ impl Direct {
         gateway: Arc<GatewayTransport>,
         cluster: ClusterId,
         authorities: Vec<Vec<u8>>,
-        followed: Followed,
+        followed: DescriptorChain,
     ) -> Self {
         let state = State { followed, discovered: None, is_discovering: false, last_discovery: None, misses: 0 };
         Self {
@@ -359,7 +359,7 @@ impl Direct {
     }
 
     /// Stores the result of a discovery round.
-    fn store_discovery(&self, result: Result<(Followed, Option<Discovered>), String>, former: Option<Arc<Discovered>>) {
+    fn store_discovery(&self, result: Result<(DescriptorChain, Option<Discovered>), String>, former: Option<Arc<Discovered>>) {
         let mut state = self.state.lock();
         state.is_discovering = false;
         let was_broken = former.is_some_and(|former| !former.all_reachable());
@@ -379,9 +379,9 @@ impl Direct {
     /// Fetches the layout and node addresses from the gateway, and connects. Yields `None` if no node accepts clients.
     async fn discover(
         &self,
-        mut followed: Followed,
+        mut followed: DescriptorChain,
         former: Option<&Discovered>,
-    ) -> Result<(Followed, Option<Discovered>), String> {
+    ) -> Result<(DescriptorChain, Option<Discovered>), String> {
         let cluster_status = self.gateway.get_status(None, pb::GetStatusRequest {}).await;
         let cluster_status = cluster_status.map_err(|error| one_line(error.message()).into_owned())?;
         if cluster_status.nodes.iter().all(|node| node.client_address.is_empty()) {

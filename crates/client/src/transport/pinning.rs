@@ -10,7 +10,7 @@
 use std::path::PathBuf;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use coffer_model::descriptor::{Descriptor, Followed, SignedDescriptor};
+use coffer_model::descriptor::{Descriptor, DescriptorChain, SignedDescriptor};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::hash::Hash;
 use coffer_model::id::ClusterId;
@@ -92,8 +92,8 @@ impl Pinned {
     }
 
     /// Verifies the descriptor chain, each descriptor against its predecessor.
-    pub fn followed(&self) -> Result<Followed, ClientError> {
-        let mut followed = Followed::new(self.descriptor.verify_first(Some(self.cluster))?.1);
+    pub fn followed(&self) -> Result<DescriptorChain, ClientError> {
+        let mut followed = DescriptorChain::new(self.descriptor.verify_first(Some(self.cluster))?.1);
         followed.follow(&self.cluster, &self.successors)?;
         Ok(followed)
     }

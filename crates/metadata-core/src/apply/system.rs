@@ -241,7 +241,7 @@ fn share_proof<T: Tables>(
     let is_valid = signed
         && proof.layout == current.version()
         && proof.position <= position
-        && current.holders_all().contains(&proof.node)
+        && current.all_holders().contains(&proof.node)
         && layouts.proven(tables, proof.node)?.is_none_or(|former| former < proof.position);
     if !is_valid {
         return Ok(false);
@@ -255,7 +255,7 @@ fn share_proof<T: Tables>(
 
 /// Whether every node of the current layout has proven that it holds its chunks from before that layout was activated.
 fn all_nodes_have_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool, TableError> {
-    for node in layouts.in_force().holders_all() {
+    for node in layouts.in_force().all_holders() {
         if layouts.proven(tables, node)?.is_none_or(|position| position < layouts.since) {
             return Ok(false);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use coffer_model::access::{EVERYBODY, Member, MemberKey};
-use coffer_model::authorize::Listed;
+use coffer_model::authorize::AccessEntry;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{Kind, LeafHash, Role};
 use coffer_model::op::Op;
@@ -87,7 +87,7 @@ impl FoundVault {
             let Some(joined) = access::group_membership(tables, user, group)? else { continue };
             let Some(home) = shared_vault(tables, &group.home)? else { continue };
             let ListedGroup { principal, role, until, .. } = *group;
-            let place = Listed { principal, role, until }.through_group(user, joined.role);
+            let place = AccessEntry { principal, role, until }.through_group(user, joined.role);
             if Some(place.role) > highest {
                 highest = Some(place.role);
                 found.cited_group = Some(home.record);

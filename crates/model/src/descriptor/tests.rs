@@ -35,7 +35,7 @@ fn member(number: u8) -> Key {
 fn node(number: u8) -> Key {
     Key::new(0x20 + number)
 }
-fn newcomer() -> Key {
+fn new_server() -> Key {
     Key::new(0x30)
 }
 fn member_id(number: u8) -> MemberId {
@@ -81,42 +81,42 @@ fn former() -> Descriptor {
 }
 
 fn node_replaced() -> Descriptor {
-    former().with_node_replaced(node_id(1), NEW_NODE, newcomer().public_key()).unwrap()
+    former().with_node_replaced(node_id(1), NEW_NODE, new_server().public_key()).unwrap()
 }
 
 fn member_replaced() -> Descriptor {
-    former().with_member_replaced(member_id(1), NEW_MEMBER, newcomer().public_key()).unwrap()
+    former().with_member_replaced(member_id(1), NEW_MEMBER, new_server().public_key()).unwrap()
 }
 
 /// Signs `next` as a replacement with the given keys.
-fn signed(next: &Descriptor, by: &[Key]) -> SignedDescriptor {
+fn signed(next: &Descriptor, signers: &[Key]) -> SignedDescriptor {
     let bytes = encode(next);
-    let signatures = by
+    let signatures = signers
         .iter()
         .map(|key| (key.public_key(), key.sign(Domain::Replacement, &CLUSTER, &bytes)))
         .collect();
     SignedDescriptor { bytes, signatures }
 }
 
-fn check(next: &Descriptor, by: &[Key]) -> Result<Link, DescriptorError> {
-    signed(next, by).verify_link(&CLUSTER, &former()).map(|(found, link)| {
+fn check(next: &Descriptor, signers: &[Key]) -> Result<Link, DescriptorError> {
+    signed(next, signers).verify_link(&CLUSTER, &former()).map(|(found, link)| {
         assert_eq!(found, *next);
         link
     })
 }
 
 #[test]
-fn the_token_and_a_majority_replace_one_volume() {
+fn token_and_majority_replace_volume() {
     let node = Replaced::Node { lost: node_id(1), new: NEW_NODE };
-    let by = [token(), member(0), member(2)];
-    assert_eq!(check(&node_replaced(), &by), Ok(Link::Replacement(node)));
+    let signers = [token(), member(0), member(2)];
+    assert_eq!(check(&node_replaced(), &signers), Ok(Link::Replacement(node)));
     // Signature order and surplus signatures do not matter.
-    let by = [member(2), Key::new(0x70), member(1), token(), member(0)];
-    assert_eq!(check(&node_replaced(), &by), Ok(Link::Replacement(node)));
-    let member_seat = Replaced::Member { lost: member_id(1), new: NEW_MEMBER };
-    let by = [token(), member(0), member(2)];
-    assert_eq!(check(&member_replaced(), &by), Ok(Link::Replacement(member_seat)));
-    let bytes = encode(&signed(&member_replaced(), &by));
+    let signers = [member(2), Key::new(0x70), member(1), token(), member(0)];
+    assert_eq!(check(&node_replaced(), &signers), Ok(Link::Replacement(node)));
+    let replaced_member = Replaced::Member { lost: member_id(1), new: NEW_MEMBER };
+    let signers = [token(), member(0), member(2)];
+    assert_eq!(check(&member_replaced(), &signers), Ok(Link::Replacement(replaced_member)));
+    let bytes = encode(&signed(&member_replaced(), &signers));
     assert_eq!(former().follow(&CLUSTER, [bytes]), Ok(member_replaced()));
     let administered =
         SignedDescriptor::next(&CLUSTER, &node_replaced(), &[&administrator() as &dyn Signer]);
@@ -127,7 +127,7 @@ fn the_token_and_a_majority_replace_one_volume() {
 /// Without an administrator, only one server's ID and key may change. Each case alters one more field of a valid
 /// replacement.
 #[test]
-fn nothing_else_may_change() {
+fn replacement_with_other_changes_is_rejected() {
     type Change = fn(&mut Descriptor);
     let rows: [(&str, Change); 22] = [
         ("two nodes", |next| {
@@ -155,7 +155,7 @@ fn nothing_else_may_change() {
         ("a member's key", |next| next.nodes[1].key = member(0).public_key()),
         ("the token's key", |next| next.nodes[1].key = token().public_key()),
         ("the administrator's key", |next| next.nodes[1].key = administrator().public_key()),
-        ("the administrators", |next| next.administrators.push(newcomer().public_key())),
+        ("the administrators", |next| next.administrators.push(new_server().public_key())),
         ("the policy", |next| next.replacement = None),
         ("registration", |next| next.open_registration = false),
         ("the number", |next| next.number += 1),
@@ -181,13 +181,13 @@ fn nothing_else_may_change() {
         let found = check(&next, &[token(), member(0), member(1), member(2)]);
         assert!(matches!(found, Err(DescriptorError::NotReplacement(_))), "{what}: {found:?}");
     }
-    let nobody = former().following().unwrap();
-    let found = check(&nobody, &[token(), member(0), member(2)]);
+    let unchanged = former().following().unwrap();
+    let found = check(&unchanged, &[token(), member(0), member(2)]);
     assert_eq!(found, Err(DescriptorError::NotReplacement("it replaces no server")));
 }
 
 #[test]
-fn who_signs_a_replacement() {
+fn replacement_requires_token_and_majority() {
     let majority =
         Err(DescriptorError::NotReplacement("it is not signed by a majority of the members"));
     let unsigned = Err(DescriptorError::Signature);
@@ -196,19 +196,19 @@ fn who_signs_a_replacement() {
     assert_eq!(check(&next, &[token(), member(0)]), majority, "one of three");
     assert_eq!(check(&next, &[token(), member(0), member(0)]), majority, "the same twice");
     assert_eq!(check(&next, &[token(), member(0), member(1)]), majority, "with the lost one");
-    assert_eq!(check(&next, &[token(), member(0), newcomer()]), majority, "with the new one");
+    assert_eq!(check(&next, &[token(), member(0), new_server()]), majority, "with the new one");
     assert_eq!(check(&next, &[token(), member(0), node(0)]), majority, "with a node");
     assert_eq!(check(&next, &[member(0), member(1), member(2)]), unsigned, "without the token");
-    let by = [Key::new(0x40), member(0), member(1), member(2)];
-    assert_eq!(check(&next, &by), unsigned, "the token of another cluster");
+    let signers = [Key::new(0x40), member(0), member(1), member(2)];
+    assert_eq!(check(&next, &signers), unsigned, "the token of another cluster");
     assert_eq!(check(&next, &[administrator(), member(0), member(2)]), unsigned);
 
     // Signatures over other bytes, or for another domain or cluster, are ignored.
     let good = signed(&next, &[token(), member(0), member(2)]);
     let other = SignedDescriptor { bytes: encode(&node_replaced()), ..good.clone() };
     assert_eq!(other.verify_next(&CLUSTER, &former()), Err(DescriptorError::Signature));
-    let there = ClusterId::from_bytes([8; 32]);
-    assert_eq!(good.verify_next(&there, &former()), Err(DescriptorError::Signature));
+    let other_cluster = ClusterId::from_bytes([8; 32]);
+    assert_eq!(good.verify_next(&other_cluster, &former()), Err(DescriptorError::Signature));
     let mut purpose = good.clone();
     for (at, key) in [token(), member(0), member(2)].iter().enumerate() {
         purpose.signatures[at].1 = key.sign(Domain::Descriptor, &CLUSTER, &good.bytes);
@@ -223,18 +223,18 @@ fn who_signs_a_replacement() {
 
 /// A single member can approve node replacements, but not its own.
 #[test]
-fn a_single_member_does_not_replace_itself() {
+fn single_member_cannot_replace_itself() {
     let former = Descriptor { members: former().members[..1].to_vec(), ..former() };
-    let next = former.with_member_replaced(member_id(0), NEW_MEMBER, newcomer().public_key());
+    let next = former.with_member_replaced(member_id(0), NEW_MEMBER, new_server().public_key());
     let signed_next = signed(&next.unwrap(), &[token(), member(0)]);
     assert!(signed_next.verify_next(&CLUSTER, &former).is_err());
-    let next = former.with_node_replaced(node_id(0), NEW_NODE, newcomer().public_key()).unwrap();
+    let next = former.with_node_replaced(node_id(0), NEW_NODE, new_server().public_key()).unwrap();
     signed(&next, &[token(), member(0)]).verify_next(&CLUSTER, &former).unwrap();
 }
 
 /// A layout accepts only the node replacements that the verified descriptor chain contains.
 #[test]
-fn a_layout_follows_the_replacements() {
+fn layout_accepts_only_authorised_replacements() {
     let ids: Vec<NodeId> = (0..4).map(node_id).collect();
     let table = (0..1u16 << 10).flat_map(|partition| [partition % 4, (partition + 1) % 4]);
     let layout = Layout::new(5, 10, 2, ids.clone(), table.collect()).unwrap();
@@ -248,17 +248,17 @@ fn a_layout_follows_the_replacements() {
         let renamed = layout.holders(partition).map(|id| if id == ids[1] { NEW_NODE } else { id });
         renamed.eq(found.holders(partition))
     }));
-    assert_eq!(Layout::of_checked(&second), Ok(found));
+    assert_eq!(Layout::decode_trusted(&second), Ok(found));
 
     // No descriptor authorises this replacement.
     for known in [&[][..], &[(ids[1], ids[3])], &[(ids[0], NEW_NODE)]] {
-        let refused = Layout::verify_replaced(&second, &CLUSTER, &keys, known);
-        assert_eq!(refused, Err(LayoutError::NotReplaced(ids[1])));
+        let result = Layout::verify_replaced(&second, &CLUSTER, &keys, known);
+        assert_eq!(result, Err(LayoutError::NotReplaced(ids[1])));
     }
     assert!(Layout::verify(&second, &CLUSTER, &keys).is_err());
-    let stranger = [Key::new(0x50).public_key()];
-    let refused = Layout::verify_replaced(&second, &CLUSTER, &stranger, &[pair]);
-    assert_eq!(refused, Err(LayoutError::Signature));
+    let outsider = [Key::new(0x50).public_key()];
+    let result = Layout::verify_replaced(&second, &CLUSTER, &outsider, &[pair]);
+    assert_eq!(result, Err(LayoutError::Signature));
 
     // The replacement is itself replaced.
     let other = NodeId::from_bytes([0x78; 16]);
@@ -272,13 +272,13 @@ fn a_layout_follows_the_replacements() {
     assert_eq!(Layout::with_replaced(&third, ids[1], NEW_NODE), Ok(None));
     assert!(Layout::with_replaced(&third, ids[0], other).is_err());
     let damaged = [&first[..], &encode(&Vec::<(NodeId, NodeId)>::new())].concat();
-    assert!(Layout::of_checked(&damaged).is_err(), "an empty list");
+    assert!(Layout::decode_trusted(&damaged).is_err(), "an empty list");
     let twice = [&first[..], &encode(&vec![pair, pair])].concat();
-    assert!(Layout::of_checked(&twice).is_err());
+    assert!(Layout::decode_trusted(&twice).is_err());
 }
 
 #[test]
-fn a_layout_carries_so_many_replacements() {
+fn layout_limits_replacement_count() {
     let ids: Vec<NodeId> = (0..2).map(node_id).collect();
     let layout = Layout::new(1, 10, 1, ids, vec![0; 1 << 10]).unwrap();
     let mut signed = layout.sign(&CLUSTER, &administrator());
@@ -288,7 +288,7 @@ fn a_layout_carries_so_many_replacements() {
         signed = Layout::with_replaced(&signed, last, id(number)).unwrap().unwrap();
         last = id(number);
     }
-    assert_eq!(Layout::of_checked(&signed).unwrap().version(), 257);
+    assert_eq!(Layout::decode_trusted(&signed).unwrap().version(), 257);
     assert!(Layout::with_replaced(&signed, last, NEW_NODE).is_err());
 }
 
@@ -297,14 +297,14 @@ fn a_layout_carries_so_many_replacements() {
 fn each_administrator_counts_once() {
     type Row<'a> = (&'a str, &'a [&'a Key], u8, &'a [&'a Key], bool);
     const BYTES: &[u8] = b"an order";
-    let (first, second, stranger) = (&Key::new(1), &Key::new(2), &Key::new(3));
+    let (first, second, outsider) = (&Key::new(1), &Key::new(2), &Key::new(3));
     let rows: &[Row<'_>] = &[
         ("both", &[first, second], 2, &[first, second], true),
         ("one", &[first, second], 2, &[first], false),
         ("one twice", &[first, second], 2, &[first, first], false),
         ("one that is listed twice", &[first, first], 2, &[first, first], false),
-        ("one with a stranger", &[first, second], 2, &[stranger, first], false),
-        ("strangers where none is wanted", &[first], 0, &[stranger], false),
+        ("one with a stranger", &[first, second], 2, &[outsider, first], false),
+        ("strangers where none is wanted", &[first], 0, &[outsider], false),
         ("nobody where none is wanted", &[first], 0, &[], false),
         ("more than there are", &[first, second], 255, &[first, second], false),
     ];

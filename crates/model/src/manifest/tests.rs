@@ -17,13 +17,13 @@ fn chunk(seed: u64) -> Slot {
 
 /// A manifest, and the plain list of slots that it must match.
 #[derive(Default)]
-struct Pair {
+struct ModelledManifest {
     pages: BTreeMap<Hash, Vec<u8>>,
     root: Root,
     slots: Vec<Slot>,
 }
 
-impl Pair {
+impl ModelledManifest {
     fn change(&mut self, length: u64, changes: &[(u64, Slot)]) -> usize {
         let old = self.slots.len() as u64;
         let changed = change(&self.pages, self.root, old, length, changes).unwrap();
@@ -51,7 +51,7 @@ impl Pair {
         assert_eq!(read, expected);
         // The root depends only on the slots, not on the history of changes.
         let all: Vec<(u64, Slot)> = (0..).zip(self.slots.iter().copied()).collect();
-        let mut fresh = Pair::default();
+        let mut fresh = ModelledManifest::default();
         let mut done = 0;
         for part in all.chunks(CHANGES_MAX) {
             done += part.len() as u64;
@@ -69,24 +69,24 @@ proptest! {
             1..6,
         )
     ) {
-        let mut pair = Pair::default();
+        let mut manifest = ModelledManifest::default();
         for (length, changes) in steps {
             let changes: Vec<(u64, Slot)> = changes
                 .into_iter()
                 .filter(|(slot, _)| *slot < length)
                 .map(|(slot, seed)| (slot, seed.map_or(Slot::Hole, chunk)))
                 .collect();
-            pair.change(length, &changes);
+            manifest.change(length, &changes);
         }
-        pair.check();
+        manifest.check();
     }
 
     #[test]
     fn a_range_reads_what_lies_in_it(from in 0u64..5000, count in 0u64..300) {
-        let mut pair = Pair::default();
+        let mut manifest = ModelledManifest::default();
         let all: Vec<(u64, Slot)> = (0..5000).map(|slot| (slot, chunk(slot))).collect();
-        pair.change(5000, &all);
-        let part = read(&pair.pages, pair.root, 5000, from, from + count).unwrap();
+        manifest.change(5000, &all);
+        let part = read(&manifest.pages, manifest.root, 5000, from, from + count).unwrap();
         let slots: Vec<u64> = part.iter().map(|(slot, _)| *slot).collect();
         prop_assert_eq!(slots, (from..(from + count).min(5000)).collect::<Vec<_>>());
     }
@@ -98,17 +98,17 @@ proptest! {
 }
 
 #[test]
-fn one_changed_slot_costs_one_page_a_level() {
-    let mut pair = Pair::default();
+fn slot_change_writes_one_page_per_level() {
+    let mut manifest = ModelledManifest::default();
     let all: Vec<(u64, Slot)> = (0..8192).map(|slot| (slot, chunk(slot))).collect();
-    pair.change(8192, &all);
-    let written = pair.change(8192, &[(4096, chunk(1))]);
+    manifest.change(8192, &all);
+    let written = manifest.change(8192, &[(4096, chunk(1))]);
     assert!(written <= 3 * PAGE_BYTES_MAX, "{written} bytes of pages");
-    pair.check();
+    manifest.check();
 }
 
 #[test]
-fn changes_out_of_order_or_beyond_the_end_are_refused() {
+fn unordered_or_out_of_range_changes_are_rejected() {
     let pages = BTreeMap::new();
     for changes in [
         vec![(5, chunk(1))],
@@ -120,18 +120,18 @@ fn changes_out_of_order_or_beyond_the_end_are_refused() {
 }
 
 #[test]
-fn pages_that_are_alike_are_listed_once() {
-    let alike: Vec<(u64, Slot)> = (0..64 * 3).map(|slot| (slot, chunk(slot % 64))).collect();
-    let changed = change(&BTreeMap::new(), None, 0, 64 * 3, &alike).unwrap();
+fn identical_pages_are_deduplicated() {
+    let repeating: Vec<(u64, Slot)> = (0..64 * 3).map(|slot| (slot, chunk(slot % 64))).collect();
+    let changed = change(&BTreeMap::new(), None, 0, 64 * 3, &repeating).unwrap();
     assert_eq!(changed.pages.len(), 2, "one leaf page, named three times by the root");
     // Rewriting a slot with the same content writes only the pages on its path.
     let pages: BTreeMap<Hash, Vec<u8>> = changed.pages.into_iter().collect();
-    let again = change(&pages, changed.root, 64 * 3, 64 * 3, &alike[64..65]).unwrap();
+    let again = change(&pages, changed.root, 64 * 3, 64 * 3, &repeating[64..65]).unwrap();
     assert_eq!((again.root, again.pages.len()), (changed.root, 2));
 }
 
 #[test]
-fn a_base_with_a_missing_or_misplaced_page_is_said_to_be_so() {
+fn missing_or_misplaced_page_is_reported() {
     let all: Vec<(u64, Slot)> = (0..200).map(|slot| (slot, chunk(slot))).collect();
     let changed = change(&BTreeMap::new(), None, 0, 200, &all).unwrap();
     let root = changed.root.unwrap();

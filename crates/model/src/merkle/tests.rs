@@ -68,7 +68,7 @@ fn check_vectors(text: &str, verify: impl Fn(&serde_json::Value) -> Result<(), B
 }
 
 #[test]
-fn published_inclusion_proofs_are_decided_as_published() {
+fn inclusion_matches_published_vectors() {
     check_vectors(include_str!("../../testdata/merkle/inclusion.json"), |row| {
         let (index, size) = (row["index"].as_u64().unwrap(), row["size"].as_u64().unwrap());
         let path = proof(&row["proof"])?;
@@ -79,7 +79,7 @@ fn published_inclusion_proofs_are_decided_as_published() {
 /// Nine vectors have an old size of zero. They expect rejection, even where a literal reading of RFC 9162 would accept
 /// (two empty trees with any roots).
 #[test]
-fn published_consistency_proofs_are_decided_as_published() {
+fn consistency_matches_published_vectors() {
     check_vectors(include_str!("../../testdata/merkle/consistency.json"), |row| {
         let (old, new) = (row["size1"].as_u64().unwrap(), row["size2"].as_u64().unwrap());
         let path = proof(&row["proof"])?;
@@ -89,7 +89,7 @@ fn published_consistency_proofs_are_decided_as_published() {
 
 /// A38: inclusion and consistency proofs for an empty tree are rejected.
 #[test]
-fn an_empty_tree_proves_nothing() {
+fn empty_tree_proofs_are_rejected() {
     let (empty, some) = (root(&[]), leaf_hash(b"leaf"));
     for any in [empty, some, [0; 32]] {
         assert_eq!(verify_inclusion(0, 0, &any, &[], &any), Err(BadProof));
@@ -103,14 +103,14 @@ fn an_empty_tree_proves_nothing() {
 }
 
 /// A literal transcription of RFC 9162, section 2.1.4.1.
-fn consistency_proof(old: usize, leaves: &[TreeHash], whole: bool) -> Vec<TreeHash> {
+fn consistency_proof(old: usize, leaves: &[TreeHash], is_complete: bool) -> Vec<TreeHash> {
     if old == leaves.len() {
-        return if whole { Vec::new() } else { vec![root(leaves)] };
+        return if is_complete { Vec::new() } else { vec![root(leaves)] };
     }
     let middle = split(leaves.len());
     let (left, right) = leaves.split_at(middle);
     if old <= middle {
-        let mut path = consistency_proof(old, left, whole);
+        let mut path = consistency_proof(old, left, is_complete);
         path.push(root(right));
         path
     } else {
@@ -142,9 +142,9 @@ proptest! {
         prop_assert_eq!(check(old, &old_root, &new_root, &longer), Err(BadProof));
         if !path.is_empty() {
             prop_assert_eq!(check(old, &old_root, &new_root, &path[1..]), Err(BadProof));
-            let mut bent = path.clone();
-            bent[at.index(path.len())][flip / 8] ^= 1 << (flip % 8);
-            prop_assert_eq!(check(old, &old_root, &new_root, &bent), Err(BadProof));
+            let mut corrupted = path.clone();
+            corrupted[at.index(path.len())][flip / 8] ^= 1 << (flip % 8);
+            prop_assert_eq!(check(old, &old_root, &new_root, &corrupted), Err(BadProof));
         }
     }
 

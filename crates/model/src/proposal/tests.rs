@@ -56,8 +56,8 @@ fn next(of: &Descriptor) -> Descriptor {
     }
 }
 
-fn present(descriptor: &Descriptor) -> Present<'_> {
-    Present { cluster: CLUSTER, descriptor, order_number: 4 }
+fn cluster_state(descriptor: &Descriptor) -> ClusterState<'_> {
+    ClusterState { cluster: CLUSTER, descriptor, order_number: 4 }
 }
 
 fn order(number: u64) -> Order {
@@ -67,45 +67,45 @@ fn order(number: u64) -> Order {
 /// Two of three administrators sign a descriptor and an order, passing the file as bytes. The result passes a member's
 /// checks.
 #[test]
-fn two_of_three_are_enough_and_one_is_not() {
+fn proposal_requires_quorum() {
     let (a, b, c) = (Key::new(1), Key::new(2), Key::new(3));
-    let now = descriptor(&[&a, &b, &c]);
+    let current = descriptor(&[&a, &b, &c]);
     for mut proposal in [
-        Proposal::of_descriptor(CLUSTER, &next(&now)),
+        Proposal::of_descriptor(CLUSTER, &next(&current)),
         Proposal::of_order(CLUSTER, &order(5), None),
     ] {
-        let refused = |signed| Err(ProposalError::TooFew { signed, quorum: 2 });
-        assert_eq!(proposal.enough(present(&now)), refused(0));
-        assert_eq!(proposal.sign(present(&now), &a).unwrap().lacking(), 1);
-        assert_eq!(proposal.enough(present(&now)), refused(1));
+        let too_few = |signed| Err(ProposalError::TooFew { signed, quorum: 2 });
+        assert_eq!(proposal.finalise(cluster_state(&current)), too_few(0));
+        assert_eq!(proposal.sign(cluster_state(&current), &a).unwrap().missing_signatures(), 1);
+        assert_eq!(proposal.finalise(cluster_state(&current)), too_few(1));
         let mut proposal = Proposal::from_bytes(&proposal.to_bytes()).unwrap();
-        let review = proposal.sign(present(&now), &c).unwrap();
-        assert_eq!((review.lacking(), review.signed_by), (0, vec![a.public_key(), c.public_key()]));
-        match proposal.enough(present(&now)).unwrap() {
+        let review = proposal.sign(cluster_state(&current), &c).unwrap();
+        assert_eq!((review.missing_signatures(), review.signed_by), (0, vec![a.public_key(), c.public_key()]));
+        match proposal.finalise(cluster_state(&current)).unwrap() {
             Signed::Descriptor(signed) => {
-                assert_eq!(signed.verify_next(&CLUSTER, &now), Ok(next(&now)));
+                assert_eq!(signed.verify_next(&CLUSTER, &current), Ok(next(&current)));
             }
             Signed::Order { bytes, signatures } => {
                 assert_eq!(bytes, encode(&order(5)));
-                assert!(now.approves(Domain::Order, &CLUSTER, &bytes, &signatures));
+                assert!(current.approves(Domain::Order, &CLUSTER, &bytes, &signatures));
             }
         }
     }
 }
 
 #[test]
-fn what_cannot_be_signed_says_why() {
-    let (a, b, c, stranger) = (Key::new(1), Key::new(2), Key::new(3), Key::new(4));
-    let now = descriptor(&[&a, &b, &c]);
-    let mut proposal = Proposal::of_descriptor(CLUSTER, &next(&now));
-    proposal.sign(present(&now), &a).unwrap();
+fn signing_errors_report_cause() {
+    let (a, b, c, outsider) = (Key::new(1), Key::new(2), Key::new(3), Key::new(4));
+    let current = descriptor(&[&a, &b, &c]);
+    let mut proposal = Proposal::of_descriptor(CLUSTER, &next(&current));
+    proposal.sign(cluster_state(&current), &a).unwrap();
     let signed_by_a = proposal.clone();
 
     let key = a.public_key();
-    assert_eq!(proposal.sign(present(&now), &a), Err(ProposalError::SignedAlready { key }));
-    let key = stranger.public_key();
+    assert_eq!(proposal.sign(cluster_state(&current), &a), Err(ProposalError::AlreadySigned { key }));
+    let key = outsider.public_key();
     assert_eq!(
-        proposal.sign(present(&now), &stranger),
+        proposal.sign(cluster_state(&current), &outsider),
         Err(ProposalError::NotAnAdministrator { key })
     );
     assert_eq!(proposal, signed_by_a);
@@ -113,63 +113,63 @@ fn what_cannot_be_signed_says_why() {
     // A duplicate signature, which no command would write.
     proposal.signatures.push(proposal.signatures[0]);
     let key = a.public_key();
-    assert_eq!(proposal.review(present(&now)), Err(ProposalError::SignedAlready { key }));
+    assert_eq!(proposal.review(cluster_state(&current)), Err(ProposalError::AlreadySigned { key }));
 
     // The record was changed after it was signed.
-    let other = Descriptor { quorum: 1, ..next(&now) };
+    let other = Descriptor { quorum: 1, ..next(&current) };
     proposal = Proposal { record: Record::Descriptor(encode(&other)), ..signed_by_a.clone() };
-    assert_eq!(proposal.review(present(&now)), Err(ProposalError::OtherBytes { key }));
+    assert_eq!(proposal.review(cluster_state(&current)), Err(ProposalError::SignatureMismatch { key }));
     // The signature is for another purpose.
     proposal = Proposal { record: Record::Order(encode(&order(5))), ..signed_by_a.clone() };
-    assert_eq!(proposal.review(present(&now)), Err(ProposalError::OtherBytes { key }));
+    assert_eq!(proposal.review(cluster_state(&current)), Err(ProposalError::SignatureMismatch { key }));
 
-    let elsewhere = Present { cluster: ClusterId::from_bytes([8; 32]), ..present(&now) };
-    assert!(matches!(signed_by_a.review(elsewhere), Err(ProposalError::OtherCluster { .. })));
-    let without_members = Descriptor { members: Vec::new(), ..next(&now) };
+    let other_cluster = ClusterState { cluster: ClusterId::from_bytes([8; 32]), ..cluster_state(&current) };
+    assert!(matches!(signed_by_a.review(other_cluster), Err(ProposalError::OtherCluster { .. })));
+    let without_members = Descriptor { members: Vec::new(), ..next(&current) };
     assert!(matches!(
-        Proposal::of_descriptor(CLUSTER, &without_members).review(present(&now)),
+        Proposal::of_descriptor(CLUSTER, &without_members).review(cluster_state(&current)),
         Err(ProposalError::Refused(_))
     ));
 }
 
 /// A superseded proposal is reported as stale, and an applied one as applied.
 #[test]
-fn a_proposal_is_stale_once_something_else_was_changed() {
+fn superseded_proposal_is_stale() {
     let (a, b, c) = (Key::new(1), Key::new(2), Key::new(3));
-    let now = descriptor(&[&a, &b, &c]);
-    let mut proposal = Proposal::of_descriptor(CLUSTER, &next(&now));
-    proposal.sign(present(&now), &a).unwrap();
-    assert_eq!(proposal.review(present(&next(&now))), Err(ProposalError::InForce));
-    let other = Descriptor { quorum: 1, ..next(&now) };
+    let current = descriptor(&[&a, &b, &c]);
+    let mut proposal = Proposal::of_descriptor(CLUSTER, &next(&current));
+    proposal.sign(cluster_state(&current), &a).unwrap();
+    assert_eq!(proposal.review(cluster_state(&next(&current))), Err(ProposalError::InForce));
+    let other = Descriptor { quorum: 1, ..next(&current) };
     assert_eq!(
-        proposal.sign(present(&other), &b),
+        proposal.sign(cluster_state(&other), &b),
         Err(ProposalError::Stale { what: "descriptor", number: 8, now: 8 })
     );
     let proposal = Proposal::of_order(CLUSTER, &order(4), None);
     assert_eq!(
-        proposal.review(present(&now)),
+        proposal.review(cluster_state(&current)),
         Err(ProposalError::Stale { what: "order", number: 4, now: 4 })
     );
 }
 
 /// Two of three administrators sign an order, and one of them is removed before submission.
 #[test]
-fn the_signature_of_who_was_taken_out_does_not_count() {
+fn removed_administrator_signature_is_ignored() {
     let (a, b, c) = (Key::new(1), Key::new(2), Key::new(3));
-    let now = descriptor(&[&a, &b, &c]);
+    let current = descriptor(&[&a, &b, &c]);
     let mut proposal = Proposal::of_order(CLUSTER, &order(5), None);
-    proposal.sign(present(&now), &a).unwrap();
-    proposal.sign(present(&now), &b).unwrap();
-    assert!(proposal.enough(present(&now)).is_ok());
+    proposal.sign(cluster_state(&current), &a).unwrap();
+    proposal.sign(cluster_state(&current), &b).unwrap();
+    assert!(proposal.finalise(cluster_state(&current)).is_ok());
     let later = descriptor(&[&a, &c]);
-    let review = proposal.review(present(&later)).unwrap();
-    assert_eq!((review.lacking(), review.not_counted), (1, vec![b.public_key()]));
+    let review = proposal.review(cluster_state(&later)).unwrap();
+    assert_eq!((review.missing_signatures(), review.not_counted), (1, vec![b.public_key()]));
     assert_eq!(
-        proposal.enough(present(&later)),
+        proposal.finalise(cluster_state(&later)),
         Err(ProposalError::TooFew { signed: 1, quorum: 2 })
     );
-    proposal.sign(present(&later), &c).unwrap();
-    let Signed::Order { signatures, .. } = proposal.enough(present(&later)).unwrap() else {
+    proposal.sign(cluster_state(&later), &c).unwrap();
+    let Signed::Order { signatures, .. } = proposal.finalise(cluster_state(&later)).unwrap() else {
         panic!("an order");
     };
     assert!(signatures.iter().all(|(key, _)| *key != b.public_key()));
@@ -177,11 +177,11 @@ fn the_signature_of_who_was_taken_out_does_not_count() {
 
 /// Covers every truncation, trailing bytes, a wrong magic or version, an oversized file and too many signatures.
 #[test]
-fn what_is_no_proposal_is_refused() {
+fn malformed_file_is_rejected() {
     let a = Key::new(1);
-    let now = descriptor(&[&a]);
+    let current = descriptor(&[&a]);
     let mut proposal = Proposal::of_order(CLUSTER, &order(5), None);
-    proposal.sign(present(&now), &a).unwrap();
+    proposal.sign(cluster_state(&current), &a).unwrap();
     let bytes = proposal.to_bytes();
     assert_eq!(Proposal::from_bytes(&bytes), Ok(proposal.clone()));
     for length in 0..bytes.len() {

@@ -47,7 +47,7 @@ fn vectors() -> Vec<Vector> {
 /// A39: replicas, readers and auditors must always agree on which signatures are valid. A library upgrade that changed
 /// an edge case would split clusters.
 #[test]
-fn the_decision_about_every_edge_case_stays_what_it_was() {
+fn edge_case_decisions_are_stable() {
     let decisions: String = vectors()
         .iter()
         .map(|vector| {
@@ -65,11 +65,11 @@ fn the_decision_about_every_edge_case_stays_what_it_was() {
 /// Strict verification also requires that neither point has small order and that R is canonical, and it is
 /// cofactorless.
 #[test]
-fn no_small_order_point_no_other_encoding_and_no_residue_is_accepted() {
+fn small_order_and_non_canonical_points_are_rejected() {
     let vectors = vectors();
     assert_eq!(vectors.len(), 914);
     for vector in &vectors {
-        let refused = [
+        let must_reject = [
             "low_order_A",
             "low_order_R",
             "non_canonical_A",
@@ -78,7 +78,7 @@ fn no_small_order_point_no_other_encoding_and_no_residue_is_accepted() {
         ]
         .iter()
         .any(|flag| vector.has(flag));
-        assert_eq!(vector.strict(), !refused, "vector {}: {:?}", vector.number, vector.flags);
+        assert_eq!(vector.strict(), !must_reject, "vector {}: {:?}", vector.number, vector.flags);
     }
 }
 
@@ -90,7 +90,7 @@ fn signer() -> (SigningKey, PublicKey) {
 
 /// S + L is the same scalar as S, so accepting it would make signatures malleable.
 #[test]
-fn a_signature_has_no_twin() {
+fn signatures_are_not_malleable() {
     const ORDER: [u8; 32] = [
         0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde,
         0x14, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
@@ -102,14 +102,14 @@ fn a_signature_has_no_twin() {
         public.verify(Domain::Bundle, &cluster, b"header", &Signature::from_bytes(bytes))
     };
     assert_eq!(check(good), Ok(()));
-    let mut twin = good;
+    let mut malleated = good;
     let mut carry = 0u16;
-    for (byte, order) in twin[32..].iter_mut().zip(ORDER) {
+    for (byte, order) in malleated[32..].iter_mut().zip(ORDER) {
         let sum = u16::from(*byte) + u16::from(order) + carry;
         *byte = sum.to_le_bytes()[0];
         carry = sum >> 8;
     }
-    assert_eq!(check(twin), Err(BadSignature));
+    assert_eq!(check(malleated), Err(BadSignature));
     for bit in 0..512 {
         let mut flipped = good;
         flipped[bit / 8] ^= 1 << (bit % 8);
@@ -118,7 +118,7 @@ fn a_signature_has_no_twin() {
 }
 
 #[test]
-fn a_signature_is_for_one_purpose_in_one_cluster() {
+fn signature_binds_domain_cluster_and_message() {
     const DOMAINS: [Domain; 11] = [
         Domain::Bundle,
         Domain::Session,
@@ -133,28 +133,28 @@ fn a_signature_is_for_one_purpose_in_one_cluster() {
         Domain::Replacement,
     ];
     let (key, public) = signer();
-    let (here, there) = (ClusterId::from_bytes([1; 32]), ClusterId::from_bytes([2; 32]));
+    let (cluster, other_cluster) = (ClusterId::from_bytes([1; 32]), ClusterId::from_bytes([2; 32]));
     for signed_for in DOMAINS {
-        let signature = key.sign(&signed_bytes(signed_for, &here, b"bytes")).to_bytes();
+        let signature = key.sign(&signed_bytes(signed_for, &cluster, b"bytes")).to_bytes();
         let signature = Signature::from_bytes(signature);
         for domain in DOMAINS {
-            let verified = public.verify(domain, &here, b"bytes", &signature);
+            let verified = public.verify(domain, &cluster, b"bytes", &signature);
             assert_eq!(verified.is_ok(), domain == signed_for, "{signed_for:?} as {domain:?}");
         }
-        assert_eq!(public.verify(signed_for, &there, b"bytes", &signature), Err(BadSignature));
-        assert_eq!(public.verify(signed_for, &here, b"bytes.", &signature), Err(BadSignature));
+        assert_eq!(public.verify(signed_for, &other_cluster, b"bytes", &signature), Err(BadSignature));
+        assert_eq!(public.verify(signed_for, &cluster, b"bytes.", &signature), Err(BadSignature));
     }
 }
 
 #[test]
-fn bytes_that_are_no_point_verify_nothing() {
+fn invalid_point_fails_verification() {
     let cluster = ClusterId::from_bytes([1; 32]);
     let (key, _) = signer();
     let signature = key.sign(&signed_bytes(Domain::Bundle, &cluster, b"")).to_bytes();
     // No curve point has y = 2.
     let mut bytes = [0; 32];
     bytes[0] = 2;
-    let no_point = PublicKey::from_bytes(bytes);
+    let invalid_key = PublicKey::from_bytes(bytes);
     let signature = Signature::from_bytes(signature);
-    assert_eq!(no_point.verify(Domain::Bundle, &cluster, b"", &signature), Err(BadSignature));
+    assert_eq!(invalid_key.verify(Domain::Bundle, &cluster, b"", &signature), Err(BadSignature));
 }

@@ -1,7 +1,7 @@
 //! Tests of automatic replacement of lost volumes under the replacement policy.
 
 use coffer_join::volume::init_member;
-use coffer_model::descriptor::{Followed, Replaced, ReplacementPolicy, join_token_hash};
+use coffer_model::descriptor::{DescriptorChain, Replaced, ReplacementPolicy, join_token_hash};
 use coffer_model::id::NodeId;
 use coffer_model::signing::{Domain, PublicKey, Signer};
 use coffer_proto::internal::join_service_client::JoinServiceClient;
@@ -116,14 +116,14 @@ impl Scene {
     }
 
     /// Fetches and verifies the descriptor chain, and returns it with the signed layouts.
-    async fn followed(&self) -> (Followed, Vec<Vec<u8>>) {
+    async fn followed(&self) -> (DescriptorChain, Vec<Vec<u8>>) {
         let channel = self.group.channel(self.group.any());
         let answer = eventually(async || {
             let request = pb::GetDescriptorRequest { known_number: 0 };
             ClusterServiceClient::new(channel.clone()).get_descriptor(request).await
         });
         let answer = answer.await.into_inner();
-        let mut followed = Followed::new(self.group.descriptor.clone());
+        let mut followed = DescriptorChain::new(self.group.descriptor.clone());
         followed.follow(&self.group.id, &answer.successors).unwrap();
         let layouts = std::iter::once(answer.layout).chain(answer.former_layouts);
         (followed, layouts.map(Into::into).collect())
@@ -230,7 +230,7 @@ async fn a_silent_node_is_replaced_and_stays_out() {
     let (followed, layouts) = scene.followed().await;
     let next: Descriptor = decode("descriptor", &request.descriptor).unwrap();
     assert_eq!(followed.descriptor, next);
-    let link = next.replaces_in(&scene.group.latest);
+    let link = next.check_replacement(&scene.group.latest);
     assert_eq!(link, Ok(Replaced::Node { lost, new: new.id }));
     let layout = followed.verify_layout(&layouts[0], &scene.group.id).unwrap();
     assert_eq!((layout.version(), layouts.len()), (2, 2));

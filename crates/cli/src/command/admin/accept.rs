@@ -110,7 +110,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
     let (layout, descriptor) =
         (operator.cluster.layouts().await?.current, operator.cluster.descriptor());
     if args.replace_nodes
-        || layout.holders_all().iter().any(|node| descriptor.node_key(*node).is_none())
+        || layout.all_holders().iter().any(|node| descriptor.node_key(*node).is_none())
     {
         operator.apply_layout(&WaitArgs { wait: false }, false).await?;
     }

@@ -228,7 +228,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             let review = operator.cluster.review(&proposal).await?;
             if review.signed_by.contains(&operator.key.public_key()) {
                 let key = operator.key.public_key();
-                return Err(ClientError::from(ProposalError::SignedAlready { key }).into());
+                return Err(ClientError::from(ProposalError::AlreadySigned { key }).into());
             }
             let in_force = CurrentSettings::ask(&operator.cluster).await?;
             if !yes {
@@ -246,7 +246,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             }
             write_signed(&proposal, &file, sign_to.as_deref())?;
             let file = sign_to.unwrap_or(file);
-            let Some(lacking) = std::num::NonZero::new(review.lacking()) else {
+            let Some(lacking) = std::num::NonZero::new(review.missing_signatures()) else {
                 operator
                     .report_status(&format!("quorum reached; run `coffer admin submit {}`", file.display()));
                 return Ok(());

@@ -126,7 +126,7 @@ pub(super) fn signatures_json(review: &Review, file: &Path) -> Value {
     json!({
         "proposal": file.display().to_string(), "record": what, "number": number,
         "signed_by": keys(&review.signed_by), "not_counted": keys(&review.not_counted),
-        "quorum": review.quorum, "lacking": review.lacking(),
+        "quorum": review.quorum, "lacking": review.missing_signatures(),
     })
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_model::descriptor::{Descriptor, Followed, SignedDescriptor, StorageNode};
+use coffer_model::descriptor::{Descriptor, DescriptorChain, SignedDescriptor, StorageNode};
 use coffer_model::id::{ClusterId, MemberId};
 use coffer_model::recovery::Recovery;
 use coffer_model::signing::PublicKey;
@@ -32,7 +32,7 @@ pub(crate) struct Descriptors {
 
 impl Descriptors {
     pub(super) fn new(transport: Arc<dyn Transport>, pinned: &Pinned) -> Result<Self, ClientError> {
-        let Followed { descriptor, recoveries, .. } = pinned.followed()?;
+        let DescriptorChain { descriptor, recoveries, .. } = pinned.followed()?;
         let known = RwLock::new((Arc::new(descriptor), pinned.successors.clone()));
         Ok(Self {
             transport,
@@ -105,7 +105,7 @@ impl Descriptors {
             let mut leaving = self.leaving.lock();
             leaving.extend(removed.map(|node| (node.clone(), Instant::now())));
             if latest.nonce != known.0.nonce {
-                let mut followed = Followed::new(Descriptor::clone(&known.0));
+                let mut followed = DescriptorChain::new(Descriptor::clone(&known.0));
                 // The caller has verified them.
                 let _ = followed.follow(&self.cluster, &signed);
                 self.recoveries.write().extend(followed.recoveries);
