@@ -120,16 +120,16 @@ impl Vfs {
     }
 
     async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         if inode.state().is_open
             && let Some(draft) = &mut self.lock_file(inode).await.draft
         {
             self.check_reachable()?;
             let is_linked = draft.revalidate().await?;
             let mut state = inode.state();
-            (state.verified, state.is_removed) = (state.verified.max(asked), !is_linked);
-        } else if let Some(info) = self.look_up_again(inode, false).await?.info {
-            inode.update(info, asked);
+            (state.verified, state.is_removed) = (state.verified.max(requested_at), !is_linked);
+        } else if let Some(info) = self.revalidate_path(inode, false).await?.info {
+            inode.update(info, requested_at);
         }
         Ok(())
     }
@@ -194,7 +194,7 @@ impl Vfs {
             || has_writers && (draft.is_dirty() || draft.is_placeholder() || length.is_some());
         draft.check_writable()?;
         if let Some(length) = length {
-            self.check_room(draft).await?;
+            self.check_quota(draft).await?;
             draft.set_length(length).await?;
         }
         draft.change_attributes(change)?;
@@ -207,12 +207,12 @@ impl Vfs {
 
     async fn store_attributes(&self, directory: &Arc<Inode>, change: &AttrChange) -> Result<()> {
         self.commit_attributes().await?;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let info = self.session.change_attributes(&self.path(directory)?, change).await?;
         self.check_directory(directory, info.id)?;
         let mut state = directory.state();
         state.set_info(info);
-        state.verified = state.verified.max(asked);
+        state.verified = state.verified.max(requested_at);
         Ok(())
     }
 
@@ -223,7 +223,7 @@ impl Vfs {
         {
             return Ok(draft.read(0, usize::MAX).await?);
         }
-        Ok(self.look_up_again(&inode, false).await?.target.ok_or(Errno::EINVAL)?)
+        Ok(self.revalidate_path(&inode, false).await?.target.ok_or(Errno::EINVAL)?)
     }
 
     pub(crate) async fn xattrs(&self, number: u64) -> Result<UserXattrs> {
@@ -236,7 +236,7 @@ impl Vfs {
         {
             return Ok(draft.xattrs());
         }
-        Ok(self.look_up_again(&inode, false).await?.xattrs)
+        Ok(self.revalidate_path(&inode, false).await?.xattrs)
     }
 
     pub(crate) async fn getxattr(&self, number: u64, name: &[u8]) -> Result<Vec<u8>> {

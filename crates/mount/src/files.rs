@@ -18,16 +18,16 @@ pub(crate) const WRITER: u64 = 1;
 
 impl Vfs {
     /// Looks an inode up by its path. Fails with `ESTALE` if the path leads to another inode.
-    pub(crate) async fn look_up_again(&self, inode: &Arc<Inode>, to_read: bool) -> Result<Lookup> {
+    pub(crate) async fn revalidate_path(&self, inode: &Arc<Inode>, to_read: bool) -> Result<Lookup> {
         self.check_reachable()?;
         // The kernel may still know a removed inode under another spelling of its name.
         let path = self.path(inode).map_err(|_| Errno::ESTALE)?;
         let lookup = self.session_of(inode).lookup(&path, to_read).await?;
-        let (known, is_root) = (inode.info(), inode.state().link.is_none());
+        let (cached, is_root) = (inode.info(), inode.state().link.is_none());
         // A virtual directory that only contains shares has no ID, and can become a share itself.
-        let is_any = is_root && known.id.is_none();
+        let is_any = is_root && cached.id.is_none();
         match lookup.info {
-            Some(info) if info.kind == known.kind && (is_any || info.id == known.id) => Ok(lookup),
+            Some(info) if info.kind == cached.kind && (is_any || info.id == cached.id) => Ok(lookup),
             _ => Err(Errno::ESTALE.into()),
         }
     }
@@ -38,14 +38,14 @@ impl Vfs {
         if file.is_dirty() || file.draft.is_some() && inode.state().is_removed {
             return Ok(());
         }
-        let asked = Instant::now();
-        let lookup = self.look_up_again(&inode, to_read).await?;
+        let requested_at = Instant::now();
+        let lookup = self.revalidate_path(&inode, to_read).await?;
         match &mut file.draft {
             Some(draft) => draft.update(lookup)?,
             None => file.draft = Some(self.session_of(&inode).open_draft(lookup, &self.budget)?),
         }
         file.publish();
-        inode.state().verified = asked;
+        inode.state().verified = requested_at;
         Ok(())
     }
 
@@ -73,14 +73,14 @@ impl Vfs {
             self.check_writable(&inode)?;
         }
         let mut file = self.lock_file(&inode).await;
-        let known = inode.info();
+        let cached = inode.info();
         self.open_draft(&mut file, !truncates && flags.acc_mode() != OpenAccMode::O_WRONLY).await?;
         let current = file.draft()?.info();
         // The kernel would append at its cached length, so return `ESTALE` once to make it repeat the lookup.
         let is_retry = self.retrying.get(&thread).is_some();
         self.retrying.remove(&thread);
         if (current.length, current.mtime_ns, current.mode)
-            != (known.length, known.mtime_ns, known.mode)
+            != (cached.length, cached.mtime_ns, cached.mode)
             && !is_retry
         {
             self.retrying.insert(thread, ());
@@ -124,11 +124,11 @@ impl Vfs {
         }
         let mut file = self.lock_file(&self.inodes.get(number)?).await;
         let draft = self.accepting_draft(&mut file)?;
-        self.check_room(draft).await?;
+        self.check_quota(draft).await?;
         draft.write(offset, bytes).await?;
         file.mark_written();
         // A small write can change a large slot, so its cost is known only now.
-        self.check_room(file.draft()?).await?;
+        self.check_quota(file.draft()?).await?;
         Ok(count)
     }
 

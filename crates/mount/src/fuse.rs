@@ -73,7 +73,7 @@ impl Adapter {
 
 impl Vfs {
     /// Creates an entry and records its original spelling, which programs such as rsync and git expect in listings.
-    async fn created(
+    async fn create_entry(
         &self,
         name: &OsStr,
         create: impl AsyncFnOnce(FileName) -> Result<Arc<Inode>>,
@@ -83,7 +83,7 @@ impl Vfs {
         Ok(self.entry(&inode, CACHE_TIME))
     }
 
-    async fn created_file(
+    async fn create_file_entry(
         &self,
         (parent, name): (INodeNo, &OsStr),
         new: NewFile<'_>,
@@ -91,7 +91,7 @@ impl Vfs {
         owner: Owner,
     ) -> Result<Entry> {
         let mode = mode & PERMISSION_BITS;
-        self.created(name, async |name| self.create((parent.0, &name), new, mode, owner).await)
+        self.create_entry(name, async |name| self.create((parent.0, &name), new, mode, owner).await)
             .await
     }
 }
@@ -190,7 +190,7 @@ impl Filesystem for Adapter {
     ) {
         let special = SPECIAL.iter().find(|(bits, _)| *bits == mode & S_IFMT);
         let (name, new) = (name.to_owned(), NewFile::Node(special.map(|it| (it.0, device))));
-        serve!(by_path self, reply, |vfs| vfs.created_file((parent, &name), new, mode, owner).await,
+        serve!(by_path self, reply, |vfs| vfs.create_file_entry((parent, &name), new, mode, owner).await,
             |entry| send_entry(reply, &entry));
     }
 
@@ -206,7 +206,7 @@ impl Filesystem for Adapter {
     ) {
         let (name, mode) = (name.to_owned(), mode & PERMISSION_BITS);
         serve!(by_path self, reply,
-            |vfs| vfs.created(&name, async |name| vfs.mkdir((parent.0, &name), mode, owner).await).await,
+            |vfs| vfs.create_entry(&name, async |name| vfs.mkdir((parent.0, &name), mode, owner).await).await,
             |entry| send_entry(reply, &entry));
     }
 
@@ -221,7 +221,7 @@ impl Filesystem for Adapter {
     ) {
         let (name, target) = (name.to_owned(), target.as_os_str().as_bytes().to_vec());
         serve!(by_path self, reply,
-            |vfs| vfs.created_file((parent, &name), NewFile::Symlink(&target), 0o777, owner).await,
+            |vfs| vfs.create_file_entry((parent, &name), NewFile::Symlink(&target), 0o777, owner).await,
             |entry| send_entry(reply, &entry));
     }
 
@@ -238,7 +238,7 @@ impl Filesystem for Adapter {
         reply: ReplyCreate,
     ) {
         let (name, new) = (name.to_owned(), NewFile::Open { exclusive: flags & O_EXCL != 0 });
-        serve!(by_path self, reply, |vfs| vfs.created_file((parent, &name), new, mode, owner).await,
+        serve!(by_path self, reply, |vfs| vfs.create_file_entry((parent, &name), new, mode, owner).await,
         |Entry { attr_valid, name_valid, attr }| reply.created_with_ttls(
             &attr_valid, &name_valid, &attr, Generation(0), FileHandle(WRITER), FopenFlags::empty()
         ));

@@ -18,9 +18,9 @@ use crate::inode::{CACHE_TIME, Inode};
 use crate::vfs::Vfs;
 
 /// How long a home counts as full after a rejection, if the user may not see its usage.
-const FULL_TIME: Duration = Duration::from_secs(5);
+const FULL_TTL: Duration = Duration::from_secs(5);
 /// How long `open` relies on the cached usage.
-const USAGE_TIME: Duration = Duration::from_secs(5);
+const USAGE_TTL: Duration = Duration::from_secs(5);
 /// `df` lists every mount, and must not hang on this one.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most lost paths recorded per home. Further losses are recorded under the home's root.
@@ -55,7 +55,7 @@ struct Loss {
 
 impl Home {
     fn free_bytes(&self) -> u64 {
-        if self.full.is_some_and(|at| at.elapsed() < FULL_TIME) {
+        if self.full.is_some_and(|at| at.elapsed() < FULL_TTL) {
             return 0;
         }
         let free = self.usage.and_then(|it| Some(it.quota_bytes?.saturating_sub(it.used_bytes)));
@@ -64,45 +64,45 @@ impl Home {
 }
 
 impl Homes {
-    fn with<T>(&self, name: &UserName, act: impl FnOnce(&mut Home) -> T) -> T {
+    fn with<T>(&self, name: &UserName, update: impl FnOnce(&mut Home) -> T) -> T {
         let mut homes = self.0.lock();
         match homes.get_mut(name) {
-            Some(home) => act(home),
-            None => act(homes.entry(name.clone()).or_default()),
+            Some(home) => update(home),
+            None => update(homes.entry(name.clone()).or_default()),
         }
     }
 
-    fn at<T>(&self, path: &RemotePath, act: impl FnOnce(&mut Home) -> T) -> Option<T> {
-        path.home().map(|name| self.with(name, act))
+    fn at<T>(&self, path: &RemotePath, update: impl FnOnce(&mut Home) -> T) -> Option<T> {
+        path.home().map(|name| self.with(name, update))
     }
 
     /// Marks the home as full if the error is a quota rejection.
-    pub(crate) fn note_error(&self, error: &ClientError) {
+    pub(crate) fn record_error(&self, error: &ClientError) {
         if let ClientError::QuotaExceeded { owner: Some(name) } = error {
             let now = Some(Instant::now());
             self.with(name, |home| (home.full, home.checked) = (now, now));
         }
     }
 
-    pub(crate) fn note_stuck(&self, number: u64, path: &RemotePath, errno: Errno) {
+    pub(crate) fn record_stuck(&self, number: u64, path: &RemotePath, errno: Errno) {
         self.at(path, |home| {
             let since = home.stuck.get(&number).map_or_else(Instant::now, |it| it.since);
             home.stuck.insert(number, Stuck { path: path.clone(), errno, since });
         });
     }
 
-    pub(crate) fn forget_stuck(&self, number: u64) {
+    pub(crate) fn clear_stuck(&self, number: u64) {
         for home in self.0.lock().values_mut() {
             home.stuck.remove(&number);
         }
     }
 
     /// Records discarded changes. `was_queued` means that `close` had already reported success.
-    pub(crate) fn note_lost(&self, path: &RemotePath, was_queued: bool) {
+    pub(crate) fn record_lost(&self, path: &RemotePath, was_queued: bool) {
         let Some(name) = path.home() else { return };
         self.with(name, |home| {
-            let has_room = home.lost.len() < LOST_MAX;
-            let path = if has_room { path.clone() } else { RemotePath::of_home(name.clone()) };
+            let has_capacity = home.lost.len() < LOST_MAX;
+            let path = if has_capacity { path.clone() } else { RemotePath::of_home(name.clone()) };
             let loss = home.lost.entry(path).or_insert(Loss { queued: None, is_reported: true });
             let earlier = loss.queued.filter(|_| !loss.is_reported);
             *loss = Loss { queued: was_queued.then(Instant::now).or(earlier), is_reported: false };
@@ -126,7 +126,7 @@ impl Homes {
     }
 
     /// Whether a draft fits into its home's quota, according to the cached usage.
-    pub(crate) fn has_room(&self, draft: &Draft) -> bool {
+    pub(crate) fn fits_quota(&self, draft: &Draft) -> bool {
         let free = self.at(draft.path(), |home| home.free_bytes()).unwrap_or(u64::MAX);
         free >= BLOCK_BYTES.into() && !draft.exceeds(free)
     }
@@ -142,11 +142,11 @@ impl Homes {
         let read = removed.and_then(|inode| inode.state().read);
         let may_be_copy = |failed: Instant| read.is_some_and(|read| read <= failed);
         self.0.lock().iter().find_map(|(name, home)| {
-            let is_here = path.home() == Some(name);
-            if is_here && removed.is_some_and(|it| home.stuck.contains_key(&it.number)) {
+            let is_same_home = path.home() == Some(name);
+            if is_same_home && removed.is_some_and(|it| home.stuck.contains_key(&it.number)) {
                 return None;
             }
-            let stuck = home.stuck.values().find(|it| is_here || may_be_copy(it.since));
+            let stuck = home.stuck.values().find(|it| is_same_home || may_be_copy(it.since));
             let mut lost = home.lost.iter();
             let lost = lost.find(|(_, it)| !it.is_reported && it.queued.is_some_and(may_be_copy));
             let lost = lost.map(|(path, _)| (path.clone(), Errno::EIO));
@@ -159,13 +159,13 @@ impl Vfs {
     /// The usage of a home, if the user may see it.
     pub(crate) async fn usage(&self, name: &UserName, age_max: Duration) -> Option<HomeUsage> {
         if self.homes.with(name, |home| home.checked.is_none_or(|at| at.elapsed() >= age_max)) {
-            let asked = Instant::now();
+            let requested_at = Instant::now();
             let usage = Box::pin(timeout(USAGE_TIMEOUT, self.session.usage_of(name))).await;
             self.homes.with(name, |home| {
                 home.checked = Some(Instant::now());
                 match usage {
                     Ok(Ok(usage)) => {
-                        (home.usage, home.full) = (Some(usage), home.full.filter(|at| *at > asked));
+                        (home.usage, home.full) = (Some(usage), home.full.filter(|at| *at > requested_at));
                     }
                     Ok(Err(ClientError::Denied { .. })) => home.usage = None,
                     Ok(Err(_)) | Err(_) => {}
@@ -188,19 +188,19 @@ impl Vfs {
     pub(crate) async fn check_storable(&self, draft: &Draft) -> Result<()> {
         self.check_accepting(draft.path())?;
         if let Some(name) = draft.path().home() {
-            self.usage(name, USAGE_TIME).await;
+            self.usage(name, USAGE_TTL).await;
         }
-        self.check_room(draft).await
+        self.check_quota(draft).await
     }
 
     /// Fails if a draft exceeds its home's quota. Queries the cluster only to confirm a failure.
-    pub(crate) async fn check_room(&self, draft: &Draft) -> Result<()> {
-        if self.homes.has_room(draft) {
+    pub(crate) async fn check_quota(&self, draft: &Draft) -> Result<()> {
+        if self.homes.fits_quota(draft) {
             return Ok(());
         }
         if let Some(name) = draft.path().home() {
             self.usage(name, CACHE_TIME).await;
         }
-        if self.homes.has_room(draft) { Ok(()) } else { Err(Errno::EDQUOT.into()) }
+        if self.homes.fits_quota(draft) { Ok(()) } else { Err(Errno::EDQUOT.into()) }
     }
 }

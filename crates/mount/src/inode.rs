@@ -130,11 +130,11 @@ impl Inode {
     }
 
     /// Applies attributes from a request that began at `requested_at`, unless newer ones are known.
-    pub(crate) fn update(&self, info: InodeInfo, asked: Instant) {
+    pub(crate) fn update(&self, info: InodeInfo, requested_at: Instant) {
         let mut state = self.state();
-        if asked >= state.verified && !state.is_open && !state.has_queued_attributes {
+        if requested_at >= state.verified && !state.is_open && !state.has_queued_attributes {
             state.set_info(info);
-            state.verified = asked;
+            state.verified = requested_at;
         }
     }
 
@@ -194,19 +194,19 @@ impl Inodes {
         &self,
         (parent, name): (&Arc<Inode>, &FileName),
         info: InodeInfo,
-        asked: Instant,
+        requested_at: Instant,
         is_counted: bool,
     ) -> Arc<Inode> {
         let revision = parent.past.as_ref().and_then(|past| past.session.revision());
         let key =
             info.id.map_or_else(|| hash_of((parent.number, name)), |id| hash_of((revision, id)));
-        let (inode, is_new) = self.intern(key, parent.past.clone(), info, asked, is_counted);
+        let (inode, is_new) = self.intern(key, parent.past.clone(), info, requested_at, is_counted);
         let mut state = inode.state();
-        if is_new || asked >= state.verified {
+        if is_new || requested_at >= state.verified {
             (state.link, state.is_removed) = (Some((Arc::clone(parent), name.clone())), false);
         }
         drop(state);
-        inode.update(info, asked);
+        inode.update(info, requested_at);
         inode
     }
 
@@ -221,7 +221,7 @@ impl Inodes {
         key: u64,
         past: Option<Arc<Past>>,
         info: InodeInfo,
-        asked: Instant,
+        requested_at: Instant,
         is_counted: bool,
     ) -> (Arc<Inode>, bool) {
         let mut table = self.0.lock();
@@ -240,7 +240,7 @@ impl Inodes {
             }
         };
         let is_new = known.is_none();
-        let inode = known.unwrap_or_else(|| Arc::new(Inode::new(number, past, info, asked)));
+        let inode = known.unwrap_or_else(|| Arc::new(Inode::new(number, past, info, requested_at)));
         if is_counted {
             inode.state().lookups += 1;
             table.inodes.insert(number, Arc::clone(&inode));

@@ -152,7 +152,7 @@ impl OpenDirectory {
         (self.dropped, self.fetched) = (dropped, Instant::now());
         let Some(page) = page else {
             self.reader = None;
-            self.note_remote_changes(inode);
+            self.detect_remote_changes(inode);
             return Ok(());
         };
         for entry in page {
@@ -166,7 +166,7 @@ impl OpenDirectory {
     }
 
     /// The cluster does not update a directory's mtime when its entries change, so advance it when the listing differs.
-    fn note_remote_changes(&self, inode: &Inode) {
+    fn detect_remote_changes(&self, inode: &Inode) {
         let (mut state, tag) = (inode.state(), self.tag | 1);
         if state.ctime_ns == self.ctime_ns && self.uncommitted.is_empty() {
             if ![0, tag].contains(&state.cached_tag) {

@@ -75,25 +75,25 @@ impl Vfs {
         if own.is_some_and(|names| !names.lock().contains(&hash_of(name))) {
             return Ok(None);
         }
-        Ok(Box::pin(self.ask(parent, name, true)).await?.0)
+        Ok(Box::pin(self.remote_lookup(parent, name, true)).await?.0)
     }
 
     /// Looks a name up in the cluster, and caches the vacancy if it is unused.
-    pub(crate) async fn ask(
+    pub(crate) async fn remote_lookup(
         &self,
         parent: &Arc<Inode>,
         name: &FileName,
         is_counted: bool,
     ) -> Result<(Option<Arc<Inode>>, Lookup)> {
         self.check_reachable()?;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let lookup =
             self.session_of(parent).lookup(&self.path(parent)?.join(name.clone())?, false).await?;
         self.check_directory(parent, lookup.parent())?;
         if let Some(vacancy) = lookup.vacancy() {
             self.vacancies.insert(parent.number, Arc::new(vacancy));
         }
-        let inode = lookup.info.map(|it| self.inodes.child((parent, name), it, asked, is_counted));
+        let inode = lookup.info.map(|it| self.inodes.child((parent, name), it, requested_at, is_counted));
         Ok((inode, lookup))
     }
 
@@ -117,16 +117,16 @@ impl Vfs {
         let cached = || self.vacancies.get(&parent.number)?.at(path.clone());
         let mut vacancy = cached();
         if vacancy.is_none() {
-            if Box::pin(self.ask(parent, name, false)).await?.0.is_some() {
+            if Box::pin(self.remote_lookup(parent, name, false)).await?.0.is_some() {
                 return Err(Errno::ESTALE.into());
             }
             vacancy = self.vacancies.get(&parent.number).map(|it| it.at_any_age(path.clone()));
         }
-        self.name_used(parent, name);
+        self.record_name(parent, name);
         Ok((vacancy.ok_or(Errno::EACCES)?, path))
     }
 
-    pub(crate) fn name_used(&self, parent: &Inode, name: &FileName) {
+    pub(crate) fn record_name(&self, parent: &Inode, name: &FileName) {
         if let Some(names) = self.own_directories.get(&parent.number) {
             names.lock().insert(hash_of(name));
         }

@@ -125,7 +125,7 @@ impl FileGuard<'_> {
             return Err(error.into());
         };
         vfs.notify(format!("cannot store {}: {error}", draft.path()));
-        vfs.homes.note_error(&error);
+        vfs.homes.record_error(&error);
         let is_final = matches!(
             error,
             ClientError::Denied { .. } | ClientError::Exists { .. } | ClientError::NotFound { .. }
@@ -134,13 +134,13 @@ impl FileGuard<'_> {
         (file.failed_at, file.rejection) =
             (Some(Instant::now()), is_final.then(|| errno_of(&error)));
         if !is_final && (file.is_queued || file.writers == 0 && error.is_temporary()) {
-            vfs.homes.note_stuck(file.inode.number, draft.path(), errno_of(&error));
+            vfs.homes.record_stuck(file.inode.number, draft.path(), errno_of(&error));
         } else if file.handles == 0 && (is_final || is_over_quota) {
-            vfs.homes.note_lost(draft.path(), file.is_queued);
+            vfs.homes.record_lost(draft.path(), file.is_queued);
             file.inode.state().has_lost_changes = file.is_queued;
             self.discard();
         } else {
-            vfs.homes.forget_stuck(file.inode.number);
+            vfs.homes.clear_stuck(file.inode.number);
         }
         Err(error.into())
     }
@@ -165,7 +165,7 @@ impl FileGuard<'_> {
         }
         // A failure after this point has left the content in a conflict copy.
         if file.failed_at.take().is_some() {
-            vfs.homes.forget_stuck(file.inode.number);
+            vfs.homes.clear_stuck(file.inode.number);
         }
         file.rejection = None;
         if draft.take_conflict() {
@@ -189,15 +189,15 @@ impl FileGuard<'_> {
     /// With `--write-back`, queues the commit unless the queue or the quota is full. Returns whether it was queued.
     pub(crate) fn try_queue(&mut self) -> bool {
         let vfs = self.vfs;
-        let has_room = vfs.options.write_back
-            && self.draft.as_ref().is_some_and(|draft| vfs.homes.has_room(draft))
+        let can_queue = vfs.options.write_back
+            && self.draft.as_ref().is_some_and(|draft| vfs.homes.fits_quota(draft))
             && vfs.files.dirty.lock().len() <= QUEUED_MAX
             && !vfs.budget.is_exhausted();
-        if has_room {
+        if can_queue {
             self.file.is_queued = true;
             vfs.files.queued.notify_one();
         }
-        has_room
+        can_queue
     }
 
     /// Drops the draft with its changes.
@@ -239,7 +239,7 @@ impl Drop for FileGuard<'_> {
             }
             None if self.was_dirty => {
                 if file.failed_at.take().is_some() {
-                    vfs.homes.forget_stuck(number);
+                    vfs.homes.clear_stuck(number);
                 }
                 (file.written, file.is_queued, file.rejection) = (None, false, None);
                 vfs.files.dirty.lock().remove(&number);

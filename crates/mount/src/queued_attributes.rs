@@ -29,8 +29,8 @@ impl Vfs {
     /// Applies a change locally and queues its commit, if it is eligible. Returns whether it was queued.
     pub(crate) fn try_queue_attributes(&self, directory: &Arc<Inode>, change: &AttrChange) -> bool {
         let mut changes = self.queued_attributes.changes.lock();
-        let has_room = changes.len() < QUEUED_MAX || changes.contains_key(&directory.number);
-        if !has_room
+        let has_capacity = changes.len() < QUEUED_MAX || changes.contains_key(&directory.number);
+        if !has_capacity
             || !change.xattrs.is_empty()
             || self.own_directories.get(&directory.number).is_none()
         {
@@ -67,7 +67,7 @@ impl Vfs {
                 {
                     return Err(Error::from(error));
                 }
-                self.homes.note_lost(&path, false);
+                self.homes.record_lost(&path, false);
             }
             let mut changes = self.queued_attributes.changes.lock();
             if changes.get(&directory.number).is_some_and(|(_, latest)| *latest == change) {

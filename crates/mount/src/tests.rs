@@ -237,7 +237,7 @@ impl World {
     }
 
     /// Sets Ada's quota so that `bytes` remain free.
-    async fn leave_room(&self, bytes: u64) {
+    async fn set_free_quota(&self, bytes: u64) {
         let used = self.other.usage().await.unwrap().used_bytes;
         self.cluster.set_quota(&self.ada, Some(used + bytes));
     }

@@ -46,7 +46,7 @@ impl Vfs {
         if is_stored {
             self.session.remove(&path, false).await?;
         }
-        removed(&mut file);
+        mark_removed(&mut file);
         parent.entries_changed();
         Ok(())
     }
@@ -58,7 +58,7 @@ impl Vfs {
         let inode = self.removable((&parent, name)).await?;
         let mut directory = self.prepare_removal(&inode).await?;
         self.session.rmdir(&self.path(&parent)?.join(name.clone())?).await?;
-        removed(&mut directory);
+        mark_removed(&mut directory);
         parent.entries_changed();
         Ok(())
     }
@@ -116,14 +116,14 @@ impl Vfs {
             None => None,
         };
         let (old, new) = paths()?;
-        self.name_used(&new_parent, to.1);
+        self.record_name(&new_parent, to.1);
         let guards = Guards { source: None, target: no_replace.then(String::new) };
         let effects =
             self.session.rename_if(&old, &new, &guards).await.map_err(|error| match error {
                 ClientError::Conflict { .. } if no_replace => Errno::EEXIST.into(),
                 error => Error::from(error),
             })?;
-        replaced.iter_mut().for_each(removed);
+        replaced.iter_mut().for_each(mark_removed);
         source.moved(Some((Arc::clone(&new_parent), to.1.clone())));
         old_parent.entries_changed();
         new_parent.entries_changed();
@@ -138,7 +138,7 @@ impl Vfs {
 
     /// The stored inode under a name. Fails if removing it would affect an access list.
     async fn removable(&self, (parent, name): Name<'_>) -> Result<Arc<Inode>> {
-        let (inode, lookup) = Box::pin(self.ask(parent, name, false)).await?;
+        let (inode, lookup) = Box::pin(self.remote_lookup(parent, name, false)).await?;
         if let Some(risk) = self.session.removal_risk(&lookup) {
             return Err(Error::Access(risk));
         }
@@ -154,7 +154,7 @@ impl Vfs {
     ) -> Result<(Arc<Inode>, Option<Arc<Inode>>)> {
         let find = async |(parent, name): Name<'_>| {
             let uncommitted = self.uncommitted_at(parent, name);
-            let (stored, lookup) = Box::pin(self.ask(parent, name, false)).await?;
+            let (stored, lookup) = Box::pin(self.remote_lookup(parent, name, false)).await?;
             Ok::<_, Error>((uncommitted.or(stored), lookup))
         };
         let ((source, old), (target, new)) = tokio::try_join!(find(from), find(to))?;
@@ -195,7 +195,7 @@ impl Vfs {
     }
 }
 
-fn removed(file: &mut FileGuard<'_>) {
+fn mark_removed(file: &mut FileGuard<'_>) {
     if let Some(draft) = &mut file.draft {
         draft.unlinked();
     }

@@ -30,7 +30,7 @@ const OWN_DIRECTORY_TIME: Duration = Duration::from_secs(60);
 /// A relative time such as `3h` keeps its revision until it has been unused for this long.
 const MOMENT_IDLE_TIME: Duration = Duration::from_secs(60);
 /// A message is not repeated within this time.
-const QUIET_TIME: Duration = Duration::from_secs(60);
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Vfs {
     pub(crate) session: Session,
@@ -93,7 +93,7 @@ impl Vfs {
             outage: Mutex::default(),
             cluster_free_bytes: AtomicU64::default(),
             is_stopping: AtomicBool::default(),
-            notified: BoundedCache::new(CACHED_MAX, Some(QUIET_TIME)),
+            notified: BoundedCache::new(CACHED_MAX, Some(NOTIFY_INTERVAL)),
         })
     }
 
@@ -136,16 +136,16 @@ impl Vfs {
                 self.notify(risk.to_string());
                 Errno::EBUSY
             }
-            Error::Client(error) => self.note_failure(&error).await,
+            Error::Client(error) => self.handle_client_error(&error).await,
         };
         // A guest has no access to the previous path of a share. `ESTALE` makes the kernel repeat the call.
         let has_moved = [Errno::ESTALE, Errno::EACCES].contains(&errno) && self.follow_root().await;
         if has_moved { Errno::ESTALE } else { errno }
     }
 
-    async fn note_failure(&self, error: &ClientError) -> Errno {
+    async fn handle_client_error(&self, error: &ClientError) -> Errno {
         let errno = errno_of(error);
-        self.homes.note_error(error);
+        self.homes.record_error(error);
         if matches!(error, ClientError::Unavailable { .. }) && errno == Errno::EIO {
             *self.outage.lock() = Some(Instant::now());
         }

@@ -62,7 +62,7 @@ async fn removals_and_renames_keep_access_lists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_item_whose_last_guest_was_removed_is_ordinary() {
+async fn unshared_item_can_be_removed_and_renamed() {
     let world = World::new().await;
     world.team().await;
     world.mkdir("/team/hr").await;
@@ -91,7 +91,7 @@ async fn an_item_whose_last_guest_was_removed_is_ordinary() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_manager_gets_no_trash_folder() {
+async fn desktop_trash_folder_is_rejected() {
     let world = World::new().await;
     let m = Machine::mount(&world.ada, "/ada", Mode::Default).await;
     for name in [".Trash", ".Trash-1000"] {

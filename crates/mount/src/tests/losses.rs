@@ -5,20 +5,20 @@ use coffer_client::testing::Outage;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_full_quota_fails_the_open_or_the_write() {
+async fn full_quota_fails_open_or_write() {
     for mode in MODES {
         let world = World::new().await;
         let m = Machine::mount(&world.ada, "/ada/p", mode).await;
         m.write("notes", REPLACE, &[1; 50_000]).await.unwrap();
         m.sync("").await.unwrap();
-        world.leave_room(0).await;
+        world.set_free_quota(0).await;
         m.wait(5).await;
         for (name, flags) in [("notes", APPEND), ("notes", REPLACE), ("new", REPLACE)] {
             assert_eq!(m.open(name, flags).await.err(), Some(Errno::EDQUOT), "{mode:?}");
         }
         assert_eq!(m.read("notes").await.unwrap().len(), 50_000);
 
-        world.leave_room(20_000).await;
+        world.set_free_quota(20_000).await;
         m.wait(1).await;
         m.write("holes", REPLACE, &[0; 100_000]).await.unwrap();
         let file = m.open("notes", APPEND).await.unwrap();
@@ -32,10 +32,10 @@ async fn a_full_quota_fails_the_open_or_the_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guest_learns_of_the_quota_from_a_rejection() {
+async fn guest_learns_quota_from_rejection() {
     let world = World::new().await;
     let m = Machine::mount(&world.bob, "/", Mode::Default).await;
-    world.leave_room(0).await;
+    world.set_free_quota(0).await;
     assert_eq!(m.write("ada/p/f", REPLACE, b"text").await, Err(Errno::EDQUOT));
     m.wait(2).await;
     assert_eq!(m.open("ada/p/f", REPLACE).await.err(), Some(Errno::EDQUOT));
@@ -46,7 +46,7 @@ async fn a_guest_learns_of_the_quota_from_a_rejection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_sync_of_its_directory_acknowledges_a_loss() {
+async fn only_directory_sync_acknowledges_loss() {
     for mode in MODES {
         let world = World::new().await;
         let m = Machine::mount(&world.bob, "/", mode).await;
@@ -67,14 +67,14 @@ async fn only_a_sync_of_its_directory_acknowledges_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_that_is_stuck_blocks_only_its_home_and_the_removal_of_its_original() {
+async fn stuck_file_blocks_only_home_and_original() {
     let world = World::new().await;
     let m = Machine::mount(&world.bob, "/", Mode::WriteBack).await;
     for name in ["bob/original", "bob/old", "ada/p/old"] {
         m.write(name, REPLACE, b"text").await.unwrap();
     }
     m.sync("").await.unwrap();
-    world.leave_room(0).await;
+    world.set_free_quota(0).await;
     assert_eq!(m.rename("bob/original", "ada/p/copy").await, Err(Errno::EXDEV));
     m.write("ada/p/copy", REPLACE, &m.read("bob/original").await.unwrap()).await.unwrap();
     m.wait(10).await;
@@ -94,7 +94,7 @@ async fn a_file_that_is_stuck_blocks_only_its_home_and_the_removal_of_its_origin
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_file_outlasts_an_outage() {
+async fn closed_file_survives_outage() {
     for mode in MODES {
         let world = World::new().await;
         let m = Machine::mount(&world.ada, "/ada", mode).await;
@@ -111,7 +111,7 @@ async fn a_closed_file_outlasts_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_fsync_reports_the_loss_of_its_own_file() {
+async fn fsync_reports_loss_of_own_file() {
     let world = World::new().await;
     let m = Machine::mount(&world.bob, "/ada/p", Mode::WriteBack).await;
     m.write("f", REPLACE, b"old").await.unwrap();

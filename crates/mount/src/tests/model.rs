@@ -37,7 +37,7 @@ struct User {
 struct Run {
     world: World,
     users: [User; 2],
-    dice: Rng,
+    rng: Rng,
     is_shared: bool,
     is_down: bool,
     /// The versions that have been read, by revision and path.
@@ -59,47 +59,47 @@ impl Run {
         };
         let users = [user(&world.ada, 1).await, user(&world.bob, 2).await];
         let log = vec![format!("seed {seed}: {:?}", users.each_ref().map(|user| user.mode))];
-        let (dice, audited) = (Rng::with_seed(seed), BTreeSet::new());
-        Self { world, users, dice, is_shared: true, is_down: false, audited, log, stored: 0 }
+        let (rng, audited) = (Rng::with_seed(seed), BTreeSet::new());
+        Self { world, users, rng, is_shared: true, is_down: false, audited, log, stored: 0 }
     }
 
     async fn step(&mut self, step: usize) {
-        let who = self.dice.usize(..2);
-        let at = format!("{}/{}", DIRECTORIES[self.dice.usize(..2 + who)], self.dice.usize(..2));
-        let open = self.users[who].open.len();
-        let chosen = self.dice.usize(..open.max(1));
-        self.log.push(format!("{step}: {}", ["ada", "bob"][who]));
-        match self.dice.usize(..20) {
+        let user_index = self.rng.usize(..2);
+        let at = format!("{}/{}", DIRECTORIES[self.rng.usize(..2 + user_index)], self.rng.usize(..2));
+        let open = self.users[user_index].open.len();
+        let chosen = self.rng.usize(..open.max(1));
+        self.log.push(format!("{step}: {}", ["ada", "bob"][user_index]));
+        match self.rng.usize(..20) {
             0..4 => {
-                let flags = [APPEND, APPEND, EXCLUSIVE][self.dice.usize(..3)];
-                if self.open(who, step, at, flags).await {
-                    self.append(who, open, step).await;
-                    if self.dice.usize(..2) == 0 {
-                        self.fsync(who, open).await;
+                let flags = [APPEND, APPEND, EXCLUSIVE][self.rng.usize(..3)];
+                if self.open(user_index, step, at, flags).await {
+                    self.append(user_index, open, step).await;
+                    if self.rng.usize(..2) == 0 {
+                        self.fsync(user_index, open).await;
                     }
-                    self.close(who, open).await;
+                    self.close(user_index, open).await;
                 }
             }
             4..7 if open < 3 => {
-                if self.open(who, step, at, APPEND).await {
-                    self.append(who, open, step).await;
+                if self.open(user_index, step, at, APPEND).await {
+                    self.append(user_index, open, step).await;
                 }
             }
-            4..9 if open > 0 => self.append(who, chosen, step).await,
-            9..11 if open > 0 => self.close(who, chosen).await,
-            11 if open > 0 => self.fsync(who, chosen).await,
-            12 => self.replace(who, step, at).await,
-            13..15 => self.sync(who).await,
+            4..9 if open > 0 => self.append(user_index, chosen, step).await,
+            9..11 if open > 0 => self.close(user_index, chosen).await,
+            11 if open > 0 => self.fsync(user_index, chosen).await,
+            12 => self.replace(user_index, step, at).await,
+            13..15 => self.sync(user_index).await,
             15..17 => {
-                let seconds = [0, 2, 6, 60][self.dice.usize(..4)];
-                self.note(format!("wait {seconds} s"), Ok(()));
-                self.users[who].machine.wait(seconds).await;
+                let seconds = [0, 2, 6, 60][self.rng.usize(..4)];
+                self.record(format!("wait {seconds} s"), Ok(()));
+                self.users[user_index].machine.wait(seconds).await;
             }
-            _ => self.disturb().await,
+            _ => self.inject_fault().await,
         }
     }
 
-    fn note(&mut self, action: String, result: Result<(), Errno>) -> bool {
+    fn record(&mut self, action: String, result: Result<(), Errno>) -> bool {
         self.log.last_mut().unwrap().push_str(&format!(", {action}: {result:?}"));
         result.is_ok()
     }
@@ -110,97 +110,97 @@ impl Run {
         assert!(is_expected || !at.starts_with("bob"), "{}", self.log.join("\n"));
     }
 
-    async fn open(&mut self, who: usize, step: usize, at: String, flags: i32) -> bool {
-        let user = &mut self.users[who];
+    async fn open(&mut self, user_index: usize, step: usize, at: String, flags: i32) -> bool {
+        let user = &mut self.users[user_index];
         let opened = user.machine.open(&at, flags).await;
         let result = opened.map(|file| user.open.push((step, at.clone(), file)));
-        let is_open = self.note(format!("open {at} with {flags:#o}"), result);
+        let is_open = self.record(format!("open {at} with {flags:#o}"), result);
         self.check_independent(&at, result);
         is_open
     }
 
-    async fn append(&mut self, who: usize, index: usize, step: usize) {
-        let user = &mut self.users[who];
+    async fn append(&mut self, user_index: usize, index: usize, step: usize) {
+        let user = &mut self.users[user_index];
         let (descriptor, at, file) = &user.open[index];
         // The longer ones need chunks.
-        let (token, padding) = (format!("<{step}>"), [0, 0, 0, 5000][self.dice.usize(..4)]);
+        let (token, padding) = (format!("<{step}>"), [0, 0, 0, 5000][self.rng.usize(..4)]);
         let result = user.machine.append(file, (".".repeat(padding) + &token).as_bytes()).await;
         let (at, descriptor) = (at.clone(), Some(*descriptor));
         if result.is_ok() {
             user.pending.push(Pending { token, at: at.clone(), descriptor, is_reported: false });
         }
-        self.note(format!("write {at}"), result);
+        self.record(format!("write {at}"), result);
         self.check_independent(&at, result);
     }
 
-    async fn fsync(&mut self, who: usize, index: usize) {
-        let (descriptor, at, file) = &self.users[who].open[index];
+    async fn fsync(&mut self, user_index: usize, index: usize) {
+        let (descriptor, at, file) = &self.users[user_index].open[index];
         let (descriptor, at) = (Some(*descriptor), at.clone());
-        let result = self.users[who].machine.fsync(file).await;
-        if self.note(format!("fsync {at}"), result) {
-            self.expect_stored(who, |write| write.descriptor == descriptor).await;
+        let result = self.users[user_index].machine.fsync(file).await;
+        if self.record(format!("fsync {at}"), result) {
+            self.expect_stored(user_index, |write| write.descriptor == descriptor).await;
         }
         self.check_independent(&at, result);
     }
 
-    async fn close(&mut self, who: usize, index: usize) {
-        let (descriptor, at, file) = self.users[who].open.remove(index);
-        let result = self.users[who].machine.close(file).await;
-        if self.note(format!("close {at}"), result) && self.users[who].mode == Mode::Default {
-            self.expect_stored(who, |write| write.descriptor == Some(descriptor)).await;
+    async fn close(&mut self, user_index: usize, index: usize) {
+        let (descriptor, at, file) = self.users[user_index].open.remove(index);
+        let result = self.users[user_index].machine.close(file).await;
+        if self.record(format!("close {at}"), result) && self.users[user_index].mode == Mode::Default {
+            self.expect_stored(user_index, |write| write.descriptor == Some(descriptor)).await;
         }
-        for write in &mut self.users[who].pending {
+        for write in &mut self.users[user_index].pending {
             write.descriptor.take_if(|it| *it == descriptor);
         }
     }
 
     /// Saves by renaming a temporary file. Once the rename succeeds, the new content must be stored, and this mount's
     /// pending writes to the old file are obsolete.
-    async fn replace(&mut self, who: usize, step: usize, at: String) {
-        let (temporary, open) = (format!("{at}.{step}"), self.users[who].open.len());
-        let is_in_use = self.users[who].open.iter().any(|(_, open, _)| *open == at);
-        if is_in_use || !self.open(who, step, temporary.clone(), EXCLUSIVE).await {
+    async fn replace(&mut self, user_index: usize, step: usize, at: String) {
+        let (temporary, open) = (format!("{at}.{step}"), self.users[user_index].open.len());
+        let is_in_use = self.users[user_index].open.iter().any(|(_, open, _)| *open == at);
+        if is_in_use || !self.open(user_index, step, temporary.clone(), EXCLUSIVE).await {
             return;
         }
-        self.append(who, open, step).await;
-        self.close(who, open).await;
-        let result = self.users[who].machine.rename(&temporary, &at).await;
-        if self.note(format!("rename to {at}"), result) {
-            self.users[who].pending.retain(|write| write.at != at);
+        self.append(user_index, open, step).await;
+        self.close(user_index, open).await;
+        let result = self.users[user_index].machine.rename(&temporary, &at).await;
+        if self.record(format!("rename to {at}"), result) {
+            self.users[user_index].pending.retain(|write| write.at != at);
             let token = format!("<{step}>");
             // After a failed `close`, an editor would not have renamed it.
             if self.log.last().unwrap().matches("Err").count() == 0 {
-                self.expect_stored(who, |write| write.token == token).await;
+                self.expect_stored(user_index, |write| write.token == token).await;
             }
         }
     }
 
-    async fn sync(&mut self, who: usize) {
-        let result = self.users[who].machine.sync("").await;
-        if self.note("sync".to_owned(), result) {
+    async fn sync(&mut self, user_index: usize) {
+        let result = self.users[user_index].machine.sync("").await;
+        if self.record("sync".to_owned(), result) {
             // The writers of a file share its changes.
-            let open: Vec<_> = self.users[who].open.iter().map(|(_, at, _)| at.clone()).collect();
-            self.expect_stored(who, |write| !write.is_reported && !open.contains(&write.at)).await;
+            let open: Vec<_> = self.users[user_index].open.iter().map(|(_, at, _)| at.clone()).collect();
+            self.expect_stored(user_index, |write| !write.is_reported && !open.contains(&write.at)).await;
         } else {
-            self.users[who].pending.iter_mut().for_each(|write| write.is_reported = true);
+            self.users[user_index].pending.iter_mut().for_each(|write| write.is_reported = true);
         }
     }
 
-    async fn disturb(&mut self) {
-        let kind = self.dice.usize(..6);
+    async fn inject_fault(&mut self) {
+        let kind = self.rng.usize(..6);
         if self.is_down || kind == 0 {
-            let outage = [Outage::Unreachable, Outage::LostReplies][self.dice.usize(..2)];
+            let outage = [Outage::Unreachable, Outage::LostReplies][self.rng.usize(..2)];
             self.is_down = !self.is_down;
             let outage = self.is_down.then_some(outage);
             self.world.cluster.set_outage(outage);
-            self.note(format!("outage {outage:?}"), Ok(()));
+            self.record(format!("outage {outage:?}"), Ok(()));
             return;
         }
         let action = match kind {
             1 => {
-                let room = [0, 6000][self.dice.usize(..2)];
-                self.world.leave_room(room).await;
-                format!("{room} bytes of quota left")
+                let free_bytes = [0, 6000][self.rng.usize(..2)];
+                self.world.set_free_quota(free_bytes).await;
+                format!("{free_bytes} bytes of quota left")
             }
             _ => {
                 // Lift the quota, because these changes need space themselves.
@@ -208,7 +208,7 @@ impl Run {
                 format!("no quota, {}", self.change_tree(kind).await)
             }
         };
-        self.note(action, Ok(()));
+        self.record(action, Ok(()));
     }
 
     async fn change_tree(&mut self, kind: usize) -> &'static str {
@@ -237,11 +237,11 @@ impl Run {
         }
     }
 
-    async fn expect_stored(&mut self, who: usize, matches: impl Fn(&Pending) -> bool) {
-        if self.users[who].pending.iter().any(&matches) {
+    async fn expect_stored(&mut self, user_index: usize, matches: impl Fn(&Pending) -> bool) {
+        if self.users[user_index].pending.iter().any(&matches) {
             self.audit().await;
         }
-        let missing = self.users[who].pending.iter().find(|write| matches(write));
+        let missing = self.users[user_index].pending.iter().find(|write| matches(write));
         assert!(missing.is_none(), "{}\nnot stored: {missing:?}", self.log.join("\n"));
     }
 
@@ -279,21 +279,21 @@ impl Run {
 
     /// Returns the numbers of stored and lost writes.
     async fn finish(mut self) -> (usize, usize) {
-        let mut named = Vec::new();
-        for who in 0..2 {
-            self.log.push(format!("the end of {}", ["ada", "bob"][who]));
-            while !self.users[who].open.is_empty() {
-                self.close(who, 0).await;
+        let mut reported = Vec::new();
+        for user_index in 0..2 {
+            self.log.push(format!("the end of {}", ["ada", "bob"][user_index]));
+            while !self.users[user_index].open.is_empty() {
+                self.close(user_index, 0).await;
             }
-            self.sync(who).await;
-            named.push(self.users[who].machine.unmount().await);
+            self.sync(user_index).await;
+            reported.push(self.users[user_index].machine.unmount().await);
         }
         self.audit().await;
-        for (user, named) in self.users.iter().zip(named) {
+        for (user, reported) in self.users.iter().zip(reported) {
             for write in &user.pending {
                 let stem = format!("/{}", write.at.split('.').next().unwrap());
-                let is_named = named.iter().any(|path| path.starts_with(&stem));
-                assert!(is_named, "{}\n{write:?} is not in {named:?}", self.log.join("\n"));
+                let is_listed = reported.iter().any(|path| path.starts_with(&stem));
+                assert!(is_listed, "{}\n{write:?} is not in {reported:?}", self.log.join("\n"));
             }
         }
         (self.stored, self.users.iter().map(|user| user.pending.len()).sum())

@@ -4,7 +4,7 @@ use super::*;
 
 /// Proves S72 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
-async fn an_exclusive_name_has_one_holder() {
+async fn exclusive_create_has_one_winner() {
     let world = World::new().await;
     for mode in MODES {
         let a = Machine::mount(&world.ada, "/ada/p", mode).await;
@@ -29,7 +29,7 @@ async fn an_exclusive_name_has_one_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reserving_a_name_costs_one_op_and_no_listed_version() {
+async fn name_reservation_costs_one_unlisted_op() {
     let world = World::new().await;
     let m = Machine::mount(&world.ada, "/ada", Mode::Default).await;
     let lengths = async |at: &str| {
@@ -86,7 +86,7 @@ async fn each_conflict_gets_its_own_copy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mount_follows_its_directory_and_never_takes_a_successor() {
+async fn mount_follows_renamed_root_not_its_replacement() {
     let world = World::new().await;
     world.mkdir("/ada/p/hr").await;
     world.restrict("/ada/p/hr").await;
