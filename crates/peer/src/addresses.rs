@@ -11,16 +11,16 @@ pub(crate) fn reachable(listen: SocketAddr, with_loopback: bool) -> Vec<String> 
     if !listen.ip().is_unspecified() {
         return vec![listen.to_string()];
     }
-    chosen(&interfaces(), listen, with_loopback)
+    select_addresses(&interfaces(), listen, with_loopback)
 }
 
-fn chosen(interfaces: &[Interface], listen: SocketAddr, with_loopback: bool) -> Vec<String> {
-    let fits = |interface: &&Interface| {
+fn select_addresses(interfaces: &[Interface], listen: SocketAddr, with_loopback: bool) -> Vec<String> {
+    let is_eligible = |interface: &&Interface| {
         let is_family = listen.is_ipv6() || interface.address.is_ipv4();
-        let is_told = with_loopback || !interface.address.is_loopback();
-        is_family && is_told && is_private_network(interface.address)
+        let is_allowed = with_loopback || !interface.address.is_loopback();
+        is_family && is_allowed && is_private_network(interface.address)
     };
-    let mut found: Vec<&Interface> = interfaces.iter().filter(fits).collect();
+    let mut found: Vec<&Interface> = interfaces.iter().filter(is_eligible).collect();
     // Tunnels and container bridges are reachable by few peers, so they go last.
     found.sort_by_key(|interface| (interface.used_for != InterfaceKind::Network, interface.address));
     let address = |it: &Interface| SocketAddr::new(it.address, listen.port()).to_string();
@@ -45,8 +45,8 @@ mod tests {
         ];
         let listen = "0.0.0.0:7427".parse().unwrap();
         let expected = ["192.168.1.7:7427", "10.9.0.2:7427", "172.17.0.1:7427"];
-        assert_eq!(chosen(&interfaces, listen, false), expected);
-        assert_eq!(chosen(&interfaces, listen, true).len(), 4);
+        assert_eq!(select_addresses(&interfaces, listen, false), expected);
+        assert_eq!(select_addresses(&interfaces, listen, true).len(), 4);
         assert_eq!(reachable("127.0.0.1:9".parse().unwrap(), false), ["127.0.0.1:9"]);
     }
 }

@@ -17,7 +17,7 @@ const ANNOUNCERS_MAX: usize = 3;
 const LISTEN_FOR: Duration = Duration::from_secs(2);
 const LISTEN_EVERY: Duration = Duration::from_secs(60);
 /// Timeout of the gateway probe, and the delay before a retry.
-const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Announces the session's gateway until `shutdown`, if it has a private address. Restarts when the network changes.
 pub async fn announce_gateway(session: Session, shutdown: Shutdown) {
@@ -26,19 +26,19 @@ pub async fn announce_gateway(session: Session, shutdown: Shutdown) {
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = network_changed(&network) => session.reconnect(),
-            () = in_one_network(&session) => {}
+            () = announce_on_current_network(&session) => {}
         }
     }
 }
 
 /// Announces on the current network until the future is dropped.
-async fn in_one_network(session: &Session) {
-    while !matches!(timeout(ANSWER_WITHIN, session.status()).await, Ok(Ok(_))) {
-        sleep(ANSWER_WITHIN).await;
+async fn announce_on_current_network(session: &Session) {
+    while !matches!(timeout(RESPONSE_TIMEOUT, session.status()).await, Ok(Ok(_))) {
+        sleep(RESPONSE_TIMEOUT).await;
     }
     let mut own: Option<(Announcement, AnnouncementGuard)> = None;
     loop {
-        if let Some((announcement, reach)) = what_to_announce(session).await {
+        if let Some((announcement, reach)) = build_announcement(session).await {
             // The session may have failed over to another gateway.
             own.take_if(|(announced, _)| *announced != announcement);
             let name = own.as_ref().map(|(_, own)| own.instance.as_str());
@@ -58,14 +58,14 @@ async fn in_one_network(session: &Session) {
 /// Whether enough other machines announce the same gateway. If there are too many, those with the lowest instance names
 /// continue.
 async fn has_enough_announcers(announcement: &Announcement, own_name: Option<&str>) -> bool {
-    let heard = browse(LISTEN_FOR, |id| *id == announcement.cluster).await.unwrap_or_default();
-    let before = heard.iter().filter(|it| {
+    let announcements = browse(LISTEN_FOR, |id| *id == announcement.cluster).await.unwrap_or_default();
+    let before = announcements.iter().filter(|it| {
         it.announcement == *announcement && own_name.is_none_or(|own| it.instance.as_str() < own)
     });
     before.count() >= ANNOUNCERS_MAX
 }
 
-async fn what_to_announce(session: &Session) -> Option<(Announcement, Reach)> {
+async fn build_announcement(session: &Session) -> Option<(Announcement, Reach)> {
     let (server, server_name) = session.gateway();
     // Resolve the name only to check that it is on this network; receivers resolve it themselves.
     let address = lookup_host(&server).await.ok()?.next()?;

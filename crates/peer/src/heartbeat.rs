@@ -18,18 +18,18 @@ use crate::PeerOptions;
 use crate::addresses::reachable;
 
 /// Minimum heartbeat interval, whatever the cluster requests.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Timeout of one heartbeat, after which it is retried.
-const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Heartbeat interval when the cluster has not specified one.
-const NEXT: Duration = Duration::from_secs(5);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cluster's time from the last response, and when it was received.
 #[derive(Default)]
 pub(crate) struct Clock(Mutex<Option<(u64, Instant)>>);
 
 impl Clock {
-    fn learn(&self, time_ms: u64) {
+    fn update(&self, time_ms: u64) {
         let known = Some((time_ms, Instant::now())).filter(|_| time_ms > 0);
         *self.0.lock() = known;
     }
@@ -63,42 +63,42 @@ impl Heartbeat {
             tokio::select! {
                 () = shutdown.cancelled() => return self.leave().await,
                 () = network_changed(&network) => self.session.reconnect(),
-                refusal = self.repeat() => return Err(refusal),
+                error = self.send_until_error() => return Err(error),
             }
         }
     }
 
     /// Sends heartbeats with the current addresses until a permanent error.
-    async fn repeat(&mut self) -> ClientError {
+    async fn send_until_error(&mut self) -> ClientError {
         // The file list that the leader has acknowledged.
-        let mut told = None;
-        let mut is_refused = false;
+        let mut reported = None;
+        let mut is_failing = false;
         loop {
             let addresses = reachable(self.address, self.session.is_on_loopback());
             let files = self.files();
-            let is_changed = told.as_ref() != Some(&files);
+            let is_changed = reported.as_ref() != Some(&files);
             let request = self.request(&addresses, is_changed.then_some(&files), false);
-            let next = match timeout(ANSWER_WITHIN, self.session.heartbeat(request)).await {
-                Ok(Ok(answer)) => {
-                    self.clock.learn(answer.time_ms);
-                    (told, is_refused) = (answer.known.then_some(files), false);
-                    if !answer.known && !is_changed {
+            let next = match timeout(RESPONSE_TIMEOUT, self.session.heartbeat(request)).await {
+                Ok(Ok(response)) => {
+                    self.clock.update(response.time_ms);
+                    (reported, is_failing) = (response.known.then_some(files), false);
+                    if !response.known && !is_changed {
                         // A new leader lacks the file list, so resend it immediately.
                         continue;
                     }
-                    Duration::from_millis(answer.next_ms.into()).clamp(PAUSE_MIN, NEXT * 12)
+                    Duration::from_millis(response.next_ms.into()).clamp(INTERVAL_MIN, DEFAULT_INTERVAL * 12)
                 }
                 Ok(Err(error)) if error.is_temporary() => {
-                    if !std::mem::replace(&mut is_refused, true) {
+                    if !std::mem::replace(&mut is_failing, true) {
                         tracing::warn!(%error, "cannot register this peer with the cluster");
                     }
-                    NEXT
+                    DEFAULT_INTERVAL
                 }
                 Ok(Err(error)) => return error,
                 Err(_) => {
                     // A router may have dropped the connection while this machine was suspended.
                     self.session.reconnect();
-                    PAUSE_MIN
+                    INTERVAL_MIN
                 }
             };
             tokio::select! {
@@ -112,7 +112,7 @@ impl Heartbeat {
     async fn leave(&self) -> Result<(), ClientError> {
         let request = self.request(&[], None, true);
         // Best effort: otherwise the leader expires this peer.
-        let _ = timeout(ANSWER_WITHIN, self.session.heartbeat(request)).await;
+        let _ = timeout(RESPONSE_TIMEOUT, self.session.heartbeat(request)).await;
         Ok(())
     }
 
@@ -134,15 +134,15 @@ impl Heartbeat {
             version: *version,
         };
         let (cached, lent) = (self.cache.borrow().bytes, self.lent.borrow().bytes);
-        let lends = self.options.lend.as_ref().map_or(0, |(bytes, _)| *bytes);
-        let room = self.options.cache_bytes.saturating_add(lends);
+        let lend_bytes = self.options.lend.as_ref().map_or(0, |(bytes, _)| *bytes);
+        let capacity = self.options.cache_bytes.saturating_add(lend_bytes);
         pb::HeartbeatRequest {
             device: self.options.device.clone(),
             certificate: self.certificate.clone().into(),
             addresses: addresses.to_vec(),
             visible: self.options.visible,
             hidden: self.options.hidden,
-            free_bytes: room.saturating_sub(cached).saturating_sub(lent),
+            free_bytes: capacity.saturating_sub(cached).saturating_sub(lent),
             files_changed: files.is_some(),
             files: files.into_iter().flatten().map(file).collect(),
             leaving,

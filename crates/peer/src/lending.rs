@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 use crate::PeerOptions;
 
 /// Interval between scans for new files.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks that the storage nodes still have every lent chunk.
 const RESTORE_EVERY: Duration = Duration::from_secs(24 * 3600);
 /// Retry delay for that check after a temporary error. Each attempt reads all local replicas.
-const RESTORE_AGAIN: Duration = Duration::from_secs(3600);
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// The lending task's configuration.
 pub(crate) struct Lending {
@@ -38,8 +38,8 @@ struct Share {
 
 /// Free bytes on the volume that contains `dir`, which need not exist yet.
 pub fn free_bytes(dir: &Path) -> u64 {
-    let there = dir.ancestors().find(|above| above.is_dir());
-    let volume = there.and_then(|there| statvfs(there).ok());
+    let existing = dir.ancestors().find(|ancestor| ancestor.is_dir());
+    let volume = existing.and_then(|existing| statvfs(existing).ok());
     volume.map_or(0, |volume| volume.f_bavail.saturating_mul(volume.f_frsize))
 }
 
@@ -74,30 +74,30 @@ impl Lending {
 
     /// Starts replicating, and returns a receiver for the cache's contents.
     pub(crate) fn run(self, session: Session, shutdown: &Shutdown) -> watch::Receiver<CacheState> {
-        let (state, known) = watch::channel(CacheState::default());
+        let (state, receiver) = watch::channel(CacheState::default());
         if let Some(share) = self.share {
             state.send_replace(share.state.clone());
-            let (stop, pace) = (shutdown.clone(), self.download_bytes_per_second);
+            let (stop, rate_limit) = (shutdown.clone(), self.download_bytes_per_second);
             shutdown.spawn("lending", async move {
                 tokio::select! {
                     () = stop.cancelled() => {}
-                    () = copy(&session, &share, pace, &state) => {}
+                    () = copy(&session, &share, rate_limit, &state) => {}
                 }
             });
         }
-        known
+        receiver
     }
 }
 
-async fn copy(session: &Session, share: &Share, pace: u64, state: &watch::Sender<CacheState>) {
+async fn copy(session: &Session, share: &Share, rate_limit: u64, state: &watch::Sender<CacheState>) {
     let mut restore_at = Instant::now();
     loop {
         let restores = Instant::now() >= restore_at;
-        let options = LendOptions { restores, bytes_per_second: pace };
+        let options = LendOptions { restores, bytes_per_second: rate_limit };
         let lent = session.lend(&share.paths, &share.cache, &options).await;
         if restores {
-            let may_pass = lent.as_ref().is_err_and(ClientError::is_temporary);
-            restore_at = Instant::now() + if may_pass { RESTORE_AGAIN } else { RESTORE_EVERY };
+            let is_temporary = lent.as_ref().is_err_and(ClientError::is_temporary);
+            restore_at = Instant::now() + if is_temporary { RESTORE_RETRY_DELAY } else { RESTORE_EVERY };
         }
         match lent {
             Ok(lent) => {
@@ -111,6 +111,6 @@ async fn copy(session: &Session, share: &Share, pace: u64, state: &watch::Sender
         if let Ok(Ok(found)) = tidied.await {
             state.send_replace(found);
         }
-        sleep(LOOK_EVERY).await;
+        sleep(SCAN_INTERVAL).await;
     }
 }

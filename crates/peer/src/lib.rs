@@ -49,9 +49,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCK_ATTEMPTS: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 /// How long a member's confirmation of a session is valid.
-const BELIEVED_FOR: Duration = Duration::from_secs(2);
+const SESSION_CONFIRMATION_TTL: Duration = Duration::from_secs(2);
 /// Interval between cache scans and evictions.
-const TIDY_EVERY: Duration = Duration::from_secs(5);
+const EVICTION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A peer's configuration.
 #[derive(Clone, Debug)]
@@ -118,7 +118,7 @@ pub async fn run(
     let dir = cache.dir().to_owned();
     let failed = |source| PeerError::Folder { path: dir.clone(), source };
     let cache = Arc::new(cache);
-    let _serving = serve_alone(&cache).await.map_err(failed)?.ok_or(PeerError::Running)?;
+    let _serving = lock_cache(&cache).await.map_err(failed)?.ok_or(PeerError::Running)?;
     // Apply the size limit before other commands check the cache's free space.
     cache.tidy(options.cache_bytes, SystemTime::now()).map_err(failed)?;
 
@@ -139,7 +139,7 @@ pub async fn run(
     let lending = Lending::open(&session, &options).map_err(failed)?;
     let peer_id = Hash::of("coffer/v1/peer", &certificate);
     let clock = Arc::new(Clock::default());
-    let sessions = Arc::new(Sessions::believed_for(BELIEVED_FOR));
+    let sessions = Arc::new(Sessions::believed_for(SESSION_CONFIRMATION_TTL));
     let audience =
         Audience { cluster: session.cluster(), proofs: ClusterId::from_bytes(*peer_id.as_bytes()) };
     let keys = Arc::new(DescriptorKeys(session.clone()));
@@ -170,18 +170,18 @@ pub async fn run(
     let lent = lending.run(session.clone(), &work);
     let heartbeat = Heartbeat { session, options, certificate, address, clock, cache: known, lent };
     ready(Ready { address });
-    let ended = tokio::select! {
-        ended = heartbeat.run(work.clone()) => ended.map_err(PeerError::from),
+    let result = tokio::select! {
+        result = heartbeat.run(work.clone()) => result.map_err(PeerError::from),
         served = served => served.map_err(PeerError::Serve),
     };
     work.cancel();
     if let Err(error) = work.drain(DRAIN_TIMEOUT).await {
         tracing::debug!(%error, "some work did not end in time");
     }
-    ended
+    result
 }
 
-async fn serve_alone(cache: &ChunkCache) -> io::Result<Option<coffer_client::Serving>> {
+async fn lock_cache(cache: &ChunkCache) -> io::Result<Option<coffer_client::Serving>> {
     for _ in 0..LOCK_ATTEMPTS {
         if let Some(serving) = cache.serve()? {
             return Ok(Some(serving));
@@ -199,15 +199,15 @@ async fn tidy(
     shutdown: Shutdown,
 ) {
     loop {
-        let looked = Arc::clone(&cache);
+        let scanned = Arc::clone(&cache);
         let tidied =
-            tokio::task::spawn_blocking(move || looked.tidy(limit, SystemTime::now())).await;
+            tokio::task::spawn_blocking(move || scanned.tidy(limit, SystemTime::now())).await;
         match tidied {
             Ok(Ok(found)) => {
                 state.send_if_modified(|known| {
-                    let is_news = *known != found;
+                    let has_changed = *known != found;
                     *known = found;
-                    is_news
+                    has_changed
                 });
             }
             Ok(Err(error)) => {
@@ -217,7 +217,7 @@ async fn tidy(
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(TIDY_EVERY) => {}
+            () = tokio::time::sleep(EVICTION_INTERVAL) => {}
         }
     }
 }

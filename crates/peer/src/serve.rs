@@ -18,9 +18,9 @@ use tonic::{Code, Request, Response, Status};
 pub(crate) const READS_MAX: usize = 32;
 /// Maximum wait for a read permit and the rate limit. With the two-second session confirmation, a revoked caller is
 /// served for at most five seconds.
-const TURN_WITHIN: Duration = Duration::from_secs(3);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Retry hint for an overloaded caller.
-const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Serves chunks from the local caches.
 pub(crate) struct PeerChunks {
@@ -34,7 +34,7 @@ pub(crate) struct PeerChunks {
 
 fn overloaded() -> Status {
     let text = "this peer is at its upload limit; try another source";
-    status_with_retry(Code::ResourceExhausted, Reason::Overloaded, text, &[], OVERLOAD_PAUSE)
+    status_with_retry(Code::ResourceExhausted, Reason::Overloaded, text, &[], OVERLOAD_RETRY_DELAY)
 }
 
 fn unsupported() -> Status {
@@ -72,7 +72,7 @@ impl ChunkService for PeerChunks {
             )
         })?;
         admitted.read(&[id])?;
-        let until = Instant::now() + TURN_WITHIN;
+        let until = Instant::now() + QUEUE_TIMEOUT;
         let reading = timeout_at(until, Arc::clone(&self.reading).acquire_owned()).await;
         let Ok(Ok(_reading)) = reading else { return Err(overloaded()) };
         let caches = self.caches.clone();

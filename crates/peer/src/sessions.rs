@@ -13,10 +13,10 @@ use coffer_tickets::{MemberKeys, Sessions};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Interval and timeout of the session check.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-const ANSWER_WITHIN: Duration = Duration::from_millis(1500);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Interval between descriptor refreshes.
-const FOLLOW_EVERY: Duration = Duration::from_secs(60);
+const DESCRIPTOR_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The members' keys, from the session's descriptor.
 pub(crate) struct DescriptorKeys(pub(crate) Session);
@@ -31,27 +31,27 @@ impl MemberKeys for DescriptorKeys {
 pub(crate) async fn watch_sessions(session: Session, served: Arc<Sessions>, shutdown: Shutdown) {
     let mut followed = Instant::now();
     loop {
-        if followed.elapsed() >= FOLLOW_EVERY {
+        if followed.elapsed() >= DESCRIPTOR_REFRESH_INTERVAL {
             followed = Instant::now();
             if let Err(error) = session.follow_descriptor().await {
                 tracing::debug!(%error, "cannot refresh the cluster descriptor");
             }
         }
-        if ask(&session, &served).await && !shutdown.is_cancelled() {
+        if check_batch(&session, &served).await && !shutdown.is_cancelled() {
             continue;
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = served.wanted() => {}
-            () = sleep(ASK_EVERY) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
 /// Checks one batch of sessions. Returns whether more remain.
-async fn ask(session: &Session, served: &Sessions) -> bool {
-    let (question, has_more) = served.question(Instant::now());
-    let callers: Vec<pb::ServedCaller> = question
+async fn check_batch(session: &Session, served: &Sessions) -> bool {
+    let (query, has_more) = served.question(Instant::now());
+    let callers: Vec<pb::ServedCaller> = query
         .sessions()
         .into_iter()
         .map(|it| pb::ServedCaller { certificate: it.certificate, key: it.key })
@@ -59,13 +59,13 @@ async fn ask(session: &Session, served: &Sessions) -> bool {
     if callers.is_empty() {
         return false;
     }
-    let asked = session.check_sessions(pb::CheckSessionsRequest { callers });
-    match timeout(ANSWER_WITHIN, asked).await {
-        Ok(Ok(answer)) => {
-            let void = answer.void.into_iter();
+    let request = session.check_sessions(pb::CheckSessionsRequest { callers });
+    match timeout(RESPONSE_TIMEOUT, request).await {
+        Ok(Ok(response)) => {
+            let void = response.void.into_iter();
             let void: Vec<VoidTickets> =
                 void.map(|it| VoidTickets { session: it.caller, until_ms: it.until_ms }).collect();
-            served.learn(&question, &answer.ended, &void, Instant::now());
+            served.learn(&query, &response.ended, &void, Instant::now());
             has_more
         }
         Ok(Err(error)) => {
