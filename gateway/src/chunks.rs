@@ -10,7 +10,7 @@ use coffer_model::chunk::{ChunkError, SEALED_BYTES_MAX, SealedChunk};
 use coffer_model::id::ChunkId;
 use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER_CALL, v1 as pb};
-use coffer_replication::{Check, Failure, Spread};
+use coffer_replication::{Check, Failure, Replicator};
 use coffer_service::grpc::caller::refused_elsewhere;
 use coffer_service::grpc::pace::hold_until_taken;
 use coffer_service::grpc::pieces::attach;
@@ -145,7 +145,7 @@ impl ChunkService for Chunks {
             .collect::<Result<_, ChunkError>>()
             .map_err(|error| invalid(Reason::ChunkTooLarge, &error.to_string()))?;
         let view = self.cluster.view()?;
-        let spread = Spread { view: &view, proof: &proof };
+        let spread = Replicator { view: &view, proof: &proof };
         match spread.put(&ticket, &named, &self.shutdown, room).await {
             Ok(stored) => Ok(Response::new(pb::PutChunksResponse { stored })),
             Err(failure) => Err(self.refused(failure).await),
@@ -165,7 +165,7 @@ impl ChunkService for Chunks {
         let _room = self.room(bytes)?;
         let untaken = room_in(&self.untaken, bytes)?;
         let view = self.cluster.view()?;
-        let spread = Spread { view: &view, proof: &proof };
+        let spread = Replicator { view: &view, proof: &proof };
         let found = match spread.get(&ticket, &ids, Check::Here).await {
             Ok(found) => found,
             Err(failure) => return Err(self.refused(failure).await),
@@ -196,7 +196,7 @@ impl ChunkService for Chunks {
         let ids = parse_ids(&chunk_ids, RENEWALS_PER_CALL)?;
         let room = Arc::new(self.room(ids.len() * 512)?);
         let view = self.cluster.view()?;
-        let spread = Spread { view: &view, proof: &proof };
+        let spread = Replicator { view: &view, proof: &proof };
         match spread.renew(&ticket, &ids, &self.shutdown, room).await {
             Ok(answer) => Ok(Response::new(answer)),
             Err(failure) => Err(self.refused(failure).await),

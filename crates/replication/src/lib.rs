@@ -32,9 +32,9 @@ use tokio::sync::mpsc;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request, Status};
 
-use heard::{Gathered, Heard, Presence};
+use quorum::{ReceiptCollector, Tally, Presence};
 
-mod heard;
+mod quorum;
 mod view;
 
 pub use view::{Connections, Node, View};
@@ -60,7 +60,7 @@ pub enum Check {
 }
 
 /// Makes replicated chunk calls for one session.
-pub struct Spread<'a> {
+pub struct Replicator<'a> {
     pub view: &'a View,
     pub proof: &'a BinaryMetadataValue,
 }
@@ -75,7 +75,7 @@ fn id_bytes(id: &ChunkId) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
 
-impl Spread<'_> {
+impl Replicator<'_> {
     fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         request.metadata_mut().insert_bin(PROOF_HEADER, self.proof.clone());
@@ -91,15 +91,15 @@ impl Spread<'_> {
         tasks: &Shutdown,
         held: Arc<dyn Any + Send + Sync>,
     ) -> Result<Vec<pb::Stored>, Failure> {
-        let shares = shares(self.view, chunks.iter().map(|(id, _)| id));
-        let (answers, mut incoming) = mpsc::channel::<Answer<Vec<pb::Stored>>>(shares.len().max(1));
+        let batches = group_by_node(self.view, chunks.iter().map(|(id, _)| id));
+        let (responses, mut incoming) = mpsc::channel::<Answer<Vec<pb::Stored>>>(batches.len().max(1));
         let mut positions_of = BTreeMap::new();
         let mut failures = Vec::new();
-        for Share { node, positions } in shares {
+        for NodeBatch { node, positions } in batches {
             let bytes: usize = positions.iter().map(|at| chunks[*at].1.len()).sum();
             let permits = u32::try_from(bytes.max(1)).unwrap_or(u32::MAX);
             // Skip a node with too many bytes in flight. The others may still reach a quorum.
-            let Ok(room) = Arc::clone(&node.in_flight).try_acquire_many_owned(permits) else {
+            let Ok(permit) = Arc::clone(&node.in_flight).try_acquire_many_owned(permits) else {
                 failures
                     .push(Status::unavailable("too many requests are in flight to a storage node"));
                 continue;
@@ -113,34 +113,34 @@ impl Spread<'_> {
             let mut request = self.request(message);
             attach(request.extensions_mut(), pieces);
             positions_of.insert(node.id, positions);
-            let (answers, held) = (answers.clone(), Arc::clone(&held));
+            let (responses, held) = (responses.clone(), Arc::clone(&held));
             tasks.spawn("put to a storage node", async move {
                 let stored = contained(client(node.connections.next()).put_chunks(request)).await;
-                drop((room, held));
+                drop((permit, held));
                 let stored = node.note_if_broken(stored.map(|it| it.into_inner().stored));
                 // The receiver is gone once a quorum has responded.
-                let _ = answers.send((node.id, stored)).await;
+                let _ = responses.send((node.id, stored)).await;
             });
         }
-        drop(answers);
+        drop(responses);
 
-        let mut gathered = self.gathered(chunks.iter().map(|(id, _)| id));
+        let mut collector = self.gathered(chunks.iter().map(|(id, _)| id));
         let mut answered = false;
-        while !gathered.all_here() {
+        while !collector.all_durable() {
             match incoming.recv().await {
                 Some((node, Ok(stored))) => {
                     answered = true;
-                    gathered.add(&positions_of[&node], stored);
+                    collector.add(&positions_of[&node], stored);
                 }
                 Some((node, Err(failure))) => {
                     tracing::debug!(%node, code = ?failure.code(), "a storage node took no chunks");
                     failures.push(failure);
                 }
                 None if failures.iter().any(is_moved) => return Err(Failure::Moved),
-                None => return Err(worst(failures, answered)),
+                None => return Err(select_failure(failures, answered)),
             }
         }
-        Ok(stored(chunks.iter().map(|(id, _)| id), gathered))
+        Ok(stored(chunks.iter().map(|(id, _)| id), collector))
     }
 
     /// Reads chunks in the order of `ids`. A chunk is empty if every holder reports it absent.
@@ -152,30 +152,30 @@ impl Spread<'_> {
     ) -> Result<Vec<Bytes>, Failure> {
         let holders: Vec<Vec<Node>> = ids.iter().map(|id| self.view.readers(id)).collect();
         let mut found: Vec<Bytes> = vec![Bytes::new(); ids.len()];
-        let mut heard: Vec<Heard> =
-            ids.iter().map(|id| Heard::nothing_of(self.view.places_ever(id).len())).collect();
+        let mut tallies: Vec<Tally> =
+            ids.iter().map(|id| Tally::empty(self.view.nodes_in_any_layout(id).len())).collect();
         let (mut failures, mut answered) = (Vec::new(), false);
         for turn in 0..holders.iter().map(Vec::len).max().unwrap_or(0) {
-            let mut round: BTreeMap<NodeId, Share> = BTreeMap::new();
+            let mut round: BTreeMap<NodeId, NodeBatch> = BTreeMap::new();
             for (position, nodes) in holders.iter().enumerate() {
                 if found[position].is_empty()
                     && let Some(node) = nodes.get(turn)
                 {
-                    let share = round
+                    let batch = round
                         .entry(node.id)
-                        .or_insert_with(|| Share { node: node.clone(), positions: Vec::new() });
-                    share.positions.push(position);
+                        .or_insert_with(|| NodeBatch { node: node.clone(), positions: Vec::new() });
+                    batch.positions.push(position);
                 }
             }
-            let calls = round.into_values().map(|Share { node, positions }| {
+            let calls = round.into_values().map(|NodeBatch { node, positions }| {
                 let request = self.request(pb::GetChunksRequest {
                     ticket: ticket.clone(),
                     chunk_ids: positions.iter().map(|at| id_bytes(&ids[*at])).collect(),
                 });
                 async move {
-                    let answer =
+                    let response =
                         contained(client(node.connections.next()).get_chunks(request)).await;
-                    let fetched = node.note_if_broken(answer.map(|it| it.into_inner().fetched));
+                    let fetched = node.note_if_broken(response.map(|it| it.into_inner().fetched));
                     (node, positions, fetched)
                 }
             });
@@ -184,13 +184,13 @@ impl Spread<'_> {
                     Ok(fetched) => {
                         answered = true;
                         for (position, _) in positions.iter().zip(&fetched) {
-                            heard[*position].lack += 1;
+                            tallies[*position].lack += 1;
                         }
-                        let wrong = take(&mut found, ids, &positions, fetched, check);
-                        if wrong > 0 {
+                        let corrupt = take(&mut found, ids, &positions, fetched, check);
+                        if corrupt > 0 {
                             node.note_broken();
                             let node = node.id;
-                            tracing::warn!(%node, wrong, "storage node returned a corrupt chunk");
+                            tracing::warn!(%node, corrupt, "storage node returned a corrupt chunk");
                         }
                     }
                     Err(failure) => failures.push(failure),
@@ -201,11 +201,11 @@ impl Spread<'_> {
             }
         }
         // Report a chunk as absent only if all its holders responded.
-        let is_unknown = |(bytes, heard): (&Bytes, &Heard)| {
-            bytes.is_empty() && heard.presence(1) == Presence::Unknown
+        let is_unknown = |(bytes, tallies): (&Bytes, &Tally)| {
+            bytes.is_empty() && tallies.presence(1) == Presence::Unknown
         };
-        if found.iter().zip(&heard).any(is_unknown) {
-            return Err(worst(failures, answered));
+        if found.iter().zip(&tallies).any(is_unknown) {
+            return Err(select_failure(failures, answered));
         }
         Ok(found)
     }
@@ -219,34 +219,34 @@ impl Spread<'_> {
         tasks: &Shutdown,
         held: Arc<dyn Any + Send + Sync>,
     ) -> Result<pb::RenewReceiptsResponse, Failure> {
-        let shares = shares(self.view, ids);
-        let (answers, mut incoming) = mpsc::channel::<Answer<Vec<pb::Stored>>>(shares.len().max(1));
+        let batches = group_by_node(self.view, ids);
+        let (responses, mut incoming) = mpsc::channel::<Answer<Vec<pb::Stored>>>(batches.len().max(1));
         let mut positions_of = BTreeMap::new();
-        for Share { node, positions } in shares {
+        for NodeBatch { node, positions } in batches {
             let request = self.request(pb::RenewReceiptsRequest {
                 ticket: ticket.clone(),
                 chunk_ids: positions.iter().map(|at| id_bytes(&ids[*at])).collect(),
             });
             positions_of.insert(node.id, positions);
-            let (answers, held) = (answers.clone(), Arc::clone(&held));
+            let (responses, held) = (responses.clone(), Arc::clone(&held));
             tasks.spawn("renew at a storage node", async move {
-                let answer =
+                let response =
                     contained(client(node.connections.next()).renew_receipts(request)).await;
                 drop(held);
-                let stored = node.note_if_broken(answer.map(|it| it.into_inner().stored));
+                let stored = node.note_if_broken(response.map(|it| it.into_inner().stored));
                 // The receiver is gone once the outcome is decided.
-                let _ = answers.send((node.id, stored)).await;
+                let _ = responses.send((node.id, stored)).await;
             });
         }
-        drop(answers);
+        drop(responses);
 
-        let mut gathered = self.gathered(ids);
+        let mut collector = self.gathered(ids);
         let (mut failures, mut answered) = (Vec::new(), false);
-        while !gathered.is_decided() {
+        while !collector.is_decided() {
             match incoming.recv().await {
                 Some((node, Ok(stored))) => {
                     answered = true;
-                    gathered.add(&positions_of[&node], stored);
+                    collector.add(&positions_of[&node], stored);
                 }
                 Some((node, Err(failure))) => {
                     tracing::debug!(%node, code = ?failure.code(), "a storage node renewed nothing");
@@ -255,25 +255,25 @@ impl Spread<'_> {
                 None => break,
             }
         }
-        let unknown = gathered.unknown();
-        if !unknown.is_empty() && (!answered || failures.iter().any(is_about_the_caller)) {
-            return Err(worst(failures, answered));
+        let unknown = collector.unknown();
+        if !unknown.is_empty() && (!answered || failures.iter().any(is_caller_error)) {
+            return Err(select_failure(failures, answered));
         }
         let unknown = unknown.into_iter().filter_map(|position| u32::try_from(position).ok());
-        Ok(pb::RenewReceiptsResponse { unknown: unknown.collect(), stored: stored(ids, gathered) })
+        Ok(pb::RenewReceiptsResponse { unknown: unknown.collect(), stored: stored(ids, collector) })
     }
 
     /// An empty receipt collector for these chunks.
-    fn gathered<'a>(&self, ids: impl IntoIterator<Item = &'a ChunkId>) -> Gathered {
+    fn gathered<'a>(&self, ids: impl IntoIterator<Item = &'a ChunkId>) -> ReceiptCollector {
         let places = ids.into_iter().map(|id| self.view.places(id).count());
-        Gathered::new(places, REPLICAS_DURABLE)
+        ReceiptCollector::new(places, REPLICAS_DURABLE)
     }
 }
 
 /// Pairs the collected receipts with their chunk IDs.
-fn stored<'a>(ids: impl IntoIterator<Item = &'a ChunkId>, gathered: Gathered) -> Vec<pb::Stored> {
+fn stored<'a>(ids: impl IntoIterator<Item = &'a ChunkId>, collector: ReceiptCollector) -> Vec<pb::Stored> {
     let stored = |(id, receipts)| pb::Stored { chunk_id: id_bytes(id), receipts };
-    ids.into_iter().zip(gathered.receipts()).map(stored).collect()
+    ids.into_iter().zip(collector.receipts()).map(stored).collect()
 }
 
 /// Whether a node rejected a chunk because a newer layout assigns it elsewhere.
@@ -282,19 +282,19 @@ fn is_moved(failure: &Status) -> bool {
 }
 
 /// A node and the request positions of the chunks to send to it.
-struct Share {
+struct NodeBatch {
     node: Node,
     positions: Vec<usize>,
 }
 
 /// Groups chunk positions by the nodes that hold them.
-fn shares<'a>(view: &View, ids: impl IntoIterator<Item = &'a ChunkId>) -> Vec<Share> {
-    let mut by_node: BTreeMap<NodeId, Share> = BTreeMap::new();
+fn group_by_node<'a>(view: &View, ids: impl IntoIterator<Item = &'a ChunkId>) -> Vec<NodeBatch> {
+    let mut by_node: BTreeMap<NodeId, NodeBatch> = BTreeMap::new();
     for (position, id) in ids.into_iter().enumerate() {
         for node in view.holders(id) {
-            let share =
-                by_node.entry(node.id).or_insert_with(|| Share { node, positions: Vec::new() });
-            share.positions.push(position);
+            let batch =
+                by_node.entry(node.id).or_insert_with(|| NodeBatch { node, positions: Vec::new() });
+            batch.positions.push(position);
         }
     }
     by_node.into_values().collect()
@@ -308,7 +308,7 @@ fn take(
     fetched: Vec<pb::Fetched>,
     check: Check,
 ) -> usize {
-    let mut wrong = 0;
+    let mut corrupt = 0;
     for (position, fetched) in positions.iter().zip(fetched) {
         if fetched.data.is_empty() {
             continue;
@@ -317,16 +317,16 @@ fn take(
             Check::ByCaller => found[*position] = fetched.data,
             Check::Here => match SealedChunk::check(ids[*position], fetched.data) {
                 Ok(chunk) => found[*position] = chunk.into_bytes(),
-                Err(_) => wrong += 1,
+                Err(_) => corrupt += 1,
             },
         }
     }
-    wrong
+    corrupt
 }
 
 /// Whether an error concerns the caller or its ticket, so that every node would return it. An expired proof does not
 /// count: the node's clock may be wrong.
-fn is_about_the_caller(failure: &Status) -> bool {
+fn is_caller_error(failure: &Status) -> bool {
     let Some(reason) = reason_of(failure) else { return false };
     reason.code.starts_with("TICKET_")
         || matches!(failure.code(), Code::Unauthenticated | Code::InvalidArgument)
@@ -335,23 +335,23 @@ fn is_about_the_caller(failure: &Status) -> bool {
 
 /// Chooses the error to report when there is no quorum, preferring permanent errors to transient ones. An expired proof
 /// is blamed on the node's clock, unless every node reports it and none has `answered`.
-fn worst(failures: Vec<Status>, answered: bool) -> Failure {
-    let is_of_time = |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);
-    let takes_the_proof = answered || !failures.iter().all(is_of_time);
-    let is_of_its_clock = |failure: &Status| takes_the_proof && is_of_time(failure);
+fn select_failure(failures: Vec<Status>, answered: bool) -> Failure {
+    let is_proof_expired = |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);
+    let is_proof_valid = answered || !failures.iter().all(is_proof_expired);
+    let is_node_clock_skew = |failure: &Status| is_proof_valid && is_proof_expired(failure);
     let is_final = |failure: &&Status| {
-        !is_retryable(failure) && reason_of(failure).is_some() && !is_of_its_clock(failure)
+        !is_retryable(failure) && reason_of(failure).is_some() && !is_node_clock_skew(failure)
     };
-    let of_the_caller = failures.iter().find(|failure| is_about_the_caller(failure));
-    if let Some(refusal) = of_the_caller.or_else(|| failures.iter().find(is_final)) {
-        return Failure::Refused(Box::new(relayed(refusal)));
+    let caller_error = failures.iter().find(|failure| is_caller_error(failure));
+    if let Some(error) = caller_error.or_else(|| failures.iter().find(is_final)) {
+        return Failure::Refused(Box::new(relayed(error)));
     }
-    let told = match failures.iter().find(|failure| !is_of_its_clock(failure)) {
+    let cause = match failures.iter().find(|failure| !is_node_clock_skew(failure)) {
         Some(failure) => failure.message(),
         None if failures.is_empty() => "no storage node is reachable",
         None => "a storage node's clock is wrong",
     };
-    let message = format!("too few storage nodes responded: {told}");
+    let message = format!("too few storage nodes responded: {cause}");
     Failure::Refused(Box::new(status(Code::Unavailable, Reason::TooFewNodes, &message, &[])))
 }
 

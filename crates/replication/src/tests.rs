@@ -18,7 +18,7 @@ fn chunk(content: &'static [u8]) -> (ChunkId, Bytes) {
 }
 
 #[test]
-fn bytes_that_are_not_the_chunk_are_not_taken() {
+fn corrupt_chunks_are_discarded() {
     let (first, second) = (chunk(b"one"), chunk(b"two"));
     let ids = [first.0, second.0];
     let answer = |data: &[&'static [u8]]| {
@@ -38,24 +38,24 @@ fn bytes_that_are_not_the_chunk_are_not_taken() {
 }
 
 #[test]
-fn a_chunk_is_durable_with_receipts_of_two_nodes() {
+fn durability_needs_receipts_from_two_nodes() {
     let stored = |receipts: usize| pb::Stored {
         chunk_id: Bytes::new(),
         receipts: vec![Bytes::from_static(b"r"); receipts],
     };
-    let mut gathered = Gathered::new([3, 3], REPLICAS_DURABLE);
+    let mut collector = ReceiptCollector::new([3, 3], REPLICAS_DURABLE);
     // One node that gives two receipts is still one node.
-    gathered.add(&[0, 1], vec![stored(2), stored(1)]);
-    assert_eq!(gathered.unknown(), [0, 1]);
-    gathered.add(&[1], vec![stored(1)]);
-    assert_eq!(gathered.unknown(), [0]);
-    gathered.add(&[0, 1], vec![stored(1), stored(1)]);
-    assert!(gathered.all_here() && gathered.is_decided());
+    collector.add(&[0, 1], vec![stored(2), stored(1)]);
+    assert_eq!(collector.unknown(), [0, 1]);
+    collector.add(&[1], vec![stored(1)]);
+    assert_eq!(collector.unknown(), [0]);
+    collector.add(&[0, 1], vec![stored(1), stored(1)]);
+    assert!(collector.all_durable() && collector.is_decided());
 }
 
 /// Covers every count of responses from three nodes.
 #[test]
-fn who_did_not_answer_has_not_said_that_it_is_not_there() {
+fn missing_response_does_not_count_as_absent() {
     for (have, lack, copy, durable) in [
         (0, 0, Presence::Unknown, Presence::Unknown),
         (0, 1, Presence::Unknown, Presence::Unknown),
@@ -68,14 +68,14 @@ fn who_did_not_answer_has_not_said_that_it_is_not_there() {
         (2, 1, Presence::Here, Presence::Here),
         (3, 0, Presence::Here, Presence::Here),
     ] {
-        let heard = Heard { places: 3, have, lack };
-        assert_eq!((heard.presence(1), heard.presence(2)), (copy, durable), "{heard:?}");
+        let tally = Tally { places: 3, have, lack };
+        assert_eq!((tally.presence(1), tally.presence(2)), (copy, durable), "{tally:?}");
     }
 }
 
 #[test]
-fn a_refusal_is_told_before_what_may_pass() {
-    let told = |failures, answered| match worst(failures, answered) {
+fn permanent_errors_outrank_transient_ones() {
+    let reported = |failures, answered| match select_failure(failures, answered) {
         Failure::Refused(refusal) => refusal.code(),
         Failure::Moved => panic!("nothing moved"),
     };
@@ -95,48 +95,48 @@ fn a_refusal_is_told_before_what_may_pass() {
         (vec![late(), down()], false, Code::Unavailable),
         (vec![late(), late()], false, Code::Unauthenticated),
     ] {
-        assert_eq!(told(failures.clone(), answered), code, "{failures:?}, {answered}");
+        assert_eq!(reported(failures.clone(), answered), code, "{failures:?}, {answered}");
     }
 }
 
 /// How a fake node responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Does {
+enum Behaviour {
     /// Has or stores the chunk.
     Has,
     Lacks,
     Fails,
     /// Rejects the caller's proof as expired.
-    IsLate,
+    RejectsAsExpired,
     Hangs,
 }
 
 /// Three fake storage nodes with configurable behaviour.
 struct Nodes {
-    does: Arc<Mutex<[Does; 3]>>,
+    behaviours: Arc<Mutex<[Behaviour; 3]>>,
     view: View,
 }
 
 #[derive(Clone)]
-struct Told {
-    does: Arc<Mutex<[Does; 3]>>,
+struct FakeNode {
+    behaviours: Arc<Mutex<[Behaviour; 3]>>,
     number: usize,
 }
 
-impl Told {
+impl FakeNode {
     async fn has(&self) -> Result<bool, Status> {
-        let does = self.does.lock()[self.number];
-        match does {
-            Does::Has => Ok(true),
-            Does::Lacks => Ok(false),
-            Does::Fails => Err(Status::unavailable("the node is ill")),
-            Does::IsLate => Err(status(
+        let behaviours = self.behaviours.lock()[self.number];
+        match behaviours {
+            Behaviour::Has => Ok(true),
+            Behaviour::Lacks => Ok(false),
+            Behaviour::Fails => Err(Status::unavailable("the node is ill")),
+            Behaviour::RejectsAsExpired => Err(status(
                 Code::Unauthenticated,
                 Reason::SessionProofExpired,
                 "of another time",
                 &[],
             )),
-            Does::Hangs => std::future::pending().await,
+            Behaviour::Hangs => std::future::pending().await,
         }
     }
 
@@ -147,7 +147,7 @@ impl Told {
 }
 
 #[tonic::async_trait]
-impl ChunkService for Told {
+impl ChunkService for FakeNode {
     async fn put_chunks(
         &self,
         request: Request<pb::PutChunksRequest>,
@@ -177,47 +177,47 @@ impl ChunkService for Told {
 
 impl Nodes {
     async fn start() -> Self {
-        let does = Arc::new(Mutex::new([Does::Has; 3]));
+        let behaviours = Arc::new(Mutex::new([Behaviour::Has; 3]));
         let mut nodes = Vec::new();
         for number in 0..3 {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = format!("http://{}", listener.local_addr().unwrap());
-            let told = ChunkServiceServer::new(Told { does: Arc::clone(&does), number });
+            let service = ChunkServiceServer::new(FakeNode { behaviours: Arc::clone(&behaviours), number });
             let incoming = TcpIncoming::from(listener);
-            tokio::spawn(Server::builder().add_service(told).serve_with_incoming(incoming));
+            tokio::spawn(Server::builder().add_service(service).serve_with_incoming(incoming));
             let channel = Endpoint::from_shared(address).unwrap().connect_lazy();
-            let room = Arc::new(Semaphore::new(1 << 20));
+            let in_flight = Arc::new(Semaphore::new(1 << 20));
             nodes.push(Node::new(
                 node_id(number),
                 Connections::new(channel.into(), []),
-                room,
+                in_flight,
                 true,
             ));
         }
         let table = (0..3u16 << 10).map(|at| at % 3).collect();
         let layout = Layout::new(1, 10, 3, (0..3).map(node_id).collect(), table).unwrap();
-        Self { does, view: View::new(layout, Vec::new(), nodes) }
+        Self { behaviours, view: View::new(layout, Vec::new(), nodes) }
     }
 
     /// The outcomes of a put, a get and a renewal when the nodes behave as given.
-    async fn ask(&self, does: [Does; 3]) -> (Put, Get, Renewal) {
-        *self.does.lock() = does;
+    async fn ask(&self, behaviours: [Behaviour; 3]) -> (Put, Get, Renewal) {
+        *self.behaviours.lock() = behaviours;
         let proof = BinaryMetadataValue::from_bytes(b"proof");
         let (view, ticket, tasks) = (&self.view, Bytes::new(), Shutdown::new());
-        let spread = Spread { view, proof: &proof };
+        let replicator = Replicator { view, proof: &proof };
         let (id, bytes) = chunk(b"one");
         let unavailable = |failure: Failure| match failure {
-            Failure::Refused(refusal) => assert_eq!(refusal.code(), Code::Unavailable, "{does:?}"),
+            Failure::Refused(refusal) => assert_eq!(refusal.code(), Code::Unavailable, "{behaviours:?}"),
             Failure::Moved => panic!("nothing moved"),
         };
-        let put = spread.put(&ticket, &[(id, bytes)], &tasks, Arc::new(())).await;
+        let put = replicator.put(&ticket, &[(id, bytes)], &tasks, Arc::new(())).await;
         let put = put.map_err(unavailable).is_ok();
-        let get = match spread.get(&ticket, &[id], Check::Here).await.map_err(unavailable) {
+        let get = match replicator.get(&ticket, &[id], Check::Here).await.map_err(unavailable) {
             Ok(found) if found[0].is_empty() => Get::NotHere,
             Ok(_) => Get::Here,
             Err(()) => Get::Unavailable,
         };
-        let renewed = spread.renew(&ticket, &[id], &tasks, Arc::new(())).await;
+        let renewed = replicator.renew(&ticket, &[id], &tasks, Arc::new(())).await;
         let renewal = match renewed.map_err(unavailable) {
             Ok(answer) if !answer.stored[0].receipts.is_empty() => Renewal::Kept,
             Ok(answer) if answer.unknown == [0] => Renewal::Unknown,
@@ -253,16 +253,16 @@ fn node_id(number: usize) -> NodeId {
 /// For every combination of three nodes' responses: one failed or skewed node does not change the others' result, and
 /// never counts as lacking the chunk.
 #[tokio::test]
-async fn every_combination_of_answers_tells_not_here_from_not_answered() {
-    const ALL: [Does; 4] = [Does::Has, Does::Lacks, Does::Fails, Does::IsLate];
+async fn all_response_combinations_distinguish_absent_from_unknown() {
+    const ALL: [Behaviour; 4] = [Behaviour::Has, Behaviour::Lacks, Behaviour::Fails, Behaviour::RejectsAsExpired];
     let nodes = Nodes::start().await;
     for first in ALL {
         for second in ALL {
             for third in ALL {
-                let does = [first, second, third];
-                let count = |which: Does| does.iter().filter(|it| **it == which).count();
-                let (have, lack) = (count(Does::Has), count(Does::Lacks));
-                if count(Does::IsLate) == 3 {
+                let behaviours = [first, second, third];
+                let count = |which: Behaviour| behaviours.iter().filter(|it| **it == which).count();
+                let (have, lack) = (count(Behaviour::Has), count(Behaviour::Lacks));
+                if count(Behaviour::RejectsAsExpired) == 3 {
                     // This means that the caller's clock is wrong, which another test covers.
                     continue;
                 }
@@ -277,25 +277,25 @@ async fn every_combination_of_answers_tells_not_here_from_not_answered() {
                     (0, 0) => Renewal::Unavailable,
                     _ => Renewal::Unknown,
                 };
-                assert_eq!(nodes.ask(does).await, (have >= 2, get, renewal), "{does:?}");
+                assert_eq!(nodes.ask(behaviours).await, (have >= 2, get, renewal), "{behaviours:?}");
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_renewal_waits_for_nobody_who_changes_nothing() {
+async fn renewal_does_not_wait_for_hung_node() {
     let nodes = Nodes::start().await;
     let proof = BinaryMetadataValue::from_bytes(b"proof");
-    let spread = Spread { view: &nodes.view, proof: &proof };
+    let replicator = Replicator { view: &nodes.view, proof: &proof };
     let (id, tasks) = (chunk(b"one").0, Shutdown::new());
-    for (others, is_there) in [(Does::Has, true), (Does::Lacks, false)] {
+    for (others, is_present) in [(Behaviour::Has, true), (Behaviour::Lacks, false)] {
         for hangs in 0..3 {
-            let mut does = [others; 3];
-            does[hangs] = Does::Hangs;
-            *nodes.does.lock() = does;
-            let renewed = spread.renew(&Bytes::new(), &[id], &tasks, Arc::new(())).await.unwrap();
-            assert_eq!(!renewed.stored[0].receipts.is_empty(), is_there);
+            let mut behaviours = [others; 3];
+            behaviours[hangs] = Behaviour::Hangs;
+            *nodes.behaviours.lock() = behaviours;
+            let renewed = replicator.renew(&Bytes::new(), &[id], &tasks, Arc::new(())).await.unwrap();
+            assert_eq!(!renewed.stored[0].receipts.is_empty(), is_present);
             assert!(renewed.unknown.is_empty());
         }
     }
@@ -303,12 +303,12 @@ async fn a_renewal_waits_for_nobody_who_changes_nothing() {
 
 /// A holder without a known address counts as unanswered, even if the other two report the chunk absent.
 #[tokio::test]
-async fn a_holder_that_cannot_be_called_has_not_answered() {
+async fn unreachable_holder_counts_as_unknown() {
     let all = Nodes::start().await;
     let known = all.view.nodes().filter(|node| node.id != node_id(2)).cloned();
     let table = (0..3u16 << 10).map(|at| at % 3).collect();
     let layout = Layout::new(1, 10, 3, (0..3).map(node_id).collect(), table).unwrap();
-    let nodes = Nodes { does: Arc::clone(&all.does), view: View::new(layout, Vec::new(), known) };
-    let answers = nodes.ask([Does::Lacks; 3]).await;
+    let nodes = Nodes { behaviours: Arc::clone(&all.behaviours), view: View::new(layout, Vec::new(), known) };
+    let answers = nodes.ask([Behaviour::Lacks; 3]).await;
     assert_eq!(answers, (false, Get::Unavailable, Renewal::NotHere));
 }

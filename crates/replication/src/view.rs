@@ -63,11 +63,11 @@ impl Node {
     }
 
     /// Marks the node as broken after a transport error. Errors from the node itself carry a reason code.
-    pub(crate) fn note_if_broken<T>(&self, answer: Result<T, Status>) -> Result<T, Status> {
-        if answer.as_ref().is_err_and(|failure| reason_of(failure).is_none()) {
+    pub(crate) fn note_if_broken<T>(&self, response: Result<T, Status>) -> Result<T, Status> {
+        if response.as_ref().is_err_and(|failure| reason_of(failure).is_none()) {
             self.note_broken();
         }
-        answer
+        response
     }
 }
 
@@ -108,7 +108,7 @@ impl View {
     }
 
     /// The nodes that any layout assigns `chunk` to, including those without a known address.
-    pub(crate) fn places_ever(&self, chunk: &ChunkId) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_in_any_layout(&self, chunk: &ChunkId) -> BTreeSet<NodeId> {
         let layouts = std::iter::once(&self.layout).chain(&self.former);
         layouts.flat_map(|layout| layout.nodes_of(chunk)).collect()
     }

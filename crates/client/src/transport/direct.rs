@@ -18,7 +18,7 @@ use coffer_model::id::{ChunkId, ClusterId, NodeId};
 use coffer_model::layout::REPLICAS_DURABLE;
 use coffer_model::text::one_line;
 use coffer_proto::v1 as pb;
-use coffer_replication::{Check, Connections, Failure, Node, Spread, View};
+use coffer_replication::{Check, Connections, Failure, Node, Replicator, View};
 use coffer_service::grpc::channel::{Channel, ChannelOptions, connect, connect_lazy, host_of};
 use coffer_service::grpc::status::{Reason, status};
 use coffer_service::process::shutdown::Shutdown;
@@ -190,7 +190,7 @@ impl Direct {
         let chunks: Vec<(ChunkId, Bytes)> =
             ids.iter().copied().zip(request.chunks.iter().cloned()).collect();
         let proof = proof_of(session);
-        let spread = Spread { view: &discovered.view, proof: &proof };
+        let spread = Replicator { view: &discovered.view, proof: &proof };
         let put = spread.put(&request.ticket, &chunks, &self.tasks, Arc::new(()));
         let stored = self.outcome(self.with_timeout(put).await);
         stored.map(|stored| pb::PutChunksResponse { stored })
@@ -212,7 +212,7 @@ impl Direct {
         let must_verify = self.saw_corrupt_chunk.load(Ordering::Relaxed);
         let check = if must_verify { Check::Here } else { Check::ByCaller };
         let proof = proof_of(session);
-        let spread = Spread { view: &discovered.view, proof: &proof };
+        let spread = Replicator { view: &discovered.view, proof: &proof };
         let get = spread.get(&request.ticket, &ids, check);
         let data = match self.outcome(self.with_timeout(get).await) {
             DirectOutcome::Done(data) => data,
@@ -248,7 +248,7 @@ impl Direct {
             return DirectOutcome::Unreachable;
         }
         let proof = proof_of(session);
-        let spread = Spread { view: &discovered.view, proof: &proof };
+        let spread = Replicator { view: &discovered.view, proof: &proof };
         let renew = spread.renew(&request.ticket, &ids, &self.tasks, Arc::new(()));
         match self.outcome(self.with_timeout(renew).await) {
             // A gateway may reach the nodes that did not respond.

@@ -16,7 +16,7 @@ pub(crate) enum Presence {
 
 /// The responses for one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Heard {
+pub(crate) struct Tally {
     /// Nodes that may hold the chunk, reachable or not.
     pub(crate) places: usize,
     /// Nodes that reported the chunk present.
@@ -25,8 +25,8 @@ pub(crate) struct Heard {
     pub(crate) lack: usize,
 }
 
-impl Heard {
-    pub(crate) const fn nothing_of(places: usize) -> Self {
+impl Tally {
+    pub(crate) const fn empty(places: usize) -> Self {
         Self { places, have: 0, lack: 0 }
     }
 
@@ -43,35 +43,35 @@ impl Heard {
 }
 
 /// Collects receipts for a batch of chunks.
-pub(crate) struct Gathered {
+pub(crate) struct ReceiptCollector {
     enough: usize,
-    chunks: Vec<(Heard, Vec<Bytes>)>,
+    chunks: Vec<(Tally, Vec<Bytes>)>,
 }
 
-impl Gathered {
+impl ReceiptCollector {
     /// `places` is the number of possible holders of each chunk. A chunk is durable with `enough` receipts.
     pub(crate) fn new(places: impl IntoIterator<Item = usize>, enough: usize) -> Self {
-        let nothing = |places| (Heard::nothing_of(places), Vec::new());
+        let nothing = |places| (Tally::empty(places), Vec::new());
         Self { enough, chunks: places.into_iter().map(nothing).collect() }
     }
 
     /// Records one node's response for the chunks at `positions`. Chunks that it omits count as unanswered.
     pub(crate) fn add(&mut self, positions: &[usize], stored: Vec<pb::Stored>) {
         for (position, stored) in positions.iter().zip(stored) {
-            let (heard, receipts) = &mut self.chunks[*position];
+            let (tally, receipts) = &mut self.chunks[*position];
             // A node counts as one replica, however many receipts it returns.
             match stored.receipts.into_iter().next() {
                 Some(receipt) => {
-                    heard.have += 1;
+                    tally.have += 1;
                     receipts.push(receipt);
                 }
-                None => heard.lack += 1,
+                None => tally.lack += 1,
             }
         }
     }
 
     /// Whether every chunk is durable.
-    pub(crate) fn all_here(&self) -> bool {
+    pub(crate) fn all_durable(&self) -> bool {
         self.presences().all(|presence| presence == Presence::Here)
     }
 
@@ -89,13 +89,13 @@ impl Gathered {
     /// The receipts for each chunk; none for one that is not known to be durable.
     pub(crate) fn receipts(self) -> impl Iterator<Item = Vec<Bytes>> {
         let enough = self.enough;
-        self.chunks.into_iter().map(move |(heard, receipts)| match heard.presence(enough) {
+        self.chunks.into_iter().map(move |(tally, receipts)| match tally.presence(enough) {
             Presence::Here => receipts,
             Presence::NotHere | Presence::Unknown => Vec::new(),
         })
     }
 
     fn presences(&self) -> impl Iterator<Item = Presence> {
-        self.chunks.iter().map(|(heard, _)| heard.presence(self.enough))
+        self.chunks.iter().map(|(tally, _)| tally.presence(self.enough))
     }
 }
