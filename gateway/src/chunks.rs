@@ -11,8 +11,8 @@ use coffer_model::id::ChunkId;
 use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER_CALL, v1 as pb};
 use coffer_replication::{Check, Failure, Replicator};
-use coffer_service::grpc::caller::refused_elsewhere;
-use coffer_service::grpc::pace::hold_until_taken;
+use coffer_service::grpc::caller::mark_rejected_downstream;
+use coffer_service::grpc::pace::hold_until_consumed;
 use coffer_service::grpc::pieces::attach;
 use coffer_service::grpc::server::is_remote;
 use coffer_service::grpc::status::{Reason, status, status_with_retry};
@@ -69,7 +69,7 @@ impl Chunks {
     async fn refused(&self, failure: Failure) -> Status {
         match failure {
             Failure::Refused(refusal) => {
-                refused_elsewhere();
+                mark_rejected_downstream();
                 *refusal
             }
             Failure::Moved => {
@@ -181,7 +181,7 @@ impl ChunkService for Chunks {
         let mut answer = Response::new(pb::GetChunksResponse { fetched });
         let pieces = answer.get_ref().in_pieces();
         attach(answer.extensions_mut(), pieces);
-        hold_until_taken(answer.extensions_mut(), untaken);
+        hold_until_consumed(answer.extensions_mut(), untaken);
         Ok(answer)
     }
 

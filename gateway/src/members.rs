@@ -11,8 +11,8 @@ use coffer_model::descriptor::Member;
 use coffer_model::id::MemberId;
 use coffer_model::session::PROOF_HEADER;
 use coffer_proto::rpcs::Auth;
-use coffer_service::grpc::call::contained;
-use coffer_service::grpc::caller::refused_elsewhere;
+use coffer_service::grpc::call::catch_decode_panic;
+use coffer_service::grpc::caller::mark_rejected_downstream;
 use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
 use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::status::{Reason, known_reason, reason_of, relayed, status};
@@ -177,7 +177,7 @@ impl Members {
         let began = Instant::now();
         for turn in 0..connections.len() {
             let (at, lost) = ((first + turn) % connections.len(), began.elapsed());
-            let answer = contained(call(channel(&connections[at]).clone())).await;
+            let answer = catch_decode_panic(call(channel(&connections[at]).clone())).await;
             match answer.map_err(|failure| relayed(&failure)) {
                 // Unreachable, leaderless or timed out: try the next member.
                 Err(error)
@@ -196,7 +196,7 @@ impl Members {
                         self.first.failed_over(at, lost);
                     }
                     if answer.is_err() {
-                        refused_elsewhere();
+                        mark_rejected_downstream();
                     }
                     return answer;
                 }

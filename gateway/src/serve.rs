@@ -25,11 +25,11 @@ use coffer_service::grpc::channel::ChannelError;
 use coffer_service::grpc::pieces::InPieces;
 use coffer_service::grpc::server::{GrpcServer, Pages, ServerLimits, ServerStats};
 use coffer_service::grpc::status::Reason;
-use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
+use coffer_service::grpc::watch::{Observer, ObserverError, ObserverOptions};
 use coffer_service::observe::audit::Collect;
 use coffer_service::process::health::{self, Health};
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::process::status::ProcessWatch;
+use coffer_service::process::status::StatusMonitor;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
 use tokio::net::TcpListener;
 use tonic::server::NamedService;
@@ -82,7 +82,7 @@ pub enum Error {
         source: std::io::Error,
     },
     #[error(transparent)]
-    Watch(#[from] WatchError),
+    Observer(#[from] ObserverError),
     #[error("the embedded API descriptor is damaged")]
     Reflection(#[source] tonic_reflection::server::Error),
     #[error("the server failed")]
@@ -170,18 +170,18 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         Arc::clone(&authenticator),
     )?);
     let cluster = Arc::new(Cluster::new(cluster_id, descriptor, Arc::clone(&members), &tls));
-    let watch = Watch::start(WatchOptions {
+    let watch = Observer::start(ObserverOptions {
         methods: coffer_proto::methods(),
         reasons: Reason::COUNTED,
         audit_log: config.audit_log.as_deref(),
         proxies: config.trusted_proxies,
         collect: Collect::Refusals,
         quiet: &QUIET,
-        ..WatchOptions::new(ROLE)
+        ..ObserverOptions::new(ROLE)
     })?;
     let metrics = watch.metrics();
-    let served = AllServed::shown_in(&metrics).map_err(WatchError::Metrics)?;
-    let stats = ServerStats::shown_in(&metrics).map_err(WatchError::Metrics)?;
+    let served = AllServed::shown_in(&metrics).map_err(ObserverError::Metrics)?;
+    let stats = ServerStats::shown_in(&metrics).map_err(ObserverError::Metrics)?;
     let delivered = audit::deliver(watch.outbox(), Arc::clone(&members), shutdown.token());
     shutdown.spawn("audit events", delivered);
     let health =
@@ -198,8 +198,8 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .spawn("reload certificates", Arc::clone(&tls).watch(TLS_RELOAD_EVERY, shutdown.token()));
     // The audit log is all that a gateway writes.
     let volume = config.audit_log.as_deref().map(folder_of);
-    let process = ProcessWatch::new(&metrics, Arc::clone(&tls), volume);
-    let process = Arc::new(process.map_err(WatchError::Metrics)?);
+    let process = StatusMonitor::new(&metrics, Arc::clone(&tls), volume);
+    let process = Arc::new(process.map_err(ObserverError::Metrics)?);
     shutdown.spawn(
         "look at certificate and volume",
         Arc::clone(&process).watch(LOOK_AT_PROCESS_EVERY, shutdown.token()),

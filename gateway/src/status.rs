@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_server::ClusterService;
-use coffer_service::process::status::{ProcessStatus, ProcessWatch};
+use coffer_service::process::status::{ProcessStatus, StatusMonitor};
 use tonic::{Request, Response, Status};
 
 use crate::members::Members;
 
 pub(crate) struct ClusterCalls {
     members: Arc<Members>,
-    process: Arc<ProcessWatch>,
+    process: Arc<StatusMonitor>,
 }
 
 impl ClusterCalls {
-    pub(crate) fn new(members: Arc<Members>, process: Arc<ProcessWatch>) -> Self {
+    pub(crate) fn new(members: Arc<Members>, process: Arc<StatusMonitor>) -> Self {
         Self { members, process }
     }
 }

@@ -15,7 +15,7 @@ use coffer_model::descriptor::Descriptor;
 use coffer_model::id::{ClusterId, MemberId, PrincipalId};
 use coffer_model::session::{CLOCK_SKEW_MS_MAX, PROOF_HEADER, SessionProof};
 use coffer_service::cache::BoundedCache;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::server::calling_process;
 use coffer_service::grpc::status::{Reason, status, status_with_retry};
@@ -173,7 +173,7 @@ impl MemberContext {
         }
         let mark = "1".parse().expect("a digit is a header value");
         passed.metadata_mut().insert(FORWARDED_HEADER, mark);
-        match contained(call(channel, passed)).await {
+        match catch_decode_panic(call(channel, passed)).await {
             Ok(answer) => {
                 note.decided_elsewhere();
                 Ok(Response::new(answer.into_inner()))

@@ -31,11 +31,11 @@ use coffer_proto::v1::peers_service_server::PeersServiceServer;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
 use coffer_service::grpc::status::Reason;
-use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions, Watched};
+use coffer_service::grpc::watch::{Observer, ObserverError, ObserverOptions, Watched};
 use coffer_service::observe::audit::Collect;
 use coffer_service::process::health::{Health, alive_while};
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::process::status::ProcessWatch;
+use coffer_service::process::status::StatusMonitor;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::{ClientAuth, LiveTls, RELOAD_EVERY};
 use openraft::SnapshotPolicy;
@@ -371,14 +371,14 @@ impl Running {
         let collect = if simulation::is_on() { Collect::Nothing } else { Collect::All };
         #[cfg(not(test))]
         let collect = Collect::All;
-        let watch = Watch::start(WatchOptions {
+        let watch = Observer::start(ObserverOptions {
             methods: coffer_proto::methods(),
             reasons: Reason::COUNTED,
             audit_log: config.audit_log.as_deref(),
             quiet: &QUIET,
             collect,
             complete: Some(audit::completing(&store, config.detection.aged_after)),
-            ..WatchOptions::new(ROLE)
+            ..ObserverOptions::new(ROLE)
         })?
         .with_actions(acts::actions());
         let metrics = watch.metrics();
@@ -387,7 +387,7 @@ impl Running {
         let lost = metrics.lost_events().clone();
         let detection =
             Arc::new(Detection::open(&config.data_dir, config.detection, watch.audit()));
-        detection::show(&metrics, &detection).map_err(WatchError::from)?;
+        detection::show(&metrics, &detection).map_err(ObserverError::from)?;
         let events = Arc::new(Events::open(
             &folder,
             instance,
@@ -398,7 +398,7 @@ impl Running {
         let health = Health::new().await.with_metrics(Arc::clone(&metrics));
         let volume = Some(config.data_dir.clone());
         let process =
-            ProcessWatch::new(&metrics, Arc::clone(&tls), volume).map_err(WatchError::from)?;
+            StatusMonitor::new(&metrics, Arc::clone(&tls), volume).map_err(ObserverError::from)?;
         let greeter = Greeter::new(context.clone(), reads.clone(), Arc::new(process));
         let candidacy = Candidacy { context: context.clone(), greeter: greeter.clone() };
         let directory = Directory {
@@ -424,7 +424,7 @@ impl Running {
             opaque,
             attempts: Arc::default(),
             guesses: Arc::clone(&guesses),
-            counters: LoginCounters::new(&metrics).map_err(WatchError::from)?,
+            counters: LoginCounters::new(&metrics).map_err(ObserverError::from)?,
         };
         let audit = Audit {
             context: context.clone(),
@@ -474,7 +474,7 @@ impl Running {
                 .add_service(PeersServiceServer::new(peers));
 
         let stop_serving = CancellationToken::new();
-        let stats = ServerStats::shown_in(&metrics).map_err(WatchError::from)?;
+        let stats = ServerStats::shown_in(&metrics).map_err(ObserverError::from)?;
         let server = serve(Arc::clone(&tls), stats, watch.layer(services), stop_serving.clone());
         if let Some(listener) = health_listener {
             let (health, stop) = (health.clone(), tasks.token());
@@ -540,14 +540,14 @@ impl Running {
             nodes: Arc::clone(&nodes),
             presence,
             health: health.clone(),
-            changes: figures::leader_changes(&metrics).map_err(WatchError::from)?,
+            changes: figures::leader_changes(&metrics).map_err(ObserverError::from)?,
         };
         figures::show(&metrics, &context.leadership, &log_of_metrics, &store)
-            .map_err(WatchError::from)?;
-        figures::show_integrity(&metrics, &context).map_err(WatchError::from)?;
+            .map_err(ObserverError::from)?;
+        figures::show_integrity(&metrics, &context).map_err(ObserverError::from)?;
         figures::show_queues(&metrics, &leading.reads, &proposer);
         let of_leader =
-            figures::OfLeader::new(&metrics, watch.audit()).map_err(WatchError::from)?;
+            figures::OfLeader::new(&metrics, watch.audit()).map_err(ObserverError::from)?;
         let looking = of_leader.watch(
             context.clone(),
             leading.reads.clone(),

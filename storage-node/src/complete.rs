@@ -24,13 +24,13 @@ use coffer_model::signing::{Domain, Signer};
 use coffer_model::time::LogTime;
 use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as wire};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::status::{Reason, reason_of};
 use coffer_service::observe::audit::{AuditLog, Event};
 use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
 use coffer_service::process::health::Health;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::process::status::{ProcessStatus, ProcessWatch};
+use coffer_service::process::status::{ProcessStatus, StatusMonitor};
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::ProcessId;
@@ -115,7 +115,7 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) gauges: Gauges,
     pub(crate) history: Arc<History>,
     pub(crate) caught_up: Arc<CaughtUp>,
-    pub(crate) process: ProcessWatch,
+    pub(crate) process: StatusMonitor,
     /// `None` in simulations.
     pub(crate) audit: Option<AuditLog>,
 }
@@ -545,7 +545,7 @@ impl<D: Disk> Completer<D> {
         while !left.is_empty() {
             let chunk_ids = left.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
             let request = wire::PullChunksRequest { chunk_ids, grant: Bytes::new() };
-            let answer = contained(client.pull_chunks(request)).await?.into_inner();
+            let answer = catch_decode_panic(client.pull_chunks(request)).await?.into_inner();
             // Empty entries after the last returned chunk may only mean that the response was full.
             let Some(last) = answer.chunks.iter().rposition(|bytes| !bytes.is_empty()) else {
                 pulled.absent.extend(left);

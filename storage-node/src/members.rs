@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as wire};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, ChannelPool, host_of};
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::process_id::ProcessId;
@@ -124,7 +124,7 @@ impl Members {
             let Ok(channel) = self.channel(&member.address) else { continue };
             greetings.spawn(timeout(GREET_TIMEOUT, async move {
                 let request = wire::GreetRequest::default();
-                contained(MemberServiceClient::new(channel).greet(request)).await
+                catch_decode_panic(MemberServiceClient::new(channel).greet(request)).await
             }));
         }
         // Failures are ignored.
@@ -148,6 +148,6 @@ impl Members {
         let channel = self.channel(address);
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
         let client = MemberServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        contained(call(client)).await
+        catch_decode_panic(call(client)).await
     }
 }

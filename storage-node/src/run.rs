@@ -18,12 +18,12 @@ use coffer_proto::v1::chunk_service_server::ChunkServiceServer;
 use coffer_service::grpc::pieces::InPieces;
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
 use coffer_service::grpc::status::Reason;
-use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
+use coffer_service::grpc::watch::{Observer, ObserverError, ObserverOptions};
 use coffer_service::observe::audit::{Batch, Collect, Outbox};
 use coffer_service::process::background::Background;
 use coffer_service::process::health::{Health, alive_while};
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::process::status::ProcessWatch;
+use coffer_service::process::status::StatusMonitor;
 use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
 use tokio::net::TcpListener;
@@ -93,7 +93,7 @@ pub enum Error {
     #[error(transparent)]
     JoinToken(#[from] TokenError),
     #[error(transparent)]
-    Watch(#[from] WatchError),
+    Observer(#[from] ObserverError),
     #[error("the server failed")]
     Serve(#[source] tonic::transport::Error),
 }
@@ -155,9 +155,9 @@ struct Node {
     tls: Arc<LiveTls>,
     /// TLS for the client port, without client certificates.
     client_tls: Arc<LiveTls>,
-    watch: Watch,
+    watch: Observer,
     stats: Arc<ServerStats>,
-    process: ProcessWatch,
+    process: StatusMonitor,
     callers: (Callers, Callers),
     gauges: Gauges,
     scrubber: Scrubber<Folder>,
@@ -246,21 +246,21 @@ impl Node {
         }
         let load = |auth| LiveTls::load(config.tls.clone(), auth).map_err(Error::Tls);
         let (tls, client_tls) = (load(ClientAuth::Required)?, load(ClientAuth::None)?);
-        let watch = Watch::start(WatchOptions {
+        let watch = Observer::start(ObserverOptions {
             methods: coffer_proto::methods(),
             reasons: Reason::COUNTED,
             audit_log: config.audit_log.as_deref(),
             collect: Collect::Refusals,
-            ..WatchOptions::new(ROLE)
+            ..ObserverOptions::new(ROLE)
         })?;
-        let stats = ServerStats::shown_in(&watch.metrics()).map_err(WatchError::from)?;
+        let stats = ServerStats::shown_in(&watch.metrics()).map_err(ObserverError::from)?;
         let volume = Some(config.data_dir.clone());
-        let process = ProcessWatch::new(&watch.metrics(), Arc::clone(&tls), volume)
-            .map_err(WatchError::from)?;
-        let callers = Callers::both(&watch.metrics()).map_err(WatchError::from)?;
-        let gauges = Gauges::new(&watch.metrics()).map_err(WatchError::from)?;
-        let meters = Meters::new(&watch.metrics()).map_err(WatchError::from)?;
-        let compaction = compact::Meters::new(&watch.metrics()).map_err(WatchError::from)?;
+        let process = StatusMonitor::new(&watch.metrics(), Arc::clone(&tls), volume)
+            .map_err(ObserverError::from)?;
+        let callers = Callers::both(&watch.metrics()).map_err(ObserverError::from)?;
+        let gauges = Gauges::new(&watch.metrics()).map_err(ObserverError::from)?;
+        let meters = Meters::new(&watch.metrics()).map_err(ObserverError::from)?;
+        let compaction = compact::Meters::new(&watch.metrics()).map_err(ObserverError::from)?;
 
         let disk = Folder::open(&config.data_dir.join("segments"))
             .map_err(|error| Error::Store(error.to_string()))?;

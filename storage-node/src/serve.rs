@@ -14,7 +14,7 @@ use coffer_proto::internal::{
 };
 use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER_CALL, v1 as pb};
-use coffer_service::grpc::pace::hold_until_taken;
+use coffer_service::grpc::pace::hold_until_consumed;
 use coffer_service::grpc::pieces::attach;
 use coffer_service::grpc::server::calling_process;
 use coffer_service::grpc::status::{Reason, status};
@@ -259,7 +259,7 @@ impl<D: Disk> ChunkService for Service<D> {
             .map(|(chunk_id, data)| pb::Fetched { chunk_id, data })
             .collect();
         let mut answer = in_pieces(pb::GetChunksResponse { fetched });
-        hold_until_taken(answer.extensions_mut(), untaken);
+        hold_until_consumed(answer.extensions_mut(), untaken);
         Ok(answer)
     }
 

@@ -14,13 +14,13 @@ use coffer_model::signing::{Domain, Signer};
 use coffer_proto::internal as pb;
 use coffer_proto::internal::authority_service_client::AuthorityServiceClient;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{ChannelError, ChannelOptions, connect_lazy, host_of};
 use coffer_service::grpc::retry::{Backoff, Jitter};
 use coffer_service::grpc::status::{Reason, reason_of, retry_delay};
 use coffer_service::process::health::alive_while;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, OneBoxError, new_request};
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, CaError, new_request};
 use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::{
@@ -48,7 +48,7 @@ pub enum EnrolError {
     #[error(transparent)]
     JoinToken(#[from] TokenError),
     #[error("cannot request a certificate")]
-    Request(#[from] OneBoxError),
+    Request(#[from] CaError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error("invalid authority address")]
@@ -238,7 +238,7 @@ impl Enroller {
             ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
         let channel = connect_lazy(address, host_of(address), tls, &options)?;
         let mut client = AuthorityServiceClient::new(channel).max_decoding_message_size(16 << 20);
-        let response = match contained(client.enrol(self.request.clone())).await {
+        let response = match catch_decode_panic(client.enrol(self.request.clone())).await {
             Ok(response) => response.into_inner(),
             Err(rejection) => return Ok(Err(rejection)),
         };

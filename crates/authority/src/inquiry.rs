@@ -9,7 +9,7 @@ use coffer_proto::internal::DescribeRequest;
 use coffer_proto::internal::newcomer_service_client::NewcomerServiceClient;
 use coffer_proto::v1::GetDescriptorRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::status::cause_of;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
@@ -80,7 +80,7 @@ impl Inquiry {
         let mut member = ClusterServiceClient::new(self.channel(address).ok()?);
         loop {
             let known_number = self.descriptor.number;
-            let answer = contained(member.get_descriptor(GetDescriptorRequest { known_number }));
+            let answer = catch_decode_panic(member.get_descriptor(GetDescriptorRequest { known_number }));
             for signed in answer.await.ok()?.into_inner().successors {
                 self.descriptor = self.descriptor.clone().follow(&self.cluster, [signed]).ok()?;
                 self.listed.extend(self.descriptor.nodes.iter().cloned());
@@ -94,7 +94,7 @@ impl Inquiry {
     /// The node that waits at `address`, as the next descriptor would list it.
     pub async fn describe(&self, address: &str, weight: u32) -> Result<StorageNode, InquiryError> {
         let mut client = NewcomerServiceClient::new(self.channel(address)?);
-        let node = match contained(client.describe(DescribeRequest {})).await {
+        let node = match catch_decode_panic(client.describe(DescribeRequest {})).await {
             Ok(answer) => answer.into_inner().node,
             Err(status) if status.code() == Code::Unimplemented => None,
             Err(status) => return Err(InquiryError::Unreachable(cause_of(&status))),

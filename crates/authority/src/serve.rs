@@ -18,12 +18,12 @@ use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::grpc::channel::host_of;
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
 use coffer_service::grpc::status::{Reason, status, status_with_retry};
-use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
+use coffer_service::grpc::watch::{Observer, ObserverError, ObserverOptions};
 use coffer_service::observe::audit::note;
 use coffer_service::process::health::Health;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::process::status::ProcessWatch;
-use coffer_service::tls::ca::{OneBoxCa, OneBoxError};
+use coffer_service::process::status::StatusMonitor;
+use coffer_service::tls::ca::{BuiltinCa, CaError};
 use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{
@@ -53,7 +53,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot use the CA certificate or key")]
-    Authority(#[from] OneBoxError),
+    Authority(#[from] CaError),
     #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
     #[error("cannot use the join token")]
@@ -91,7 +91,7 @@ pub enum Error {
         source: std::io::Error,
     },
     #[error(transparent)]
-    Watch(#[from] WatchError),
+    Observer(#[from] ObserverError),
     #[error("the server failed")]
     Serve(#[source] tonic::transport::Error),
 }
@@ -128,11 +128,11 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     let listener = TcpListener::bind(config.listen)
         .await
         .map_err(|source| Error::Listen { address: config.listen, source })?;
-    let watch = Watch::start(WatchOptions {
+    let watch = Observer::start(ObserverOptions {
         methods: coffer_proto::methods(),
         reasons: Reason::COUNTED,
         audit_log: config.audit_log.as_deref(),
-        ..WatchOptions::new(ROLE)
+        ..ObserverOptions::new(ROLE)
     })?;
     let health = Health::new().await.with_metrics(watch.metrics());
     if let Some(address) = config.health_listen {
@@ -141,13 +141,13 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     }
     shutdown.spawn("reload certificates", Arc::clone(&tls).watch(RELOAD_EVERY, shutdown.token()));
     let (metrics, volume) = (watch.metrics(), Some(config.data_dir.clone()));
-    let process = ProcessWatch::new(&metrics, Arc::clone(&tls), volume);
-    let process = Arc::new(process.map_err(WatchError::Metrics)?);
+    let process = StatusMonitor::new(&metrics, Arc::clone(&tls), volume);
+    let process = Arc::new(process.map_err(ObserverError::Metrics)?);
     shutdown.spawn(
         "look at certificate and volume",
         process.watch(PROCESS_METRICS_INTERVAL, shutdown.token()),
     );
-    let stats = ServerStats::shown_in(&metrics).map_err(WatchError::Metrics)?;
+    let stats = ServerStats::shown_in(&metrics).map_err(ObserverError::Metrics)?;
     shutdown.spawn("renew the own certificate", own.renew(shutdown.clone()));
     match bootstrap.records() {
         Some(records) => {
@@ -195,7 +195,7 @@ impl OwnCertificate {
     fn issue(&self) -> Result<TlsFiles, Error> {
         let names: Vec<&str> = self.config.names.iter().map(String::as_str).collect();
         let issued =
-            OneBoxCa::read(&self.config.issuer, &self.config.key)?.issue(&names, &self.peer)?;
+            BuiltinCa::read(&self.config.issuer, &self.config.key)?.issue(&names, &self.peer)?;
         let (dir, files) = (self.config.data_dir.join(TLS_DIR), self.config.own_tls_files());
         let failed = |path: &PathBuf| {
             let path = path.clone();
@@ -429,7 +429,7 @@ impl Inner {
         let peer = ProcessId::new(statement.applicant.role(), statement.id)
             .expect("applicant roles are valid role names");
         let names: Vec<&str> = statement.names.iter().map(String::as_str).collect();
-        let certificate = OneBoxCa::read(&self.config.issuer, &self.config.key)?.issue_for(
+        let certificate = BuiltinCa::read(&self.config.issuer, &self.config.key)?.issue_for(
             &statement.request,
             &names,
             &peer,
@@ -465,8 +465,8 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             path
         };
-        let (one, _) = OneBoxCa::new_pems().unwrap();
-        let (other, _) = OneBoxCa::new_pems().unwrap();
+        let (one, _) = BuiltinCa::new_pems().unwrap();
+        let (other, _) = BuiltinCa::new_pems().unwrap();
         let issuer = file("issuer.pem", &one);
         assert_eq!(intermediate_chain(&issuer, &file("same.pem", &one)).unwrap(), "");
         assert_eq!(intermediate_chain(&issuer, &file("both.pem", &format!("{other}{one}"))).unwrap(), "");

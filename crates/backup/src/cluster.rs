@@ -18,7 +18,7 @@ use coffer_proto::v1::GetDescriptorRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as pb};
 use coffer_service::clock::now_ms;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{Channel, ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::status::{Reason, cause_of, known_reason, reason_of};
@@ -144,7 +144,7 @@ impl Cluster {
         for (at, address) in order {
             let channel =
                 self.members.channel(self.access.moved.present(address), host_of(address));
-            match contained(call(channel.map_err(invalid_answer)?)).await {
+            match catch_decode_panic(call(channel.map_err(invalid_answer)?)).await {
                 Ok(response) => return Ok((at, response)),
                 Err(status) => {
                     if !is_rejection(&status) {

@@ -8,7 +8,7 @@ use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::layout::{Layout, REPLICAS_DURABLE};
 use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as pb};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{Channel, host_of};
 use coffer_service::grpc::status::cause_of;
 use coffer_service::tls::process_id::ProcessId;
@@ -112,7 +112,7 @@ impl Nodes {
         while !chunks.is_empty() {
             let chunk_ids = chunks.iter().map(|id| id.as_bytes().to_vec().into()).collect();
             let request = pb::PullChunksRequest { chunk_ids, grant: self.grant.clone() };
-            let response = contained(client.pull_chunks(request)).await?.into_inner().chunks;
+            let response = catch_decode_panic(client.pull_chunks(request)).await?.into_inner().chunks;
             // Chunks after the last returned one either did not fit into the response or are absent.
             let Some(last) = response.iter().rposition(|bytes| !bytes.is_empty()) else { break };
             let intact = chunks
@@ -140,7 +140,7 @@ impl Nodes {
             async move {
                 (
                     node,
-                    contained(client.restore_chunks(pb::RestoreChunksRequest { chunks, grant }))
+                    catch_decode_panic(client.restore_chunks(pb::RestoreChunksRequest { chunks, grant }))
                         .await,
                 )
             }

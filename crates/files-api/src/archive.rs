@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coffer_client::{ClientError, FileReader, Session, Visit};
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
-use coffer_service::grpc::caller::for_present_caller;
+use coffer_service::grpc::caller::with_current_caller;
 use coffer_service::grpc::status::{Reason, status};
 use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -51,7 +51,7 @@ impl Content for Archive {
 
 pub(crate) fn start(session: Session, paths: Vec<RemotePath>) -> Archive {
     let (to, pieces) = mpsc::channel(1);
-    tokio::spawn(for_present_caller(async move {
+    tokio::spawn(with_current_caller(async move {
         let output = Output { buffer: Arc::default(), to };
         let written = tokio::select! {
             written = write(&session, paths, &output) => written,
@@ -170,7 +170,7 @@ async fn write(session: &Session, paths: Vec<RemotePath>, output: &Output) -> Re
     let opened = walks.try_flatten().map_ok(|visit: Visit| {
         let session = session.clone();
         let task =
-            tokio::spawn(for_present_caller(
+            tokio::spawn(with_current_caller(
                 async move { Ok((open(&session, &visit).await?, visit)) },
             ));
         AbortOnDropHandle::new(task).map(|ended| ended.unwrap_or(Err(ClientError::Stopped)))

@@ -15,7 +15,7 @@ use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::caller::for_present_caller;
+use coffer_service::grpc::caller::with_current_caller;
 use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use prost_types::Timestamp;
 use tonic::{Code, Status};
@@ -230,7 +230,7 @@ pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
 pub(crate) fn report(session: &Session, error: &ClientError) {
     if let Some(suspicion) = FailureKind::of(error) {
         let session = session.clone();
-        tokio::spawn(for_present_caller(async move { session.report(suspicion).await }));
+        tokio::spawn(with_current_caller(async move { session.report(suspicion).await }));
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coffer_client::{FileReader, Session};
-use coffer_service::grpc::caller::for_present_caller;
+use coffer_service::grpc::caller::with_current_caller;
 use coffer_service::grpc::status::{Reason, status};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::mpsc::{self, Permit, Sender};
@@ -53,7 +53,7 @@ pub(crate) fn messages(
     permit: impl Send + 'static,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
     let (sender, messages) = mpsc::channel(MESSAGES_AHEAD);
-    tokio::spawn(for_present_caller(async move {
+    tokio::spawn(with_current_caller(async move {
         // An early return means that the client is gone or too slow; the closed channel signals that.
         let _ = send(content, &sender).await;
         drop(permit);

@@ -16,7 +16,7 @@ use coffer_client::{ClientError, PieceStream, Report};
 use coffer_model::id::PrincipalId;
 use coffer_model::session::CertificateHash;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::caller::for_present_caller;
+use coffer_service::grpc::caller::with_current_caller;
 use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::metrics::Metrics;
 use futures_util::{StreamExt, stream};
@@ -141,7 +141,7 @@ impl Uploads {
         let (pieces, receiver) = mpsc::channel(1);
         let digest = StreamingDigest::default();
         let (put, task_permits) = (put(digest.of(pieces_until_end(receiver))), Arc::clone(&permits));
-        let put = tokio::spawn(for_present_caller(async move {
+        let put = tokio::spawn(with_current_caller(async move {
             let done = put.await;
             task_permits.release();
             done

@@ -22,7 +22,7 @@ use coffer_proto::internal as pb;
 use coffer_proto::internal::join_service_client::JoinServiceClient;
 use coffer_proto::v1::GetDescriptorRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{Channel, ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::retry::{Backoff, Jitter};
 use coffer_service::grpc::status::{Reason, reason_of, retry_delay, status};
@@ -329,7 +329,7 @@ impl Joiner<'_> {
         for address in known.clone().chain(others) {
             let channel = self.channels.channel(address, host_of(address));
             let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-            match contained(call(channel)).await {
+            match catch_decode_panic(call(channel)).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(failure) => {
                     // An error from an unreachable, stopping or leaderless member is not definitive.

@@ -26,7 +26,7 @@ use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::v1::chunk_service_server::ChunkServiceServer;
 use coffer_service::grpc::server::{GrpcServer, ServerLimits};
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::tls::ca::OneBoxError;
+use coffer_service::tls::ca::CaError;
 use coffer_service::tls::peer_certificate::peer_certificate_into;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError, read_certificates};
 use coffer_tickets::{Audience, Authorizer, Sessions};
@@ -87,7 +87,7 @@ pub enum PeerError {
     #[error("a peer is already running for this user")]
     Running,
     #[error(transparent)]
-    Certificate(#[from] OneBoxError),
+    Certificate(#[from] CaError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error("cannot listen on {address}")]

@@ -21,7 +21,7 @@ use coffer_model::layout::REPLICAS_DURABLE;
 use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, v1 as pb};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::pieces::attach;
 use coffer_service::grpc::status::{
@@ -115,7 +115,7 @@ impl Replicator<'_> {
             positions_of.insert(node.id, positions);
             let (responses, held) = (responses.clone(), Arc::clone(&held));
             tasks.spawn("put to a storage node", async move {
-                let stored = contained(client(node.connections.next()).put_chunks(request)).await;
+                let stored = catch_decode_panic(client(node.connections.next()).put_chunks(request)).await;
                 drop((permit, held));
                 let stored = node.note_if_broken(stored.map(|it| it.into_inner().stored));
                 // The receiver is gone once a quorum has responded.
@@ -174,7 +174,7 @@ impl Replicator<'_> {
                 });
                 async move {
                     let response =
-                        contained(client(node.connections.next()).get_chunks(request)).await;
+                        catch_decode_panic(client(node.connections.next()).get_chunks(request)).await;
                     let fetched = node.note_if_broken(response.map(|it| it.into_inner().fetched));
                     (node, positions, fetched)
                 }
@@ -231,7 +231,7 @@ impl Replicator<'_> {
             let (responses, held) = (responses.clone(), Arc::clone(&held));
             tasks.spawn("renew at a storage node", async move {
                 let response =
-                    contained(client(node.connections.next()).renew_receipts(request)).await;
+                    catch_decode_panic(client(node.connections.next()).renew_receipts(request)).await;
                 drop(held);
                 let stored = node.note_if_broken(response.map(|it| it.into_inner().stored));
                 // The receiver is gone once the outcome is decided.

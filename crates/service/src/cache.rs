@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bound_holds_and_used_entries_stay() {
+    fn capacity_is_bounded_and_hot_entries_stay() {
         let cache = BoundedCache::new(64, None);
         cache.insert(u32::MAX, 7);
         for key in 0..10_000u32 {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_entry_is_not_returned() {
+    fn expired_entry_is_not_returned() {
         let cache = BoundedCache::new(8, Some(Duration::from_secs(60)));
         let start = Instant::now();
         cache.insert("long", 1);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn making_a_value_happens_once_and_its_failure_is_not_kept() {
+    fn get_or_insert_caches_only_success() {
         let cache = BoundedCache::new(4, None);
         assert_eq!(cache.get_or_insert_with("a", || Err("no")), Err("no"));
         assert_eq!(cache.get_or_insert_with("a", || Ok::<_, &str>(1)), Ok(1));
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_can_be_forgotten() {
+    fn entries_can_be_removed() {
         let cache = BoundedCache::new(4, None);
         for key in 0..4 {
             cache.insert(key, key);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_value_replaces_the_old_one_in_both_generations() {
+    fn insert_replaces_value_in_old_generation() {
         let cache = BoundedCache::new(4, None);
         cache.insert("a", 1);
         cache.insert("b", 1);

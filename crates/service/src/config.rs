@@ -40,9 +40,9 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of items in a list.
 const LIST_MAX: usize = 1024;
 /// Longer values are truncated in error messages.
-const SHOWN_CHARS_MAX: usize = 60;
+const DISPLAY_CHARS_MAX: usize = 60;
 /// Separates the levels of a key in an environment variable's name.
-const LEVEL: &str = "__";
+const LEVEL_SEPARATOR: &str = "__";
 
 /// Why a configuration failed to load.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +114,7 @@ pub enum FaultKind {
     /// The key is not recognised.
     Unknown {
         /// The most similar known key.
-        meant: Option<String>,
+        suggestion: Option<String>,
     },
 }
 
@@ -127,10 +127,10 @@ impl fmt::Display for Fault {
             FaultKind::Wrong { value, expected } => {
                 write!(f, "{}: invalid value {value}, expected {expected}", self.key)?;
             }
-            FaultKind::Unknown { meant: Some(meant) } => {
-                write!(f, "{}: unknown key, did you mean {meant}?", self.key)?;
+            FaultKind::Unknown { suggestion: Some(suggestion) } => {
+                write!(f, "{}: unknown key, did you mean {suggestion}?", self.key)?;
             }
-            FaultKind::Unknown { meant: None } => write!(f, "{}: unknown key", self.key)?,
+            FaultKind::Unknown { suggestion: None } => write!(f, "{}: unknown key", self.key)?,
         }
         match &self.variable {
             Some(variable) => write!(f, " (set by {variable})"),
@@ -152,8 +152,8 @@ pub fn read<T>(
     });
     parse_in(folder, &text, variables, env_prefix, build).map_err(|error| match (error, file) {
         (ConfigError::Syntax { reason }, Some(file)) => {
-            let unseen = unseen_blank(&text).unwrap_or_default();
-            ConfigError::Syntax { reason: format!("{}: {reason}{unseen}", file.display()) }
+            let hint = whitespace_hint(&text).unwrap_or_default();
+            ConfigError::Syntax { reason: format!("{}: {reason}{hint}", file.display()) }
         }
         (error, _) => error,
     })
@@ -179,19 +179,19 @@ fn parse_in<T>(
     let mut table: Table = text.parse().map_err(|error: toml::de::Error| ConfigError::Syntax {
         reason: error.to_string().trim_end().to_owned(),
     })?;
-    let mut notes = Notes { folder: folder.map(Path::to_owned), ..Notes::default() };
-    let prefix = format!("{env_prefix}{LEVEL}");
+    let mut context = ReadContext { folder: folder.map(Path::to_owned), ..ReadContext::default() };
+    let prefix = format!("{env_prefix}{LEVEL_SEPARATOR}");
     // Sorted, so that the same faults are always reported in the same order.
     let variables: BTreeMap<_, _> =
         variables.into_iter().filter(|(name, _)| name.starts_with(&prefix)).collect();
     for (name, value) in variables {
-        overlay(&mut table, &name, &name[prefix.len()..], value, &mut notes);
+        overlay(&mut table, &name, &name[prefix.len()..], value, &mut context);
     }
     let reader =
-        Reader { table: &table, path: String::new(), asked: RefCell::default(), notes: &notes };
+        Reader { table: &table, path: String::new(), read_keys: RefCell::default(), context: &context };
     let built = build(&reader);
-    reader.note_unknown_keys();
-    let faults = notes.faults.into_inner();
+    reader.report_unknown_keys();
+    let faults = context.faults.into_inner();
     if faults.is_empty() { Ok(built) } else { Err(ConfigFaults(faults).into()) }
 }
 
@@ -204,7 +204,7 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
             "the file is larger than 1 MiB",
         )));
     }
-    let text = text_of(fs::read(path).map_err(failed)?);
+    let text = decode_text(fs::read(path).map_err(failed)?);
     text.map_err(|line| {
         let what = format!("line {line} is not valid UTF-8; save the file as UTF-8");
         failed(io::Error::new(io::ErrorKind::InvalidData, what))
@@ -212,7 +212,7 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. The error is the number of the invalid line.
-fn text_of(bytes: Vec<u8>) -> Result<String, usize> {
+fn decode_text(bytes: Vec<u8>) -> Result<String, usize> {
     type Unit = fn([u8; 2]) -> u16;
     let unit: Unit = match bytes.as_slice() {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
@@ -230,38 +230,38 @@ fn text_of(bytes: Vec<u8>) -> Result<String, usize> {
 
 /// Returns a hint if the text contains non-ASCII whitespace, which is often pasted from web pages and is invalid in
 /// TOML.
-fn unseen_blank(text: &str) -> Option<String> {
-    let is_unseen = |found: &char| found.is_whitespace() && !found.is_ascii();
+fn whitespace_hint(text: &str) -> Option<String> {
+    let is_non_ascii_space = |found: &char| found.is_whitespace() && !found.is_ascii();
     text.lines().enumerate().find_map(|(index, line)| {
-        let found = line.chars().find(is_unseen)?;
+        let found = line.chars().find(is_non_ascii_space)?;
         let (line, number) = (index + 1, u32::from(found));
         Some(format!("\nline {line} contains the whitespace character U+{number:04X}; replace it with a normal space"))
     })
 }
 
 /// Applies one environment variable to the table.
-fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, notes: &mut Notes) {
-    let path: Vec<String> = levels.split(LEVEL).map(str::to_ascii_lowercase).collect();
+fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, context: &mut ReadContext) {
+    let path: Vec<String> = levels.split(LEVEL_SEPARATOR).map(str::to_ascii_lowercase).collect();
     let key = path.join(".");
-    let (last, above) = path.split_last().expect("splitting gives at least one part");
+    let (last, parents) = path.split_last().expect("splitting gives at least one part");
     let mut table = table;
-    for level in above {
-        let below = table.entry(level.clone()).or_insert_with(|| Value::Table(Table::new()));
-        let Value::Table(below) = below else {
+    for level in parents {
+        let child = table.entry(level.clone()).or_insert_with(|| Value::Table(Table::new()));
+        let Value::Table(child) = child else {
             let expected = format!("{level} to be a table, but the file sets it to another type");
-            notes.variables.insert(key.clone(), variable.to_owned());
-            notes.fault(&key, FaultKind::Wrong { value: shown(&Value::String(value)), expected });
+            context.variables.insert(key.clone(), variable.to_owned());
+            context.fault(&key, FaultKind::Wrong { value: display_value(&Value::String(value)), expected });
             return;
         };
-        table = below;
+        table = child;
     }
     table.insert(last.clone(), Value::String(value));
-    notes.variables.insert(key, variable.to_owned());
+    context.variables.insert(key, variable.to_owned());
 }
 
 /// State shared by all readers of one configuration.
 #[derive(Default)]
-struct Notes {
+struct ReadContext {
     /// The base directory for relative paths in the file.
     folder: Option<PathBuf>,
     faults: RefCell<Vec<Fault>>,
@@ -269,7 +269,7 @@ struct Notes {
     variables: BTreeMap<String, String>,
 }
 
-impl Notes {
+impl ReadContext {
     fn fault(&self, key: &str, kind: FaultKind) {
         let variable = self.variables.get(key).cloned();
         self.faults.borrow_mut().push(Fault { key: key.to_owned(), kind, variable });
@@ -280,19 +280,19 @@ impl Notes {
 pub struct Reader<'a> {
     table: &'a Table,
     path: String,
-    asked: RefCell<BTreeSet<String>>,
-    notes: &'a Notes,
+    read_keys: RefCell<BTreeSet<String>>,
+    context: &'a ReadContext,
 }
 
 impl<'t> Reader<'t> {
     /// A required, non-empty string.
     pub fn required_string(&self, key: &str) -> String {
-        self.required(key, "a string", some_text).unwrap_or_default()
+        self.required(key, "a string", non_empty_string).unwrap_or_default()
     }
 
     /// An optional, non-empty string with a default.
     pub fn string_or(&self, key: &str, default: &str) -> String {
-        self.optional(key, "a string", some_text).unwrap_or_else(|| default.to_owned())
+        self.optional(key, "a string", non_empty_string).unwrap_or_else(|| default.to_owned())
     }
 
     /// An optional string; empty if absent.
@@ -302,16 +302,16 @@ impl<'t> Reader<'t> {
 
     /// An optional, non-empty string.
     pub fn optional_string(&self, key: &str) -> Option<String> {
-        self.optional(key, "a string", some_text)
+        self.optional(key, "a string", non_empty_string)
     }
 
     pub fn bool_or(&self, key: &str, default: bool) -> bool {
-        self.optional(key, "true or false", Found::boolean).unwrap_or(default)
+        self.optional(key, "true or false", RawValue::boolean).unwrap_or(default)
     }
 
     /// A required IP address and port to listen on.
     pub fn socket_addr(&self, key: &str) -> SocketAddr {
-        self.required(key, ADDRESS, Found::parsed)
+        self.required(key, ADDRESS, RawValue::parsed)
             .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
     }
 
@@ -333,17 +333,17 @@ impl<'t> Reader<'t> {
     /// A required path, which need not exist. A relative path is resolved against the file's directory, so that the
     /// directory is relocatable, or against the working directory if a variable set it.
     pub fn path(&self, key: &str) -> PathBuf {
-        self.located(key, self.required(key, "a path", some_text).unwrap_or_default())
+        self.resolve_path(key, self.required(key, "a path", non_empty_string).unwrap_or_default())
     }
 
     /// An optional path, resolved like [`Self::path`].
     pub fn optional_path(&self, key: &str) -> Option<PathBuf> {
-        self.optional(key, "a path", some_text).map(|path| self.located(key, path))
+        self.optional(key, "a path", non_empty_string).map(|path| self.resolve_path(key, path))
     }
 
-    fn located(&self, key: &str, path: String) -> PathBuf {
-        let from_variable = self.notes.variables.contains_key(&self.full(key));
-        match &self.notes.folder {
+    fn resolve_path(&self, key: &str, path: String) -> PathBuf {
+        let from_variable = self.context.variables.contains_key(&self.full_key(key));
+        match &self.context.folder {
             Some(folder) if !from_variable => folder.join(path),
             _ => path.into(),
         }
@@ -376,8 +376,8 @@ impl<'t> Reader<'t> {
     ) -> Duration {
         let expected = format!(
             "a duration from {} to {}, such as 1500 (milliseconds), \"30s\" or \"12h\"",
-            shown_ms(*range_ms.start()),
-            shown_ms(*range_ms.end())
+            format_ms(*range_ms.start()),
+            format_ms(*range_ms.end())
         );
         let ms = self.optional(key, &expected, |found| {
             found.milliseconds().filter(|n| range_ms.contains(n))
@@ -392,7 +392,7 @@ impl<'t> Reader<'t> {
 
     /// An optional string parsed as `T`. `expected` describes the valid values in error messages.
     pub fn optional_parsed<T: FromStr>(&self, key: &str, expected: &str) -> Option<T> {
-        self.optional(key, expected, Found::parsed)
+        self.optional(key, expected, RawValue::parsed)
     }
 
     /// A list of strings parsed as `T`; empty if absent.
@@ -404,25 +404,25 @@ impl<'t> Reader<'t> {
     pub fn table<T>(&self, key: &str, build: impl FnOnce(&Reader<'_>) -> T) -> T {
         let empty = Table::new();
         let table = self.optional_ref(key, "a table", Value::as_table).unwrap_or(&empty);
-        self.below(table, self.full(key), build)
+        self.read_nested(table, self.full_key(key), build)
     }
 
     /// An optional nested table.
     pub fn optional_table<T>(&self, key: &str, build: impl FnOnce(&Reader<'_>) -> T) -> Option<T> {
         let table = self.optional_ref(key, "a table", Value::as_table)?;
-        Some(self.below(table, self.full(key), build))
+        Some(self.read_nested(table, self.full_key(key), build))
     }
 
     /// A list of tables (`[[key]]`); empty if absent.
     pub fn table_list<T>(&self, key: &str, mut build: impl FnMut(&Reader<'_>) -> T) -> Vec<T> {
-        let expected = format!("a list of at most {LIST_MAX} tables, [[{}]]", self.full(key));
+        let expected = format!("a list of at most {LIST_MAX} tables, [[{}]]", self.full_key(key));
         let tables = self.optional_ref(key, &expected, |value| {
             let list = value.as_array().filter(|list| list.len() <= LIST_MAX)?;
             list.iter().map(Value::as_table).collect::<Option<Vec<_>>>()
         });
         let mut built = Vec::new();
         for (index, table) in tables.unwrap_or_default().into_iter().enumerate() {
-            built.push(self.below(table, format!("{}[{index}]", self.full(key)), &mut build));
+            built.push(self.read_nested(table, format!("{}[{index}]", self.full_key(key)), &mut build));
         }
         built
     }
@@ -434,97 +434,97 @@ impl<'t> Reader<'t> {
 
     /// Records a fault found by the caller, such as two mutually exclusive values.
     pub fn fault(&self, key: &str, expected: &str) {
-        self.asked.borrow_mut().insert(key.to_owned());
+        self.read_keys.borrow_mut().insert(key.to_owned());
         let expected = expected.to_owned();
         let kind = match self.table.get(key) {
-            Some(value) => FaultKind::Wrong { value: shown(value), expected },
+            Some(value) => FaultKind::Wrong { value: display_value(value), expected },
             None => FaultKind::Missing { expected },
         };
-        self.notes.fault(&self.full(key), kind);
+        self.context.fault(&self.full_key(key), kind);
     }
 
     fn required<T>(
         &self,
         key: &str,
         expected: &str,
-        take: impl FnOnce(Found<'t>) -> Option<T>,
+        convert: impl FnOnce(RawValue<'t>) -> Option<T>,
     ) -> Option<T> {
         if !self.has(key) {
             self.fault(key, expected);
             return None;
         }
-        self.optional(key, expected, take)
+        self.optional(key, expected, convert)
     }
 
     fn optional<T>(
         &self,
         key: &str,
         expected: &str,
-        take: impl FnOnce(Found<'t>) -> Option<T>,
+        convert: impl FnOnce(RawValue<'t>) -> Option<T>,
     ) -> Option<T> {
-        let from_variable = self.notes.variables.contains_key(&self.full(key));
-        self.optional_ref(key, expected, |value| take(Found { value, from_variable }))
+        let from_variable = self.context.variables.contains_key(&self.full_key(key));
+        self.optional_ref(key, expected, |value| convert(RawValue { value, from_variable }))
     }
 
     fn optional_ref<T>(
         &self,
         key: &str,
         expected: &str,
-        take: impl FnOnce(&'t Value) -> Option<T>,
+        convert: impl FnOnce(&'t Value) -> Option<T>,
     ) -> Option<T> {
-        self.asked.borrow_mut().insert(key.to_owned());
-        let taken = take(self.table.get(key)?);
-        if taken.is_none() {
+        self.read_keys.borrow_mut().insert(key.to_owned());
+        let converted = convert(self.table.get(key)?);
+        if converted.is_none() {
             self.fault(key, expected);
         }
-        taken
+        converted
     }
 
-    fn list<T>(&self, key: &str, expected: &str, take: impl Fn(&str) -> Option<T>) -> Vec<T> {
-        let all = |found: Found<'t>| {
+    fn list<T>(&self, key: &str, expected: &str, convert: impl Fn(&str) -> Option<T>) -> Vec<T> {
+        let all = |found: RawValue<'t>| {
             let texts = found.texts().filter(|texts| texts.len() <= LIST_MAX)?;
-            texts.iter().map(|text| take(text)).collect()
+            texts.iter().map(|text| convert(text)).collect()
         };
         self.optional(key, expected, all).unwrap_or_default()
     }
 
-    fn below<T>(&self, table: &Table, path: String, build: impl FnOnce(&Reader<'_>) -> T) -> T {
-        let reader = Reader { table, path, asked: RefCell::default(), notes: self.notes };
+    fn read_nested<T>(&self, table: &Table, path: String, build: impl FnOnce(&Reader<'_>) -> T) -> T {
+        let reader = Reader { table, path, read_keys: RefCell::default(), context: self.context };
         let built = build(&reader);
-        reader.note_unknown_keys();
+        reader.report_unknown_keys();
         built
     }
 
-    fn note_unknown_keys(&self) {
-        let asked = self.asked.borrow();
+    fn report_unknown_keys(&self) {
+        let read_keys = self.read_keys.borrow();
         for (key, value) in self.table {
-            if asked.contains(key) {
+            if read_keys.contains(key) {
                 continue;
             }
-            let meant = asked
+            let suggestion = read_keys
                 .iter()
                 .filter(|known| !self.has(known))
-                .map(|known| (edits(key, known), known))
+                .map(|known| (edit_distance(key, known), known))
                 .min();
-            let meant = meant
-                .filter(|(edits, _)| *edits <= 1 + key.len() / 4)
-                .map(|(_, known)| self.full(known));
-            for key in self.leaves(key, value) {
-                self.notes.fault(&key, FaultKind::Unknown { meant: meant.clone() });
+            let suggestion = suggestion
+                .filter(|(distance, _)| *distance <= 1 + key.len() / 4)
+                .map(|(_, known)| self.full_key(known));
+            for key in self.unknown_keys(key, value) {
+                self.context.fault(&key, FaultKind::Unknown { suggestion: suggestion.clone() });
             }
         }
     }
 
     /// The keys to report for an unknown entry: those set by variables below it, or else its own.
-    fn leaves(&self, key: &str, value: &Value) -> Vec<String> {
-        let full = self.full(key);
-        let below = format!("{full}.");
+    fn unknown_keys(&self, key: &str, value: &Value) -> Vec<String> {
+        let full = self.full_key(key);
+        let child = format!("{full}.");
         let set: Vec<_> =
-            self.notes.variables.keys().filter(|set| set.starts_with(&below)).cloned().collect();
+            self.context.variables.keys().filter(|set| set.starts_with(&child)).cloned().collect();
         if value.is_table() && !set.is_empty() { set } else { vec![full] }
     }
 
-    fn full(&self, key: &str) -> String {
+    fn full_key(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 }
@@ -534,12 +534,12 @@ const HOST_PORT: &str = "a host with a port, such as \"node-0.example:7443\"";
 
 /// A raw value. Values from environment variables are always strings and may need parsing.
 #[derive(Clone, Copy)]
-struct Found<'a> {
+struct RawValue<'a> {
     value: &'a Value,
     from_variable: bool,
 }
 
-impl<'a> Found<'a> {
+impl<'a> RawValue<'a> {
     fn text(self) -> Option<&'a str> {
         self.value.as_str()
     }
@@ -595,7 +595,7 @@ const SIZES: [(&str, u64); 5] =
 const TIMES: [(&str, u64); 5] =
     [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
-fn some_text(found: Found<'_>) -> Option<String> {
+fn non_empty_string(found: RawValue<'_>) -> Option<String> {
     found.text().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
@@ -603,15 +603,15 @@ fn some_text(found: Found<'_>) -> Option<String> {
 pub fn host_port(text: &str) -> Option<String> {
     let (host, port) = text.rsplit_once(':')?;
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let host_fits = match bracketed {
+    let is_valid_host = match bracketed {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => {
             !host.is_empty()
                 && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
         }
     };
-    let port_fits = port.parse::<u16>().is_ok_and(|port| port != 0);
-    (host_fits && port_fits).then(|| text.to_owned())
+    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port != 0);
+    (is_valid_host && is_valid_port).then(|| text.to_owned())
 }
 
 fn number_in(range: &RangeInclusive<u64>) -> String {
@@ -619,16 +619,16 @@ fn number_in(range: &RangeInclusive<u64>) -> String {
 }
 
 fn size_in(range: &RangeInclusive<u64>) -> String {
-    let (start, end) = (shown_in(*range.start(), &SIZES), shown_in(*range.end(), &SIZES));
+    let (start, end) = (format_in_units(*range.start(), &SIZES), format_in_units(*range.end(), &SIZES));
     format!("a size from {start} to {end}, such as \"256MiB\"")
 }
 
-fn shown_ms(ms: u64) -> String {
-    shown_in(ms, &TIMES)
+fn format_ms(ms: u64) -> String {
+    format_in_units(ms, &TIMES)
 }
 
 /// Formats a number in the largest unit that divides it.
-fn shown_in(number: u64, units: &[(&str, u64)]) -> String {
+fn format_in_units(number: u64, units: &[(&str, u64)]) -> String {
     let fits = units.iter().filter(|(_, scale)| number >= *scale && number.is_multiple_of(*scale));
     match fits.max_by_key(|(_, scale)| *scale) {
         Some((unit, scale)) => format!("{}{unit}", number / scale),
@@ -636,13 +636,13 @@ fn shown_in(number: u64, units: &[(&str, u64)]) -> String {
     }
 }
 
-fn shown(value: &Value) -> String {
+fn display_value(value: &Value) -> String {
     match value {
         Value::Table(_) => "a table".to_owned(),
         Value::Array(list) if list.iter().any(Value::is_table) => "a list of tables".to_owned(),
         value => {
             let text = value.to_string();
-            match text.char_indices().nth(SHOWN_CHARS_MAX) {
+            match text.char_indices().nth(DISPLAY_CHARS_MAX) {
                 Some((at, _)) => format!("{}...", &text[..at]),
                 None => text,
             }
@@ -651,7 +651,7 @@ fn shown(value: &Value) -> String {
 }
 
 /// The Levenshtein distance.
-fn edits(one: &str, other: &str) -> usize {
+fn edit_distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (i, letter) in one.chars().enumerate() {

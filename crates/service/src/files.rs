@@ -10,7 +10,7 @@ pub const PRIVATE_FILE: u32 = 0o600;
 /// The mode of a directory only its owner may enter.
 const PRIVATE_DIRECTORY: u32 = 0o700;
 /// The suffix of temporary files, which are never read.
-const UNFINISHED: &str = ".unfinished";
+const TEMP_SUFFIX: &str = ".unfinished";
 
 /// Atomically and durably replaces the file at `path`.
 ///
@@ -19,11 +19,11 @@ const UNFINISHED: &str = ".unfinished";
 /// failure, and the error is returned. A crash can leave the temporary file behind; [`remove_unfinished`] deletes it.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let parent = parent_of(path);
-    let unfinished = unfinished_name(path)?;
-    let written = write_new(&unfinished, bytes, mode).and_then(|()| fs::rename(&unfinished, path));
+    let temp = temp_path(path)?;
+    let written = write_new(&temp, bytes, mode).and_then(|()| fs::rename(&temp, path));
     if let Err(error) = written {
         // Best effort: report the original error.
-        let _ = fs::remove_file(&unfinished);
+        let _ = fs::remove_file(&temp);
         return Err(error);
     }
     sync_directory(parent)
@@ -38,7 +38,7 @@ pub fn remove_unfinished(path: &Path) -> io::Result<()> {
         let entry = entry?;
         let found = entry.file_name();
         let found = found.to_string_lossy();
-        if found.starts_with(&prefix) && found.ends_with(UNFINISHED) {
+        if found.starts_with(&prefix) && found.ends_with(TEMP_SUFFIX) {
             fs::remove_file(entry.path())?;
         }
     }
@@ -54,7 +54,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     // Sync the parent of each new directory.
     let missing: Vec<&Path> = path.ancestors().take_while(|it| is_missing(it)).collect();
     DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(path)?;
-    missing.into_iter().try_for_each(|made| sync_directory(parent_of(made)))
+    missing.into_iter().try_for_each(|created| sync_directory(parent_of(created)))
 }
 
 fn is_missing(path: &Path) -> bool {
@@ -73,14 +73,14 @@ fn parent_of(path: &Path) -> &Path {
     }
 }
 
-fn unfinished_name(path: &Path) -> io::Result<PathBuf> {
+fn temp_path(path: &Path) -> io::Result<PathBuf> {
     let name = path.file_name().and_then(|name| name.to_str()).ok_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidInput, "the path does not name a file")
     })?;
     let mut random = [0u8; 8];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
     let random = u64::from_le_bytes(random);
-    Ok(parent_of(path).join(format!(".{name}.{random:016x}{UNFINISHED}")))
+    Ok(parent_of(path).join(format!(".{name}.{random:016x}{TEMP_SUFFIX}")))
 }
 
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_replaces_the_whole_file_and_sets_its_mode() {
+    fn write_replaces_file_and_sets_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         for (bytes, mode) in [(&b"a longer first content"[..], 0o644), (b"short", PRIVATE_FILE)] {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_leaves_the_old_content_and_no_rubbish() {
+    fn failed_write_keeps_old_content_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         // A directory at the target path makes the rename fail after the write.
         let path = dir.path().join("state");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unfinished_files_of_the_same_name_are_removed() {
+    fn cleanup_removes_only_matching_temp_files() {
         let dir = tempfile::tempdir().unwrap();
         for name in
             [".state.00000000000000aa.unfinished", ".other.00.unfinished", ".state.keep", "state"]
@@ -145,17 +145,17 @@ mod tests {
     }
 
     #[test]
-    fn a_private_directory_is_private_and_an_existing_one_is_left_alone() {
+    fn only_new_directories_get_private_mode() {
         let dir = tempfile::tempdir().unwrap();
-        let made = dir.path().join("a/b");
-        create_private_dir(&made).unwrap();
-        for path in [dir.path().join("a"), made] {
+        let created = dir.path().join("a/b");
+        create_private_dir(&created).unwrap();
+        for path in [dir.path().join("a"), created] {
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
         }
-        let given = dir.path().join("given");
-        fs::create_dir(&given).unwrap();
-        fs::set_permissions(&given, fs::Permissions::from_mode(0o750)).unwrap();
-        create_private_dir(&given).unwrap();
-        assert_eq!(fs::metadata(&given).unwrap().permissions().mode() & 0o777, 0o750);
+        let existing = dir.path().join("given");
+        fs::create_dir(&existing).unwrap();
+        fs::set_permissions(&existing, fs::Permissions::from_mode(0o750)).unwrap();
+        create_private_dir(&existing).unwrap();
+        assert_eq!(fs::metadata(&existing).unwrap().permissions().mode() & 0o777, 0o750);
     }
 }

@@ -11,9 +11,9 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 /// Maximum concurrent lookups: half of a storage node's background blocking pool.
-const LOOK_UPS_MAX: usize = 8;
+const LOOKUPS_MAX: usize = 8;
 
-static LOOK_UPS: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
+static LOOKUPS: Semaphore = Semaphore::const_new(LOOKUPS_MAX);
 
 /// Connects to the first reachable address of `host:port`.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
@@ -21,7 +21,7 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
         Ok(address) => vec![address],
         Err(_) => {
             let name = address.to_owned();
-            in_turn(move || name.to_socket_addrs().map(Iterator::collect)).await?
+            run_lookup(move || name.to_socket_addrs().map(Iterator::collect)).await?
         }
     };
     let stream = TcpStream::connect(found.as_slice()).await?;
@@ -30,17 +30,17 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
 }
 
 /// Runs a lookup on a blocking thread once a permit is available.
-async fn in_turn<T: Send + 'static>(
-    look_up: impl FnOnce() -> io::Result<T> + Send + 'static,
+async fn run_lookup<T: Send + 'static>(
+    lookup: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let turn = LOOK_UPS.acquire().await.map_err(io::Error::other)?;
+    let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
     // Hold the permit until the lookup ends, even if the caller has gone.
-    let looking = move || {
-        let found = look_up();
-        drop(turn);
+    let task = move || {
+        let found = lookup();
+        drop(permit);
         found
     };
-    spawn_blocking(looking).await.map_err(io::Error::other)?
+    spawn_blocking(task).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn names_and_addresses_are_connected_to() {
+    async fn connects_by_name_and_address() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         for host in ["127.0.0.1", "localhost"] {
@@ -67,16 +67,16 @@ mod tests {
 
     /// Starts more hanging lookups than there are threads, and checks that blocking work still runs.
     #[test]
-    fn look_ups_that_hang_leave_threads_for_others() {
+    fn hanging_lookups_do_not_exhaust_blocking_pool() {
         let runtime =
-            Builder::new_multi_thread().max_blocking_threads(LOOK_UPS_MAX + 1).enable_all().build();
+            Builder::new_multi_thread().max_blocking_threads(LOOKUPS_MAX + 1).enable_all().build();
         let runtime = runtime.unwrap();
         let (answers, name_server) = mpsc::channel::<()>();
         let name_server = std::sync::Arc::new(parking_lot::Mutex::new(name_server));
         runtime.block_on(async {
-            for _ in 0..2 * LOOK_UPS_MAX {
+            for _ in 0..2 * LOOKUPS_MAX {
                 let name_server = std::sync::Arc::clone(&name_server);
-                let hanging = in_turn(move || {
+                let hanging = run_lookup(move || {
                     // Blocks until the test ends.
                     let _ = name_server.lock().recv();
                     Ok(())

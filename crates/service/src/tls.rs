@@ -118,26 +118,26 @@ pub fn client_config_without_certificate(
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Provider)?;
-    Ok(finished_client(builder.with_root_certificates(roots).with_no_client_auth()))
+    Ok(finish_client_config(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
 /// A client configuration that accepts any server certificate. Use it only at first contact with a cluster, to fetch
 /// signed records that are verified separately.
-pub fn client_config_for_anybody() -> Result<ClientConfig, TlsError> {
+pub fn insecure_bootstrap_config() -> Result<ClientConfig, TlsError> {
     let provider = provider();
-    let verifier = Arc::new(Anybody(Arc::clone(&provider)));
+    let verifier = Arc::new(AcceptAnyCertificate(Arc::clone(&provider)));
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Provider)?;
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    Ok(finished_client(builder.with_no_client_auth()))
+    Ok(finish_client_config(builder.with_no_client_auth()))
 }
 
 /// Accepts any certificate, provided that the server holds its key.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -212,7 +212,7 @@ pub struct LiveTls {
 }
 
 struct Loaded {
-    stamps: Stamps,
+    stamps: FileStamps,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     validity: Option<Validity>,
@@ -263,7 +263,7 @@ impl LiveTls {
     /// Reloads the files if any has changed, and returns whether it did. On error the previous configurations stay in
     /// use, and the next call retries.
     pub fn reload(&self) -> Result<bool, TlsError> {
-        if self.lock().stamps == Stamps::of(&self.files)? {
+        if self.lock().stamps == FileStamps::of(&self.files)? {
             return Ok(false);
         }
         let loaded = Loaded::read(&self.files, self.auth)?;
@@ -272,11 +272,11 @@ impl LiveTls {
     }
 
     /// Reloads periodically (see [`RELOAD_EVERY`]) until `stop`. Run it as a task.
-    pub async fn watch(self: Arc<Self>, every: Duration, stop: CancellationToken) {
-        let mut tick = tokio::time::interval(every);
+    pub async fn watch(self: Arc<Self>, period: Duration, stop: CancellationToken) {
+        let mut tick = tokio::time::interval(period);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Log each distinct error only once.
-        let mut said = None;
+        let mut last_error = None;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -293,17 +293,17 @@ impl LiveTls {
                 Ok(false) => {}
                 Err(error) => {
                     let text = chain(&error);
-                    if said.as_ref() != Some(&text) {
+                    if last_error.as_ref() != Some(&text) {
                         tracing::warn!(
                             error = text,
                             "cannot reload certificates; keeping the previous ones"
                         );
-                        said = Some(text);
+                        last_error = Some(text);
                     }
                     continue;
                 }
             }
-            said = None;
+            last_error = None;
         }
     }
 
@@ -325,7 +325,7 @@ impl fmt::Debug for LiveTls {
 impl Loaded {
     fn read(files: &TlsFiles, auth: ClientAuth) -> Result<Self, TlsError> {
         // Stat before reading, so that the next check detects a concurrent change.
-        let stamps = Stamps::of(files)?;
+        let stamps = FileStamps::of(files)?;
         let material = Material::read(files)?;
         let validity = material.validity();
         let authorities = material.authorities.iter().filter_map(Validity::of);
@@ -338,9 +338,9 @@ impl Loaded {
 
 /// The inode number, length and modification time of each file, for change detection.
 #[derive(PartialEq, Eq)]
-struct Stamps([(u64, u64, i64, i64); 3]);
+struct FileStamps([(u64, u64, i64, i64); 3]);
 
-impl Stamps {
+impl FileStamps {
     fn of(files: &TlsFiles) -> Result<Self, TlsError> {
         let stamp = |path: &PathBuf| {
             let found = fs::metadata(path)
@@ -382,7 +382,7 @@ impl Material {
             .map_err(TlsError::Provider)?
             .with_client_cert_verifier(verifier)
             .with_single_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(pair(files))?;
+            .map_err(pair_error(files))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         // Disable session resumption (see the module documentation).
         config.send_tls13_tickets = 0;
@@ -396,8 +396,8 @@ impl Material {
             .map_err(TlsError::Provider)?
             .with_root_certificates(roots)
             .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(pair(files))?;
-        Ok(finished_client(config))
+            .map_err(pair_error(files))?;
+        Ok(finish_client_config(config))
     }
 
     fn validity(&self) -> Option<Validity> {
@@ -405,7 +405,7 @@ impl Material {
     }
 }
 
-fn finished_client(mut config: ClientConfig) -> ClientConfig {
+fn finish_client_config(mut config: ClientConfig) -> ClientConfig {
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
     config
@@ -426,7 +426,7 @@ fn roots(authorities: &[CertificateDer<'static>], origin: &str) -> Result<RootCe
     Ok(roots)
 }
 
-fn pair(files: &TlsFiles) -> impl FnOnce(rustls::Error) -> TlsError {
+fn pair_error(files: &TlsFiles) -> impl FnOnce(rustls::Error) -> TlsError {
     let (certificate, key) = (files.certificate.clone(), files.key.clone());
     move |source| TlsError::Pair { certificate, key, source }
 }

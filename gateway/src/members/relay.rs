@@ -13,7 +13,7 @@ use coffer_proto::v1::login_service_client::LoginServiceClient;
 use coffer_proto::v1::login_service_server::LoginService;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, unary_rpcs, v1 as pb};
-use coffer_service::grpc::caller::refused_elsewhere;
+use coffer_service::grpc::caller::mark_rejected_downstream;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::observe::audit::{note_of, note_outcomes};
 use futures_util::future::BoxFuture;
@@ -90,7 +90,7 @@ macro_rules! audit_object {
 #[rustfmt::skip]
 macro_rules! audit_response {
     (submit, $note:ident, $request:expr, $response:expr) => {
-        if note_outcomes(&$note, &$response.outcomes) { refused_elsewhere(); }
+        if note_outcomes(&$note, &$response.outcomes) { mark_rejected_downstream(); }
     };
     (get_keyring, $note:ident, $request:expr, $response:expr) => { $note.user(&$request.name) };
     (find_home, $note:ident, $request:expr, $response:expr) => { $note.user(&$request.name) };

@@ -7,10 +7,10 @@ use coffer_model::id::MemberId;
 use coffer_proto::ask::{decode_message, response_of};
 use coffer_proto::rpcs::Auth;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::call::contained;
-use coffer_service::grpc::caller::refused_elsewhere;
+use coffer_service::grpc::call::catch_decode_panic;
+use coffer_service::grpc::caller::mark_rejected_downstream;
 use coffer_service::grpc::status::{Reason, of_refusal, status};
-use coffer_service::grpc::watch::{name_wrapped, wraps};
+use coffer_service::grpc::watch::{set_wrapped_method, wraps};
 use coffer_service::observe::audit::{Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
@@ -35,7 +35,7 @@ impl Members {
         };
         let call = async |channel| {
             let mut request = passed.request();
-            name_wrapped(&mut request, method.name());
+            set_wrapped_method(&mut request, method.name());
             directory(channel).ask(request).await
         };
         if method == Method::Check {
@@ -46,7 +46,7 @@ impl Members {
                 let connections = self.connections();
                 let connection = connections.iter().find(|connection| connection.id == Some(only));
                 let reply = match connection {
-                    Some(connection) => contained(call(connection.channel.clone())).await.ok(),
+                    Some(connection) => catch_decode_panic(call(connection.channel.clone())).await.ok(),
                     None => None,
                 };
                 // A member that is down has its own alert, and fails no user's call.
@@ -77,7 +77,7 @@ fn object_of(method: Method, message: Bytes) -> Option<String> {
 
 fn note_result(note: &Note, method: Method, reply: &pb::AskResponse) {
     if reply.refused {
-        refused_elsewhere();
+        mark_rejected_downstream();
         if let Ok(refusal) = decode("refusal", &reply.answer) {
             note.refused(of_refusal(refusal, &reply.refusal_text));
         }
@@ -85,6 +85,6 @@ fn note_result(note: &Note, method: Method, reply: &pb::AskResponse) {
         && let Ok(pb::SubmitResponse { outcomes, .. }) = response_of(reply)
         && note_outcomes(note, &outcomes)
     {
-        refused_elsewhere();
+        mark_rejected_downstream();
     }
 }

@@ -9,7 +9,7 @@ use coffer_metadata_core::{TableError, query};
 use coffer_model::id::InodeId;
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
-use coffer_service::observe::audit::{Complete, Decision, Event, Objects};
+use coffer_service::observe::audit::{Enricher, Decision, Event, Objects};
 
 use crate::storage::store::{Store, View};
 
@@ -33,7 +33,7 @@ pub(crate) const fn kind_name(kind: Kind) -> &'static str {
 }
 
 /// Returns the callback that enriches events from `store`. A file is old once it has existed for `aged_after`.
-pub(crate) fn completing(store: &Arc<Store>, aged_after: Duration) -> Complete {
+pub(crate) fn completing(store: &Arc<Store>, aged_after: Duration) -> Enricher {
     let mut completer = Completer {
         // Weak, because shutdown waits until all references to the store are dropped.
         store: Arc::downgrade(store),

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use coffer_model::audit::{EventQuery, SealChain};
 use coffer_model::hash::Hash;
-use coffer_service::grpc::watch::{Watch, WatchOptions};
+use coffer_service::grpc::watch::{Observer, ObserverOptions};
 use coffer_service::observe::audit::{Batch, Series};
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ fn open_keeping(folder: &Path, keep: Duration) -> Events {
 }
 
 fn detection(folder: &Path) -> Detection {
-    let audit = Watch::start(WatchOptions::new("metadata")).unwrap().audit();
+    let audit = Observer::start(ObserverOptions::new("metadata")).unwrap().audit();
     Detection::open(folder, DetectionConfig::STANDARD, audit)
 }
 

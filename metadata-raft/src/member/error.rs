@@ -8,7 +8,7 @@ use coffer_join::token::TokenError;
 use coffer_login::SetupError;
 use coffer_model::id::MemberId;
 use coffer_service::grpc::channel::ChannelError;
-use coffer_service::grpc::watch::WatchError;
+use coffer_service::grpc::watch::ObserverError;
 use coffer_service::tls::TlsError;
 use coffer_service::tls::identity::IdentityError;
 use coffer_service::tls::process_id::ProcessId;
@@ -69,7 +69,7 @@ pub enum MemberError {
     #[error("Raft stopped: {0}")]
     Raft(String),
     #[error(transparent)]
-    Watch(#[from] WatchError),
+    Watch(#[from] ObserverError),
     #[error("member {member} was removed from the cluster, and its volume cannot rejoin")]
     Dismissed {
         member: MemberId,

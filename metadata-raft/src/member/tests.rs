@@ -21,7 +21,7 @@ use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::status::{reason_of, retry_delay};
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::identity::IdentityError;
 use coffer_service::tls::process_id::{ProcessId, process_of_certificate};
 use coffer_service::tls::read_certificates;
@@ -860,7 +860,7 @@ async fn only_those_in_the_descriptor_are_members() {
         assert_eq!(clock.unwrap_err().code(), Code::PermissionDenied);
     }
     // A certificate from another CA fails the handshake.
-    let stranger = OneBoxCa::ephemeral().unwrap();
+    let stranger = BuiltinCa::ephemeral().unwrap();
     let mut files =
         stranger.issue_into(&group.dir.path().join("stranger"), &[], &member([1; 16])).unwrap();
     files.ca = group.configs[0].tls.ca.clone();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use coffer_model::encoding::Malformed;
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
@@ -265,7 +265,7 @@ impl RaftNetwork<TypeConfig> for Connection {
                 Request::new(pb::AppendRequest { message: encode_append(&rpc).into() });
             request.set_timeout(within);
             async move {
-                let answer = contained(client.append(request)).await?.into_inner();
+                let answer = catch_decode_panic(client.append(request)).await?.into_inner();
                 let answer = decode_append_answer(&answer.message)
                     .map_err(|error| Status::data_loss(error.to_string()))?;
                 match &answer {
@@ -287,7 +287,7 @@ impl RaftNetwork<TypeConfig> for Connection {
     ) -> Result<VoteResponse<u64>, Failure> {
         let message = pb::VoteRequest { message: encode_vote_request(&rpc).into() };
         let mut client = self.client()?;
-        let answer = contained(client.vote(with_deadline(message, &option))).await;
+        let answer = catch_decode_panic(client.vote(with_deadline(message, &option))).await;
         let answer = answer.map_err(|status| unreachable(&status))?.into_inner();
         decode_vote_answer(&answer.message).map_err(garbled)
     }
@@ -317,7 +317,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         let reading = read_ahead(header, view, pieces, progress);
         tracing::info!(member = %self.target, %last, "sending a snapshot");
         let on_its_way = self.sent.began(self.target, last.index);
-        let call = contained(client.stream_snapshot(ReceiverStream::new(taken)));
+        let call = catch_decode_panic(client.stream_snapshot(ReceiverStream::new(taken)));
         let answer = attended(call, cancel, &sent).await;
         drop(on_its_way);
         // The channel is closed by now, so this returns quickly.

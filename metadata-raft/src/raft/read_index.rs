@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::process::shutdown::Shutdown;
 use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -189,7 +189,7 @@ impl Confirming {
     /// Gets the leader's read index and waits until it is applied locally.
     async fn ask(&self, leader: MemberId) -> Result<(), ReadError> {
         let mut client = self.channels.raft(leader).ok_or(ReadError::NotLeader(Some(leader)))?;
-        let answer = contained(client.get_read_index(pb::GetReadIndexRequest {})).await;
+        let answer = catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})).await;
         let index = match answer {
             Ok(answer) => answer.into_inner().applied_index,
             Err(status) if status.code() == Code::ResourceExhausted => return Err(ReadError::Busy),

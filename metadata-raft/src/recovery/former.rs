@@ -14,7 +14,7 @@ use coffer_proto::internal::GreetRequest;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_proto::v1::GetDescriptorRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::moved::Moved;
 use coffer_service::tls::LiveTls;
@@ -48,7 +48,7 @@ pub(super) async fn descriptors_at(
     let mut member =
         ClusterServiceClient::new(channels.channel(moved.present(address), host_of(address)).ok()?);
     Some(
-        contained(member.get_descriptor(GetDescriptorRequest { known_number }))
+        catch_decode_panic(member.get_descriptor(GetDescriptorRequest { known_number }))
             .await
             .ok()?
             .into_inner()
@@ -123,7 +123,7 @@ impl FormerMembers {
                 .ok()?;
             let request =
                 GreetRequest { successors: successors.clone(), ..GreetRequest::default() };
-            contained(MemberServiceClient::new(channel).greet(request)).await.ok()
+            catch_decode_panic(MemberServiceClient::new(channel).greet(request)).await.ok()
         });
         join_all(told).await;
     }

@@ -13,7 +13,7 @@ use coffer_model::object::{EntryKey, EntryLeaf, LeafHash, Object, Role};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_model::time::LogTime;
 use coffer_service::grpc::status::Reason;
-use coffer_service::observe::audit::{Act, Decision, Grant, Objects};
+use coffer_service::observe::audit::{AuditedAction, Decision, Grant, Objects};
 
 use crate::audit::kind_name;
 use crate::rpc::directory::questions::Question;
@@ -38,7 +38,7 @@ pub(crate) fn actions() -> impl Iterator<Item = &'static str> {
 }
 
 /// One act per op, before the outcomes are known.
-pub(crate) fn of_ops(ops: &[Op], payloads: &Payloads) -> Vec<Act> {
+pub(crate) fn of_ops(ops: &[Op], payloads: &Payloads) -> Vec<AuditedAction> {
     ops.iter().map(|op| act(op, payloads)).collect()
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn list_changes(ops: &[Op], payloads: &Payloads) -> Vec<ListChange> {
 pub(crate) fn add_list_changes(
     tables: &impl Tables,
     changes: Vec<ListChange>,
-    acts: &mut [Act],
+    acts: &mut [AuditedAction],
 ) -> Result<(), TableError> {
     for ListChange { op, previous, owner, members } in changes {
         let previous =
@@ -85,7 +85,7 @@ pub(crate) fn add_list_changes(
             until_ms: until.map(LogTime::unix_ms),
         };
         let revoked = before.keys().filter(|who| !after.contains_key(*who));
-        let Some(Act { objects, .. }) = acts.get_mut(op) else { continue };
+        let Some(AuditedAction { objects, .. }) = acts.get_mut(op) else { continue };
         objects.granted = granted.take(PEOPLE_MAX).map(grant).collect();
         objects.revoked = revoked.take(PEOPLE_MAX).map(|who| *who.as_bytes()).collect();
         objects.operation = (!objects.revoked.is_empty()).then_some("unshare");
@@ -108,7 +108,7 @@ fn listed(list: &Hash, payloads: &Payloads) -> Vec<Member> {
 }
 
 /// Adds each op's outcome and groups the acts.
-pub(crate) fn with_outcomes(mut acts: Vec<Act>, outcomes: &Outcomes) -> Vec<Act> {
+pub(crate) fn with_outcomes(mut acts: Vec<AuditedAction>, outcomes: &Outcomes) -> Vec<AuditedAction> {
     for (act, outcome) in acts.iter_mut().zip(outcomes) {
         if let Err(rejection) = outcome {
             let (decision, reason) = refusal(rejection);
@@ -118,7 +118,7 @@ pub(crate) fn with_outcomes(mut acts: Vec<Act>, outcomes: &Outcomes) -> Vec<Act>
     grouped(acts)
 }
 
-fn act(op: &Op, payloads: &Payloads) -> Act {
+fn act(op: &Op, payloads: &Payloads) -> AuditedAction {
     let named = |entry: &Change<EntryKey, EntryLeaf>| Objects {
         within: Some(*entry.key.directory.as_bytes()),
         ids: vec![*entry.leaf.inode.as_bytes()],
@@ -159,7 +159,7 @@ fn act(op: &Op, payloads: &Payloads) -> Act {
         | Op::SealSession { .. }
         | Op::EndSessions => Objects::default(),
     };
-    Act { action: op.verb(), decision: Decision::Allowed, reason: None, objects }
+    AuditedAction { action: op.verb(), decision: Decision::Allowed, reason: None, objects }
 }
 
 /// Maps an op's rejection to an audit decision and the reason code of the equivalent RPC error.
@@ -191,7 +191,7 @@ const fn refusal(rejection: &Rejection) -> (Decision, &'static str) {
 }
 
 /// The act for a query: a read or a listing, and its object.
-pub(crate) fn of_question(question: &Question) -> Act {
+pub(crate) fn of_question(question: &Question) -> AuditedAction {
     let (action, id) = match question {
         Question::Walk { directory, want, .. } if want.to_slot > 0 => (READ, Some(directory)),
         Question::Content { inode, .. } => (READ, Some(inode)),
@@ -224,20 +224,20 @@ pub(crate) fn of_question(question: &Question) -> Act {
 }
 
 /// An allowed action on at most one object.
-pub(crate) fn act_on(action: &'static str, id: Option<&InodeId>) -> Act {
+pub(crate) fn act_on(action: &'static str, id: Option<&InodeId>) -> AuditedAction {
     let ids = id.map(|id| *id.as_bytes()).into_iter().collect();
     let objects = Objects { ids, ..Objects::default() };
-    Act { action, decision: Decision::Allowed, reason: None, objects }
+    AuditedAction { action, decision: Decision::Allowed, reason: None, objects }
 }
 
 /// A read of the content of files in a directory.
-pub(crate) fn read_in(directory: &InodeId, files: Vec<[u8; 16]>) -> Act {
+pub(crate) fn read_in(directory: &InodeId, files: Vec<[u8; 16]>) -> AuditedAction {
     let objects = Objects { within: Some(*directory.as_bytes()), ids: files, ..Objects::default() };
-    Act { action: READ, decision: Decision::Allowed, reason: None, objects }
+    AuditedAction { action: READ, decision: Decision::Allowed, reason: None, objects }
 }
 
 /// A directory listing, with the files whose versions it included.
-pub(crate) fn list(directory: &InodeId, files: &[[u8; 16]]) -> Act {
+pub(crate) fn list(directory: &InodeId, files: &[[u8; 16]]) -> AuditedAction {
     let mut act = act_on(LIST, Some(directory));
     act.objects.files = u32::try_from(files.len()).unwrap_or(u32::MAX);
     act.objects.first = files.first().copied();
@@ -245,11 +245,11 @@ pub(crate) fn list(directory: &InodeId, files: &[[u8; 16]]) -> Act {
 }
 
 /// Merges acts that differ only in their object IDs, preserving order.
-pub(crate) fn grouped(acts: Vec<Act>) -> Vec<Act> {
-    let mut groups: Vec<Act> = Vec::with_capacity(1);
+pub(crate) fn grouped(acts: Vec<AuditedAction>) -> Vec<AuditedAction> {
+    let mut groups: Vec<AuditedAction> = Vec::with_capacity(1);
     for act in acts {
-        let is_same = |other: &&mut Act| {
-            let of = |act: &Act| {
+        let is_same = |other: &&mut AuditedAction| {
+            let of = |act: &AuditedAction| {
                 let Objects { within, what, operation, .. } = &act.objects;
                 (act.action, act.decision, act.reason, *within, *what, *operation)
             };

@@ -23,7 +23,7 @@ use coffer_proto::v1::directory_service_server::DirectoryService;
 use coffer_proto::{MESSAGE_BYTES_MAX, TICKET_BYTES_MAX, v1 as pb};
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::status::{Reason, status};
-use coffer_service::observe::audit::{Act, Note, note_of, note_outcomes};
+use coffer_service::observe::audit::{AuditedAction, Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
 use self::listing::{Listings, Token};
@@ -222,7 +222,7 @@ impl Directory {
     async fn apply(
         &self,
         submission: Vec<u8>,
-        acts: Vec<Act>,
+        acts: Vec<AuditedAction>,
         list_changes: Vec<ListChange>,
         note: &Note,
     ) -> Result<pb::SubmitResponse, Status> {
@@ -246,10 +246,10 @@ impl Directory {
     /// Adds who gained or lost access. A rejected op adds nothing: it could name a record that its author may not read.
     async fn with_list_changes(
         &self,
-        acts: Vec<Act>,
+        acts: Vec<AuditedAction>,
         mut changes: Vec<ListChange>,
         outcomes: &Outcomes,
-    ) -> Vec<Act> {
+    ) -> Vec<AuditedAction> {
         changes.retain(|change| outcomes.get(change.op).is_some_and(Result::is_ok));
         if changes.is_empty() {
             return acts;
@@ -269,7 +269,7 @@ impl Directory {
         submission: &[u8],
         proof: Result<SessionProof, Status>,
         note: &Note,
-    ) -> Result<(Vec<Act>, Vec<ListChange>), Status> {
+    ) -> Result<(Vec<AuditedAction>, Vec<ListChange>), Status> {
         if submission.len() > SUBMISSION_BYTES_MAX {
             let text = "a submission must be at most 4 MiB".to_owned();
             return Err(bundle_refused(&BundleRejection::Malformed(text)));

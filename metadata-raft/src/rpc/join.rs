@@ -19,7 +19,7 @@ use coffer_proto::internal as pb;
 use coffer_proto::internal::join_service_client::JoinServiceClient;
 use coffer_proto::internal::join_service_server::JoinService;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::server::calling_process;
 use coffer_service::grpc::status::{Reason, known_reason, status, status_with_retry};
@@ -332,7 +332,7 @@ impl Join {
             let key = member.key;
             asking.spawn(async move {
                 let mut client = MemberServiceClient::new(channel);
-                let answer = contained(client.vouch_replacement(request));
+                let answer = catch_decode_panic(client.vouch_replacement(request));
                 match timeout(VOUCH_TIMEOUT, answer).await {
                     Ok(answer) => answer.map(|answer| (key, answer.into_inner().signature)),
                     Err(_) => Err(Status::deadline_exceeded("a member timed out")),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coffer_model::encoding::{decode, encode};
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::observe::audit::{Batch, Outbox, Series};
 use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -44,7 +44,7 @@ pub(crate) async fn deliver(
             let leader = context.other_leader().ok_or(NotTaken)?;
             let channel = context.channels.calls(leader).ok_or(NotTaken)?;
             let mut client = MemberServiceClient::new(channel);
-            let answer = timeout(APPEND_TIMEOUT, contained(client.append_events(request))).await;
+            let answer = timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request))).await;
             match answer {
                 Ok(Ok(answer)) => Ok(answer.get_ref().clock_ms),
                 // Includes a leader of an older release, which lacks this RPC.
@@ -116,7 +116,7 @@ pub(crate) async fn seal_each_minute(
             let Some(channel) = context.channels.calls(member.id) else { continue };
             let mut client = MemberServiceClient::new(channel);
             // An unreachable member misses this seal, but the next one covers the same lines.
-            let _ = timeout(APPEND_TIMEOUT, contained(client.append_events(request.clone()))).await;
+            let _ = timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request.clone()))).await;
         }
     }
 }

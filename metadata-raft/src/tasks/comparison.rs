@@ -8,7 +8,7 @@ use std::time::Duration;
 use coffer_detect::Rule;
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::observe::audit::{AuditLog, Event};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -120,7 +120,7 @@ impl Comparisons {
 
     async fn ask(&self, member: MemberId, revision: u64) -> Option<pb::HashStateResponse> {
         let mut client = self.context.channels.snapshots(member)?;
-        let call = contained(client.hash_state(pb::HashStateRequest { revision }));
+        let call = catch_decode_panic(client.hash_state(pb::HashStateRequest { revision }));
         Some(timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner())
     }
 

@@ -9,7 +9,7 @@ use coffer_model::hash::Hash;
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::audit_sync_service_client::AuditSyncServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
@@ -101,7 +101,7 @@ async fn call(
     request: pb::ExchangeRecordsRequest,
 ) -> Option<pb::ExchangeRecordsResponse> {
     let mut client = AuditSyncServiceClient::new(context.channels.calls(member)?);
-    let response = timeout(EXCHANGE_TIMEOUT, contained(client.exchange_records(request))).await;
+    let response = timeout(EXCHANGE_TIMEOUT, catch_decode_panic(client.exchange_records(request))).await;
     Some(response.ok()?.ok()?.into_inner())
 }
 

@@ -10,7 +10,7 @@ use coffer_metadata_core::{Command, query};
 use coffer_model::log::SystemOp;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -118,7 +118,7 @@ impl Duties {
         for member in self.context.group.others() {
             let Some(channel) = self.context.channels.calls(member.id) else { return false };
             let mut client = MemberServiceClient::new(channel);
-            let answer = contained(client.get_core_version(pb::GetCoreVersionRequest {}));
+            let answer = catch_decode_panic(client.get_core_version(pb::GetCoreVersionRequest {}));
             match timeout(ASK_TIMEOUT, answer).await {
                 Ok(Ok(answer)) if answer.get_ref().version_max >= version => {}
                 _ => return false,

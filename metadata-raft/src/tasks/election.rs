@@ -12,7 +12,7 @@ use std::time::Duration;
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -111,7 +111,7 @@ async fn follower_with_all(context: &MemberContext, attempt: usize) -> MemberId 
 async fn elect(context: &MemberContext, follower: MemberId) -> Result<(), &'static str> {
     let channel = context.channels.calls(follower).ok_or("it has no address")?;
     let mut client = MemberServiceClient::new(channel);
-    let asked = contained(client.take_lead(pb::TakeLeadRequest {}));
+    let asked = catch_decode_panic(client.take_lead(pb::TakeLeadRequest {}));
     let answer = timeout(ELECTION_TIMEOUT, asked).await;
     answer.map_err(|_| "it does not answer")?.map_err(|_| "it refuses")?;
     if another_leads(context, ELECTION_TIMEOUT).await { Ok(()) } else { Err("it is not elected") }

@@ -11,7 +11,7 @@ use coffer_model::id::MemberId;
 use coffer_model::recovery::Recovery;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use openraft::{ChangeMembers, EmptyNode};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -115,7 +115,7 @@ impl Following {
             let Some(channel) = self.context.channels.calls(member.id) else { continue };
             let request = pb::GetDescriptorRequest { known_number: known.number };
             let mut client = ClusterServiceClient::new(channel);
-            let answer = contained(client.get_descriptor(request));
+            let answer = catch_decode_panic(client.get_descriptor(request));
             let Ok(Ok(answer)) = timeout(ASK_TIMEOUT, answer).await else { continue };
             let latest = Descriptor::clone(&known)
                 .follow(&self.context.cluster(), &answer.into_inner().successors);

@@ -8,10 +8,10 @@ use coffer_metadata_core::query;
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::status::{Reason, cause_of, reason_of, status};
-use coffer_service::process::status::ProcessWatch;
+use coffer_service::process::status::StatusMonitor;
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -38,13 +38,13 @@ const GREET_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Greeter {
     context: MemberContext,
     reads: Reads,
-    process: Arc<ProcessWatch>,
+    process: Arc<StatusMonitor>,
     /// Cancelled once a majority's log is known to differ from this member's.
     outnumbered: CancellationToken,
 }
 
 impl Greeter {
-    pub(crate) fn new(context: MemberContext, reads: Reads, process: Arc<ProcessWatch>) -> Self {
+    pub(crate) fn new(context: MemberContext, reads: Reads, process: Arc<StatusMonitor>) -> Self {
         Self { context, reads, process, outnumbered: CancellationToken::new() }
     }
 
@@ -164,7 +164,7 @@ impl Greeter {
         mut request: pb::GreetRequest,
     ) -> Result<pb::GreetResponse, Status> {
         let mut client = MemberServiceClient::new(channel);
-        let refused = match contained(client.greet(request.clone())).await {
+        let refused = match catch_decode_panic(client.greet(request.clone())).await {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) => status,
         };
@@ -175,7 +175,7 @@ impl Greeter {
         let successors = blocking(move || query::successors(&view, known)).await;
         let successors = successors.map_err(|_| stopping())?.map_err(store_failed)?;
         request.successors = successors.into_iter().map(Into::into).collect();
-        Ok(contained(client.greet(request)).await?.into_inner())
+        Ok(catch_decode_panic(client.greet(request)).await?.into_inner())
     }
 
     /// Whether the responder's log matches this member's; `None` if the store cannot be read.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coffer_model::id::MemberId;
 use coffer_proto::internal::{self as pb, MemberStage};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::status::{Reason, status};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -130,7 +130,7 @@ impl Candidacy {
         let leader = self.context.leadership.leader()?;
         let mut client = self.context.channels.raft(leader)?;
         let answer =
-            timeout(ASK_TIMEOUT, contained(client.get_read_index(pb::GetReadIndexRequest {})));
+            timeout(ASK_TIMEOUT, catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})));
         Some(answer.await.ok()?.ok()?.into_inner().applied_index)
     }
 

@@ -30,7 +30,7 @@ use coffer_service::grpc::server::calling_process;
 use coffer_service::grpc::status::{Reason, reason_of, status};
 use coffer_service::process::health::is_ready;
 use coffer_service::tls::TlsFiles;
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::process_id::ProcessId;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
@@ -442,7 +442,7 @@ impl SiblingService for Liar {
 /// One fake member and up to four nodes. The layout assigns every chunk to the first three.
 struct Cluster {
     dir: TempDir,
-    ca: OneBoxCa,
+    ca: BuiltinCa,
     id: ClusterId,
     descriptor: Descriptor,
     members: Arc<Members>,
@@ -469,7 +469,7 @@ impl Running {
 impl Cluster {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let ca = OneBoxCa::ephemeral().unwrap();
+        let ca = BuiltinCa::ephemeral().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let volume = |at: usize| dir.path().join(format!("node-{at}"));

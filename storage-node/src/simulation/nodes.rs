@@ -22,8 +22,8 @@ use coffer_service::grpc::moved::Moved;
 use coffer_service::observe::metrics::Metrics;
 use coffer_service::process::health::Health;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::process::status::ProcessWatch;
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::process::status::StatusMonitor;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsFiles};
@@ -96,7 +96,7 @@ impl Files {
         let first = Descriptor { open_registration: true, ..first };
         let signed = SignedDescriptor::first(&first, &[&administrator()]);
         let (cluster, descriptor) = signed.verify_first(None).unwrap();
-        let ca = OneBoxCa::ephemeral().unwrap();
+        let ca = BuiltinCa::ephemeral().unwrap();
         let peer = ProcessId::new("gateway", [9; 16]).unwrap();
         let tls_files = ca.issue_into(&dir.path().join("tls"), &[], &peer).unwrap();
         Self {
@@ -302,7 +302,7 @@ impl Nodes {
                 clock: Arc::clone(&clock),
                 history,
                 caught_up,
-                process: ProcessWatch::new(&metrics, Arc::clone(&self.tls), None).unwrap(),
+                process: StatusMonitor::new(&metrics, Arc::clone(&self.tls), None).unwrap(),
                 config,
                 audit: None,
             },

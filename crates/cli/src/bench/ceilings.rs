@@ -24,7 +24,7 @@ use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, v1 as pb};
 use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
 use coffer_service::grpc::pieces::{self, attach};
 use coffer_service::grpc::server::{GrpcServer, ServerLimits};
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{
     ClientAuth, LiveTls, client_config_without_certificate, read_certificates,
@@ -338,7 +338,7 @@ struct Loopback {
 
 impl Loopback {
     async fn start(dir: &Path) -> Result<Self> {
-        let authority = OneBoxCa::ephemeral()?;
+        let authority = BuiltinCa::ephemeral()?;
         let files = authority.issue_into(
             &dir.join("loopback"),
             &["127.0.0.1"],

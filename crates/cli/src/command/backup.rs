@@ -151,7 +151,7 @@ impl BackupArgs {
     async fn follow(&self) -> Result<()> {
         let shutdown = Shutdown::new();
         shutdown.listen_for_signals().context("cannot listen for signals")?;
-        shutdown.outlive_hangups().context("cannot listen for signals")?;
+        shutdown.ignore_sighup().context("cannot listen for signals")?;
         let following = async {
             let job = self.job(&shutdown).await?;
             let metrics = Metrics::new(ROLE, [], [])?;

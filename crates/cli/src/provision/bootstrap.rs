@@ -22,7 +22,7 @@ use coffer_model::encoding::encode;
 use coffer_model::id::ClusterId;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{TlsFiles, read_certificates};
@@ -149,7 +149,7 @@ pub(crate) fn create_server(dir: &Path, role: Role) -> Result<NewServer> {
     let (address, health) = (first.local_addr()?, Some(second.local_addr()?));
     let clients = (role == Role::Storage).then(|| third.local_addr()).transpose()?;
     let process = Process { name, role, address, id, health, clients };
-    let authority = OneBoxCa::load_or_create(&dir.join("secret"))?;
+    let authority = BuiltinCa::load_or_create(&dir.join("secret"))?;
     let peer = process_id_of(dir, &process.name, role)?;
     let tls_dir = dir.join(&process.name).join("tls");
     let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
@@ -238,7 +238,7 @@ pub(crate) fn new_gateway() -> Result<ProcessId> {
 pub(crate) struct Bootstrapper {
     dir: PathBuf,
     administrator: ProcessIdentity,
-    pub(crate) authority: OneBoxCa,
+    pub(crate) authority: BuiltinCa,
     pub(crate) opaque_setup: Zeroizing<Vec<u8>>,
 }
 
@@ -249,7 +249,7 @@ impl Bootstrapper {
         let secret = dir.join("secret");
         create_private_dir(&secret)?;
         let administrator = ProcessIdentity::load_or_create(&secret, ADMINISTRATOR, None)?;
-        let authority = OneBoxCa::load_or_create(&secret)?;
+        let authority = BuiltinCa::load_or_create(&secret)?;
         std::fs::write(authority_file(dir), authority.certificate_pem())?;
         let opaque_setup = new_opaque_setup();
         write_atomically(&secret.join(OPAQUE_FILE), &opaque_setup, PRIVATE_FILE)?;

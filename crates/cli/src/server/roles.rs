@@ -119,7 +119,7 @@ pub(crate) async fn run(role: Role, args: RoleArgs) -> Result<()> {
     exit_with_parent()?;
     let shutdown = Shutdown::new();
     shutdown.listen_for_signals().context("cannot listen for signals")?;
-    shutdown.outlive_hangups().context("cannot listen for signals")?;
+    shutdown.ignore_sighup().context("cannot listen for signals")?;
     let server = Server::read(role, args.config.as_deref())?;
     let enrol = args.enrol.as_deref().map(coffer_authority::read_enrol_config).transpose()?;
     let logging = &args.output.logging;
@@ -154,7 +154,7 @@ pub(crate) async fn authority(args: AuthorityArgs) -> Result<()> {
     exit_with_parent()?;
     let shutdown = Shutdown::new();
     shutdown.listen_for_signals().context("cannot listen for signals")?;
-    shutdown.outlive_hangups().context("cannot listen for signals")?;
+    shutdown.ignore_sighup().context("cannot listen for signals")?;
     let config = coffer_authority::read_config(args.config.as_deref())?;
     let logging = &args.output.logging;
     let otlp = logging.collector().map(|endpoint| Otlp {

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use coffer_service::observe::telemetry::{LogFormat, Part};
+use coffer_service::observe::telemetry::{LogFormat, ScopedLogger};
 use coffer_service::process::shutdown::Shutdown;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -117,7 +117,7 @@ impl Starter {
         let server = Server::read(process.role, Some(&config_file(&self.dir, name)))?;
         let otlp = server.otlp(&self.logging);
         let (part, telemetry) =
-            Part::start(LogFormat::Text, &self.logging.log, log, otlp.as_ref())?;
+            ScopedLogger::start(LogFormat::Text, &self.logging.log, log, otlp.as_ref())?;
         let entering = part.clone();
         let runtime = Builder::new_multi_thread()
             .worker_threads(WORKER_THREADS)

@@ -36,7 +36,7 @@ impl LogArgs {
     fn ignored_collector(&self) -> Option<&str> {
         let configured = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty())?;
         let is_from_env = std::env::var(ENDPOINT).is_ok_and(|variable| variable == configured);
-        (is_from_env && !telemetry::is_collector(configured)).then_some(configured)
+        (is_from_env && !telemetry::is_valid_collector_endpoint(configured)).then_some(configured)
     }
 
     /// Warns of an ignored collector. Call this after logging is initialised.
@@ -49,5 +49,5 @@ impl LogArgs {
 
 /// The collector from the environment. The variable is often set machine-wide, so an unusable value is ignored.
 pub(crate) fn collector() -> Option<String> {
-    std::env::var(ENDPOINT).ok().filter(|endpoint| telemetry::is_collector(endpoint))
+    std::env::var(ENDPOINT).ok().filter(|endpoint| telemetry::is_valid_collector_endpoint(endpoint))
 }

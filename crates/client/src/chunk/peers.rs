@@ -18,7 +18,7 @@ use coffer_model::id::{ChunkId, ClusterId};
 use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{Channel, ChannelOptions, connect};
 use coffer_service::grpc::status::reason_of;
 use coffer_service::tls::client_config_without_certificate;
@@ -143,7 +143,7 @@ impl PeerPool {
         request.metadata_mut().insert_bin(PROOF_HEADER, proof);
         let mut client = ChunkServiceClient::new(peer.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let response = timeout(CHUNK_TIMEOUT, contained(client.get_chunks(request))).await;
+        let response = timeout(CHUNK_TIMEOUT, catch_decode_panic(client.get_chunks(request))).await;
         let fetched = match response {
             Ok(Ok(response)) => response.into_inner().fetched.pop(),
             Ok(Err(error)) if error.code() == Code::ResourceExhausted => {

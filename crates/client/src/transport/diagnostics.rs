@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use coffer_service::grpc::probe::{ShownError, distrust};
+use coffer_service::grpc::probe::{ProbeError, certificate_error};
 use coffer_service::grpc::status::{Reason, cause_of, reason_of, status};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
@@ -40,7 +40,7 @@ pub(super) fn notify_waiting(address: &str, failure: &Status) {
 
 /// Returns a permanent error with advice if the call failed certificate verification.
 pub(super) fn untrusted_error(address: &str, failure: &Status) -> Option<Status> {
-    let why = distrust(failure.source()?)?;
+    let why = certificate_error(failure.source()?)?;
     let text = format!("{why}; {}", tls_advice(&why));
     Some(status(
         Code::FailedPrecondition,
@@ -62,20 +62,20 @@ pub(super) fn with_address(address: &str, failure: Status) -> Status {
 }
 
 /// Returns advice for fixing a TLS failure.
-pub fn tls_advice(why: &ShownError) -> &'static str {
+pub fn tls_advice(why: &ProbeError) -> &'static str {
     match why {
-        ShownError::Ended => {
+        ProbeError::Ended => {
             "renew the certificates (see docs/status.md); if other users can connect, check this machine's clock"
         }
-        ShownError::NotYetGood => "check the clocks of this machine and the server",
-        ShownError::OtherName => {
+        ProbeError::NotYetGood => "check the clocks of this machine and the server",
+        ProbeError::OtherName => {
             "connect with a name or address listed in the certificate, or pass one with --server-name"
         }
-        ShownError::OtherAuthority => {
+        ProbeError::OtherAuthority => {
             "pass the cluster's CA certificate with --ca; if you are logged in to another cluster, also pass \
              --session NAME"
         }
-        ShownError::Failed(_) | ShownError::TooSlow => {
+        ProbeError::Failed(_) | ProbeError::TooSlow => {
             "check the gateway's log, and that no other program is using this port"
         }
     }

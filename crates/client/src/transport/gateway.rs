@@ -16,11 +16,11 @@ use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
 use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, unary_rpcs, v1 as pb};
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::pieces::attach;
-use coffer_service::grpc::watch::name_wrapped;
-use coffer_service::tls::{client_config_for_anybody, client_config_without_certificate};
+use coffer_service::grpc::watch::set_wrapped_method;
+use coffer_service::tls::{insecure_bootstrap_config, client_config_without_certificate};
 use rustls::pki_types::CertificateDer;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
@@ -69,7 +69,7 @@ impl GatewayTransport {
     /// Creates a transport that accepts any server certificate. Use it only to fetch data that is itself signed.
     pub(crate) fn insecure(server: &str) -> Result<Self, ClientError> {
         let connect_error = |why: String| ClientError::Connect { server: server.to_owned(), why };
-        let tls = client_config_for_anybody().map_err(|error| connect_error(error.to_string()))?;
+        let tls = insecure_bootstrap_config().map_err(|error| connect_error(error.to_string()))?;
         let servers = Servers::new(server, "", Arc::new(tls));
         let servers = servers.map_err(|error| connect_error(error.to_string()))?;
         Ok(Self { servers, next: AtomicUsize::new(0), retry: RetryPolicy::default() })
@@ -242,7 +242,7 @@ impl Transport for GatewayTransport {
         request: pb::AskRequest,
     ) -> Answer<'a, pb::AskResponse> {
         let send = move |connections: &Connections, mut request| {
-            name_wrapped(&mut request, method.name());
+            set_wrapped_method(&mut request, method.name());
             let mut client = directory(connections);
             async move { client.ask(request).await }
         };
@@ -251,7 +251,7 @@ impl Transport for GatewayTransport {
         }
         Box::pin(async move {
             let (number, connections) = self.servers.current();
-            let response = contained(send(&connections, with_proof(session, request))).await;
+            let response = catch_decode_panic(send(&connections, with_proof(session, request))).await;
             response
                 .map(Response::into_inner)
                 .inspect_err(|failure| self.servers.failed(number, failure))

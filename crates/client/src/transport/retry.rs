@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::retry::{Backoff, Jitter, Verdict};
 use coffer_service::grpc::status::{Reason, known_reason};
 use parking_lot::Mutex;
@@ -96,7 +96,7 @@ impl RetryPolicy {
         let (mut started, mut attempt, mut restarts) = (Instant::now(), 0, 0);
         loop {
             let sent = Instant::now();
-            let result = match contained(send()).await {
+            let result = match catch_decode_panic(send()).await {
                 Ok(result) => return Ok(result),
                 Err(status) => status,
             };

@@ -38,7 +38,7 @@ fn check(text: &str, variables: &[(&str, &str)]) -> Result<Config, String> {
     parse(text, variables, "T", build).map_err(|error| error.to_string())
 }
 
-const GOOD: &str = r#"
+const COMPLETE: &str = r#"
 listen = "127.0.0.1:7443"
 name = "one"
 verbose = true
@@ -59,11 +59,11 @@ weight = 2
 text = "more"
 "#;
 
-const LEAST: &str = "listen = '[::]:1'\ntls.key = 'k'";
+const MINIMAL: &str = "listen = '[::]:1'\ntls.key = 'k'";
 
 #[test]
-fn everything_is_read() {
-    let config = check(GOOD, &[]).unwrap();
+fn reads_every_value_type() {
+    let config = check(COMPLETE, &[]).unwrap();
     assert_eq!(
         config,
         Config {
@@ -83,8 +83,8 @@ fn everything_is_read() {
 }
 
 #[test]
-fn what_is_left_out_has_its_default() {
-    let config = check(LEAST, &[]).unwrap();
+fn absent_keys_use_defaults() {
+    let config = check(MINIMAL, &[]).unwrap();
     assert_eq!(
         (config.name.as_str(), config.workers, config.cache_bytes),
         ("anonymous", 4, 64 << 20)
@@ -99,7 +99,7 @@ fn what_is_left_out_has_its_default() {
 }
 
 #[test]
-fn variables_win_over_the_file() {
+fn variables_override_file() {
     let variables = [
         ("T__WORKERS", "9"),
         ("T__VERBOSE", "false"),
@@ -113,7 +113,7 @@ fn variables_win_over_the_file() {
         ("T_PORT", "tcp://10.0.0.1:7443"),
         ("TT__WORKERS", "1"),
     ];
-    let config = check(GOOD, &variables).unwrap();
+    let config = check(COMPLETE, &variables).unwrap();
     assert_eq!((config.workers, config.verbose, config.cache_bytes), (9, false, 2 << 20));
     assert_eq!((config.timeout, config.key), (Duration::from_millis(250), "/other.pem".into()));
     assert_eq!((config.tags, config.seeds), (vec!["a".into(), "b".into(), "c".into()], vec![]));
@@ -123,19 +123,19 @@ fn variables_win_over_the_file() {
 }
 
 #[test]
-fn sizes_and_durations_are_written_as_in_flags() {
-    let config = check(&format!("cache_bytes = '1.5G'\n{LEAST}"), &[("T__TIMEOUT_MS", "0.5m")]);
+fn sizes_and_durations_accept_units() {
+    let config = check(&format!("cache_bytes = '1.5G'\n{MINIMAL}"), &[("T__TIMEOUT_MS", "0.5m")]);
     let config = config.unwrap();
     assert_eq!((config.cache_bytes, config.timeout), (3 << 29, Duration::from_secs(30)));
 }
 
 #[test]
-fn a_list_in_a_variable_is_a_toml_array_or_has_commas() {
+fn list_variable_accepts_array_or_commas() {
     for list in ["[::1]:2, a:1", r#"["[::1]:2", "a:1"]"#, " ['[::1]:2','a:1'] "] {
-        assert_eq!(check(LEAST, &[("T__SEEDS", list)]).unwrap().seeds, ["[::1]:2", "a:1"]);
+        assert_eq!(check(MINIMAL, &[("T__SEEDS", list)]).unwrap().seeds, ["[::1]:2", "a:1"]);
     }
-    assert!(check(LEAST, &[("T__TAGS", "[]")]).unwrap().tags.is_empty());
-    assert!(check(LEAST, &[("T__TAGS", "[1]")]).is_err());
+    assert!(check(MINIMAL, &[("T__TAGS", "[]")]).unwrap().tags.is_empty());
+    assert!(check(MINIMAL, &[("T__TAGS", "[1]")]).is_err());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn three_faults_are_reported_together() {
 }
 
 #[test]
-fn each_fault_says_where_what_and_what_instead() {
+fn faults_report_key_value_and_expectation() {
     let size = "expected a size from 1MiB to 1TiB, such as \"256MiB\"";
     let time =
         "expected a duration from 10ms to 1m, such as 1500 (milliseconds), \"30s\" or \"12h\"";
@@ -185,15 +185,15 @@ fn each_fault_says_where_what_and_what_instead() {
         ("zzz = {}", "zzz: unknown key".to_owned()),
         (
             &format!("workers = '{long}'"),
-            format!("workers: invalid value \"{}..., expected a whole number from 1 to 64", &long[..SHOWN_CHARS_MAX - 1]),
+            format!("workers: invalid value \"{}..., expected a whole number from 1 to 64", &long[..DISPLAY_CHARS_MAX - 1]),
         ),
     ] {
-        assert_eq!(check(&format!("{line}\n{LEAST}"), &[]).unwrap_err(), expected, "{line}");
+        assert_eq!(check(&format!("{line}\n{MINIMAL}"), &[]).unwrap_err(), expected, "{line}");
     }
 }
 
 #[test]
-fn faults_of_variables_name_the_variable() {
+fn faults_name_source_variable() {
     for (variable, expected) in [
         (
             ("T__WORKERS", "many"),
@@ -207,12 +207,12 @@ fn faults_of_variables_name_the_variable() {
              (set by T__LISTEN__PORT)",
         ),
     ] {
-        assert_eq!(check(LEAST, &[variable]).unwrap_err(), expected);
+        assert_eq!(check(MINIMAL, &[variable]).unwrap_err(), expected);
     }
 }
 
 #[test]
-fn a_file_that_is_not_toml_is_named_as_such() {
+fn syntax_and_read_errors_are_reported() {
     let error = check("listen", &[]).unwrap_err();
     assert!(
         error.starts_with("the configuration is not valid TOML: ") && error.contains("line 1"),
@@ -225,7 +225,7 @@ fn a_file_that_is_not_toml_is_named_as_such() {
 }
 
 #[test]
-fn a_caller_can_add_what_only_it_can_see() {
+fn caller_can_add_custom_fault() {
     let error = parse("a = 1\nb = 2", [], "T", |reader| {
         let (a, b) = (reader.u64_in("a", 0..=9, 0), reader.u64_in("b", 0..=9, 0));
         if a < b {
@@ -237,7 +237,7 @@ fn a_caller_can_add_what_only_it_can_see() {
 }
 
 #[test]
-fn relative_paths_in_a_file_begin_at_its_folder() {
+fn relative_paths_resolve_against_file_directory() {
     let text = "relative = \"tls/key\"\nabsolute = \"/tls/key\"\nvariable = \"tls/key\"\n";
     let variables = [("T__VARIABLE".to_owned(), "other/key".to_owned())];
     let read = |reader: &Reader<'_>| {
@@ -249,7 +249,7 @@ fn relative_paths_in_a_file_begin_at_its_folder() {
 
 /// Accepts UTF-8 and UTF-16 with byte order marks, and explains other encodings and stray whitespace.
 #[test]
-fn files_are_read_as_editors_save_them() {
+fn common_file_encodings_are_accepted() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("config.toml");
     let read = |bytes: &[u8]| {

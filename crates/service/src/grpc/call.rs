@@ -11,7 +11,7 @@ use crate::grpc::status::{Reason, status};
 ///
 /// FIXME: tonic 0.14.9 panics on status details that are not base64, so a hostile server could kill the calling task.
 /// Remove this function once tonic is fixed, which makes the test below fail.
-pub async fn contained<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub async fn catch_decode_panic<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     // The call's borrows are dropped with it, so no inconsistent state is observed.
     AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| {
         let text = "invalid gRPC response";
@@ -26,8 +26,8 @@ mod tests {
     use crate::grpc::status::reason_of;
 
     #[tokio::test]
-    async fn an_answer_that_panics_in_tonic_is_a_failure_of_the_call() {
-        let answer = contained(async {
+    async fn tonic_decode_panic_becomes_status() {
+        let response = catch_decode_panic(async {
             let mut headers = http::HeaderMap::new();
             headers.insert("grpc-status", http::HeaderValue::from_static("5"));
             headers.insert("grpc-status-details-bin", http::HeaderValue::from_static("!!!"));
@@ -36,8 +36,8 @@ mod tests {
                 None => Ok(()),
             }
         });
-        let refused = answer.await.unwrap_err();
-        assert_eq!(reason_of(&refused).unwrap().code, "ANSWER_UNREADABLE");
-        assert!(contained(async { Ok(7) }).await.unwrap() == 7);
+        let error = response.await.unwrap_err();
+        assert_eq!(reason_of(&error).unwrap().code, "ANSWER_UNREADABLE");
+        assert!(catch_decode_panic(async { Ok(7) }).await.unwrap() == 7);
     }
 }

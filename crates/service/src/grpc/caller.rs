@@ -23,7 +23,7 @@ const PROGRAM_HEADER: &str = "coffer-program";
 /// The chain of addresses recorded by HTTP proxies.
 const FORWARDED_FOR: &str = "x-forwarded-for";
 /// The roles whose caller headers are trusted.
-const BELIEVED: [&str; 2] = ["gateway", "metadata"];
+const TRUSTED_ROLES: [&str; 2] = ["gateway", "metadata"];
 /// Longer user agents are truncated.
 const PROGRAM_CHARS_MAX: usize = 64;
 
@@ -57,16 +57,16 @@ impl Caller {
         let connection = request.extensions().get::<ConnectionInfo>();
         let role =
             connection.and_then(ConnectionInfo::peer).map(crate::tls::process_id::ProcessId::role);
-        let is_believed = role.is_some_and(|role| BELIEVED.contains(&role));
+        let is_trusted = role.is_some_and(|role| TRUSTED_ROLES.contains(&role));
         let direct = connection.and_then(ConnectionInfo::remote_addr);
         let direct = direct.map(|direct| direct.ip().to_canonical());
-        let named = named(headers).filter(|_| is_believed);
-        let is_direct = named.is_none();
-        let address = named.or_else(|| Some(behind_proxies(direct?, headers, proxies)));
+        let forwarded = forwarded_caller(headers).filter(|_| is_trusted);
+        let is_direct = forwarded.is_none();
+        let address = forwarded.or_else(|| Some(resolve_forwarded_for(direct?, headers, proxies)));
         let is_direct = is_direct && address == direct;
-        let program = headers.get(PROGRAM_HEADER).filter(|_| is_believed);
+        let program = headers.get(PROGRAM_HEADER).filter(|_| is_trusted);
         let program = program.or_else(|| headers.get(USER_AGENT)).map(program_name);
-        let trace = exported.or_else(|| trace::named(headers)).unwrap_or_else(trace::new_id);
+        let trace = exported.or_else(|| trace::forwarded_caller(headers)).unwrap_or_else(trace::new_id);
         Self { address, is_direct, program, trace, note: Note::default() }
     }
 
@@ -115,20 +115,20 @@ impl CapturedCaller {
 }
 
 /// Attributes work that is about to be spawned to the current caller.
-pub fn for_present_caller<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
+pub fn with_current_caller<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
     CapturedCaller::current().scope(work)
 }
 
 /// Marks the current call as rejected by another server, which writes the audit event.
-pub fn refused_elsewhere() {
+pub fn mark_rejected_downstream() {
     // Outside a call there is no event to mark.
     let _ = CALLER.try_with(|caller| caller.note.decided_elsewhere());
 }
 
 /// Adds the current caller and trace to the headers of a downstream call.
-pub(crate) fn pass_on(headers: &mut HeaderMap) {
+pub(crate) fn propagate(headers: &mut HeaderMap) {
     let caller = CALLER.try_with(Caller::clone).ok();
-    trace::pass_on(headers, caller.as_ref().map(|caller| caller.trace));
+    trace::propagate(headers, caller.as_ref().map(|caller| caller.trace));
     let Some(caller) = caller else { return };
     let address = caller.address.map(|address| HeaderValue::from_str(&address.to_string()));
     if let Some(Ok(address)) = address {
@@ -139,17 +139,17 @@ pub(crate) fn pass_on(headers: &mut HeaderMap) {
     }
 }
 
-fn named(headers: &HeaderMap) -> Option<IpAddr> {
+fn forwarded_caller(headers: &HeaderMap) -> Option<IpAddr> {
     parse(headers.get(CALLER_HEADER)?.to_str().ok()?)
 }
 
 /// The last forwarded address that is not a trusted proxy. Earlier entries could be forged by the caller.
-fn behind_proxies(direct: IpAddr, headers: &HeaderMap, proxies: &[Network]) -> IpAddr {
+fn resolve_forwarded_for(direct: IpAddr, headers: &HeaderMap, proxies: &[Network]) -> IpAddr {
     let is_proxy = |address: &IpAddr| proxies.iter().any(|network| network.contains(*address));
     let mut caller = direct;
     let lines: Vec<_> = headers.get_all(FORWARDED_FOR).iter().collect();
-    let given = lines.iter().rev().flat_map(|line| line.to_str().unwrap_or("").rsplit(','));
-    for text in given {
+    let forwarded = lines.iter().rev().flat_map(|line| line.to_str().unwrap_or("").rsplit(','));
+    for text in forwarded {
         if !is_proxy(&caller) {
             break;
         }
@@ -206,10 +206,10 @@ impl FromStr for Network {
             .split_once('/')
             .map_or((text, None), |(address, bits)| (address, Some(bits)));
         let address: IpAddr = address.trim().parse().map_err(|_| InvalidNetwork)?;
-        let most = IpNet::from(address).max_prefix_len();
+        let bits_max = IpNet::from(address).max_prefix_len();
         let bits = match bits {
-            Some(bits) => bits.parse().ok().filter(|bits| *bits <= most).ok_or(InvalidNetwork)?,
-            None => most,
+            Some(bits) => bits.parse().ok().filter(|bits| *bits <= bits_max).ok_or(InvalidNetwork)?,
+            None => bits_max,
         };
         Ok(Self::of(address, bits))
     }
@@ -221,11 +221,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_are_read_and_hold_what_they_should() {
+    fn network_parses_and_matches_addresses() {
         let network = |text: &str| text.parse::<Network>().unwrap();
         assert_eq!(network("10.1.2.3/8").to_string(), "10.0.0.0/8");
         assert_eq!(network("::1").to_string(), "::1/128");
-        for (text, address, holds) in [
+        for (text, address, expected) in [
             ("10.0.0.0/8", "10.200.0.1", true),
             ("10.0.0.0/8", "::ffff:10.0.0.1", true),
             ("10.0.0.0/8", "11.0.0.1", false),
@@ -234,7 +234,7 @@ mod tests {
             ("2001:db8::/32", "2001:db8:1::1", true),
             ("192.0.2.7", "192.0.2.8", false),
         ] {
-            assert_eq!(network(text).contains(address.parse().unwrap()), holds, "{text} {address}");
+            assert_eq!(network(text).contains(address.parse().unwrap()), expected, "{text} {address}");
         }
         for text in ["", "10.0.0.0/33", "10.0.0/8", "::/129", "host/8", "10.0.0.0/-1"] {
             assert_eq!(text.parse::<Network>(), Err(InvalidNetwork), "{text}");
@@ -242,15 +242,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_says_of_itself_is_cut_to_what_can_be_printed() {
+    fn user_agent_is_sanitised_and_truncated() {
         let header = HeaderValue::from_bytes(&[b"a\tb\xff", &[b'c'; 100][..]].concat()).unwrap();
         assert_eq!(&*program_name(&header), format!("ab{}", "c".repeat(62)));
     }
 
     #[test]
-    fn only_proxies_are_believed_where_a_call_came_from() {
+    fn forwarded_for_is_trusted_only_from_proxies() {
         let proxies: Vec<Network> = vec!["10.0.0.0/8".parse().unwrap()];
-        for (direct, given, expected) in [
+        for (direct, forwarded, expected) in [
             ("192.0.2.1", "198.51.100.1", "192.0.2.1"),
             ("10.0.0.1", "198.51.100.1", "198.51.100.1"),
             // Entries that the caller supplied come first and are ignored.
@@ -260,9 +260,9 @@ mod tests {
             ("10.0.0.1", "", "10.0.0.1"),
         ] {
             let mut headers = HeaderMap::new();
-            headers.insert(FORWARDED_FOR, given.parse().unwrap());
-            let caller = behind_proxies(direct.parse().unwrap(), &headers, &proxies);
-            assert_eq!(caller.to_string(), expected, "{direct} {given}");
+            headers.insert(FORWARDED_FOR, forwarded.parse().unwrap());
+            let caller = resolve_forwarded_for(direct.parse().unwrap(), &headers, &proxies);
+            assert_eq!(caller.to_string(), expected, "{direct} {forwarded}");
         }
     }
 }

@@ -27,11 +27,11 @@ use crate::tls::LiveTls;
 use crate::tls::process_id::{ProcessId, process_of_certificate};
 
 /// The user agent.
-const PROGRAM: &str = concat!("coffer/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT: &str = concat!("coffer/", env!("CARGO_PKG_VERSION"));
 /// Timeout for the TCP connection and TLS handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The keepalive ping interval while a request is in flight.
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a ping's acknowledgement.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,8 +58,8 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        caller::pass_on(request.headers_mut());
-        pieces::in_place_of(&mut request);
+        caller::propagate(request.headers_mut());
+        pieces::replace_request_body(&mut request);
         self.inner.call(if self.is_slow { request.map(slow::in_small_frames) } else { request })
     }
 }
@@ -74,7 +74,7 @@ pub enum ClientTls {
 }
 
 impl ClientTls {
-    fn present(&self) -> Arc<ClientConfig> {
+    fn current(&self) -> Arc<ClientConfig> {
         match self {
             Self::Fixed(config) => Arc::clone(config),
             Self::Live(live) => live.client(),
@@ -168,7 +168,7 @@ pub fn connect_lazy_any(
     tls: impl Into<ClientTls>,
     options: &ChannelOptions,
 ) -> Result<Channel, ChannelError> {
-    let (endpoint, target) = prepared(servers, tls.into(), options)?;
+    let (endpoint, target) = prepare(servers, tls.into(), options)?;
     let channel = endpoint.connect_with_connector_lazy(service_fn(move |_| {
         let target = Arc::clone(&target);
         async move { target.connect().await.map(TokioIo::new) }
@@ -183,7 +183,7 @@ pub async fn connect(
     tls: impl Into<ClientTls>,
     options: &ChannelOptions,
 ) -> Result<Channel, ConnectError> {
-    let (endpoint, target) = prepared(&[(addr, server_name)], tls.into(), options)?;
+    let (endpoint, target) = prepare(&[(addr, server_name)], tls.into(), options)?;
     let connector = service_fn(move |_| {
         let target = Arc::clone(&target);
         async move { target.connect().await.map(TokioIo::new) }
@@ -199,7 +199,7 @@ pub async fn connect(
 }
 
 /// Builds a channel's endpoint and the target of its connector.
-fn prepared(
+fn prepare(
     servers: &[(&str, &str)],
     tls: ClientTls,
     options: &ChannelOptions,
@@ -218,7 +218,7 @@ fn prepared(
         })
         .collect::<Result<_, _>>()?;
     let endpoint =
-        endpoint.user_agent(PROGRAM).map_err(|_| none())?.connect_timeout(options.connect_timeout);
+        endpoint.user_agent(USER_AGENT).map_err(|_| none())?.connect_timeout(options.connect_timeout);
     let endpoint = if options.slow.is_some() {
         endpoint
             .initial_stream_window_size(slow::WINDOW_BYTES)
@@ -229,7 +229,7 @@ fn prepared(
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX)
-            .http2_keep_alive_interval(KEEPALIVE_EVERY)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(false)
     };
@@ -288,7 +288,7 @@ impl Target {
         name: &ServerName<'static>,
     ) -> io::Result<TlsStream<Metered>> {
         let stream = Metered(tcp::connect(addr).await?, self.progress.clone());
-        let stream = TlsConnector::from(self.tls.present()).connect(name.clone(), stream).await?;
+        let stream = TlsConnector::from(self.tls.current()).connect(name.clone(), stream).await?;
         let Some(expected) = &self.expected_process else { return Ok(stream) };
         let found = stream.get_ref().1.peer_certificates().and_then(process_of_certificate);
         if found.as_ref() != Some(expected) {
@@ -329,7 +329,7 @@ impl ChannelPool {
 
     /// Returns or lazily creates the channel to `addr`, with the pool's expected peer.
     pub fn channel(&self, addr: &str, server_name: &str) -> Result<Channel, ChannelError> {
-        self.keep(addr, server_name, self.options.expected_process.clone())
+        self.get_or_connect(addr, server_name, self.options.expected_process.clone())
     }
 
     /// The channel to `addr` that accepts only `peer` there.
@@ -339,7 +339,7 @@ impl ChannelPool {
         server_name: &str,
         peer: &ProcessId,
     ) -> Result<Channel, ChannelError> {
-        self.keep(addr, server_name, Some(peer.clone()))
+        self.get_or_connect(addr, server_name, Some(peer.clone()))
     }
 
     /// Drops the channels to `addr`, for example after a server has moved.
@@ -347,7 +347,7 @@ impl ChannelPool {
         self.channels.retain(|key, _| key.addr != addr);
     }
 
-    fn keep(
+    fn get_or_connect(
         &self,
         addr: &str,
         server_name: &str,
@@ -375,19 +375,19 @@ pub fn host_of(address: &str) -> &str {
 mod tests {
 
     use super::*;
-    use crate::tls::ca::OneBoxCa;
+    use crate::tls::ca::BuiltinCa;
     use crate::tls::client_config_without_certificate;
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject;
 
     fn tls() -> ClientTls {
-        let ca = OneBoxCa::ephemeral().unwrap();
+        let ca = BuiltinCa::ephemeral().unwrap();
         let ca = CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).unwrap();
         Arc::new(client_config_without_certificate(&[ca]).unwrap()).into()
     }
 
     #[tokio::test]
-    async fn addresses_and_names_are_checked_at_once() {
+    async fn address_and_name_are_validated_eagerly() {
         let tls = tls();
         for addr in [
             "",
@@ -400,18 +400,18 @@ mod tests {
             "http://host:1",
             "host:1 ",
         ] {
-            let made = connect_lazy(addr, "host", tls.clone(), &ChannelOptions::standard());
-            assert!(matches!(made, Err(ChannelError::InvalidAddress { .. })), "{addr}");
+            let result = connect_lazy(addr, "host", tls.clone(), &ChannelOptions::standard());
+            assert!(matches!(result, Err(ChannelError::InvalidAddress { .. })), "{addr}");
         }
         for addr in ["host:1", "10.0.0.1:65535", "[::1]:443"] {
             connect_lazy(addr, "host", tls.clone(), &ChannelOptions::standard()).unwrap();
         }
-        let made = connect_lazy("host:1", "not a name", tls, &ChannelOptions::standard());
-        assert!(matches!(made, Err(ChannelError::InvalidServerName { .. })));
+        let result = connect_lazy("host:1", "not a name", tls, &ChannelOptions::standard());
+        assert!(matches!(result, Err(ChannelError::InvalidServerName { .. })));
     }
 
     #[tokio::test]
-    async fn a_pool_is_bounded_and_forgets() {
+    async fn pool_is_bounded_and_drops_addresses() {
         let pool = ChannelPool::new(tls(), ChannelOptions::standard(), 8);
         let peer = ProcessId::new("worker", [1; 16]).unwrap();
         for port in 1..100 {
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts() {
+    fn host_of_strips_port_and_brackets() {
         for (address, host) in
             [("a.example:1", "a.example"), ("127.0.0.1:80", "127.0.0.1"), ("[::1]:443", "::1")]
         {

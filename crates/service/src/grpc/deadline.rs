@@ -22,19 +22,19 @@ pub(crate) const LEAD: Duration = Duration::from_millis(2);
 
 /// Fails calls whose response does not start before the deadline.
 #[derive(Clone, Debug)]
-pub(crate) struct InTime<S> {
+pub(crate) struct DeadlineService<S> {
     inner: S,
     /// The server's own limit.
     limit: Option<Duration>,
 }
 
-impl<S> InTime<S> {
+impl<S> DeadlineService<S> {
     pub(crate) const fn new(inner: S, limit: Option<Duration>) -> Self {
         Self { inner, limit }
     }
 }
 
-impl<S> Service<Request<Body>> for InTime<S>
+impl<S> Service<Request<Body>> for DeadlineService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Future: Send + 'static,
@@ -49,14 +49,14 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let asked = asked(request.headers()).map(|asked| asked.saturating_sub(LEAD));
-        let limit = asked.into_iter().chain(self.limit).min();
-        let answered = self.inner.call(request);
-        let Some(limit) = limit else { return Box::pin(answered) };
+        let requested = requested_timeout(request.headers()).map(|requested| requested.saturating_sub(LEAD));
+        let limit = requested.into_iter().chain(self.limit).min();
+        let response = self.inner.call(request);
+        let Some(limit) = limit else { return Box::pin(response) };
         // Start the timer here, not at the first poll.
-        let answered = timeout(limit, answered);
+        let response = timeout(limit, response);
         Box::pin(async move {
-            answered.await.unwrap_or_else(|_| {
+            response.await.unwrap_or_else(|_| {
                 let text = "deadline exceeded";
                 Ok(status(Code::DeadlineExceeded, Reason::DeadlinePassed, text, &[]).into_http())
             })
@@ -65,7 +65,7 @@ where
 }
 
 /// The client's timeout. As in tonic, a malformed header means none.
-pub(crate) fn asked(headers: &HeaderMap) -> Option<Duration> {
+pub(crate) fn requested_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(TIMEOUT_HEADER)?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if number.len() > DIGITS_MAX || !number.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadlines_are_read_as_grpc_writes_them() {
+    fn parses_grpc_timeout_header() {
         let rows = [
             ("2H", Some(Duration::from_secs(7200))),
             ("3M", Some(Duration::from_secs(180))),
@@ -106,8 +106,8 @@ mod tests {
         ];
         for (text, expected) in rows {
             let headers = [(TIMEOUT_HEADER.parse().unwrap(), text.parse().unwrap())];
-            assert_eq!(asked(&HeaderMap::from_iter(headers)), expected, "{text:?}");
+            assert_eq!(requested_timeout(&HeaderMap::from_iter(headers)), expected, "{text:?}");
         }
-        assert_eq!(asked(&HeaderMap::new()), None);
+        assert_eq!(requested_timeout(&HeaderMap::new()), None);
     }
 }

@@ -48,15 +48,15 @@ mod tests {
     use crate::config::{ConfigError, parse};
 
     #[test]
-    fn who_has_moved_is_found_and_nobody_else() {
+    fn overrides_apply_only_to_listed_addresses() {
         let text = "moved = [\"10.0.0.1:7421=one.example:8421\", \"[fd00::1]:1 = [fd00::2]:1\"]";
         let moved = parse(text, [], "T", Moved::read).unwrap();
         assert_eq!(moved.present("10.0.0.1:7421"), "one.example:8421");
         assert_eq!(moved.present("[fd00::1]:1"), "[fd00::2]:1");
         assert_eq!(moved.present("10.0.0.1:7422"), "10.0.0.1:7422");
         for wrong in ["10.0.0.1:7421", "10.0.0.1=10.1.0.1", "=", "a:1=b:0"] {
-            let refused = parse(&format!("moved = [{wrong:?}]"), [], "T", Moved::read);
-            assert!(matches!(refused, Err(ConfigError::Faults(_))), "{wrong}");
+            let result = parse(&format!("moved = [{wrong:?}]"), [], "T", Moved::read);
+            assert!(matches!(result, Err(ConfigError::Faults(_))), "{wrong}");
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::grpc::server::{ConnectionInfo, ServerLimits};
 use crate::grpc::status::{Reason, status, status_with_retry};
 
 /// The bytes that must be transferred to reset a timeout. A client at 2 KiB/s is still served.
-const MOVED_BYTES_MIN: usize = 64 << 10;
+const PROGRESS_BYTES_MIN: usize = 64 << 10;
 /// The most buffered bytes charged to one request. No message is larger, and a stream's messages are consumed one at a
 /// time.
 const UNFINISHED_BYTES_MAX: usize = 8 << 20;
@@ -41,32 +41,32 @@ const UNFINISHED_BYTES_MAX: usize = 8 << 20;
 /// after the tail therefore shows that the client has consumed the rest.
 const TAIL_BYTES: usize = 16;
 /// Frames up to this size are not split: the bytes that might stay buffered do not justify another frame.
-const WHOLE_BYTES_MAX: usize = 16 << 10;
+const UNSPLIT_BYTES_MAX: usize = 16 << 10;
 /// The retry hint when too many request bytes are buffered.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
 
 /// The result of checking a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ConnectionHealth {
     /// It is making progress.
-    GoOn,
+    Active,
     /// It is unused and can be closed.
     Idle,
     /// The client is not reading its responses.
     Stalled,
     /// It sends frames that advance no request.
-    Useless,
+    Flooding,
 }
 
 /// The server-wide count of bytes in incomplete messages.
 #[derive(Debug, Default)]
-pub(crate) struct Unfinished(AtomicUsize);
+pub(crate) struct BufferedRequestBytes(AtomicUsize);
 
 /// The progress of one connection's requests.
 #[derive(Debug)]
 pub(crate) struct Traffic {
     limits: ServerLimits,
-    unfinished_of_all: Arc<Unfinished>,
+    server_unfinished: Arc<BufferedRequestBytes>,
     state: Mutex<State>,
 }
 
@@ -74,66 +74,66 @@ pub(crate) struct Traffic {
 struct State {
     /// The number of the next request.
     next: u64,
-    under_way: usize,
+    in_flight: usize,
     /// When the last request ended.
-    quiet_since: Instant,
+    idle_since: Instant,
     /// When each response began waiting for the client, by request number.
-    untaken: BTreeMap<u64, Instant>,
+    unconsumed: BTreeMap<u64, Instant>,
     unfinished: usize,
     /// Bytes received since a request last made progress.
-    useless: usize,
+    bytes_without_progress: usize,
     /// Bytes sent since `sent_since`.
     sent: usize,
     sent_since: Instant,
 }
 
 impl Traffic {
-    pub(crate) fn new(limits: ServerLimits, unfinished_of_all: Arc<Unfinished>) -> Arc<Self> {
+    pub(crate) fn new(limits: ServerLimits, server_unfinished: Arc<BufferedRequestBytes>) -> Arc<Self> {
         let now = Instant::now();
         let state = State {
             next: 0,
-            under_way: 0,
-            quiet_since: now,
-            untaken: BTreeMap::new(),
+            in_flight: 0,
+            idle_since: now,
+            unconsumed: BTreeMap::new(),
             unfinished: 0,
-            useless: 0,
+            bytes_without_progress: 0,
             sent: 0,
             sent_since: now,
         };
-        Arc::new(Self { limits, unfinished_of_all, state: Mutex::new(state) })
+        Arc::new(Self { limits, server_unfinished, state: Mutex::new(state) })
     }
 
     /// The check interval, chosen so that no timeout is exceeded by more than a quarter.
-    pub(crate) fn judge_every(&self) -> Duration {
-        let ServerLimits { idle_timeout, answer_stall_timeout, .. } = self.limits;
-        idle_timeout.min(answer_stall_timeout) / 4
+    pub(crate) fn check_interval(&self) -> Duration {
+        let ServerLimits { idle_timeout, response_stall_timeout, .. } = self.limits;
+        idle_timeout.min(response_stall_timeout) / 4
     }
 
-    pub(crate) fn verdict(&self) -> Verdict {
+    pub(crate) fn verdict(&self) -> ConnectionHealth {
         let now = Instant::now();
         let mut state = self.state();
-        if state.under_way == 0 {
-            let quiet = now.duration_since(state.quiet_since);
-            return if quiet >= self.limits.idle_timeout { Verdict::Idle } else { Verdict::GoOn };
+        if state.in_flight == 0 {
+            let idle = now.duration_since(state.idle_since);
+            return if idle >= self.limits.idle_timeout { ConnectionHealth::Idle } else { ConnectionHealth::Active };
         }
-        let stall = self.limits.answer_stall_timeout;
-        if state.sent >= MOVED_BYTES_MIN {
+        let stall = self.limits.response_stall_timeout;
+        if state.sent >= PROGRESS_BYTES_MIN {
             (state.sent, state.sent_since) = (0, now);
         }
-        let moves = now.duration_since(state.sent_since) < stall;
-        let longest = state.untaken.values().map(|since| now.duration_since(*since)).max();
+        let is_progressing = now.duration_since(state.sent_since) < stall;
+        let longest = state.unconsumed.values().map(|since| now.duration_since(*since)).max();
         match longest.unwrap_or_default() {
-            waited if waited >= self.limits.answer_timeout => Verdict::Stalled,
-            waited if waited >= stall && !moves => Verdict::Stalled,
-            _ => Verdict::GoOn,
+            waited if waited >= self.limits.response_timeout => ConnectionHealth::Stalled,
+            waited if waited >= stall && !is_progressing => ConnectionHealth::Stalled,
+            _ => ConnectionHealth::Active,
         }
     }
 
     /// Records raw bytes received.
-    pub(crate) fn received(&self, bytes: usize) -> Verdict {
+    pub(crate) fn received(&self, bytes: usize) -> ConnectionHealth {
         let mut state = self.state();
-        state.useless = state.useless.saturating_add(bytes);
-        if state.useless > self.limits.useless_bytes_max { Verdict::Useless } else { Verdict::GoOn }
+        state.bytes_without_progress = state.bytes_without_progress.saturating_add(bytes);
+        if state.bytes_without_progress > self.limits.no_progress_bytes_max { ConnectionHealth::Flooding } else { ConnectionHealth::Active }
     }
 
     /// Records raw bytes sent.
@@ -142,34 +142,34 @@ impl Traffic {
         state.sent = state.sent.saturating_add(bytes);
     }
 
-    fn begin(self: &Arc<Self>) -> UnderWay {
+    fn begin(self: &Arc<Self>) -> InFlightRequest {
         let mut state = self.state();
         let number = state.next;
         state.next += 1;
-        state.under_way += 1;
-        state.useless = 0;
-        UnderWay { traffic: Arc::clone(self), number }
+        state.in_flight += 1;
+        state.bytes_without_progress = 0;
+        InFlightRequest { traffic: Arc::clone(self), number }
     }
 
     /// Reserves buffer space for bytes of an incomplete message. Returns false if a limit would be exceeded.
-    fn hold(&self, bytes: usize) -> bool {
+    fn try_reserve(&self, bytes: usize) -> bool {
         let mut state = self.state();
-        state.useless = 0;
-        let of_this = state.unfinished + bytes;
-        let of_all = self.unfinished_of_all.0.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let fits = of_this <= self.limits.unfinished_bytes_per_connection_max
-            && of_all <= self.limits.unfinished_bytes_max;
+        state.bytes_without_progress = 0;
+        let connection_bytes = state.unfinished + bytes;
+        let server_bytes = self.server_unfinished.0.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let fits = connection_bytes <= self.limits.unfinished_bytes_per_connection_max
+            && server_bytes <= self.limits.unfinished_bytes_max;
         if fits {
-            state.unfinished = of_this;
+            state.unfinished = connection_bytes;
         } else {
-            self.unfinished_of_all.0.fetch_sub(bytes, Ordering::Relaxed);
+            self.server_unfinished.0.fetch_sub(bytes, Ordering::Relaxed);
         }
         fits
     }
 
     fn release(&self, bytes: usize) {
         self.state().unfinished -= bytes;
-        self.unfinished_of_all.0.fetch_sub(bytes, Ordering::Relaxed);
+        self.server_unfinished.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// No code panics while holding this lock.
@@ -179,46 +179,46 @@ impl Traffic {
 }
 
 /// Counts a request as in flight until dropped.
-struct UnderWay {
+struct InFlightRequest {
     traffic: Arc<Traffic>,
     number: u64,
 }
 
-impl UnderWay {
+impl InFlightRequest {
     /// Records that response data is waiting for the client.
-    fn given(&self) {
+    fn mark_pending(&self) {
         let now = Instant::now();
         let mut state = self.traffic.state();
-        if state.untaken.is_empty() {
+        if state.unconsumed.is_empty() {
             (state.sent, state.sent_since) = (0, now);
         }
-        state.untaken.insert(self.number, now);
+        state.unconsumed.insert(self.number, now);
     }
 
     /// Records that the client has consumed all response data so far.
-    fn taken(&self) {
+    fn mark_consumed(&self) {
         let mut state = self.traffic.state();
-        state.useless = 0;
-        state.untaken.remove(&self.number);
+        state.bytes_without_progress = 0;
+        state.unconsumed.remove(&self.number);
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         let mut state = self.traffic.state();
-        state.untaken.remove(&self.number);
-        state.under_way -= 1;
-        if state.under_way == 0 {
-            state.quiet_since = Instant::now();
+        state.unconsumed.remove(&self.number);
+        state.in_flight -= 1;
+        if state.in_flight == 0 {
+            state.idle_since = Instant::now();
         }
     }
 }
 
 /// A guard, such as a permit, that is held until the client has consumed the response.
 #[derive(Clone)]
-struct Held(#[expect(dead_code, reason = "held only for its destructor")] Arc<dyn Any + Send + Sync>);
+struct ResponseGuard(#[expect(dead_code, reason = "held only for its destructor")] Arc<dyn Any + Send + Sync>);
 
-impl fmt::Debug for Held {
+impl fmt::Debug for ResponseGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Held")
     }
@@ -226,8 +226,8 @@ impl fmt::Debug for Held {
 
 /// Keeps `held` until the client has consumed the whole response or disconnected. Otherwise a permit is released when
 /// the handler returns, while a slow client keeps the response in memory.
-pub fn hold_until_taken(answer: &mut Extensions, held: impl Any + Send + Sync) {
-    answer.insert(Held(Arc::new(held)));
+pub fn hold_until_consumed(response: &mut Extensions, held: impl Any + Send + Sync) {
+    response.insert(ResponseGuard(Arc::new(held)));
 }
 
 /// The longest pause allowed between a call's messages. If unset, the timeout within a message applies.
@@ -245,47 +245,47 @@ pub fn allow_pauses<T>(request: &tonic::Request<T>, pause_max: Duration) {
 
 /// Tracks gRPC message boundaries. Each message has a five-byte header: a flag and its length.
 #[derive(Debug, Default)]
-struct Progress {
+struct MessageFraming {
     head_bytes: usize,
     /// The message length: the last four bytes of the header.
     length: u32,
     /// Bytes of the message body still to arrive.
-    left: usize,
+    remaining_bytes: usize,
     /// Bytes received of the current message, including its header.
-    begun: usize,
+    received_bytes: usize,
 }
 
-impl Progress {
+impl MessageFraming {
     /// Consumes `bytes`. Returns whether a message was completed.
-    fn pass(&mut self, mut bytes: &[u8]) -> bool {
+    fn advance(&mut self, mut bytes: &[u8]) -> bool {
         const HEAD_BYTES: usize = 5;
-        let mut ended = false;
+        let mut is_complete = false;
         while let Some((first, rest)) = bytes.split_first() {
-            if self.left > 0 {
-                let come = self.left.min(bytes.len());
-                self.left -= come;
-                self.begun += come;
-                bytes = &bytes[come..];
+            if self.remaining_bytes > 0 {
+                let count = self.remaining_bytes.min(bytes.len());
+                self.remaining_bytes -= count;
+                self.received_bytes += count;
+                bytes = &bytes[count..];
             } else {
                 self.length = (self.length << 8) | u32::from(*first);
                 self.head_bytes += 1;
-                self.begun += 1;
+                self.received_bytes += 1;
                 bytes = rest;
                 if self.head_bytes < HEAD_BYTES {
                     continue;
                 }
-                self.left = usize::try_from(self.length).unwrap_or(usize::MAX);
+                self.remaining_bytes = usize::try_from(self.length).unwrap_or(usize::MAX);
             }
-            if self.left == 0 {
+            if self.remaining_bytes == 0 {
                 *self = Self::default();
-                ended = true;
+                is_complete = true;
             }
         }
-        ended
+        is_complete
     }
 
     const fn is_between_messages(&self) -> bool {
-        self.begun == 0
+        self.received_bytes == 0
     }
 }
 
@@ -319,49 +319,49 @@ where
         let Some(traffic) = connection.map(|info| Arc::clone(info.traffic())) else {
             return Box::pin(self.inner.call(request));
         };
-        let (under_way, pauses) = (traffic.begin(), Pauses::default());
+        let (in_flight, pauses) = (traffic.begin(), Pauses::default());
         request.extensions_mut().insert(pauses.clone());
-        let arriving = |body| Body::new(Arriving::new(body, traffic, pauses));
-        let answered = self.inner.call(request.map(arriving));
+        let wrap_body = |body| Body::new(RequestBody::new(body, traffic, pauses));
+        let future = self.inner.call(request.map(wrap_body));
         Box::pin(async move {
-            let mut answer = answered.await?;
-            let held = answer.extensions_mut().remove::<Held>();
-            Ok(answer.map(|body| Body::new(Leaving::new(body, under_way, held))))
+            let mut response = future.await?;
+            let held = response.extensions_mut().remove::<ResponseGuard>();
+            Ok(response.map(|body| Body::new(ResponseBody::new(body, in_flight, held))))
         })
     }
 }
 
 /// A request body with a stall timeout and buffer accounting.
-struct Arriving {
+struct RequestBody {
     inner: Body,
     traffic: Arc<Traffic>,
     pauses: Pauses,
-    progress: Progress,
+    progress: MessageFraming,
     unfinished: usize,
     /// Bytes received since the timeout was last reset.
-    moved: usize,
+    progress_bytes: usize,
     /// The timeout, armed while waiting for the client.
     limit: Option<Pin<Box<Sleep>>>,
 }
 
-impl Arriving {
+impl RequestBody {
     fn new(inner: Body, traffic: Arc<Traffic>, pauses: Pauses) -> Self {
-        let progress = Progress::default();
-        Self { inner, traffic, pauses, progress, unfinished: 0, moved: 0, limit: None }
+        let progress = MessageFraming::default();
+        Self { inner, traffic, pauses, progress, unfinished: 0, progress_bytes: 0, limit: None }
     }
 
-    fn arrived(&mut self, bytes: &[u8]) -> Result<(), Status> {
-        self.moved = self.moved.saturating_add(bytes.len());
+    fn on_data(&mut self, bytes: &[u8]) -> Result<(), Status> {
+        self.progress_bytes = self.progress_bytes.saturating_add(bytes.len());
         let mut unfinished = self.unfinished.saturating_add(bytes.len());
-        let mut gets_on = self.moved >= MOVED_BYTES_MIN;
+        let mut has_progress = self.progress_bytes >= PROGRESS_BYTES_MIN;
         if self.pauses.0.get().is_some() {
             // Each message has its own timeout, and stops counting as buffered once complete.
             let begins = self.progress.is_between_messages() && !bytes.is_empty();
-            gets_on |= self.progress.pass(bytes) || begins;
-            unfinished = self.progress.begun;
+            has_progress |= self.progress.advance(bytes) || begins;
+            unfinished = self.progress.received_bytes;
         }
-        if gets_on {
-            (self.moved, self.limit) = (0, None);
+        if has_progress {
+            (self.progress_bytes, self.limit) = (0, None);
         }
         let unfinished = unfinished.min(UNFINISHED_BYTES_MAX);
         let more = unfinished.saturating_sub(self.unfinished);
@@ -369,7 +369,7 @@ impl Arriving {
             self.traffic.release(self.unfinished - unfinished);
             self.unfinished = unfinished;
         }
-        if !self.traffic.hold(more) {
+        if !self.traffic.try_reserve(more) {
             let text = "the server is receiving too many requests; try again shortly";
             let (code, reason) = (Code::ResourceExhausted, Reason::Overloaded);
             return Err(status_with_retry(code, reason, text, &[], OVERLOAD_PAUSE));
@@ -379,13 +379,13 @@ impl Arriving {
     }
 
     /// The stall timeout that applies at the current position.
-    fn silence_max(&self) -> Duration {
+    fn stall_timeout(&self) -> Duration {
         let pause = self.pauses.0.get().filter(|_| self.progress.is_between_messages());
         pause.copied().unwrap_or(self.traffic.limits.arrival_timeout)
     }
 }
 
-impl HttpBody for Arriving {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -395,13 +395,13 @@ impl HttpBody for Arriving {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
-                let arrived = self.arrived(frame.data_ref().map_or(&[][..], Bytes::as_ref));
-                Poll::Ready(Some(arrived.map(|()| frame)))
+                let result = self.on_data(frame.data_ref().map_or(&[][..], Bytes::as_ref));
+                Poll::Ready(Some(result.map(|()| frame)))
             }
             Poll::Ready(other) => Poll::Ready(other),
             Poll::Pending => {
-                let silence_max = self.silence_max();
-                let limit = self.limit.get_or_insert_with(|| Box::pin(sleep(silence_max)));
+                let stall_timeout = self.stall_timeout();
+                let limit = self.limit.get_or_insert_with(|| Box::pin(sleep(stall_timeout)));
                 ready!(limit.as_mut().poll(cx));
                 let text = "timed out receiving the request";
                 Poll::Ready(Some(Err(status(Code::DeadlineExceeded, Reason::TooSlow, text, &[]))))
@@ -418,29 +418,29 @@ impl HttpBody for Arriving {
     }
 }
 
-impl Drop for Arriving {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         self.traffic.release(self.unfinished);
     }
 }
 
 /// A response body that tracks consumption. It is polled only when the client can accept more.
-struct Leaving {
+struct ResponseBody {
     inner: Body,
     /// The tail split off the previous frame.
     tail: Option<Bytes>,
-    under_way: UnderWay,
-    _held: Option<Held>,
+    in_flight: InFlightRequest,
+    _held: Option<ResponseGuard>,
 }
 
-impl Leaving {
-    fn new(inner: Body, under_way: UnderWay, held: Option<Held>) -> Self {
-        under_way.given();
-        Self { inner, tail: None, under_way, _held: held }
+impl ResponseBody {
+    fn new(inner: Body, in_flight: InFlightRequest, held: Option<ResponseGuard>) -> Self {
+        in_flight.mark_pending();
+        Self { inner, tail: None, in_flight, _held: held }
     }
 }
 
-impl HttpBody for Leaving {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -451,17 +451,17 @@ impl HttpBody for Leaving {
         if let Some(tail) = self.tail.take() {
             return Poll::Ready(Some(Ok(Frame::data(tail))));
         }
-        self.under_way.taken();
+        self.in_flight.mark_consumed();
         let Some(part) = ready!(Pin::new(&mut self.inner).poll_frame(cx)) else {
             return Poll::Ready(None);
         };
-        self.under_way.given();
+        self.in_flight.mark_pending();
         Poll::Ready(Some(part.map(|part| match part.into_data() {
-            Ok(mut head) if head.len() > WHOLE_BYTES_MAX => {
+            Ok(mut head) if head.len() > UNSPLIT_BYTES_MAX => {
                 self.tail = Some(head.split_off(head.len() - TAIL_BYTES));
                 Frame::data(head)
             }
-            Ok(whole) => Frame::data(whole),
+            Ok(data) => Frame::data(data),
             Err(trailers) => trailers,
         })))
     }

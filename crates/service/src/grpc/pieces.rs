@@ -34,19 +34,19 @@ pub fn attach(extensions: &mut Extensions, pieces: Vec<Bytes>) {
 }
 
 /// Replaces a request's body with its attached buffers, if any.
-pub(crate) fn in_place_of(request: &mut Request<Body>) {
+pub(crate) fn replace_request_body(request: &mut Request<Body>) {
     if let Some(pieces) = request.extensions_mut().remove::<Pieces>() {
-        *request.body_mut() = Body::new(Leaving::new(&pieces, None));
+        *request.body_mut() = Body::new(PiecesBody::new(&pieces, None));
     }
 }
 
 /// A body that yields the attached buffers.
-struct Leaving {
+struct PiecesBody {
     pieces: VecDeque<Bytes>,
     trailers: Option<HeaderMap>,
 }
 
-impl Leaving {
+impl PiecesBody {
     fn new(Pieces(message): &Pieces, trailers: Option<HeaderMap>) -> Self {
         let length = message.iter().map(Bytes::len).sum::<usize>();
         let mut prefix = BytesMut::with_capacity(PREFIX_BYTES);
@@ -59,7 +59,7 @@ impl Leaving {
     }
 }
 
-impl HttpBody for Leaving {
+impl HttpBody for PiecesBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -105,17 +105,17 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        self.0.call(request).map_ok(answer_in_pieces)
+        self.0.call(request).map_ok(replace_response_body)
     }
 }
 
-fn answer_in_pieces(mut answer: Response<Body>) -> Response<Body> {
-    let Some(pieces) = answer.extensions_mut().remove::<Pieces>() else {
-        return answer;
+fn replace_response_body(mut response: Response<Body>) -> Response<Body> {
+    let Some(pieces) = response.extensions_mut().remove::<Pieces>() else {
+        return response;
     };
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    answer.map(|_| Body::new(Leaving::new(&pieces, Some(trailers))))
+    response.map(|_| Body::new(PiecesBody::new(&pieces, Some(trailers))))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::tls::{Validity, client_config_without_certificate};
 
 /// Why a server did not present a trusted certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum ShownError {
+pub enum ProbeError {
     #[error("its certificate has expired")]
     Ended,
     #[error("its certificate is not valid yet")]
@@ -31,51 +31,51 @@ pub enum ShownError {
 
 /// Returns the validity period of the certificate at `address` (`host:port`), if it is valid for `server_name` under
 /// one of `authorities` (DER).
-pub async fn shown_certificate(
+pub async fn probe_certificate(
     address: &str,
     server_name: &str,
     authorities: &[Vec<u8>],
-    within: Duration,
-) -> Result<Validity, ShownError> {
-    let failed = |error: &dyn std::error::Error| ShownError::Failed(error.to_string());
+    timeout: Duration,
+) -> Result<Validity, ProbeError> {
+    let failed = |error: &dyn std::error::Error| ProbeError::Failed(error.to_string());
     let authorities: Vec<CertificateDer<'static>> =
         authorities.iter().map(|der| CertificateDer::from(der.clone())).collect();
     let tls = client_config_without_certificate(&authorities).map_err(|error| failed(&error))?;
     let name = ServerName::try_from(server_name.to_owned()).map_err(|error| failed(&error))?;
-    let shaken = tokio::time::timeout(within, async {
+    let handshake = tokio::time::timeout(timeout, async {
         let stream = tcp::connect(address).await?;
         TlsConnector::from(Arc::new(tls)).connect(name, stream).await
     });
-    let stream = shaken.await.map_err(|_| ShownError::TooSlow)?.map_err(|error| why(&error))?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let validity = shown.and_then(Validity::of);
-    validity.ok_or_else(|| ShownError::Failed("its certificate cannot be parsed".to_owned()))
+    let stream = handshake.await.map_err(|_| ProbeError::TooSlow)?.map_err(|error| classify(&error))?;
+    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    let validity = certificate.and_then(Validity::of);
+    validity.ok_or_else(|| ProbeError::Failed("its certificate cannot be parsed".to_owned()))
 }
 
 /// The certificate error behind a connection failure, if any. Retrying does not help with these.
-pub fn distrust(error: &(dyn std::error::Error + 'static)) -> Option<ShownError> {
+pub fn certificate_error(error: &(dyn std::error::Error + 'static)) -> Option<ProbeError> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<io::Error>() {
-            return Some(why(error)).filter(|why| !matches!(why, ShownError::Failed(_)));
+            return Some(classify(error)).filter(|why| !matches!(why, ProbeError::Failed(_)));
         }
         cause = error.source();
     }
     None
 }
 
-fn why(error: &io::Error) -> ShownError {
+fn classify(error: &io::Error) -> ProbeError {
     use CertificateError as E;
     match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(refused)) => match refused {
-            E::Expired | E::ExpiredContext { .. } => ShownError::Ended,
-            E::NotValidYet | E::NotValidYetContext { .. } => ShownError::NotYetGood,
-            E::NotValidForName | E::NotValidForNameContext { .. } => ShownError::OtherName,
+        Some(rustls::Error::InvalidCertificate(cause)) => match cause {
+            E::Expired | E::ExpiredContext { .. } => ProbeError::Ended,
+            E::NotValidYet | E::NotValidYetContext { .. } => ProbeError::NotYetGood,
+            E::NotValidForName | E::NotValidForNameContext { .. } => ProbeError::OtherName,
             // `BadSignature` occurs when another CA has the same name.
-            E::UnknownIssuer | E::BadSignature => ShownError::OtherAuthority,
-            _ => ShownError::Failed(error.to_string()),
+            E::UnknownIssuer | E::BadSignature => ProbeError::OtherAuthority,
+            _ => ProbeError::Failed(error.to_string()),
         },
-        _ => ShownError::Failed(error.to_string()),
+        _ => ProbeError::Failed(error.to_string()),
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     struct Ca(CertificateDer<'static>, Issuer<'static, KeyPair>);
 
@@ -128,7 +128,7 @@ mod tests {
 
     /// Each cause has its own remedy, so each needs its own error.
     #[tokio::test]
-    async fn it_is_said_why_a_server_is_not_trusted() {
+    async fn certificate_errors_are_distinguished() {
         let (ca, other) = (authority(), authority());
         let rows: [(i32, i32, &str, &Ca, &str); 5] = [
             (2020, 2900, "localhost", &ca, ""),
@@ -139,8 +139,8 @@ mod tests {
         ];
         for (from, to, name, trusted, expected) in rows {
             let address = serve(&ca, from, to).await;
-            let shown = shown_certificate(&address, name, &[trusted.0.to_vec()], SOON).await;
-            match shown {
+            let certificate = probe_certificate(&address, name, &[trusted.0.to_vec()], TIMEOUT).await;
+            match certificate {
                 Ok(validity) => {
                     assert_eq!(expected, "");
                     assert_eq!(validity.start_ms, 1_577_836_800_000, "the first moment of 2020");
@@ -152,14 +152,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_speaks_no_tls_is_told_as_that() {
+    async fn unresponsive_or_closed_port_is_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let ca = [authority().0.to_vec()];
-        let silent = shown_certificate(&address, "localhost", &ca, Duration::from_millis(20));
-        assert!(matches!(silent.await, Err(ShownError::TooSlow)));
+        let unresponsive = probe_certificate(&address, "localhost", &ca, Duration::from_millis(20));
+        assert!(matches!(unresponsive.await, Err(ProbeError::TooSlow)));
         drop(listener);
-        let gone = shown_certificate(&address, "localhost", &ca, SOON).await;
-        assert!(matches!(gone, Err(ShownError::Failed(_))), "{gone:?}");
+        let closed = probe_certificate(&address, "localhost", &ca, TIMEOUT).await;
+        assert!(matches!(closed, Err(ProbeError::Failed(_))), "{closed:?}");
     }
 }

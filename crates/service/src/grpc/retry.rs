@@ -24,10 +24,10 @@ impl Backoff {
         if attempt.saturating_add(1) >= self.attempts {
             return None;
         }
-        let whole =
+        let nominal =
             self.first.saturating_mul(1u32.checked_shl(attempt).unwrap_or(u32::MAX)).min(self.max);
-        let half = whole / 2;
-        let spread = u64::try_from((whole - half).as_nanos()).unwrap_or(u64::MAX);
+        let half = nominal / 2;
+        let spread = u64::try_from((nominal - half).as_nanos()).unwrap_or(u64::MAX);
         Some(half + Duration::from_nanos(jitter.below(spread)))
     }
 }
@@ -88,31 +88,31 @@ mod tests {
         Backoff { first: Duration::from_millis(100), max: Duration::from_secs(1), attempts: 8 };
 
     #[test]
-    fn waits_double_up_to_the_bound_and_are_replayable() {
+    fn delays_double_to_cap_and_are_deterministic() {
         let waits = |seed| {
             let mut jitter = Jitter::seeded(seed);
             (0..9).map(|attempt| BACKOFF.delay(attempt, &mut jitter)).collect::<Vec<_>>()
         };
         for seed in 0..100 {
-            let seen = waits(seed);
-            assert_eq!(seen, waits(seed));
-            for (attempt, whole_ms) in
+            let delays = waits(seed);
+            assert_eq!(delays, waits(seed));
+            for (attempt, nominal_ms) in
                 [100u64, 200, 400, 800, 1000, 1000, 1000].into_iter().enumerate()
             {
-                let wait = seen[attempt].unwrap();
-                let whole = Duration::from_millis(whole_ms);
+                let wait = delays[attempt].unwrap();
+                let nominal = Duration::from_millis(nominal_ms);
                 assert!(
-                    wait >= whole / 2 && wait <= whole,
+                    wait >= nominal / 2 && wait <= nominal,
                     "seed {seed}, attempt {attempt}: {wait:?}"
                 );
             }
-            assert_eq!(seen[7..], [None, None]);
+            assert_eq!(delays[7..], [None, None]);
         }
         assert_ne!(waits(1), waits(2));
     }
 
     #[test]
-    fn no_number_of_attempts_overflows() {
+    fn large_attempt_counts_do_not_overflow() {
         let backoff = Backoff { first: Duration::MAX, max: Duration::MAX, attempts: u32::MAX };
         for attempt in [0, 31, 32, u32::MAX - 2] {
             assert!(backoff.delay(attempt, &mut Jitter::seeded(1)).is_some());
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_is_followed_and_never_makes_a_final_failure_retryable() {
+    fn retry_hint_applies_only_to_transient_errors() {
         let later = Duration::from_secs(3);
         for (status, verdict) in [
             (status(Code::NotFound, Reason::NotFound, "gone", &[]), Verdict::GiveUp),

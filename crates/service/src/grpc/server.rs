@@ -32,12 +32,12 @@ use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 use tonic_web::GrpcWebLayer;
 use tower::{Service, ServiceBuilder};
 
-use self::accept::{Addresses, ConnectionAcceptor};
+use self::accept::{AddressCounts, ConnectionAcceptor};
 pub use self::limits::ServerLimits;
 pub use self::pages::Pages;
 use self::pages::WithPages;
-pub use self::web::{NoOrigin, Origin};
-use crate::grpc::deadline::InTime;
+pub use self::web::{InvalidOrigin, Origin};
+use crate::grpc::deadline::DeadlineService;
 use crate::grpc::pace::{Paced, Traffic};
 use crate::observe::metrics::{Metrics, MetricsError, Sample};
 use crate::tls::LiveTls;
@@ -66,22 +66,22 @@ pub struct ServerStats {
     /// Connections closed because the client stalled, stopped reading or sent a flood of frames.
     pub connections_stuck: AtomicU64,
     /// The connection semaphore and its capacity, for each server that shares these counters.
-    places: Mutex<Vec<(Arc<Semaphore>, usize)>>,
+    semaphores: Mutex<Vec<(Arc<Semaphore>, usize)>>,
 }
 
 impl ServerStats {
     /// Creates counters for [`GrpcServer::with_stats`] and registers them in `metrics`.
     pub fn shown_in(metrics: &Metrics) -> Result<Arc<Self>, MetricsError> {
         let stats = Arc::<Self>::default();
-        let shown = Arc::clone(&stats);
+        let shared = Arc::clone(&stats);
         let help = "Connections, by outcome";
         metrics.counted("coffer_connections_total", help, &["outcome"], move || {
             let outcomes = [
-                ("ready", &shown.connections_ready),
-                ("refused", &shown.connections_refused),
-                ("handshake_failed", &shown.handshakes_failed),
-                ("idle", &shown.connections_idle),
-                ("stuck", &shown.connections_stuck),
+                ("ready", &shared.connections_ready),
+                ("refused", &shared.connections_refused),
+                ("handshake_failed", &shared.handshakes_failed),
+                ("idle", &shared.connections_idle),
+                ("stuck", &shared.connections_stuck),
             ];
             let sample = |(outcome, count): (&str, &AtomicU64)| {
                 let count = u32::try_from(count.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
@@ -89,11 +89,11 @@ impl ServerStats {
             };
             outcomes.into_iter().map(sample).collect()
         })?;
-        let shown = Arc::clone(&stats);
+        let shared = Arc::clone(&stats);
         metrics.limit("connections", move || {
-            let places = shown.places.lock();
-            let all: usize = places.iter().map(|(_, all)| all).sum();
-            let free: usize = places.iter().map(|(places, _)| places.available_permits()).sum();
+            let semaphores = shared.semaphores.lock();
+            let all: usize = semaphores.iter().map(|(_, all)| all).sum();
+            let free: usize = semaphores.iter().map(|(semaphores, _)| semaphores.available_permits()).sum();
             (all.saturating_sub(free), all)
         });
         Ok(stats)
@@ -201,33 +201,33 @@ impl GrpcServer {
         // A capacity of one suffices: tonic takes each connection immediately.
         let (ready, incoming) = mpsc::channel(1);
         let is_cross_origin = !self.web_origins.is_empty();
-        let for_web = is_cross_origin || self.pages.is_some();
+        let serves_web = is_cross_origin || self.pages.is_some();
         let service = ServiceBuilder::new()
             .map_request(with_connect_info)
             // CORS wraps every layer that can reject a call, because browsers hide responses without its headers.
-            .option_layer(is_cross_origin.then(|| web::leave_for(&self.web_origins)))
-            .layer_fn(|inner| InTime::new(inner, limits.request_timeout))
+            .option_layer(is_cross_origin.then(|| web::cors_layer(&self.web_origins)))
+            .layer_fn(|inner| DeadlineService::new(inner, limits.request_timeout))
             .layer_fn(Paced::new)
             .layer_fn(|calls| WithPages { calls, pages: self.pages.clone() })
-            .option_layer(for_web.then(GrpcWebLayer::new))
-            .layer_fn(CallsOnly)
+            .option_layer(serves_web.then(GrpcWebLayer::new))
+            .layer_fn(GrpcOnly)
             .service(service);
-        let serving = tonic_server(&limits).accept_http1(for_web).serve_with_incoming_shutdown(
+        let serving = tonic_server(&limits).accept_http1(serves_web).serve_with_incoming_shutdown(
             service,
             ReceiverStream::new(incoming),
             shutdown.clone().cancelled_owned(),
         );
-        let places = connections_max(&limits);
-        let connections = Arc::new(Semaphore::new(places));
-        let counted = (Arc::clone(&connections), places);
-        self.stats.places.lock().push(counted);
+        let capacity = connections_max(&limits);
+        let connections = Arc::new(Semaphore::new(capacity));
+        let counted = (Arc::clone(&connections), capacity);
+        self.stats.semaphores.lock().push(counted);
         let acceptor = ConnectionAcceptor {
             tls: self.tls,
-            for_web,
+            serves_web,
             limits,
             stats: self.stats,
             connections,
-            addresses: Arc::new(Addresses::default()),
+            addresses: Arc::new(AddressCounts::default()),
             unfinished: Arc::default(),
             handshakes: Arc::new(Semaphore::new(limits.handshakes_max)),
             closing: closing.clone(),
@@ -237,7 +237,7 @@ impl GrpcServer {
             let ((), served) = tokio::join!(acceptor.accept_until(listener, &shutdown), serving);
             served
         };
-        let close_late = async {
+        let drain_deadline = async {
             shutdown.cancelled().await;
             sleep(limits.drain_timeout).await;
             tracing::info!("cancelling requests still in flight");
@@ -246,7 +246,7 @@ impl GrpcServer {
         };
         tokio::select! {
             served = both => served,
-            () = close_late => unreachable!("the future never completes"),
+            () = drain_deadline => unreachable!("the future never completes"),
         }
     }
 }
@@ -264,7 +264,7 @@ fn tonic_server(limits: &ServerLimits) -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         .http2_max_header_list_size(HEADER_BYTES_MAX)
-        .http2_keepalive_interval(Some(limits.keepalive_every))
+        .http2_keepalive_interval(Some(limits.keepalive_interval))
         .http2_keepalive_timeout(Some(limits.keepalive_timeout))
         .max_concurrent_streams(limits.requests_per_connection_max)
         .concurrency_limit_per_connection(
@@ -294,9 +294,9 @@ fn with_connect_info(mut request: Request<Body>) -> Request<Body> {
 
 /// Rejects requests that are not gRPC. tonic's `Routes` would accept any method and content type.
 #[derive(Clone, Debug)]
-struct CallsOnly<S>(S);
+struct GrpcOnly<S>(S);
 
-impl<S> Service<Request<Body>> for CallsOnly<S>
+impl<S> Service<Request<Body>> for GrpcOnly<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
@@ -309,20 +309,20 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let refusal = match request.headers().get(CONTENT_TYPE) {
+        let rejection = match request.headers().get(CONTENT_TYPE) {
             _ if request.method() != Method::POST => StatusCode::METHOD_NOT_ALLOWED,
-            Some(kind) if is_grpc(kind.as_bytes()) => return Either::Left(self.0.call(request)),
+            Some(content_type) if is_grpc(content_type.as_bytes()) => return Either::Left(self.0.call(request)),
             _ => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         };
-        let mut answer = Response::new(Body::empty());
-        *answer.status_mut() = refusal;
-        Either::Right(ready(Ok(answer)))
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = rejection;
+        Either::Right(ready(Ok(response)))
     }
 }
 
 /// Whether a content type is gRPC, with any encoding and parameters.
-fn is_grpc(kind: &[u8]) -> bool {
-    let rest = kind.strip_prefix(b"application/grpc");
+fn is_grpc(content_type: &[u8]) -> bool {
+    let rest = content_type.strip_prefix(b"application/grpc");
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
@@ -332,9 +332,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_counted_by_network_and_given_back() {
-        let addresses = Arc::new(Addresses::default());
-        let enter = |text: &str| addresses.enter(text.parse().unwrap(), 2);
+    fn connections_are_counted_per_network_and_released() {
+        let addresses = Arc::new(AddressCounts::default());
+        let enter = |text: &str| addresses.try_acquire(text.parse().unwrap(), 2);
         for same in [
             ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.1"],
             ["2001:db8::1", "2001:db8::2:1", "2001:db8::ffff"],
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_descriptors_are_left_to_files() {
+    fn connection_limit_reserves_file_descriptors() {
         let limits = ServerLimits { connections_max: usize::MAX, ..ServerLimits::standard() };
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         assert!(u64::try_from(connections_max(&limits)).unwrap() <= descriptors / 2);

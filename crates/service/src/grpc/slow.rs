@@ -42,19 +42,19 @@ impl Default for Progress {
 }
 
 impl Progress {
-    fn moved(&self, bytes: usize, credit_max: Duration) {
+    fn record(&self, bytes: usize, credit_max: Duration) {
         let (now, mut until) = (Instant::now(), self.0.lock());
         let earned = TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
         *until = (now.max(*until) + earned).min(now + credit_max).max(*until);
     }
 
-    /// Awaits `call` for `patience`, and beyond that for as long as there is progress.
-    pub async fn timeout<T>(&self, patience: Duration, call: impl Future<Output = T>) -> Option<T> {
+    /// Awaits `call` for `base_timeout`, and beyond that for as long as there is progress.
+    pub async fn timeout<T>(&self, base_timeout: Duration, call: impl Future<Output = T>) -> Option<T> {
         let (mut call, start) = (pin!(call), Instant::now());
-        let mut deadline = start + patience;
+        let mut deadline = start + base_timeout;
         loop {
-            if let Ok(answer) = timeout_at(deadline, &mut call).await {
-                return Some(answer);
+            if let Ok(output) = timeout_at(deadline, &mut call).await {
+                return Some(output);
             }
             // A trickle keeps the deadline just ahead of the clock, so require a margin.
             let until = *self.0.lock();
@@ -71,7 +71,7 @@ pub(super) struct Metered(pub(super) TcpStream, pub(super) Option<Progress>);
 
 impl Metered {
     fn count(&self, bytes: usize, credit_max: Duration) -> usize {
-        self.1.iter().for_each(|progress| progress.moved(bytes, credit_max));
+        self.1.iter().for_each(|progress| progress.record(bytes, credit_max));
         bytes
     }
 }
@@ -166,7 +166,7 @@ mod tests {
         let (progress, start) = (Progress::default(), Instant::now());
         let call = async {
             for _ in 0..seconds {
-                progress.moved(bytes_per_second, BUFFERED_MAX);
+                progress.record(bytes_per_second, BUFFERED_MAX);
                 sleep(Duration::from_secs(1)).await;
             }
             pending::<()>().await;
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_lasts_while_bytes_move_and_a_trickle_does_not_count() {
+    async fn progress_extends_deadline_but_trickle_does_not() {
         assert_eq!(times_out_after(0, 0).await, 8);
         assert_eq!(times_out_after(500, 3600).await, 8);
         assert!((300..=360).contains(&times_out_after(32_000, 300).await));

@@ -71,7 +71,7 @@ pub fn to_refusal(status: &Status) -> Refusal {
 pub fn of_refusal(refusal: Refusal, text: &str) -> Status {
     let facts: HashMap<_, _> = refusal.facts.into_iter().collect();
     let details = ErrorDetails::with_error_info(refusal.reason, DOMAIN, facts);
-    Status::with_error_details(refusal.code.into(), cut(text, MESSAGE_BYTES_MAX), details)
+    Status::with_error_details(refusal.code.into(), truncate(text, MESSAGE_BYTES_MAX), details)
 }
 
 /// The server's retry hint, capped.
@@ -143,18 +143,18 @@ fn build(
     metadata: &[(&str, String)],
     retry_after: Option<Duration>,
 ) -> Status {
-    let mut left = METADATA_BYTES_MAX;
+    let mut budget = METADATA_BYTES_MAX;
     let mut facts = HashMap::new();
     for (name, value) in metadata {
-        let Some(rest) = left.checked_sub(name.len() + value.len()) else { continue };
-        left = rest;
+        let Some(rest) = budget.checked_sub(name.len() + value.len()) else { continue };
+        budget = rest;
         facts.insert((*name).to_owned(), value.clone());
     }
     let mut details = ErrorDetails::with_error_info(reason.as_str(), DOMAIN, facts);
     if retry_after.is_some() {
         details.set_retry_info(retry_after);
     }
-    let message = cut(message, MESSAGE_BYTES_MAX);
+    let message = truncate(message, MESSAGE_BYTES_MAX);
     let mut status = Status::with_error_details(code, message, details);
     if let Some(pushback) = pushback(code, retry_after) {
         status.metadata_mut().insert(PUSHBACK, pushback);
@@ -175,7 +175,7 @@ fn pushback(code: Code, retry_after: Option<Duration>) -> Option<AsciiMetadataVa
     }
 }
 
-fn cut(text: &str, bytes_max: usize) -> &str {
+fn truncate(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reason_and_facts_survive_the_wire() {
+    fn reason_and_metadata_round_trip() {
         let sent = status_with_retry(
             Code::Aborted,
             Reason::VersionConflict,
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn grpc_s_own_retries_are_told_when_to_come_back() {
+    fn pushback_header_reflects_retry_hint() {
         let full = status(Code::ResourceExhausted, Reason::QuotaExceeded, "full", &[]);
         let busy = |after| status_with_retry(Code::Unavailable, Reason::Busy, "busy", &[], after);
         for (status, expected) in [
@@ -215,21 +215,21 @@ mod tests {
             (full, Some("-1")),
             (status(Code::NotFound, Reason::NotFound, "gone", &[]), None),
         ] {
-            let answer = status.into_http::<()>();
-            let told = answer.headers().get("grpc-retry-pushback-ms");
-            assert_eq!(told.map(|value| value.to_str().unwrap()), expected);
+            let response = status.into_http::<()>();
+            let pushback = response.headers().get("grpc-retry-pushback-ms");
+            assert_eq!(pushback.map(|value| value.to_str().unwrap()), expected);
         }
     }
 
     #[test]
-    fn what_is_not_ours_has_no_reason() {
+    fn foreign_status_has_no_reason() {
         let foreign = Status::with_error_details(
             Code::NotFound,
             "x",
             ErrorDetails::with_error_info("GONE", "example.org", HashMap::new()),
         );
-        let rubbish = Status::with_details(Code::NotFound, "x", vec![0xff; 40].into());
-        for status in [Status::not_found("x"), foreign, rubbish] {
+        let malformed = Status::with_details(Code::NotFound, "x", vec![0xff; 40].into());
+        for status in [Status::not_found("x"), foreign, malformed] {
             assert_eq!(reason_of(&status), None);
             assert_eq!(retry_delay(&status), None);
         }
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_fits_into_its_headers() {
+    fn oversized_status_is_truncated() {
         let long = "ä".repeat(MESSAGE_BYTES_MAX);
         let status = status(
             Code::Internal,
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_broke_on_the_way_is_no_final_word() {
+    fn relayed_transport_failure_is_retryable() {
         let broken = Status::from_error("connection reset".into());
         assert_eq!(relayed(&broken).code(), Code::Unavailable);
         assert!(is_retryable(
@@ -266,16 +266,16 @@ mod tests {
         ));
         assert_eq!(relayed(&Status::cancelled("Timeout expired")).code(), Code::Unavailable);
 
-        let mut answered = status(Code::Internal, Reason::DiskFailed, "the disk failed", &[]);
-        answered.metadata_mut().insert("content-type", "application/grpc".parse().unwrap());
-        let relayed = relayed(&answered);
+        let mut remote = status(Code::Internal, Reason::DiskFailed, "the disk failed", &[]);
+        remote.metadata_mut().insert("content-type", "application/grpc".parse().unwrap());
+        let relayed = relayed(&remote);
         assert_eq!(relayed.code(), Code::Internal);
         assert_eq!(reason_of(&relayed).unwrap().code, "DISK_FAILED");
         assert!(relayed.metadata().is_empty());
     }
 
     #[test]
-    fn a_hint_is_bounded() {
+    fn retry_hint_is_capped() {
         let status = status_with_retry(
             Code::Unavailable,
             Reason::Busy,
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn only_passing_failures_are_retryable() {
+    fn only_transient_failures_are_retryable() {
         let mut broken = Status::unknown("transport error");
         broken.set_source(std::sync::Arc::new(std::io::Error::other("connection reset")));
         for (status, expected) in [

@@ -26,8 +26,8 @@ use crate::grpc::deadline;
 use crate::grpc::server::ConnectionInfo;
 use crate::grpc::status::reason_of;
 use crate::observe::audit::log::Sinks;
-use crate::observe::audit::outbox::WAITING_BYTES_MAX;
-use crate::observe::audit::{Act, AuditLog, Collect, Complete, Decision, Event, Note, Outbox};
+use crate::observe::audit::outbox::OUTBOX_BYTES_MAX;
+use crate::observe::audit::{AuditedAction, AuditLog, Collect, Enricher, Decision, Event, Note, Outbox};
 use crate::observe::metrics::{InFlight, Method, Metrics, code_name};
 use crate::observe::telemetry::Traces;
 use crate::observe::trace::CallSpan;
@@ -41,7 +41,7 @@ const DENIED: &str = "DENIED";
 const METHOD_HEADER: &str = "coffer-method";
 
 /// Attributes an `Ask` call to the method that it wraps, in metrics, traces and the audit log.
-pub fn name_wrapped<T>(request: &mut tonic::Request<T>, method: &'static str) {
+pub fn set_wrapped_method<T>(request: &mut tonic::Request<T>, method: &'static str) {
     request.metadata_mut().insert(METHOD_HEADER, AsciiMetadataValue::from_static(method));
 }
 
@@ -50,8 +50,8 @@ pub fn wraps<T>(request: &tonic::Request<T>, method: &str) -> bool {
     request.metadata().get(METHOD_HEADER).is_none_or(|named| named == method)
 }
 
-/// Settings of the observability layer. Start from [`WatchOptions::new`].
-pub struct WatchOptions<'a> {
+/// Settings of the observability layer. Start from [`ObserverOptions::new`].
+pub struct ObserverOptions<'a> {
     /// The server's role.
     pub role: &'static str,
     /// The served method paths, each with its [`Method::kind`].
@@ -67,10 +67,10 @@ pub struct WatchOptions<'a> {
     /// Which events are sent to the cluster's audit log.
     pub collect: Collect,
     /// Enriches events with the role's knowledge of their objects.
-    pub complete: Option<Complete>,
+    pub complete: Option<Enricher>,
 }
 
-impl WatchOptions<'_> {
+impl ObserverOptions<'_> {
     /// Defaults: no methods, and no events for the cluster's log.
     pub const fn new(role: &'static str) -> Self {
         Self {
@@ -88,7 +88,7 @@ impl WatchOptions<'_> {
 
 /// A server's metrics, audit log and tracer, usable as a tower layer.
 #[derive(Clone, Debug)]
-pub struct Watch {
+pub struct Observer {
     role: &'static str,
     metrics: Arc<Metrics>,
     audit: AuditLog,
@@ -101,7 +101,7 @@ pub struct Watch {
 
 /// Why the observability layer failed to start.
 #[derive(Debug, thiserror::Error)]
-pub enum WatchError {
+pub enum ObserverError {
     #[error("conflicting metric definitions")]
     Metrics(#[from] prometheus::Error),
     #[error("cannot open the audit log {}", path.display())]
@@ -112,10 +112,10 @@ pub enum WatchError {
     },
 }
 
-impl Watch {
+impl Observer {
     /// Starts the layer. Spans are created only if telemetry was started with a collector.
-    pub fn start(options: WatchOptions<'_>) -> Result<Self, WatchError> {
-        let WatchOptions { role, methods, audit_log, quiet, collect, .. } = options;
+    pub fn start(options: ObserverOptions<'_>) -> Result<Self, ObserverError> {
+        let ObserverOptions { role, methods, audit_log, quiet, collect, .. } = options;
         let methods = methods.into_iter().map(|(path, kind)| Method { path, kind });
         let metrics = Metrics::new(role, methods, options.reasons.iter().copied())?;
         let operations = IntCounterVec::new(
@@ -136,8 +136,8 @@ impl Watch {
         let lost = metrics.lost_events().clone();
         let outbox = Outbox::new(lost.clone(), clock_offset);
         if collect != Collect::Nothing {
-            let waiting = outbox.clone();
-            metrics.limit("audit_bytes", move || (waiting.bytes(), 2 * WAITING_BYTES_MAX));
+            let queue = outbox.clone();
+            metrics.limit("audit_bytes", move || (queue.bytes(), 2 * OUTBOX_BYTES_MAX));
         }
         let sinks = Sinks {
             role,
@@ -147,13 +147,13 @@ impl Watch {
             lost,
             operations: operations.clone(),
         };
-        let audit = AuditLog::start(audit_log, sinks).map_err(|source| WatchError::AuditLog {
+        let audit = AuditLog::start(audit_log, sinks).map_err(|source| ObserverError::AuditLog {
             path: audit_log.unwrap_or(Path::new("")).to_owned(),
             source,
         })?;
         let traces = Traces::present();
         if let Some(traces) = &traces {
-            metrics.show(&traces.undelivered)?;
+            metrics.register_counter(&traces.undelivered)?;
         }
         let proxies = options.proxies.into();
         Ok(Self { role, metrics, audit, outbox, operations, traces, quiet, proxies })
@@ -200,7 +200,7 @@ impl Watch {
         Some(CallSpan::begin(traces, self.role, request, self.metrics.known(path).map(|_| path)))
     }
 
-    fn begun(&self, request: &mut Request<Body>) -> (Call, Caller) {
+    fn start_call(&self, request: &mut Request<Body>) -> (Call, Caller) {
         let path = self.path_of(request);
         let span = self.span(request, &path);
         let caller = Caller::of(request, &self.proxies, span.as_ref().map(CallSpan::trace_id));
@@ -225,13 +225,13 @@ impl Watch {
         let call = Call {
             watch: self.clone(),
             began: Instant::now(),
-            answered: None,
-            limit: deadline::asked(request.headers()),
-            answers_in_parts: known.is_some_and(|known| known.answers_in_parts),
+            response_started: None,
+            limit: deadline::requested_timeout(request.headers()),
+            is_streaming: known.is_some_and(|known| known.is_streaming),
             event: Some(event),
             note: caller.note.clone(),
             span,
-            _in_flight: self.metrics.begun(&path),
+            _in_flight: self.metrics.start_call(&path),
         };
         (call, caller)
     }
@@ -239,13 +239,13 @@ impl Watch {
 
 /// A call that is being handled, or whose response is still streaming.
 pub(crate) struct Call {
-    watch: Watch,
+    watch: Observer,
     began: Instant,
     /// The time until the response started.
-    answered: Option<Duration>,
+    response_started: Option<Duration>,
     /// The client's timeout.
     limit: Option<Duration>,
-    answers_in_parts: bool,
+    is_streaming: bool,
     /// The call's audit event, taken when it ends.
     event: Option<Event>,
     note: Note,
@@ -255,13 +255,13 @@ pub(crate) struct Call {
 
 impl Call {
     /// Records the start of the response. Returns the call if it continues with a streamed body.
-    fn answered(mut self, answer: Option<&Response<Body>>) -> Option<Self> {
-        self.answered = Some(self.began.elapsed());
-        let status = answer.and_then(|answer| Status::from_header_map(answer.headers()));
-        match (status.or_else(|| self.note.take_refusal()), answer) {
+    fn response_started(mut self, response: Option<&Response<Body>>) -> Option<Self> {
+        self.response_started = Some(self.began.elapsed());
+        let status = response.and_then(|response| Status::from_header_map(response.headers()));
+        match (status.or_else(|| self.note.take_refusal()), response) {
             (Some(status), _) => self.end(status.code(), Some(&status)),
             // No status in the headers means success so far.
-            (None, Some(_)) if self.answers_in_parts => return Some(self),
+            (None, Some(_)) if self.is_streaming => return Some(self),
             (None, Some(_)) => self.end(Code::Ok, None),
             // The service failed without a response.
             (None, None) => self.end(Code::Internal, None),
@@ -272,9 +272,9 @@ impl Call {
     fn end(&mut self, code: Code, status: Option<&Status>) {
         let Some(event) = self.event.take() else { return };
         let metrics = &self.watch.metrics;
-        let took = self.began.elapsed();
+        let elapsed = self.began.elapsed();
         let path = event.method.clone().unwrap_or_default();
-        metrics.handled(&path, code, took.as_secs_f64());
+        metrics.handled(&path, code, elapsed.as_secs_f64());
         if let Some(span) = &self.span {
             span.end(code);
         }
@@ -283,31 +283,31 @@ impl Call {
         if self.note.keep_if_held(abandoned) {
             return;
         }
-        let noted = self.note.take();
+        let annotations = self.note.take();
         let reason = status.and_then(reason_of).map(|reason| reason.code);
         if let Some(reason) = &reason {
             metrics.refused(reason);
         }
-        let is_routine = noted.is_routine || self.watch.quiet.contains(&&*path);
+        let is_routine = annotations.is_routine || self.watch.quiet.contains(&&*path);
         if code == Code::Ok && is_routine {
             return;
         }
         // A stream that was being served was allowed, even if its client ends it.
-        let is_served = code == Code::Cancelled && self.answered.is_some();
-        let took = self.answered.unwrap_or(took);
+        let is_served = code == Code::Cancelled && self.response_started.is_some();
+        let elapsed = self.response_started.unwrap_or(elapsed);
         let event = Event {
-            subject: noted.subject,
+            subject: annotations.subject,
             code: Some(code_name(code)),
             reason,
-            micros: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
-            part: noted.is_decided_elsewhere,
+            micros: u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
+            part: annotations.is_decided_elsewhere,
             is_routine,
             decision: if is_served { Decision::Allowed } else { decision_of(code) },
             ..event
         };
-        if noted.acts.is_empty() {
+        if annotations.acts.is_empty() {
             let event = match code {
-                Code::Ok if noted.is_denied => {
+                Code::Ok if annotations.is_denied => {
                     metrics.refused(DENIED);
                     let reason = Some(DENIED.to_owned());
                     Event { decision: Decision::Denied, reason, ..event }
@@ -317,7 +317,7 @@ impl Call {
             self.watch.audit.write(event);
             return;
         }
-        for Act { action, decision, reason, objects } in noted.acts {
+        for AuditedAction { action, decision, reason, objects } in annotations.acts {
             let mut event = Event { action: action.into(), objects, ..event.clone() };
             // If the call failed, its status applies to every action.
             if code == Code::Ok {
@@ -335,9 +335,9 @@ impl Call {
 impl Drop for Call {
     /// Records an unfinished call as cancelled or timed out.
     fn drop(&mut self) {
-        let is_late =
+        let is_timed_out =
             self.limit.is_some_and(|limit| self.began.elapsed() + deadline::LEAD >= limit);
-        self.end(if is_late { Code::DeadlineExceeded } else { Code::Cancelled }, None);
+        self.end(if is_timed_out { Code::DeadlineExceeded } else { Code::Cancelled }, None);
     }
 }
 
@@ -349,7 +349,7 @@ const fn decision_of(code: Code) -> Decision {
     }
 }
 
-impl<S> Layer<S> for Watch {
+impl<S> Layer<S> for Observer {
     type Service = Watched<S>;
 
     fn layer(&self, inner: S) -> Watched<S> {
@@ -361,7 +361,7 @@ impl<S> Layer<S> for Watch {
 #[derive(Clone, Debug)]
 pub struct Watched<S> {
     inner: S,
-    watch: Watch,
+    watch: Observer,
 }
 
 impl<S> Service<Request<Body>> for Watched<S>
@@ -379,16 +379,16 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let (call, caller) = self.watch.begun(&mut request);
-        let answer = caller.scope(self.inner.call(request));
+        let (call, caller) = self.watch.start_call(&mut request);
+        let response = caller.scope(self.inner.call(request));
         Box::pin(async move {
-            let answer = match &call.span {
-                Some(span) => answer.with_context(span.context()).await,
-                None => answer.await,
+            let response = match &call.span {
+                Some(span) => response.with_context(span.context()).await,
+                None => response.await,
             };
-            match call.answered(answer.as_ref().ok()) {
-                Some(call) => answer.map(|answer| WatchedAnswer::of(answer, call)),
-                None => answer,
+            match call.response_started(response.as_ref().ok()) {
+                Some(call) => response.map(|response| WatchedAnswer::of(response, call)),
+                None => response,
             }
         })
     }

@@ -17,7 +17,7 @@ use coffer_model::op::{Outcome, Rejection};
 use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 
-pub use self::log::{AuditLog, Collect, Complete};
+pub use self::log::{AuditLog, Collect, Enricher};
 pub use self::outbox::{Batch, Outbox, Series};
 
 /// The outcome of an audited action.
@@ -171,7 +171,7 @@ pub struct Grant {
 
 /// One kind of action that a call attempted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Act {
+pub struct AuditedAction {
     pub action: &'static str,
     pub decision: Decision,
     /// The reason code of a failure.
@@ -179,23 +179,23 @@ pub struct Act {
     pub objects: Objects,
 }
 
-fn text<S: Serializer>(text: &Arc<str>, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(text)
+fn text<S: Serializer>(text: &Arc<str>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(text)
 }
 
 // serde requires these signatures.
 #[allow(clippy::ref_option)]
-fn optional_text<S: Serializer>(text: &Option<Arc<str>>, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(text.as_deref().unwrap_or_default())
+fn optional_text<S: Serializer>(text: &Option<Arc<str>>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(text.as_deref().unwrap_or_default())
 }
 
 #[allow(clippy::ref_option)]
-fn optional_id<S: Serializer>(id: &Option<[u8; 16]>, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&hex::encode(id.unwrap_or_default()))
+fn optional_id<S: Serializer>(id: &Option<[u8; 16]>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&hex::encode(id.unwrap_or_default()))
 }
 
-fn ids<S: Serializer>(ids: &[[u8; 16]], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(ids.iter().map(hex::encode))
+fn ids<S: Serializer>(ids: &[[u8; 16]], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(ids.iter().map(hex::encode))
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -204,12 +204,12 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 /// Audit details that only a call's handler knows. Stored in the request's extensions.
 #[derive(Clone, Debug, Default)]
-pub struct Note(Arc<Mutex<Noted>>);
+pub struct Note(Arc<Mutex<NoteState>>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Noted {
+pub(crate) struct NoteState {
     pub(crate) subject: Subject,
-    pub(crate) acts: Vec<Act>,
+    pub(crate) acts: Vec<AuditedAction>,
     /// The call succeeded, but some of its ops were denied.
     pub(crate) is_denied: bool,
     /// Another server made the decision and logged it.
@@ -230,33 +230,33 @@ impl Note {
         self.add(|subject| subject.object = Some(format!("user {name}")));
     }
 
-    fn with(&self, add: impl FnOnce(&mut Noted)) {
+    fn with(&self, add: impl FnOnce(&mut NoteState)) {
         add(&mut self.0.lock());
     }
 
     /// Updates the call's subject.
     pub fn add(&self, add: impl FnOnce(&mut Subject)) {
-        self.with(|noted| add(&mut noted.subject));
+        self.with(|state| add(&mut state.subject));
     }
 
     /// Sets the call's actions, replacing any set earlier.
-    pub fn acts(&self, acts: Vec<Act>) {
-        self.with(|noted| noted.acts = acts);
+    pub fn acts(&self, acts: Vec<AuditedAction>) {
+        self.with(|state| state.acts = acts);
     }
 
     /// Records that another server decided the call and logs its own event.
     pub fn decided_elsewhere(&self) {
-        self.with(|noted| noted.is_decided_elsewhere = true);
+        self.with(|state| state.is_decided_elsewhere = true);
     }
 
     /// Counts and logs the call as if it had failed with this status, which its response carries.
     pub fn refused(&self, refusal: tonic::Status) {
-        self.with(|noted| noted.refusal = Some(refusal));
+        self.with(|state| state.refusal = Some(refusal));
     }
 
     /// Leaves the call out of the log if it succeeds.
     pub fn routine(&self) {
-        self.with(|noted| noted.is_routine = true);
+        self.with(|state| state.is_routine = true);
     }
 
     pub(crate) fn take_refusal(&self) -> Option<tonic::Status> {
@@ -265,18 +265,18 @@ impl Note {
 
     /// Delays the call's events until [`Self::release`] if the caller leaves. Cancelling a call must not hide what it did.
     pub fn hold(&self) {
-        self.with(|noted| noted.is_held = true);
+        self.with(|state| state.is_held = true);
     }
 
     /// Ends a hold. `is_decided` says whether the acts have their outcomes.
     pub fn release(&self, is_decided: bool) {
-        self.with(|noted| {
-            noted.is_held = false;
-            let Some((event, log)) = noted.abandoned.take() else { return };
-            for Act { action, decision, reason, objects } in noted.acts.drain(..) {
+        self.with(|state| {
+            state.is_held = false;
+            let Some((event, log)) = state.abandoned.take() else { return };
+            for AuditedAction { action, decision, reason, objects } in state.acts.drain(..) {
                 let decision = if is_decided { decision } else { Decision::Failed };
                 let (action, reason, subject) =
-                    (action.into(), reason.map(str::to_owned), noted.subject.clone());
+                    (action.into(), reason.map(str::to_owned), state.subject.clone());
                 log.write(Event { action, decision, reason, subject, objects, ..event.clone() });
             }
         });
@@ -284,12 +284,12 @@ impl Note {
 
     /// Keeps the event of a call that has ended, if the note is held.
     pub(crate) fn keep_if_held(&self, event: impl FnOnce() -> (Event, AuditLog)) -> bool {
-        let mut noted = self.0.lock();
-        noted.abandoned = noted.is_held.then(event);
-        noted.is_held
+        let mut state = self.0.lock();
+        state.abandoned = state.is_held.then(event);
+        state.is_held
     }
 
-    pub(crate) fn take(&self) -> Noted {
+    pub(crate) fn take(&self) -> NoteState {
         std::mem::take(&mut *self.0.lock())
     }
 }
@@ -314,9 +314,9 @@ pub fn note_outcomes(note: &Note, outcomes: &[u8]) -> bool {
         matches!(outcome, Err(Rejection::Denied | Rejection::Restricted))
     };
     let is_denied = outcomes.is_ok_and(|outcomes| outcomes.iter().any(is_denial));
-    note.with(|noted| {
-        noted.is_decided_elsewhere = true;
-        noted.is_denied |= is_denied;
+    note.with(|state| {
+        state.is_decided_elsewhere = true;
+        state.is_denied |= is_denied;
     });
     is_denied
 }

@@ -3,7 +3,7 @@
 //! Label cardinality is bounded: methods and reasons not declared at startup count as `other`. Counters start at zero,
 //! so that rate queries see their first increment.
 
-mod shown;
+mod collectors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -16,13 +16,13 @@ use prometheus::{
 pub use prometheus::{Error as MetricsError, Histogram, IntCounter, IntGauge};
 use tonic::Code;
 
-pub use self::shown::Sample;
-use self::shown::{Limits, Shown};
+pub use self::collectors::Sample;
+use self::collectors::{Limits, CallbackCollector};
 
 /// The label value for undeclared methods and reasons.
 const OTHER: &str = "other";
 /// Upper bounds of the latency buckets, in seconds.
-const SECONDS: [f64; 12] =
+const LATENCY_BUCKETS: [f64; 12] =
     [0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 20.0];
 
 /// A method that a process serves.
@@ -42,12 +42,12 @@ impl Method {
 
 /// The metrics of one method.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct MethodMetrics {
     pub(crate) path: Arc<str>,
     /// The method name in snake case, used as the audit action.
     pub(crate) action: Arc<str>,
     /// Whether the response is a stream, whose status is known only at its end.
-    pub(crate) answers_in_parts: bool,
+    pub(crate) is_streaming: bool,
     labels: [String; 3],
     started: IntCounter,
     succeeded: IntCounter,
@@ -65,8 +65,8 @@ pub struct Metrics {
     refused: IntCounterVec,
     lost_events: IntCounter,
     limits: Limits,
-    methods: BTreeMap<String, Known>,
-    other: Known,
+    methods: BTreeMap<String, MethodMetrics>,
+    other: MethodMetrics,
     reasons: BTreeSet<&'static str>,
 }
 
@@ -93,7 +93,7 @@ impl Metrics {
                 "grpc_server_handling_seconds",
                 "Latency until the response starts, or for a stream until it ends",
             )
-            .buckets(SECONDS.to_vec()),
+            .buckets(LATENCY_BUCKETS.to_vec()),
             &by_method,
         )?;
         let in_flight = IntGauge::new("grpc_server_in_flight", "Calls in flight")?;
@@ -131,10 +131,10 @@ impl Metrics {
             let (service, name) =
                 path.trim_start_matches('/').split_once('/').unwrap_or((OTHER, OTHER));
             let labels = [kind, service, name];
-            Known {
+            MethodMetrics {
                 path: path.into(),
                 action: snake_case(name).into(),
-                answers_in_parts: ["server_stream", "bidi_stream"].contains(&kind),
+                is_streaming: ["server_stream", "bidi_stream"].contains(&kind),
                 started: started.with_label_values(&labels),
                 succeeded: handled.with_label_values(&[kind, service, name, code_label(Code::Ok)]),
                 seconds: OnceLock::new(),
@@ -188,7 +188,7 @@ impl Metrics {
     /// Registers a latency histogram, in seconds.
     pub fn seconds(&self, name: &str, help: &str) -> Result<Histogram, prometheus::Error> {
         let seconds =
-            Histogram::with_opts(HistogramOpts::new(name, help).buckets(SECONDS.to_vec()))?;
+            Histogram::with_opts(HistogramOpts::new(name, help).buckets(LATENCY_BUCKETS.to_vec()))?;
         self.registry.register(Box::new(seconds.clone()))?;
         Ok(seconds)
     }
@@ -201,7 +201,7 @@ impl Metrics {
         labels: &[&str],
         read: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<(), prometheus::Error> {
-        self.add(Box::new(Shown::gauges(name, help, labels, read)?))
+        self.add(Box::new(CallbackCollector::gauges(name, help, labels, read)?))
     }
 
     /// Like [`Self::gauges`], for counters that are maintained elsewhere.
@@ -212,7 +212,7 @@ impl Metrics {
         labels: &[&str],
         read: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<(), prometheus::Error> {
-        self.add(Box::new(Shown::counters(name, help, labels, read)?))
+        self.add(Box::new(CallbackCollector::counters(name, help, labels, read)?))
     }
 
     /// Exports a resource limit. At scrape time, `usage` returns the amount used and the limit.
@@ -225,17 +225,17 @@ impl Metrics {
     }
 
     /// Registers an existing counter.
-    pub(crate) fn show(&self, counter: &IntCounter) -> Result<(), prometheus::Error> {
+    pub(crate) fn register_counter(&self, counter: &IntCounter) -> Result<(), prometheus::Error> {
         self.add(Box::new(counter.clone()))
     }
 
     /// Registers a collector.
-    pub(crate) fn add(&self, shown: Box<dyn Collector>) -> Result<(), prometheus::Error> {
-        self.registry.register(shown)
+    pub(crate) fn add(&self, collector: Box<dyn Collector>) -> Result<(), prometheus::Error> {
+        self.registry.register(collector)
     }
 
     /// The metrics of a method; `None` if the process does not serve it.
-    pub(crate) fn known(&self, path: &str) -> Option<&Known> {
+    pub(crate) fn known(&self, path: &str) -> Option<&MethodMetrics> {
         self.methods.get(path)
     }
 
@@ -252,7 +252,7 @@ impl Metrics {
     }
 
     /// Records the start of a call.
-    pub(crate) fn begun(&self, path: &str) -> InFlight {
+    pub(crate) fn start_call(&self, path: &str) -> InFlight {
         self.known(path).unwrap_or(&self.other).started.inc();
         self.in_flight.inc();
         InFlight(self.in_flight.clone())
@@ -363,7 +363,7 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }
-        let call = metrics.begun("/a.B/GetAll");
+        let call = metrics.start_call("/a.B/GetAll");
         metrics.handled("/a.B/GetAll", Code::Ok, 0.002);
         for number in 0..100 {
             let (path, reason) = (format!("/a.B/{number}"), format!("REASON_{number}"));

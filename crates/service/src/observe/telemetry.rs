@@ -2,7 +2,7 @@
 //! lines and spans ([`crate::observe::trace`]) are exported too.
 //!
 //! A process usually has one global subscriber ([`init`]). When several servers share a process, each has its own
-//! ([`Part`]), installed on its threads.
+//! ([`ScopedLogger`]), installed on its threads.
 
 mod export;
 
@@ -19,7 +19,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
 pub(crate) use export::Traces;
-pub use export::{Otlp, is_collector};
+pub use export::{Otlp, is_valid_collector_endpoint};
 
 use export::Export;
 
@@ -102,9 +102,9 @@ pub fn init_to(log: File, filter: &str) -> Result<(), TelemetryError> {
 
 /// The subscriber of one of several servers in a process. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Part(Dispatch);
+pub struct ScopedLogger(Dispatch);
 
-impl Part {
+impl ScopedLogger {
     /// Like [`init`], but logs to a file, and only for threads that [`enter`](Self::enter) it.
     pub fn start(
         format: LogFormat,
@@ -119,7 +119,7 @@ impl Part {
     }
 
     /// The calling thread's subscriber.
-    pub(crate) fn present() -> Self {
+    pub(crate) fn current() -> Self {
         Self(dispatcher::get_default(Dispatch::clone))
     }
 
@@ -134,30 +134,30 @@ pub fn spawn_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    let part = Part::present();
+    let logger = ScopedLogger::current();
     thread::Builder::new()
         .name(name.to_owned())
-        .spawn(move || dispatcher::with_default(&part.0, work))
+        .spawn(move || dispatcher::with_default(&logger.0, work))
 }
 
 /// Libraries that log every frame and handshake at `debug`.
-const TALKATIVE: [&str; 5] = ["h2", "hyper", "hyper_util", "rustls", "tower"];
+const VERBOSE_TARGETS: [&str; 5] = ["h2", "hyper", "hyper_util", "rustls", "tower"];
 
 /// rustls warns about clients that send an IP address as SNI, as Node.js does. That is harmless.
-const HANDSHAKES: &str = "rustls::msgs::handshake=error";
+const SNI_WARNING_FILTER: &str = "rustls::msgs::handshake=error";
 
 /// Normalises a filter and rejects unknown levels, which would otherwise be read as module names and silence all
 /// logging.
-fn levels_of(filter: &str) -> Result<String, TelemetryError> {
+fn normalise_filter(filter: &str) -> Result<String, TelemetryError> {
     let part = |part: &str| {
         // Accept `warning` as an alias.
         let word = part.trim().replace("=warning", "=warn");
         let word = word.as_str();
-        let is_of_a_module = word.contains(['=', '[', ':', '_']) || TALKATIVE.contains(&word);
+        let is_module_directive = word.contains(['=', '[', ':', '_']) || VERBOSE_TARGETS.contains(&word);
         match word.to_ascii_lowercase().as_str() {
             "warning" => Ok("warn".to_owned()),
             "" | "off" | "error" | "warn" | "info" | "debug" | "trace" => Ok(word.to_owned()),
-            _ if is_of_a_module => Ok(word.to_owned()),
+            _ if is_module_directive => Ok(word.to_owned()),
             _ => Err(TelemetryError::UnknownLevel { level: word.to_owned() }),
         }
     };
@@ -166,16 +166,16 @@ fn levels_of(filter: &str) -> Result<String, TelemetryError> {
 
 /// Parses a filter. A bare level also suppresses noise from the network libraries.
 fn parse(filter: &str) -> Result<EnvFilter, TelemetryError> {
-    let named = |source| TelemetryError::InvalidFilter { filter: filter.to_owned(), source };
-    let filter = &levels_of(filter)?;
-    let parsed = EnvFilter::try_new(filter).map_err(named)?;
-    let mut quiet = vec![HANDSHAKES.to_owned()];
+    let invalid = |source| TelemetryError::InvalidFilter { filter: filter.to_owned(), source };
+    let filter = &normalise_filter(filter)?;
+    let parsed = EnvFilter::try_new(filter).map_err(invalid)?;
+    let mut quiet = vec![SNI_WARNING_FILTER.to_owned()];
     match filter.trim().to_ascii_lowercase().as_str() {
         "info" | "warn" => {}
-        "debug" | "trace" => quiet.extend(TALKATIVE.iter().map(|target| format!("{target}=info"))),
+        "debug" | "trace" => quiet.extend(VERBOSE_TARGETS.iter().map(|target| format!("{target}=info"))),
         _ => return Ok(parsed),
     }
-    EnvFilter::try_new(format!("{filter},{}", quiet.join(","))).map_err(named)
+    EnvFilter::try_new(format!("{filter},{}", quiet.join(","))).map_err(invalid)
 }
 
 fn subscriber<W>(

@@ -90,7 +90,7 @@ fn remote(trace: TraceId) -> SpanContext {
 }
 
 fn parent_of(headers: &HeaderMap) -> Context {
-    TraceContextPropagator::new().extract_with_context(&Context::new(), &Parent(headers))
+    TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers))
 }
 
 /// The trace ID in a request's `traceparent` header.
@@ -143,7 +143,7 @@ impl CallSpan {
     pub(crate) fn end(&self, code: Code) {
         let span = self.0.span();
         span.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(i32::from(code))));
-        if is_fault(code) {
+        if is_server_error(code) {
             // No message: it could reveal the call's content.
             span.set_status(Status::error(""));
         }
@@ -152,7 +152,7 @@ impl CallSpan {
 }
 
 /// Whether the server, not the caller, is at fault.
-const fn is_fault(code: Code) -> bool {
+const fn is_server_error(code: Code) -> bool {
     matches!(
         code,
         Code::Unknown
@@ -166,7 +166,7 @@ const fn is_fault(code: Code) -> bool {
 
 /// Injects `traceparent` from the active span, else from the trace of the call being handled, else from the command
 /// span.
-pub(crate) fn pass_on(headers: &mut HeaderMap, handled: Option<TraceId>) {
+pub(crate) fn propagate(headers: &mut HeaderMap, handled: Option<TraceId>) {
     let context = Context::current();
     let context = match (context.has_active_span(), handled) {
         (true, _) => context,
@@ -176,13 +176,13 @@ pub(crate) fn pass_on(headers: &mut HeaderMap, handled: Option<TraceId>) {
             None => return,
         },
     };
-    TraceContextPropagator::new().inject_context(&context, &mut Child(headers));
+    TraceContextPropagator::new().inject_context(&context, &mut HeaderInjector(headers));
 }
 
 /// Exposes only `traceparent` to the propagator.
-struct Parent<'a>(&'a HeaderMap);
+struct HeaderExtractor<'a>(&'a HeaderMap);
 
-impl Extractor for Parent<'_> {
+impl Extractor for HeaderExtractor<'_> {
     fn get(&self, key: &str) -> Option<&str> {
         let value = self.0.get(TRACEPARENT).filter(|_| key == TRACEPARENT);
         value.and_then(|value| value.to_str().ok())
@@ -194,9 +194,9 @@ impl Extractor for Parent<'_> {
 }
 
 /// Lets the propagator set only `traceparent`.
-struct Child<'a>(&'a mut HeaderMap);
+struct HeaderInjector<'a>(&'a mut HeaderMap);
 
-impl Injector for Child<'_> {
+impl Injector for HeaderInjector<'_> {
     fn set(&mut self, key: &str, value: String) {
         if key != TRACEPARENT {
             return;

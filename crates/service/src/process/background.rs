@@ -5,10 +5,10 @@ use std::io;
 use rustix::process::{getpriority_process, setpriority_process};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::observe::telemetry::Part;
+use crate::observe::telemetry::ScopedLogger;
 
 /// The niceness increment. Under contention, each thread gets about a tenth of a normal thread's CPU time.
-const NICER_BY: i32 = 10;
+const NICE_INCREMENT: i32 = 10;
 /// The size of the blocking pool, for disk I/O.
 const BLOCKING_THREADS_MAX: usize = 16;
 
@@ -18,15 +18,15 @@ pub struct Background(Option<Runtime>);
 impl Background {
     /// Starts the runtime. Its threads inherit the caller's log subscriber.
     pub fn start(name: &str) -> io::Result<Self> {
-        let part = Part::present();
+        let logger = ScopedLogger::present();
         // Compute the value once: a thread inherits niceness from its parent, which may be one of these threads.
-        let nice = getpriority_process(None).unwrap_or(0).saturating_add(NICER_BY);
+        let nice = getpriority_process(None).unwrap_or(0).saturating_add(NICE_INCREMENT);
         let runtime = Builder::new_multi_thread()
             .thread_name(name)
             .max_blocking_threads(BLOCKING_THREADS_MAX)
             .enable_all()
             .on_thread_start(move || {
-                part.enter();
+                logger.enter();
                 // On Linux this affects only the calling thread (sched(7)). Failure is harmless.
                 if let Err(error) = setpriority_process(None, nice) {
                     tracing::debug!(%error, "cannot lower the priority of a background thread");
@@ -57,7 +57,7 @@ mod tests {
 
     /// Worker and blocking threads have lower priority, and the calling thread is unaffected.
     #[tokio::test]
-    async fn its_threads_are_nicer_than_others() {
+    async fn background_threads_have_lower_priority() {
         let own = getpriority_process(None).unwrap();
         let background = Background::start("background").unwrap();
         let nice = || getpriority_process(None).unwrap();
@@ -66,7 +66,7 @@ mod tests {
             .spawn(async move { (nice(), tokio::task::spawn_blocking(nice).await.unwrap()) })
             .await
             .unwrap();
-        assert_eq!((on_worker, on_blocking), ((own + NICER_BY).min(19), (own + NICER_BY).min(19)));
+        assert_eq!((on_worker, on_blocking), ((own + NICE_INCREMENT).min(19), (own + NICE_INCREMENT).min(19)));
         assert_eq!(nice(), own);
     }
 }

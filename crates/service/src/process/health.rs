@@ -52,8 +52,8 @@ pub const PLAIN_CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
 /// Whether the remote process is ready.
 pub async fn is_ready(channel: Channel) -> Result<bool, tonic::Status> {
     let request = HealthCheckRequest { service: READY.to_owned() };
-    let answer = HealthClient::new(channel).check(request).await?;
-    Ok(answer.into_inner().status() == Told::Serving)
+    let response = HealthClient::new(channel).check(request).await?;
+    Ok(response.into_inner().status() == Told::Serving)
 }
 
 /// Runs `work` while the plaintext port, if any, reports live but not ready. Releases the port afterwards.
@@ -68,12 +68,12 @@ pub async fn alive_while<T>(
         let (health, stop) = (Health::new().await, stop.clone());
         async move { health.serve_plain(listener, stop).await }
     });
-    let done = work.await;
+    let output = work.await;
     stop.cancel();
     if let Ok(Err(error)) = serving.await {
         tracing::warn!(%error, "the health endpoint failed during startup");
     }
-    Ok(done)
+    Ok(output)
 }
 
 fn scrape(metrics: &Metrics) -> Response {
@@ -83,11 +83,11 @@ fn scrape(metrics: &Metrics) -> Response {
     }
 }
 
-/// The HTTP response for the health service name `part`: 200 if serving, otherwise 503.
-async fn told(reporter: HealthReporter, part: &'static str) -> Response {
-    let request = tonic::Request::new(HealthCheckRequest { service: part.to_owned() });
-    let answer = HealthService::from_health_reporter(reporter).check(request).await;
-    match answer.map(|answer| answer.into_inner().status()) {
+/// The HTTP response for the health service name `name`: 200 if serving, otherwise 503.
+async fn probe_response(reporter: HealthReporter, name: &'static str) -> Response {
+    let request = tonic::Request::new(HealthCheckRequest { service: name.to_owned() });
+    let response = HealthService::from_health_reporter(reporter).check(request).await;
+    match response.map(|response| response.into_inner().status()) {
         Ok(Told::Serving) => (StatusCode::OK, "ok\n").into_response(),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "not ready\n").into_response(),
     }
@@ -135,14 +135,14 @@ impl Health {
     }
 
     async fn set_ready(&self, ready: bool) {
-        self.set_part(READY, ready).await;
+        self.set_named_status(READY, ready).await;
         for service in self.services {
-            self.set_part(service, ready).await;
+            self.set_named_status(service, ready).await;
         }
     }
 
     /// Sets the status of one named service.
-    pub async fn set_part(&self, name: &str, serving: bool) {
+    pub async fn set_named_status(&self, name: &str, serving: bool) {
         let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
         self.reporter.set_service_status(name, status).await;
     }
@@ -181,26 +181,26 @@ impl Health {
         shutdown: CancellationToken,
         connection_age_max: Duration,
     ) -> Result<(), tonic::transport::Error> {
-        let seats = Arc::new(Semaphore::new(PLAIN_CONNECTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(PLAIN_CONNECTIONS_MAX));
         let incoming =
             TcpListenerStream::new(listener).filter_map(move |accepted| match accepted {
                 // Dropping the stream rejects the caller immediately.
                 Ok(stream) => {
-                    let seat = Arc::clone(&seats).try_acquire_owned().ok()?;
-                    Some(Ok(PlainStream { stream, _seat: seat }))
+                    let permit = Arc::clone(&permits).try_acquire_owned().ok()?;
+                    Some(Ok(PlainStream { stream, _permit: permit }))
                 }
                 Err(error) => Some(Err(error)),
             });
-        let ask = |part| {
+        let probe = |name| {
             let reporter = self.reporter.clone();
-            get(async move || told(reporter, part).await)
+            get(async move || probe_response(reporter, name).await)
         };
         let mut router = Routes::new(self.service())
             .into_axum_router()
             .fallback(async || StatusCode::NOT_FOUND)
-            .route("/livez", ask(ALIVE))
-            .route("/readyz", ask(READY))
-            .route("/healthz", ask(READY));
+            .route("/livez", probe(ALIVE))
+            .route("/readyz", probe(READY))
+            .route("/healthz", probe(READY));
         if let Some(metrics) = self.metrics.clone() {
             router = router.route("/metrics", get(async move || scrape(&metrics)));
         }
@@ -221,7 +221,7 @@ impl Health {
 /// A plaintext connection, which holds its permit until dropped.
 struct PlainStream {
     stream: TcpStream,
-    _seat: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Connected for PlainStream {

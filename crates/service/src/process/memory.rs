@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The memory limit, in bytes, from which caches have their full size.
-const ROOMY: u64 = 1 << 30;
+const FULL_CACHE_LIMIT_BYTES: u64 = 1 << 30;
 /// A cache never shrinks below its full size divided by this.
-const LEAST_PART: u64 = 8;
+const SHRINK_FACTOR_MAX: u64 = 8;
 
 /// Scales a cache's `standard` size, in bytes, down if the cgroup limit is below 1 GiB.
 pub fn cache_bytes(standard: usize) -> usize {
@@ -16,10 +16,10 @@ pub fn cache_bytes(standard: usize) -> usize {
 }
 
 fn scaled(standard: usize, limit: Option<u64>) -> usize {
-    let Some(limit) = limit.filter(|limit| *limit < ROOMY) else { return standard };
+    let Some(limit) = limit.filter(|limit| *limit < FULL_CACHE_LIMIT_BYTES) else { return standard };
     let wide = u64::try_from(standard).unwrap_or(u64::MAX);
-    let part = u128::from(wide) * u128::from(limit) / u128::from(ROOMY);
-    let size = u64::try_from(part).unwrap_or(wide).max(wide / LEAST_PART);
+    let part = u128::from(wide) * u128::from(limit) / u128::from(FULL_CACHE_LIMIT_BYTES);
+    let size = u64::try_from(part).unwrap_or(wide).max(wide / SHRINK_FACTOR_MAX);
     usize::try_from(size).unwrap_or(standard)
 }
 
@@ -27,32 +27,32 @@ fn scaled(standard: usize, limit: Option<u64>) -> usize {
 /// documentation.
 pub fn limit_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    limit_below(Path::new("/sys/fs/cgroup"), &groups)
+    cgroup_limit(Path::new("/sys/fs/cgroup"), &groups)
 }
 
 /// The smallest limit of the cgroups in `groups` and their ancestors. In a container, the process's own cgroup is often
 /// mounted at the root regardless of its path.
-fn limit_below(mounted: &Path, groups: &str) -> Option<u64> {
-    let bounds = groups.lines().filter_map(|line| {
+fn cgroup_limit(mount_point: &Path, groups: &str) -> Option<u64> {
+    let limits = groups.lines().filter_map(|line| {
         let (_, named) = line.split_once(':')?;
         let (controllers, path) = named.split_once(':')?;
         let (root, file) = if controllers.is_empty() {
-            (mounted.to_owned(), "memory.max")
+            (mount_point.to_owned(), "memory.max")
         } else if controllers.split(',').any(|it| it == "memory") {
-            (mounted.join("memory"), "memory.limit_in_bytes")
+            (mount_point.join("memory"), "memory.limit_in_bytes")
         } else {
             return None;
         };
         let own = root.join(path.trim_start_matches('/'));
         own.ancestors()
             .take_while(|group| group.starts_with(&root))
-            .filter_map(|group| bound(&group.join(file)))
+            .filter_map(|group| read_limit(&group.join(file)))
             .min()
     });
-    bounds.min()
+    limits.min()
 }
 
-fn bound(file: &PathBuf) -> Option<u64> {
+fn read_limit(file: &PathBuf) -> Option<u64> {
     // `max` or a huge value means no limit.
     let bytes: u64 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
     (bytes < 1 << 60).then_some(bytes)
@@ -82,7 +82,7 @@ mod tests {
 
     /// Covers cgroup v1 and v2 layouts, as seen from the host and from a container.
     #[test]
-    fn the_least_bound_of_all_groups_counts() {
+    fn smallest_cgroup_limit_applies() {
         let cases: &[(Files<'_>, &str, Option<u64>)] = &[
             (
                 &[("memory.max", "max"), ("pod/memory.max", "800"), ("pod/a/memory.max", "900")],
@@ -109,18 +109,18 @@ mod tests {
             (&[("memory.max", "5")], "garbage\n:\n::\n", Some(5)),
         ];
         for (files, groups, expected) in cases {
-            let mounted = tempfile::tempdir().unwrap();
+            let mount_point = tempfile::tempdir().unwrap();
             for (path, text) in *files {
-                let path = mounted.path().join(path);
+                let path = mount_point.path().join(path);
                 fs::create_dir_all(path.parent().unwrap()).unwrap();
                 fs::write(path, format!("{text}\n")).unwrap();
             }
-            assert_eq!(limit_below(mounted.path(), groups), *expected, "{groups:?}");
+            assert_eq!(cgroup_limit(mount_point.path(), groups), *expected, "{groups:?}");
         }
     }
 
     #[test]
-    fn caches_shrink_with_the_bound_and_not_to_nothing() {
+    fn cache_size_scales_down_to_floor() {
         for (limit, expected) in [
             (None, 64 << 20),
             (Some(2 << 30), 64 << 20),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_is_found_and_read() {
+    fn parses_resident_set_size() {
         for (status, expected) in [
             ("Name:\tx\nVmRSS:\t   1204 kB\nThreads:\t1\n", Some(1204 * 1024)),
             ("VmRSS:\t 12 pages\n", None),

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 use tokio_util::task::TaskTracker;
 
-use crate::grpc::caller::for_present_caller;
+use crate::grpc::caller::with_current_caller;
 
 /// Why the process stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl fmt::Display for Cause {
 /// Tasks were still running when the drain timed out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{tasks} tasks were still running after {} ms", waited.as_millis())]
-pub struct Undrained {
+pub struct DrainTimeout {
     pub tasks: usize,
     pub waited: Duration,
 }
@@ -83,7 +83,7 @@ impl Shutdown {
 
     /// Ignores SIGHUP until shutdown. `logrotate` and `systemctl reload` send it, but everything reloadable is reloaded
     /// automatically.
-    pub fn outlive_hangups(&self) -> io::Result<JoinHandle<()>> {
+    pub fn ignore_sighup(&self) -> io::Result<JoinHandle<()>> {
         let mut hangup = signal(SignalKind::hangup())?;
         let shutdown = self.clone();
         Ok(tokio::spawn(async move {
@@ -153,23 +153,23 @@ impl Shutdown {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let at_work: Vec<_> = self.trackers.iter().map(TaskTracker::token).collect();
-        let watch = PanicWatch { name, shutdown: self.clone() };
-        let task = for_present_caller(task.with_current_context());
+        let tokens: Vec<_> = self.trackers.iter().map(TaskTracker::token).collect();
+        let guard = PanicGuard { name, shutdown: self.clone() };
+        let task = with_current_caller(task.with_current_context());
         runtime.spawn(async move {
-            let _at_work = at_work;
-            let _watch = watch;
+            let _tokens = tokens;
+            let _guard = guard;
             task.await
         })
     }
 
     /// Waits up to `limit` for this scope's tasks to finish. It does not cancel them.
-    pub async fn drain(&self, limit: Duration) -> Result<(), Undrained> {
+    pub async fn drain(&self, limit: Duration) -> Result<(), DrainTimeout> {
         let tracker = self.trackers.last().expect("there is always one");
         tracker.close();
         match tokio::time::timeout(limit, tracker.wait()).await {
             Ok(()) => Ok(()),
-            Err(_) => Err(Undrained { tasks: tracker.len(), waited: limit }),
+            Err(_) => Err(DrainTimeout { tasks: tracker.len(), waited: limit }),
         }
     }
 
@@ -188,12 +188,12 @@ impl Default for Shutdown {
 }
 
 /// Stops the process if its task panics.
-struct PanicWatch {
+struct PanicGuard {
     name: &'static str,
     shutdown: Shutdown,
 }
 
-impl Drop for PanicWatch {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             tracing::error!(task = self.name, "a task panicked");
@@ -212,21 +212,21 @@ mod tests {
     const LONG: Duration = Duration::from_secs(30);
 
     #[tokio::test]
-    async fn drain_waits_for_the_tasks_of_parts_too() {
+    async fn drain_waits_for_child_scopes() {
         let shutdown = Shutdown::new();
-        let part = shutdown.child();
+        let child = shutdown.child();
         let (release, held) = oneshot::channel::<()>();
-        part.spawn("held", held);
-        let refused = shutdown.drain(Duration::ZERO).await.unwrap_err();
-        assert_eq!(refused.tasks, 1);
-        assert_eq!(part.drain(Duration::ZERO).await.unwrap_err().tasks, 1);
+        child.spawn("held", held);
+        let error = shutdown.drain(Duration::ZERO).await.unwrap_err();
+        assert_eq!(error.tasks, 1);
+        assert_eq!(child.drain(Duration::ZERO).await.unwrap_err().tasks, 1);
         release.send(()).unwrap();
         shutdown.drain(LONG).await.unwrap();
-        part.drain(LONG).await.unwrap();
+        child.drain(LONG).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_part_stops_alone_or_with_the_whole() {
+    async fn child_stops_alone_or_with_parent() {
         let shutdown = Shutdown::new();
         let (first, second) = (shutdown.child(), shutdown.child());
         first.cancel();
@@ -240,10 +240,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panicking_task_stops_the_process() {
+    async fn task_panic_stops_process() {
         let shutdown = Shutdown::new();
-        let part = shutdown.child();
-        let task = part.spawn("fragile", async { panic!("expected by the test") });
+        let child = shutdown.child();
+        let task = child.spawn("fragile", async { panic!("expected by the test") });
         shutdown.cancelled().await;
         assert_eq!(shutdown.cause(), Some(Cause::Panicked("fragile")));
         let joined: Result<(), _> = task.await;
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_signal_stops_the_process() {
+    async fn sigterm_stops_process() {
         let shutdown = Shutdown::new();
         let listening = shutdown.listen_for_signals().unwrap();
         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
@@ -263,9 +263,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hangup_stops_nothing() {
+    async fn sighup_is_ignored() {
         let shutdown = Shutdown::new();
-        let listening = shutdown.outlive_hangups().unwrap();
+        let listening = shutdown.ignore_sighup().unwrap();
         let mut hangup = signal(SignalKind::hangup()).unwrap();
         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP)
             .unwrap();

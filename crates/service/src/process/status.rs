@@ -30,7 +30,7 @@ pub struct ProcessStatus {
 }
 
 /// Samples the certificate and volume status.
-pub struct ProcessWatch {
+pub struct StatusMonitor {
     tls: Arc<LiveTls>,
     volume: Option<PathBuf>,
     gauges: Gauges,
@@ -44,7 +44,7 @@ struct Gauges {
     volume_free: IntGauge,
 }
 
-impl ProcessWatch {
+impl StatusMonitor {
     /// Registers the gauges in `metrics`, which works once per process. `volume` is the data directory, if any.
     pub fn new(
         metrics: &Metrics,
@@ -105,8 +105,8 @@ impl ProcessWatch {
     }
 
     /// Samples periodically until `stop`, for servers that do not sample otherwise. Run it as a task.
-    pub async fn watch(self: Arc<Self>, every: Duration, stop: CancellationToken) {
-        let mut tick = tokio::time::interval(every);
+    pub async fn watch(self: Arc<Self>, period: Duration, stop: CancellationToken) {
+        let mut tick = tokio::time::interval(period);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -131,18 +131,18 @@ mod tests {
 
     use super::*;
     use crate::tls::ClientAuth;
-    use crate::tls::ca::{OneBoxCa, new_request};
+    use crate::tls::ca::{BuiltinCa, new_request};
     use crate::tls::process_id::ProcessId;
 
     #[test]
-    fn certificate_and_volume_are_told_and_shown() {
+    fn reports_certificate_and_volume_metrics() {
         let dir = tempfile::tempdir().unwrap();
         let peer = ProcessId::new("storage", [7; 16]).unwrap();
-        let files = OneBoxCa::ephemeral().unwrap().issue_into(dir.path(), &[], &peer).unwrap();
+        let files = BuiltinCa::ephemeral().unwrap().issue_into(dir.path(), &[], &peer).unwrap();
         let tls = LiveTls::load(files, ClientAuth::Required).unwrap();
         let metrics = Metrics::new("worker", [], []).unwrap();
         let volume = dir.path().to_owned();
-        let status = ProcessWatch::new(&metrics, tls, Some(volume)).unwrap().look();
+        let status = StatusMonitor::new(&metrics, tls, Some(volume)).unwrap().look();
 
         let days_left = (status.certificate_expiry_ms - status.clock_ms) / 86_400_000;
         assert!((364..=365).contains(&days_left), "{days_left}");
@@ -158,29 +158,29 @@ mod tests {
 
     /// The periodic task picks up a replaced certificate.
     #[tokio::test]
-    async fn a_new_certificate_is_seen_by_itself() {
+    async fn replaced_certificate_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let peer = ProcessId::new("gateway", [7; 16]).unwrap();
-        let ca = OneBoxCa::ephemeral().unwrap();
+        let ca = BuiltinCa::ephemeral().unwrap();
         let files = ca.issue_into(dir.path(), &[], &peer).unwrap();
         let tls = LiveTls::load(files.clone(), ClientAuth::None).unwrap();
         let metrics = Metrics::new("worker", [], []).unwrap();
-        let watch = Arc::new(ProcessWatch::new(&metrics, Arc::clone(&tls), None).unwrap());
+        let watch = Arc::new(StatusMonitor::new(&metrics, Arc::clone(&tls), None).unwrap());
         let first = watch.latest();
         assert_eq!((first.volume_size_bytes, first.volume_free_bytes), (0, 0));
 
         let (request, key) = new_request().unwrap();
-        let life = Duration::from_secs(3600);
-        std::fs::write(&files.certificate, ca.issue_for(&request, &[], &peer, life).unwrap())
+        let lifetime = Duration::from_secs(3600);
+        std::fs::write(&files.certificate, ca.issue_for(&request, &[], &peer, lifetime).unwrap())
             .unwrap();
         std::fs::write(&files.key, key.as_bytes()).unwrap();
         assert!(tls.reload().unwrap());
         let stop = CancellationToken::new();
-        let every = Duration::from_millis(1);
-        let watching = tokio::spawn(Arc::clone(&watch).watch(every, stop.clone()));
+        let period = Duration::from_millis(1);
+        let watching = tokio::spawn(Arc::clone(&watch).watch(period, stop.clone()));
         let seen = async {
             while watch.latest().certificate_expiry_ms == first.certificate_expiry_ms {
-                tokio::time::sleep(every).await;
+                tokio::time::sleep(period).await;
             }
         };
         tokio::time::timeout(Duration::from_secs(30), seen).await.unwrap();

@@ -29,7 +29,7 @@ pub const CERTIFICATE_FILE: &str = "certificate.pem";
 pub const KEY_FILE: &str = "key.pem";
 
 /// Certificates are backdated by this much, to tolerate slow clocks.
-const SLOW_CLOCKS: Duration = Duration::from_secs(3600);
+const BACKDATE: Duration = Duration::from_secs(3600);
 const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// The lifetime of a server's certificate.
 pub const LEAF_LIFE: Duration = Duration::from_secs(365 * 86_400);
@@ -39,7 +39,7 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Why a certificate operation failed.
 #[derive(Debug, thiserror::Error)]
-pub enum OneBoxError {
+pub enum CaError {
     #[error("cannot {action}")]
     Certificate {
         action: &'static str,
@@ -54,13 +54,13 @@ pub enum OneBoxError {
         source: io::Error,
     },
     #[error("the CA certificate has expired; create a new CA (see docs/machines.md)")]
-    AuthorityEnded,
+    AuthorityExpired,
     #[error("cannot get random bytes from the system for a new CA")]
     Random(#[source] getrandom::Error),
 }
 
 /// A certificate authority with a local signing key.
-pub struct OneBoxCa {
+pub struct BuiltinCa {
     pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -71,20 +71,20 @@ pub struct Issued {
     pub key_pem: Zeroizing<String>,
 }
 
-impl OneBoxCa {
+impl BuiltinCa {
     /// Generates a CA in memory.
-    pub fn ephemeral() -> Result<Self, OneBoxError> {
+    pub fn ephemeral() -> Result<Self, CaError> {
         Ok(Self::generate()?.0)
     }
 
     /// Generates a CA in memory, and returns its certificate and key as PEM.
-    pub fn new_pems() -> Result<(String, Zeroizing<String>), OneBoxError> {
+    pub fn new_pems() -> Result<(String, Zeroizing<String>), CaError> {
         let (ca, key_pem) = Self::generate()?;
         Ok((ca.pem, key_pem))
     }
 
     /// Generates a CA and stores it in `dir`, replacing any existing one.
-    pub fn create(dir: &Path) -> Result<Self, OneBoxError> {
+    pub fn create(dir: &Path) -> Result<Self, CaError> {
         let (ca, key_pem) = Self::generate()?;
         create_private_dir(dir).map_err(io_error("create", dir))?;
         // Write the certificate last: `load_or_create` treats it as the commit point.
@@ -94,7 +94,7 @@ impl OneBoxCa {
     }
 
     /// Loads the CA that [`Self::create`] stored in `dir`.
-    pub fn load(dir: &Path) -> Result<Self, OneBoxError> {
+    pub fn load(dir: &Path) -> Result<Self, CaError> {
         let key_pem = Zeroizing::new(read(&dir.join(CA_KEY_FILE))?);
         let pem = read(&dir.join(CA_FILE))?;
         let key = KeyPair::from_pem_and_sign_algo(&key_pem, &PKCS_ECDSA_P256_SHA256)
@@ -105,7 +105,7 @@ impl OneBoxCa {
     }
 
     /// Loads a CA from the first certificate in `issuer` and the key in `key`.
-    pub fn read(issuer: &Path, key: &Path) -> Result<Self, OneBoxError> {
+    pub fn read(issuer: &Path, key: &Path) -> Result<Self, CaError> {
         let key_pem = Zeroizing::new(read(key)?);
         let pem = read(issuer)?;
         let key = KeyPair::from_pem(&key_pem).map_err(certificate_error("parse the CA key"))?;
@@ -115,7 +115,7 @@ impl OneBoxCa {
     }
 
     /// Loads the CA in `dir`, or creates one.
-    pub fn load_or_create(dir: &Path) -> Result<Self, OneBoxError> {
+    pub fn load_or_create(dir: &Path) -> Result<Self, CaError> {
         if dir.join(CA_FILE).exists() { Self::load(dir) } else { Self::create(dir) }
     }
 
@@ -137,7 +137,7 @@ impl OneBoxCa {
 
     /// Issues a server and client certificate that identifies `peer`, valid for loopback and for `names` (host names or
     /// IP addresses).
-    pub fn issue(&self, names: &[&str], peer: &ProcessId) -> Result<Issued, OneBoxError> {
+    pub fn issue(&self, names: &[&str], peer: &ProcessId) -> Result<Issued, CaError> {
         let key = new_key()?;
         let certificate_pem = self.certify(&key, names, peer, LEAF_LIFE)?;
         Ok(Issued { certificate_pem, key_pem: Zeroizing::new(key.serialize_pem()) })
@@ -149,12 +149,12 @@ impl OneBoxCa {
         request: &[u8],
         names: &[&str],
         peer: &ProcessId,
-        life: Duration,
-    ) -> Result<String, OneBoxError> {
+        lifetime: Duration,
+    ) -> Result<String, CaError> {
         let request = CertificateSigningRequestDer::from(request);
         let request = CertificateSigningRequestParams::from_der(&request)
             .map_err(certificate_error("parse the certificate request"))?;
-        self.certify(&request.public_key, names, peer, life)
+        self.certify(&request.public_key, names, peer, lifetime)
     }
 
     fn certify(
@@ -162,8 +162,8 @@ impl OneBoxCa {
         key: &impl PublicKeyData,
         names: &[&str],
         peer: &ProcessId,
-        life: Duration,
-    ) -> Result<String, OneBoxError> {
+        lifetime: Duration,
+    ) -> Result<String, CaError> {
         let names: Vec<String> =
             LOOPBACK.iter().chain(names).map(|name| (*name).to_owned()).collect();
         let uri = peer.to_string().try_into().map_err(certificate_error("encode the peer ID"))?;
@@ -171,7 +171,7 @@ impl OneBoxCa {
             .map_err(certificate_error("use a host name in a certificate"))?
             .subject_alt_names;
         names.push(SanType::URI(uri));
-        self.sign(key, names, peer, life)
+        self.sign(key, names, peer, lifetime)
     }
 
     /// Signs a certificate for `names`, which include the peer's URI. It expires no later than the CA.
@@ -180,8 +180,8 @@ impl OneBoxCa {
         key: &impl PublicKeyData,
         names: Vec<SanType>,
         peer: &ProcessId,
-        life: Duration,
-    ) -> Result<String, OneBoxError> {
+        lifetime: Duration,
+    ) -> Result<String, CaError> {
         let mut params = CertificateParams::default();
         params.subject_alt_names = names;
         params.distinguished_name.remove(DnType::CommonName);
@@ -192,12 +192,12 @@ impl OneBoxCa {
         params.use_authority_key_identifier_extension = true;
         // The default derives from the key, which a renewal may keep. RFC 5280 requires a new, positive number.
         let mut serial = [0; 16];
-        getrandom::fill(&mut serial).map_err(OneBoxError::Random)?;
+        getrandom::fill(&mut serial).map_err(CaError::Random)?;
         params.serial_number = Some([&[1][..], &serial].concat().into());
-        set_validity(&mut params, life);
+        set_validity(&mut params, lifetime);
         if let Some(end) = self.end() {
             if end <= SystemTime::now() {
-                return Err(OneBoxError::AuthorityEnded);
+                return Err(CaError::AuthorityExpired);
             }
             params.not_after = params.not_after.min(end.into());
         }
@@ -212,7 +212,7 @@ impl OneBoxCa {
         dir: &Path,
         names: &[&str],
         peer: &ProcessId,
-    ) -> Result<TlsFiles, OneBoxError> {
+    ) -> Result<TlsFiles, CaError> {
         let issued = self.issue(names, peer)?;
         create_private_dir(dir).map_err(io_error("create", dir))?;
         let files = TlsFiles {
@@ -226,9 +226,9 @@ impl OneBoxCa {
         Ok(files)
     }
 
-    fn generate() -> Result<(Self, Zeroizing<String>), OneBoxError> {
+    fn generate() -> Result<(Self, Zeroizing<String>), CaError> {
         // A unique name ensures that a chain matches at most one CA.
-        let serial = getrandom::u64().map_err(OneBoxError::Random)?;
+        let serial = getrandom::u64().map_err(CaError::Random)?;
         let mut params = CertificateParams::default();
         params.distinguished_name.remove(DnType::CommonName);
         params
@@ -246,12 +246,12 @@ impl OneBoxCa {
 }
 
 /// Writes a self-signed certificate for `names` and its key to `dir`, for servers whose clients pin the certificate.
-pub fn self_signed_into(dir: &Path, names: &[String]) -> Result<TlsFiles, OneBoxError> {
+pub fn self_signed_into(dir: &Path, names: &[String]) -> Result<TlsFiles, CaError> {
     let key = new_key()?;
     let mut params = CertificateParams::new(names)
         .map_err(certificate_error("use a host name in a certificate"))?;
     // A unique name prevents clients from matching it to another issuer.
-    let serial = getrandom::u64().map_err(OneBoxError::Random)?;
+    let serial = getrandom::u64().map_err(CaError::Random)?;
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::CommonName, format!("coffer peer {serial:016x}"));
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -265,7 +265,7 @@ pub fn self_signed_into(dir: &Path, names: &[String]) -> Result<TlsFiles, OneBox
 }
 
 /// Generates a key and its certificate signing request (PKCS #10, DER).
-pub fn new_request() -> Result<(Vec<u8>, Zeroizing<String>), OneBoxError> {
+pub fn new_request() -> Result<(Vec<u8>, Zeroizing<String>), CaError> {
     let key = new_key()?;
     let request = CertificateParams::default()
         .serialize_request(&key)
@@ -273,31 +273,31 @@ pub fn new_request() -> Result<(Vec<u8>, Zeroizing<String>), OneBoxError> {
     Ok((request.der().to_vec(), Zeroizing::new(key.serialize_pem())))
 }
 
-fn new_key() -> Result<KeyPair, OneBoxError> {
+fn new_key() -> Result<KeyPair, CaError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error("generate a key"))
 }
 
-fn set_validity(params: &mut CertificateParams, life: Duration) {
+fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
     let now = SystemTime::now();
-    params.not_before = (now - SLOW_CLOCKS).into();
-    params.not_after = (now + life).into();
+    params.not_before = (now - BACKDATE).into();
+    params.not_after = (now + lifetime).into();
 }
 
-fn read(path: &Path) -> Result<String, OneBoxError> {
+fn read(path: &Path) -> Result<String, CaError> {
     std::fs::read_to_string(path).map_err(io_error("read", path))
 }
 
-fn write(path: &Path, bytes: &[u8]) -> Result<(), OneBoxError> {
+fn write(path: &Path, bytes: &[u8]) -> Result<(), CaError> {
     write_atomically(path, bytes, PRIVATE_FILE).map_err(io_error("write", path))
 }
 
-fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OneBoxError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CaError {
     let path = path.to_owned();
-    move |source| OneBoxError::Io { action, path, source }
+    move |source| CaError::Io { action, path, source }
 }
 
-fn certificate_error(action: &'static str) -> impl FnOnce(rcgen::Error) -> OneBoxError {
-    move |source| OneBoxError::Certificate { action, source }
+fn certificate_error(action: &'static str) -> impl FnOnce(rcgen::Error) -> CaError {
+    move |source| CaError::Certificate { action, source }
 }
 
 #[cfg(test)]
@@ -312,9 +312,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_for_the_same_key_has_a_new_serial_number() {
+    fn reissued_certificate_has_new_serial() {
         let dir = tempfile::tempdir().unwrap();
-        let (ca, (request, _)) = (OneBoxCa::create(dir.path()).unwrap(), new_request().unwrap());
+        let (ca, (request, _)) = (BuiltinCa::create(dir.path()).unwrap(), new_request().unwrap());
         let peer = ProcessId::new("storage", [7; 16]).unwrap();
         let serial = || {
             let pem = ca.issue_for(&request, &[], &peer, LEAF_LIFE).unwrap();
@@ -327,7 +327,7 @@ mod tests {
     /// An external intermediate CA issues certificates that chain to its root. Verification fails without the
     /// intermediate or for another name.
     #[test]
-    fn an_authority_made_elsewhere_issues_certificates_that_lead_to_its_root() {
+    fn external_intermediate_ca_chains_to_root() {
         let authority = |name: &str| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, name);
@@ -339,18 +339,18 @@ mod tests {
         let root = root_params.self_signed(&root_key).unwrap();
         let (params, key) = authority("between");
         let issuer = Issuer::new(root_params, root_key);
-        let between = params.signed_by(&key, &issuer).unwrap();
+        let intermediate = params.signed_by(&key, &issuer).unwrap();
 
         let dir = tempfile::tempdir().unwrap();
         let (certificate, key_file) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
-        std::fs::write(&certificate, between.pem() + &root.pem()).unwrap();
+        std::fs::write(&certificate, intermediate.pem() + &root.pem()).unwrap();
         std::fs::write(&key_file, key.serialize_pem()).unwrap();
-        let ca = OneBoxCa::read(&certificate, &key_file).unwrap();
+        let ca = BuiltinCa::read(&certificate, &key_file).unwrap();
         let (request, _) = new_request().unwrap();
         let peer = ProcessId::new("storage", [7; 16]).unwrap();
-        let life = Duration::from_secs(3600);
-        let leaf = ca.issue_for(&request, &["node.example"], &peer, life).unwrap();
-        assert!(ca.issue_for(b"no request", &[], &peer, life).is_err());
+        let lifetime = Duration::from_secs(3600);
+        let leaf = ca.issue_for(&request, &["node.example"], &peer, lifetime).unwrap();
+        assert!(ca.issue_for(b"no request", &[], &peer, lifetime).is_err());
 
         let file = dir.path().join("leaf.pem");
         std::fs::write(&file, leaf).unwrap();
@@ -360,13 +360,13 @@ mod tests {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
         let verifier = verifier.build().unwrap();
-        let follows = |between: &[rustls::pki_types::CertificateDer<'_>], name: &'static str| {
+        let verifies = |intermediate: &[rustls::pki_types::CertificateDer<'_>], name: &'static str| {
             let name = name.try_into().unwrap();
-            verifier.verify_server_cert(&leaf, between, &name, &[], UnixTime::now()).is_ok()
+            verifier.verify_server_cert(&leaf, intermediate, &name, &[], UnixTime::now()).is_ok()
         };
-        let between = [between.der().clone()];
-        assert!(follows(&between, "node.example") && follows(&between, "localhost"));
-        assert!(!follows(&[], "node.example") && !follows(&between, "other.example"));
+        let intermediate = [intermediate.der().clone()];
+        assert!(verifies(&intermediate, "node.example") && verifies(&intermediate, "localhost"));
+        assert!(!verifies(&[], "node.example") && !verifies(&intermediate, "other.example"));
         assert_eq!(
             crate::tls::process_id::process_of_certificate(std::slice::from_ref(&leaf)),
             Some(peer)

@@ -7,7 +7,7 @@ use coffer_model::session::CertificateHash;
 use x509_parser::extensions::GeneralName;
 
 use crate::tls::TlsFiles;
-use crate::tls::ca::{OneBoxError, self_signed_into};
+use crate::tls::ca::{CaError, self_signed_into};
 
 /// The server name in every peer certificate.
 pub const PEER_SERVER_NAME: &str = "peer.coffer.internal";
@@ -25,7 +25,7 @@ fn session_name(session: &CertificateHash) -> String {
 pub fn peer_certificate_into(
     dir: &Path,
     session: &CertificateHash,
-) -> Result<TlsFiles, OneBoxError> {
+) -> Result<TlsFiles, CaError> {
     self_signed_into(dir, &[PEER_SERVER_NAME.to_owned(), session_name(session)])
 }
 
@@ -33,12 +33,12 @@ pub fn peer_certificate_into(
 pub fn names_session(certificate: &[u8], session: &CertificateHash) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };
-    let wanted = session_name(session);
+    let expected = session_name(session);
     names
         .value
         .general_names
         .iter()
-        .any(|name| matches!(name, GeneralName::DNSName(name) if *name == wanted))
+        .any(|name| matches!(name, GeneralName::DNSName(name) if *name == expected))
 }
 
 #[cfg(test)]
@@ -50,7 +50,7 @@ mod tests {
     use crate::tls::read_certificates;
 
     #[test]
-    fn a_certificate_names_one_session() {
+    fn certificate_is_bound_to_session() {
         let dir = tempfile::tempdir().unwrap();
         let session = |number| CertificateHash::from_hash(Hash::from_bytes([number; 32]));
         let files = peer_certificate_into(dir.path(), &session(1)).unwrap();

@@ -29,8 +29,8 @@ pub struct InvalidProcessId;
 impl ProcessId {
     /// A role is 1 to 32 lower-case letters, digits and `-`.
     pub fn new(role: &str, id: [u8; 16]) -> Result<Self, InvalidProcessId> {
-        let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if role.is_empty() || role.len() > ROLE_BYTES_MAX || !role.bytes().all(plain) {
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        if role.is_empty() || role.len() > ROLE_BYTES_MAX || !role.bytes().all(is_allowed) {
             return Err(InvalidProcessId);
         }
         Ok(Self { role: role.into(), id })
@@ -80,12 +80,12 @@ impl FromStr for ProcessId {
 pub fn process_of_certificate(certs: &[CertificateDer<'_>]) -> Option<ProcessId> {
     let (_, leaf) = x509_parser::parse_x509_certificate(certs.first()?).ok()?;
     let names = leaf.subject_alternative_name().ok()??;
-    let mut ours = names.value.general_names.iter().filter_map(|name| match name {
+    let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
         _ => None,
     });
-    let uri = ours.next()?;
-    if ours.next().is_some() {
+    let uri = uris.next()?;
+    if uris.next().is_some() {
         return None;
     }
     uri.parse().ok()
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_value_agree() {
+    fn process_id_round_trips() {
         let peer = ProcessId::new("storage-node", [0xab; 16]).unwrap();
         let text = "coffer://storage-node/abababababababababababababababab";
         assert_eq!(peer.to_string(), text);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused() {
+    fn malformed_ids_are_rejected() {
         let digits = "abababababababababababababababab";
         for text in [
             String::new(),

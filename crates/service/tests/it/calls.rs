@@ -26,35 +26,35 @@ fn message(compressed: u8, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a call, and returns the HTTP status and the gRPC code.
-async fn answer(
-    server: &Running,
+async fn send_call(
+    server: &TestServer,
     tls: &Arc<ClientConfig>,
     request: http::request::Builder,
     body: Vec<u8>,
 ) -> (u16, Option<Code>) {
-    let (requests, connection) = h2::client::handshake(tls_to(server, tls).await).await.unwrap();
+    let (requests, connection) = h2::client::handshake(connect_tls(server, tls).await).await.unwrap();
     let connection = tokio::spawn(connection);
-    let told = async {
+    let outcome = async {
         let mut requests = requests.ready().await?;
-        let (answer, mut sent) = requests.send_request(request.body(()).unwrap(), false)?;
+        let (response, mut stream) = requests.send_request(request.body(()).unwrap(), false)?;
         // The server may respond before the body is sent.
-        let _ = sent.send_data(Bytes::from(body), true);
-        let (head, mut body) = answer.await?.into_parts();
+        let _ = stream.send_data(Bytes::from(body), true);
+        let (head, mut body) = response.await?.into_parts();
         while let Some(part) = body.data().await {
             body.flow_control().release_capacity(part?.len())?;
         }
         let trailers = body.trailers().await?.unwrap_or_default();
-        let told = |of: &HeaderMap| Status::from_header_map(of).map(|status| status.code());
-        Result::<_, h2::Error>::Ok((head.status.as_u16(), told(&head.headers).or(told(&trailers))))
+        let outcome = |of: &HeaderMap| Status::from_header_map(of).map(|status| status.code());
+        Result::<_, h2::Error>::Ok((head.status.as_u16(), outcome(&head.headers).or(outcome(&trailers))))
     };
-    let told = timeout(LONG, told).await.expect("the server responds in time").expect("the stream is not reset");
+    let outcome = timeout(LONG, outcome).await.expect("the server responds in time").expect("the stream is not reset");
     connection.abort();
-    told
+    outcome
 }
 
 #[tokio::test]
-async fn each_spoiled_call_gets_its_status() {
-    let (server, tls) = open_door(ServerLimits::standard()).await;
+async fn malformed_calls_get_expected_status() {
+    let (server, tls) = start_open_server(ServerLimits::standard()).await;
     let name = [0x0a, 0, 0xf8, 0x07, 1, 0x82, 0x40, 3, 1, 2, 3];
     let mut long = vec![0x0a, 0xff, 0xff, 0xff, 0x01];
     long.resize(5 << 20, b'x');
@@ -108,7 +108,7 @@ async fn each_spoiled_call_gets_its_status() {
         ),
     ];
     for (what, request, body, expected) in rows {
-        assert_eq!(answer(&server, &tls, request, body).await, expected, "{what}");
+        assert_eq!(send_call(&server, &tls, request, body).await, expected, "{what}");
         assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING, "{what}");
     }
     let other = |kind: &'static str| {
@@ -125,10 +125,10 @@ async fn each_spoiled_call_gets_its_status() {
         ("with its encoding", other("application/grpc+proto"), 200),
         ("with a parameter", other("application/grpc;v=1"), 200),
     ] {
-        let told = answer(&server, &tls, request, message(0, &[])).await;
-        assert_eq!(told, (expected, (expected == 200).then_some(Code::Ok)), "{what}");
+        let outcome = send_call(&server, &tls, request, message(0, &[])).await;
+        assert_eq!(outcome, (expected, (expected == 200).then_some(Code::Ok)), "{what}");
     }
     let bare =
         Request::builder().method("POST").uri("https://localhost/grpc.health.v1.Health/Check");
-    assert_eq!(answer(&server, &tls, bare, message(0, &[])).await, (415, None));
+    assert_eq!(send_call(&server, &tls, bare, message(0, &[])).await, (415, None));
 }

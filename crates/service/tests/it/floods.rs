@@ -11,9 +11,9 @@ struct Flood {
     /// Sent once, before the flood.
     first: Vec<u8>,
     /// Builds the nth frame. Client stream IDs are odd.
-    each: fn(u32) -> Vec<u8>,
+    nth_frame: fn(u32) -> Vec<u8>,
     /// The expected GOAWAY error code; `None` if the connection is simply closed.
-    goodbye: Option<u32>,
+    goaway_code: Option<u32>,
 }
 
 const PROTOCOL_ERROR: u32 = 1;
@@ -21,9 +21,9 @@ const ENHANCE_YOUR_CALM: u32 = 11;
 
 /// Each flood is sent until the server closes the connection. Another client is served during and after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_ends_with_its_connection() {
-    let limits = ServerLimits { useless_bytes_max: 256 << 10, ..ServerLimits::standard() };
-    let (server, tls) = open_door(limits).await;
+async fn flood_closes_only_its_connection() {
+    let limits = ServerLimits { no_progress_bytes_max: 256 << 10, ..ServerLimits::standard() };
+    let (server, tls) = start_open_server(limits).await;
     let other = server.channel(Arc::clone(&tls));
     assert_eq!(check(other.clone()).await.unwrap(), SERVING);
 
@@ -32,102 +32,102 @@ async fn a_flood_ends_with_its_connection() {
         Flood {
             name: "pings",
             first: Vec::new(),
-            each: |turn| frame(PING, 0, 0, &[turn.to_be_bytes(), [0; 4]].concat()),
-            goodbye: None,
+            nth_frame: |index| frame(PING, 0, 0, &[index.to_be_bytes(), [0; 4]].concat()),
+            goaway_code: None,
         },
         Flood {
             name: "answers to pings nobody sent",
             first: Vec::new(),
-            each: |_| frame(PING, ACK, 0, &[7; 8]),
-            goodbye: None,
+            nth_frame: |_| frame(PING, ACK, 0, &[7; 8]),
+            goaway_code: None,
         },
         Flood {
             name: "settings",
             first: Vec::new(),
-            each: |_| frame(SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 100]),
-            goodbye: None,
+            nth_frame: |_| frame(SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 100]),
+            goaway_code: None,
         },
         Flood {
             name: "priorities of streams that are not there",
             first: Vec::new(),
-            each: |turn| frame(PRIORITY, 0, turn * 2 + 1, &[0, 0, 0, 0, 1]),
-            goodbye: None,
+            nth_frame: |index| frame(PRIORITY, 0, index * 2 + 1, &[0, 0, 0, 0, 1]),
+            goaway_code: None,
         },
         Flood {
             name: "frames of a kind nobody knows",
             first: Vec::new(),
-            each: |_| frame(UNHEARD_OF, 0, 0, &[0; 64]),
-            goodbye: None,
+            nth_frame: |_| frame(UNKNOWN_FRAME, 0, 0, &[0; 64]),
+            goaway_code: None,
         },
         Flood {
             name: "empty data",
             first: call(),
-            each: |_| frame(DATA, 0, 1, &[]),
-            goodbye: Some(ENHANCE_YOUR_CALM),
+            nth_frame: |_| frame(DATA, 0, 1, &[]),
+            goaway_code: Some(ENHANCE_YOUR_CALM),
         },
         Flood {
             name: "larger and larger windows",
             first: call(),
-            each: |_| frame(WINDOW, 0, 1, &[0, 0, 0, 1]),
-            goodbye: None,
+            nth_frame: |_| frame(WINDOW, 0, 1, &[0, 0, 0, 1]),
+            goaway_code: None,
         },
         Flood {
             name: "requests that are reset at once (CVE-2023-44487)",
             first: Vec::new(),
-            each: |turn| {
-                let stream = turn * 2 + 1;
+            nth_frame: |index| {
+                let stream = index * 2 + 1;
                 let begin = frame(HEADERS, END_HEADERS, stream, &call_headers());
                 [begin, frame(RESET, 0, stream, &[0, 0, 0, 8])].concat()
             },
-            goodbye: Some(ENHANCE_YOUR_CALM),
+            goaway_code: Some(ENHANCE_YOUR_CALM),
         },
         Flood {
             name: "requests that make the server reset them",
             first: Vec::new(),
-            each: |turn| {
-                let stream = turn * 2 + 1;
+            nth_frame: |index| {
+                let stream = index * 2 + 1;
                 // Declares a body but sends none.
-                let promise = [call_headers(), headers(&[("content-length", "5")])].concat();
-                frame(HEADERS, END_HEADERS | END_STREAM, stream, &promise)
+                let header_block = [call_headers(), headers(&[("content-length", "5")])].concat();
+                frame(HEADERS, END_HEADERS | END_STREAM, stream, &header_block)
             },
-            goodbye: Some(ENHANCE_YOUR_CALM),
+            goaway_code: Some(ENHANCE_YOUR_CALM),
         },
         Flood {
             name: "headers without end (CVE-2024-27316)",
             first: frame(HEADERS, 0, 1, &call_headers()),
-            each: |_| frame(CONTINUATION, 0, 1, &headers(&[("x", &"y".repeat(100))])),
-            goodbye: Some(ENHANCE_YOUR_CALM),
+            nth_frame: |_| frame(CONTINUATION, 0, 1, &headers(&[("x", &"y".repeat(100))])),
+            goaway_code: Some(ENHANCE_YOUR_CALM),
         },
         Flood {
             name: "continuations of nothing",
             first: frame(HEADERS, 0, 1, &call_headers()),
-            each: |_| frame(CONTINUATION, 0, 1, &[]),
-            goodbye: Some(ENHANCE_YOUR_CALM),
+            nth_frame: |_| frame(CONTINUATION, 0, 1, &[]),
+            goaway_code: Some(ENHANCE_YOUR_CALM),
         },
         Flood {
             name: "a push from a client",
             first: Vec::new(),
-            each: |_| frame(5, END_HEADERS, 1, &[0, 0, 0, 2]),
-            goodbye: Some(PROTOCOL_ERROR),
+            nth_frame: |_| frame(5, END_HEADERS, 1, &[0, 0, 0, 2]),
+            goaway_code: Some(PROTOCOL_ERROR),
         },
     ];
-    for Flood { name, first, each, goodbye } in floods {
-        let Raw { reader, mut writer } = Raw::open(&server, &tls).await;
+    for Flood { name, first, nth_frame, goaway_code } in floods {
+        let RawConnection { reader, mut writer } = RawConnection::open(&server, &tls).await;
         let flooding = tokio::spawn(async move {
             use tokio::io::AsyncWriteExt;
             writer.write_all(&first).await?;
             // Tens of MiB: far more than any limit plus the socket buffers.
             for batch in 0..30_000u32 {
-                let frames: Vec<u8> = (batch * 100..batch * 100 + 100).flat_map(each).collect();
+                let frames: Vec<u8> = (batch * 100..batch * 100 + 100).flat_map(nth_frame).collect();
                 writer.write_all(&frames).await?;
                 writer.flush().await?;
             }
             std::io::Result::Ok(())
         });
         assert_eq!(check(other.clone()).await.unwrap(), SERVING, "during {name}");
-        let said = timeout(LONG, reader.until_closed()).await.expect(name);
+        let code = timeout(LONG, reader.until_closed()).await.expect(name);
         // The GOAWAY may be lost, because closing with unread data resets the connection.
-        assert!(said == goodbye || said.is_none(), "{name}: {said:?}");
+        assert!(code == goaway_code || code.is_none(), "{name}: {code:?}");
         let flooded = timeout(LONG, flooding).await.expect(name).unwrap();
         assert!(flooded.is_err(), "{name}: the server accepted the whole flood");
         assert_eq!(check(other.clone()).await.unwrap(), SERVING, "after {name}");
@@ -140,14 +140,14 @@ async fn a_flood_ends_with_its_connection() {
 
 /// A reading client sends only pings and window updates. That is not a flood while its requests make progress.
 #[tokio::test]
-async fn what_leads_to_something_is_no_flood() {
-    let limits = ServerLimits { useless_bytes_max: 16 << 10, ..ServerLimits::standard() };
-    let (server, tls) = open_door(limits).await;
-    let mut raw = Raw::open(&server, &tls).await;
+async fn pings_with_progress_are_tolerated() {
+    let limits = ServerLimits { no_progress_bytes_max: 16 << 10, ..ServerLimits::standard() };
+    let (server, tls) = start_open_server(limits).await;
+    let mut raw = RawConnection::open(&server, &tls).await;
     let pings: Vec<u8> = (0..400).flat_map(|_| frame(PING, 0, 0, &[1; 8])).collect();
-    for turn in 0..8u32 {
+    for index in 0..8u32 {
         raw.send(&pings).await.unwrap();
-        let stream = turn * 2 + 1;
+        let stream = index * 2 + 1;
         let call = frame(HEADERS, END_HEADERS, stream, &call_headers());
         let message = frame(DATA, END_STREAM, stream, &[0; 5]);
         raw.send(&[call, message].concat()).await.unwrap();
@@ -164,7 +164,7 @@ async fn what_leads_to_something_is_no_flood() {
 /// Headers beyond `HEADER_BYTES_MAX` are rejected per request.
 #[tokio::test]
 async fn headers_are_bounded() {
-    let (server, tls) = open_door(ServerLimits::standard()).await;
+    let (server, tls) = start_open_server(ServerLimits::standard()).await;
     for (bytes, served) in [(16 << 10, true), (40 << 10, false), (1 << 20, false)] {
         let mut client =
             tonic_health::pb::health_client::HealthClient::new(server.channel(Arc::clone(&tls)));
@@ -174,8 +174,8 @@ async fn headers_are_bounded() {
             let name = format!("x-{at}").parse::<tonic::metadata::AsciiMetadataKey>().unwrap();
             request.metadata_mut().insert(name, "y".repeat(4096).parse().unwrap());
         }
-        let answer = timeout(LONG, client.check(request)).await.unwrap();
-        assert_eq!(answer.is_ok(), served, "{bytes}: {answer:?}");
+        let response = timeout(LONG, client.check(request)).await.unwrap();
+        assert_eq!(response.is_ok(), served, "{bytes}: {response:?}");
         // The server still serves the next request.
         let small = HealthCheckRequest { service: String::new() };
         let again = timeout(LONG, async {

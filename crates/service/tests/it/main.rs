@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used)]
 
 mod calls;
-mod crowds;
+mod connection_limits;
 mod floods;
-mod one_box;
+mod builtin_ca;
 mod raw;
 mod reload;
 mod round_trip;
@@ -21,7 +21,7 @@ use std::time::Duration;
 use coffer_service::grpc::channel::{Channel, ChannelOptions, ClientTls, connect_lazy};
 use coffer_service::grpc::server::{ConnectionInfo, GrpcServer, ServerLimits, ServerStats};
 use coffer_service::process::health::Health;
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsFiles};
 use tempfile::TempDir;
@@ -41,13 +41,13 @@ const LONG: Duration = Duration::from_secs(30);
 
 /// A test CA and the directory for its certificates.
 struct Authority {
-    ca: OneBoxCa,
+    ca: BuiltinCa,
     dir: TempDir,
 }
 
 impl Authority {
     fn new() -> Self {
-        Self { ca: OneBoxCa::ephemeral().unwrap(), dir: tempfile::tempdir().unwrap() }
+        Self { ca: BuiltinCa::ephemeral().unwrap(), dir: tempfile::tempdir().unwrap() }
     }
 
     fn files(&self, peer: &ProcessId) -> TlsFiles {
@@ -68,19 +68,19 @@ fn peer(role: &str) -> ProcessId {
 }
 
 /// Per request: the peer from `ConnectionInfo`, and the number of certificates from tonic's accessor.
-type Seen = mpsc::UnboundedReceiver<(Option<ProcessId>, usize)>;
+type ObservedPeers = mpsc::UnboundedReceiver<(Option<ProcessId>, usize)>;
 
 /// A test server with the health service.
-struct Running {
+struct TestServer {
     addr: SocketAddr,
     health: Health,
     stats: Arc<ServerStats>,
     stop: CancellationToken,
     task: JoinHandle<Result<(), tonic::transport::Error>>,
-    seen: Seen,
+    seen: ObservedPeers,
 }
 
-impl Running {
+impl TestServer {
     async fn start(tls: Arc<LiveTls>, limits: ServerLimits) -> Self {
         Self::start_with(tls, limits, |routes| routes).await
     }
@@ -104,10 +104,10 @@ impl Running {
         let (sender, seen) = mpsc::unbounded_channel();
         let service = ServiceBuilder::new()
             .map_request(move |request: http::Request<tonic::body::Body>| {
-                let ours = request.extensions().get::<ConnectionInfo>().unwrap().peer().cloned();
-                let tonics = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>().unwrap();
-                assert!(tonics.get_ref().remote_addr().unwrap().ip().is_loopback());
-                let _ = sender.send((ours, tonics.peer_certs().map_or(0, |certs| certs.len())));
+                let peer_id = request.extensions().get::<ConnectionInfo>().unwrap().peer().cloned();
+                let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>().unwrap();
+                assert!(tls_info.get_ref().remote_addr().unwrap().ip().is_loopback());
+                let _ = sender.send((peer_id, tls_info.peer_certs().map_or(0, |certs| certs.len())));
                 request
             })
             .service(Routes::from(add(Routes::new(health.service()).into_axum_router())));
@@ -132,9 +132,9 @@ impl Running {
 
 async fn check(channel: Channel) -> Result<i32, Status> {
     let request = HealthCheckRequest { service: String::new() };
-    let answer =
+    let response =
         tokio::time::timeout(LONG, HealthClient::new(channel).check(request)).await.unwrap()?;
-    Ok(answer.into_inner().status)
+    Ok(response.into_inner().status)
 }
 
 const SERVING: i32 = 1;
@@ -142,7 +142,7 @@ const NOT_SERVING: i32 = 2;
 
 /// Expects the call to fail. The code is not checked: tonic's varies when the server closes after the client's
 /// handshake has finished.
-async fn check_refused(channel: Channel) -> Status {
+async fn check_rejected(channel: Channel) -> Status {
     let status = check(channel).await.unwrap_err();
     assert_ne!(status.code(), Code::Ok);
     status

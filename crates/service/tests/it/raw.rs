@@ -22,21 +22,21 @@ pub(crate) const PING: u8 = 6;
 pub(crate) const GO_AWAY: u8 = 7;
 pub(crate) const WINDOW: u8 = 8;
 pub(crate) const CONTINUATION: u8 = 9;
-pub(crate) const UNHEARD_OF: u8 = 0xbe;
+pub(crate) const UNKNOWN_FRAME: u8 = 0xbe;
 
 pub(crate) const ACK: u8 = 1;
 pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 
 /// Starts a server without client authentication. Also returns a client configuration.
-pub(crate) async fn open_door(limits: ServerLimits) -> (Running, Arc<ClientConfig>) {
+pub(crate) async fn start_open_server(limits: ServerLimits) -> (TestServer, Arc<ClientConfig>) {
     let authority = Authority::new();
     let tls = authority.tls(&peer("keeper"), ClientAuth::None);
     let client = authority.tls(&peer("worker"), ClientAuth::None).client();
-    (Running::start(tls, limits).await, client)
+    (TestServer::start(tls, limits).await, client)
 }
 
-pub(crate) async fn tls_to(server: &Running, tls: &Arc<ClientConfig>) -> TlsStream<TcpStream> {
+pub(crate) async fn connect_tls(server: &TestServer, tls: &Arc<ClientConfig>) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.unwrap()
@@ -51,9 +51,9 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
 }
 
 /// Encodes headers as HPACK literals, without indexing or Huffman coding.
-pub(crate) fn headers(of: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn headers(pairs: &[(&str, &str)]) -> Vec<u8> {
     let mut block = Vec::new();
-    for (name, value) in of {
+    for (name, value) in pairs {
         block.push(0);
         for text in [name, value] {
             match text.len().checked_sub(127) {
@@ -86,16 +86,16 @@ pub(crate) fn call_headers() -> Vec<u8> {
 }
 
 /// A connection that has sent the HTTP/2 preface and settings.
-pub(crate) struct Raw {
+pub(crate) struct RawConnection {
     pub(crate) reader: RawReader,
     pub(crate) writer: WriteHalf<TlsStream<TcpStream>>,
 }
 
 pub(crate) struct RawReader(ReadHalf<TlsStream<TcpStream>>);
 
-impl Raw {
-    pub(crate) async fn open(server: &Running, tls: &Arc<ClientConfig>) -> Self {
-        let (reader, writer) = split(tls_to(server, tls).await);
+impl RawConnection {
+    pub(crate) async fn open(server: &TestServer, tls: &Arc<ClientConfig>) -> Self {
+        let (reader, writer) = split(connect_tls(server, tls).await);
         let mut raw = Self { reader: RawReader(reader), writer };
         raw.send(PREFACE).await.unwrap();
         raw.send(&frame(SETTINGS, 0, 0, &[])).await.unwrap();

@@ -8,7 +8,7 @@ use tokio_rustls::TlsConnector;
 use super::*;
 
 /// The certificate that the server presents to a new connection.
-async fn shown(server: &Running, tls: &Arc<LiveTls>) -> CertificateDer<'static> {
+async fn served_certificate(server: &TestServer, tls: &Arc<LiveTls>) -> CertificateDer<'static> {
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let stream = TlsConnector::from(tls.client()).connect(name, stream).await.unwrap();
@@ -16,42 +16,42 @@ async fn shown(server: &Running, tls: &Arc<LiveTls>) -> CertificateDer<'static> 
 }
 
 #[tokio::test]
-async fn a_new_certificate_is_shown_to_new_connections_and_old_ones_live_on() {
+async fn reload_affects_only_new_connections() {
     let authority = Authority::new();
     let (keeper, worker) = (peer("keeper"), peer("worker"));
     let live = authority.tls(&keeper, ClientAuth::Required);
-    let server = Running::start(Arc::clone(&live), ServerLimits::standard()).await;
+    let server = TestServer::start(Arc::clone(&live), ServerLimits::standard()).await;
     let client = authority.tls(&worker, ClientAuth::Required);
-    let before = shown(&server, &client).await;
+    let before = served_certificate(&server, &client).await;
     assert!(!live.reload().unwrap(), "nothing has changed");
     let open = server.channel(&client);
     assert_eq!(check(open.clone()).await.unwrap(), SERVING);
 
     authority.files(&keeper);
-    assert_eq!(shown(&server, &client).await, before, "the files have not been reloaded yet");
+    assert_eq!(served_certificate(&server, &client).await, before, "the files have not been reloaded yet");
     assert!(live.reload().unwrap());
-    assert_ne!(shown(&server, &client).await, before);
+    assert_ne!(served_certificate(&server, &client).await, before);
     assert_eq!(check(open).await.unwrap(), SERVING);
 }
 
 /// After a change of CA, both sides reject the previous CA's certificates.
 #[tokio::test]
-async fn a_new_authority_is_taken_up_by_servers_and_clients() {
+async fn ca_change_applies_to_both_sides() {
     let (old, new) = (Authority::new(), Authority::new());
     let (keeper, worker) = (peer("keeper"), peer("worker"));
     let live = old.tls(&keeper, ClientAuth::Required);
-    let server = Running::start(Arc::clone(&live), ServerLimits::standard()).await;
+    let server = TestServer::start(Arc::clone(&live), ServerLimits::standard()).await;
     let client_dir = old.dir.path().join("worker");
     let client = old.tls(&worker, ClientAuth::Required);
     assert_eq!(check(server.channel(&client)).await.unwrap(), SERVING);
 
     new.files_in(&old.dir.path().join("keeper"), &keeper);
     assert!(live.reload().unwrap());
-    check_refused(server.channel(&client)).await;
+    check_rejected(server.channel(&client)).await;
     // A client that trusts the new CA but still presents its old certificate.
-    let mut half = old.files_in(&old.dir.path().join("half"), &worker);
-    half.ca = new.files(&worker).ca;
-    check_refused(server.channel(Arc::new(client_config(&half).unwrap()))).await;
+    let mut mixed = old.files_in(&old.dir.path().join("half"), &worker);
+    mixed.ca = new.files(&worker).ca;
+    check_rejected(server.channel(Arc::new(client_config(&mixed).unwrap()))).await;
 
     let lazy = server.channel(&client);
     new.files_in(&client_dir, &worker);
@@ -64,30 +64,30 @@ async fn a_new_authority_is_taken_up_by_servers_and_clients() {
 }
 
 #[tokio::test]
-async fn files_that_do_not_fit_leave_the_former_ones_in_use() {
+async fn mismatched_pair_keeps_previous_config() {
     let authority = Authority::new();
     let keeper = peer("keeper");
     let files = authority.files(&keeper);
     let live = LiveTls::load(files.clone(), ClientAuth::Required).unwrap();
-    let server = Running::start(Arc::clone(&live), ServerLimits::standard()).await;
+    let server = TestServer::start(Arc::clone(&live), ServerLimits::standard()).await;
     let client = authority.tls(&peer("worker"), ClientAuth::Required);
-    let before = shown(&server, &client).await;
+    let before = served_certificate(&server, &client).await;
 
     // The new certificate is written before its key.
     let next = authority.ca.issue(&[], &keeper).unwrap();
     std::fs::write(&files.certificate, &next.certificate_pem).unwrap();
     for _ in 0..2 {
-        let refused = live.reload().unwrap_err();
-        assert!(matches!(&refused, TlsError::Pair { key, .. } if *key == files.key), "{refused:?}");
-        assert_eq!(shown(&server, &client).await, before);
+        let error = live.reload().unwrap_err();
+        assert!(matches!(&error, TlsError::Pair { key, .. } if *key == files.key), "{error:?}");
+        assert_eq!(served_certificate(&server, &client).await, before);
     }
     std::fs::write(&files.key, next.key_pem.as_bytes()).unwrap();
     assert!(live.reload().unwrap());
-    assert_ne!(shown(&server, &client).await, before);
+    assert_ne!(served_certificate(&server, &client).await, before);
 }
 
 #[tokio::test]
-async fn the_watching_task_notices_by_itself_and_ends_when_told() {
+async fn watch_task_reloads_and_stops() {
     let authority = Authority::new();
     let keeper = peer("keeper");
     let live = authority.tls(&keeper, ClientAuth::Required);
@@ -106,12 +106,12 @@ async fn the_watching_task_notices_by_itself_and_ends_when_told() {
 }
 
 #[test]
-fn every_fault_names_its_file() {
+fn errors_name_their_file() {
     let authority = Authority::new();
     let good = authority.files(&peer("keeper"));
     let other = authority.files(&peer("worker"));
-    let rubbish = authority.dir.path().join("rubbish.pem");
-    std::fs::write(&rubbish, "-----BEGIN CERTIFICATE-----\n!!!\n-----END CERTIFICATE-----\n")
+    let malformed = authority.dir.path().join("rubbish.pem");
+    std::fs::write(&malformed, "-----BEGIN CERTIFICATE-----\n!!!\n-----END CERTIFICATE-----\n")
         .unwrap();
     let empty = authority.dir.path().join("empty.pem");
     std::fs::write(&empty, "").unwrap();
@@ -120,8 +120,8 @@ fn every_fault_names_its_file() {
         (TlsFiles { ca: absent.clone(), ..good.clone() }, &absent, "cannot read"),
         (TlsFiles { key: absent.clone(), ..good.clone() }, &absent, "cannot read"),
         (
-            TlsFiles { certificate: rubbish.clone(), ..good.clone() },
-            &rubbish,
+            TlsFiles { certificate: malformed.clone(), ..good.clone() },
+            &malformed,
             "is not a valid PEM file",
         ),
         (

@@ -12,9 +12,9 @@ use coffer_service::tls::{client_config, client_config_without_certificate, read
 use super::*;
 
 #[tokio::test]
-async fn both_sides_know_each_other() {
+async fn mutual_tls_identifies_both_sides() {
     let authority = Authority::new();
-    let mut server = Running::start(
+    let mut server = TestServer::start(
         authority.tls(&peer("keeper"), ClientAuth::Required),
         ServerLimits::standard(),
     )
@@ -31,9 +31,9 @@ async fn both_sides_know_each_other() {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_refused() {
+async fn client_without_certificate_is_rejected() {
     let authority = Authority::new();
-    let server = Running::start(
+    let server = TestServer::start(
         authority.tls(&peer("keeper"), ClientAuth::Required),
         ServerLimits::standard(),
     )
@@ -42,40 +42,40 @@ async fn a_client_without_a_certificate_is_refused() {
     let tls = Arc::new(
         client_config_without_certificate(&read_certificates(&files.ca).unwrap()).unwrap(),
     );
-    check_refused(server.channel(tls)).await;
+    check_rejected(server.channel(tls)).await;
     assert_eq!(server.stats.connections_ready.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
-async fn a_client_of_another_authority_is_refused() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
-    let server = Running::start(
+async fn client_from_other_ca_is_rejected() {
+    let (authority, other_ca) = (Authority::new(), Authority::new());
+    let server = TestServer::start(
         authority.tls(&peer("keeper"), ClientAuth::Required),
         ServerLimits::standard(),
     )
     .await;
     // The client trusts the right CA, but its certificate is from another.
-    let mut files = stranger.files(&peer("worker"));
+    let mut files = other_ca.files(&peer("worker"));
     files.ca = authority.files(&peer("worker")).ca;
-    check_refused(server.channel(Arc::new(client_config(&files).unwrap()))).await;
+    check_rejected(server.channel(Arc::new(client_config(&files).unwrap()))).await;
     assert_eq!(server.handshakes_failed(), 1);
     assert_eq!(server.stats.connections_ready.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
-async fn a_server_of_another_authority_is_refused() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+async fn server_from_other_ca_is_rejected() {
+    let (authority, other_ca) = (Authority::new(), Authority::new());
     let server =
-        Running::start(stranger.tls(&peer("keeper"), ClientAuth::None), ServerLimits::standard())
+        TestServer::start(other_ca.tls(&peer("keeper"), ClientAuth::None), ServerLimits::standard())
             .await;
     let tls = authority.tls(&peer("worker"), ClientAuth::Required);
-    assert_eq!(check_refused(server.channel(tls)).await.code(), Code::Unavailable);
+    assert_eq!(check_rejected(server.channel(tls)).await.code(), Code::Unavailable);
 }
 
 #[tokio::test]
-async fn a_server_of_the_wrong_name_or_id_is_refused() {
+async fn wrong_server_name_or_id_is_rejected() {
     let authority = Authority::new();
-    let server = Running::start(
+    let server = TestServer::start(
         authority.tls(&peer("keeper"), ClientAuth::Required),
         ServerLimits::standard(),
     )
@@ -84,19 +84,19 @@ async fn a_server_of_the_wrong_name_or_id_is_refused() {
     for other in [peer("clerk"), ProcessId::new("keeper", [8; 16]).unwrap()] {
         let options =
             ChannelOptions { expected_process: Some(other), ..ChannelOptions::standard() };
-        let refused = check_refused(server.channel_with(&tls, &options)).await;
-        assert_eq!(refused.code(), Code::Unavailable);
+        let failure = check_rejected(server.channel_with(&tls, &options)).await;
+        assert_eq!(failure.code(), Code::Unavailable);
     }
     let addr = server.addr.to_string();
     let channel =
         connect_lazy(&addr, "elsewhere.example", &tls, &ChannelOptions::standard()).unwrap();
-    assert_eq!(check_refused(channel).await.code(), Code::Unavailable);
+    assert_eq!(check_rejected(channel).await.code(), Code::Unavailable);
 }
 
 #[tokio::test]
-async fn where_certificates_are_optional_a_wrong_one_is_still_refused() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
-    let mut server = Running::start(
+async fn optional_auth_rejects_invalid_certificate() {
+    let (authority, other_ca) = (Authority::new(), Authority::new());
+    let mut server = TestServer::start(
         authority.tls(&peer("keeper"), ClientAuth::Optional),
         ServerLimits::standard(),
     )
@@ -109,16 +109,16 @@ async fn where_certificates_are_optional_a_wrong_one_is_still_refused() {
     let named = client_config(&files).unwrap();
     assert_eq!(check(server.channel(Arc::new(named))).await.unwrap(), SERVING);
     assert_eq!(server.seen.recv().await, Some((Some(peer("worker")), 1)));
-    let wrong = TlsFiles { ca: files.ca, ..stranger.files(&peer("worker")) };
-    check_refused(server.channel(Arc::new(client_config(&wrong).unwrap()))).await;
+    let wrong = TlsFiles { ca: files.ca, ..other_ca.files(&peer("worker")) };
+    check_rejected(server.channel(Arc::new(client_config(&wrong).unwrap()))).await;
 }
 
 /// `connect` succeeds only for the expected server, and fails for another identity, another CA or no server.
 #[tokio::test]
-async fn a_connected_channel_leads_to_who_was_expected() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+async fn eager_connect_verifies_server_identity() {
+    let (authority, other_ca) = (Authority::new(), Authority::new());
     let keeper = authority.tls(&peer("keeper"), ClientAuth::None);
-    let server = Running::start(keeper, ServerLimits::standard()).await;
+    let server = TestServer::start(keeper, ServerLimits::standard()).await;
     let tls_of = |authority: &Authority| {
         let ca = read_certificates(&authority.files(&peer("worker")).ca).unwrap();
         Arc::new(client_config_without_certificate(&ca).unwrap())
@@ -132,33 +132,33 @@ async fn a_connected_channel_leads_to_who_was_expected() {
     let reached = connect(&address, "localhost", tls.clone(), &expecting("keeper")).await.unwrap();
     assert_eq!(check(reached).await.unwrap(), SERVING);
     for (options, tls) in
-        [(expecting("worker"), tls.clone()), (expecting("keeper"), tls_of(&stranger))]
+        [(expecting("worker"), tls.clone()), (expecting("keeper"), tls_of(&other_ca))]
     {
-        let refused = connect(&address, "localhost", tls, &options).await;
-        assert!(matches!(refused, Err(ConnectError::Failed(_))), "{:?}", refused.err());
+        let failure = connect(&address, "localhost", tls, &options).await;
+        assert!(matches!(failure, Err(ConnectError::Failed(_))), "{:?}", failure.err());
     }
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     // The listener accepts connections but never responds.
     let options =
         ChannelOptions { connect_timeout: Duration::from_millis(50), ..ChannelOptions::standard() };
-    let refused = connect(&address, "localhost", tls.clone(), &options).await;
-    assert!(refused.is_err());
+    let failure = connect(&address, "localhost", tls.clone(), &options).await;
+    assert!(failure.is_err());
     drop(listener);
-    let refused = connect(&address, "localhost", tls.clone(), &options).await;
-    assert!(refused.is_err());
-    let refused = connect("nowhere", "localhost", tls, &options).await;
-    assert!(matches!(refused, Err(ConnectError::Channel(_))));
+    let failure = connect(&address, "localhost", tls.clone(), &options).await;
+    assert!(failure.is_err());
+    let failure = connect("nowhere", "localhost", tls, &options).await;
+    assert!(matches!(failure, Err(ConnectError::Channel(_))));
 }
 
 #[tokio::test]
-async fn plain_text_and_old_tls_get_nothing() {
+async fn plaintext_and_tls_1_2_are_rejected() {
     let authority = Authority::new();
     let server =
-        Running::start(authority.tls(&peer("keeper"), ClientAuth::None), ServerLimits::standard())
+        TestServer::start(authority.tls(&peer("keeper"), ClientAuth::None), ServerLimits::standard())
             .await;
     let plain = tonic::transport::Endpoint::from_shared(format!("http://{}", server.addr)).unwrap();
-    check_refused(plain.connect_lazy().into()).await;
+    check_rejected(plain.connect_lazy().into()).await;
 
     let mut roots = rustls::RootCertStore::empty();
     let ca = authority.files(&peer("worker")).ca;
@@ -176,41 +176,41 @@ async fn plain_text_and_old_tls_get_nothing() {
 }
 
 #[tokio::test]
-async fn a_connection_that_never_speaks_is_closed() {
+async fn idle_handshake_times_out() {
     let authority = Authority::new();
     let limits =
         ServerLimits { handshake_timeout: Duration::from_millis(20), ..ServerLimits::standard() };
-    let server = Running::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
-    let mut silent = TcpStream::connect(server.addr).await.unwrap();
+    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let mut idle = TcpStream::connect(server.addr).await.unwrap();
     let mut rest = Vec::new();
-    let read = tokio::time::timeout(LONG, silent.read_to_end(&mut rest)).await.unwrap();
+    let read = tokio::time::timeout(LONG, idle.read_to_end(&mut rest)).await.unwrap();
     assert!(read.is_err() || rest.is_empty());
     assert_eq!(server.handshakes_failed(), 1);
 }
 
 /// With a limit of one, a second connection is rejected until the first has closed.
 #[tokio::test]
-async fn connections_are_bounded_and_given_back() {
+async fn connection_permits_are_limited_and_released() {
     let authority = Authority::new();
     let limits = ServerLimits { connections_max: 1, ..ServerLimits::standard() };
-    let server = Running::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
     let tls = authority.tls(&peer("worker"), ClientAuth::Required);
     let first = server.channel(&tls);
     assert_eq!(check(first.clone()).await.unwrap(), SERVING);
-    check_refused(server.channel(&tls)).await;
+    check_rejected(server.channel(&tls)).await;
     assert_eq!(server.stats.connections_refused.load(Ordering::Relaxed), 1);
     assert_eq!(check(first.clone()).await.unwrap(), SERVING);
     drop(first);
-    let let_in = async {
+    let until_admitted = async {
         while check(server.channel(&tls)).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LONG, let_in).await.unwrap();
+    tokio::time::timeout(LONG, until_admitted).await.unwrap();
 }
 
 #[tokio::test]
-async fn health_can_be_asked_without_tls_and_nothing_else_can() {
+async fn plaintext_port_serves_only_health() {
     let health = Health::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -223,14 +223,14 @@ async fn health_can_be_asked_without_tls_and_nothing_else_can() {
     let channel = Channel::from(endpoint.connect_lazy());
     assert_eq!(check(channel.clone()).await.unwrap(), NOT_SERVING);
     let alive = HealthCheckRequest { service: coffer_service::process::health::ALIVE.to_owned() };
-    let answer = HealthClient::new(channel.clone()).check(alive).await.unwrap();
-    assert_eq!(answer.into_inner().status, SERVING);
+    let response = HealthClient::new(channel.clone()).check(alive).await.unwrap();
+    assert_eq!(response.into_inner().status, SERVING);
     health.set_serving().await;
     assert_eq!(check(channel.clone()).await.unwrap(), SERVING);
     let part = HealthCheckRequest { service: "unheard-of".to_owned() };
     let unknown = HealthClient::new(channel.clone()).check(part.clone()).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
-    health.set_part("unheard-of", false).await;
+    health.set_named_status("unheard-of", false).await;
     let known = HealthClient::new(channel).check(part).await.unwrap();
     assert_eq!(known.into_inner().status, NOT_SERVING);
     // Without metrics, `/metrics` is not found.
@@ -241,7 +241,7 @@ async fn health_can_be_asked_without_tls_and_nothing_else_can() {
 
 /// The HTTP endpoints agree with the gRPC health service in every readiness state.
 #[tokio::test]
-async fn health_is_told_over_plain_http() {
+async fn http_probes_match_grpc_health() {
     const SERVICES: &[&str] = &["a.B"];
     let health = Health::new().await.with_services(SERVICES).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -256,22 +256,22 @@ async fn health_is_told_over_plain_http() {
         } else {
             health.set_not_serving().await;
         }
-        let wanted = if ready { "200" } else { "503" };
+        let ready_code = if ready { "200" } else { "503" };
         for (path, code) in [
             ("/livez", "200"),
-            ("/readyz", wanted),
-            ("/healthz", wanted),
+            ("/readyz", ready_code),
+            ("/healthz", ready_code),
             ("/", "404"),
             ("/nonsense", "404"),
             ("/readyz/", "404"),
         ] {
-            let answer = fetch(addr, path).await;
-            assert!(answer.starts_with(&format!("HTTP/1.1 {code} ")), "{path}: {answer}");
+            let response = fetch(addr, path).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{path}: {response}");
         }
         for service in ["", "a.B"] {
             let request = HealthCheckRequest { service: service.to_owned() };
-            let told = HealthClient::new(channel.clone()).check(request).await.unwrap();
-            assert_eq!(told.into_inner().status, if ready { SERVING } else { NOT_SERVING });
+            let grpc_response = HealthClient::new(channel.clone()).check(request).await.unwrap();
+            assert_eq!(grpc_response.into_inner().status, if ready { SERVING } else { NOT_SERVING });
         }
     }
 }
@@ -281,9 +281,9 @@ async fn fetch(addr: std::net::SocketAddr, path: &str) -> String {
     let mut stream = tokio::net::TcpStream::connect(addr).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
@@ -296,8 +296,8 @@ async fn metrics_are_scraped_over_plain_http() {
     let addr = listener.local_addr().unwrap();
     let stop = shutdown.token();
     tokio::spawn(async move { health.serve_plain(listener, stop).await });
-    let answer = fetch(addr, "/metrics").await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(answer.contains("content-type: text/plain"), "{answer}");
-    assert!(answer.contains("coffer_refused_total{reason=\"SESSION_CLOSED\"} 0"), "{answer}");
+    let response = fetch(addr, "/metrics").await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert!(response.contains("content-type: text/plain"), "{response}");
+    assert!(response.contains("coffer_refused_total{reason=\"SESSION_CLOSED\"} 0"), "{response}");
 }

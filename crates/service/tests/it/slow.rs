@@ -6,7 +6,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::post;
 use bytes::Bytes;
-use coffer_service::grpc::pace::{allow_pauses, hold_until_taken};
+use coffer_service::grpc::pace::{allow_pauses, hold_until_consumed};
 use coffer_service::grpc::status::{is_retryable, reason_of};
 use futures_util::stream::FuturesUnordered;
 use h2::client::SendRequest;
@@ -27,9 +27,9 @@ const SHORT: Duration = Duration::from_secs(1);
 const LARGE_BYTES: usize = 1 << 20;
 
 /// How long the server keeps a connection that sends only `send`.
-async fn lives(server: &Running, tls: &Arc<ClientConfig>, send: &[u8]) -> Duration {
+async fn connection_lifetime(server: &TestServer, tls: &Arc<ClientConfig>, send: &[u8]) -> Duration {
     let began = Instant::now();
-    let mut stream = tls_to(server, tls).await;
+    let mut stream = connect_tls(server, tls).await;
     stream.write_all(send).await.unwrap();
     stream.flush().await.unwrap();
     let mut rest = Vec::new();
@@ -41,12 +41,12 @@ async fn lives(server: &Running, tls: &Arc<ClientConfig>, send: &[u8]) -> Durati
 /// With one handshake permit, many clients stall before, within and after their ClientHello. Another is served long
 /// before they time out.
 #[tokio::test]
-async fn silence_in_a_handshake_keeps_nobody_out() {
+async fn stalled_handshakes_do_not_block_others() {
     let limits =
         ServerLimits { handshakes_max: 1, handshake_timeout: LONG, ..ServerLimits::standard() };
-    let (server, tls) = open_door(limits).await;
+    let (server, tls) = start_open_server(limits).await;
     let name = ServerName::try_from("localhost").unwrap();
-    let mut silent = Vec::new();
+    let mut stalled = Vec::new();
     for round in 0..8 {
         let mut hello = Vec::new();
         let mut session = rustls::ClientConnection::new(Arc::clone(&tls), name.clone()).unwrap();
@@ -56,7 +56,7 @@ async fn silence_in_a_handshake_keeps_nobody_out() {
         for cut in cuts {
             let mut stream = TcpStream::connect(server.addr).await.unwrap();
             stream.write_all(&hello[..cut]).await.unwrap();
-            silent.push(stream);
+            stalled.push(stream);
         }
     }
     let began = Instant::now();
@@ -67,30 +67,30 @@ async fn silence_in_a_handshake_keeps_nobody_out() {
 }
 
 #[tokio::test]
-async fn whoever_does_not_speak_http2_in_time_is_closed() {
+async fn missing_preface_times_out() {
     let limits = ServerLimits { handshake_timeout: SHORT, ..ServerLimits::standard() };
-    let (server, tls) = open_door(limits).await;
+    let (server, tls) = start_open_server(limits).await;
     let other = server.channel(Arc::clone(&tls));
     assert_eq!(check(other.clone()).await.unwrap(), SERVING);
-    for said in [&b""[..], b"P", &PREFACE[..23]] {
-        assert!(lives(&server, &tls, said).await < LONG / 2);
+    for prefix in [&b""[..], b"P", &PREFACE[..23]] {
+        assert!(connection_lifetime(&server, &tls, prefix).await < LONG / 2);
     }
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
     // Invalid input is closed immediately.
-    lives(&server, &tls, b"GET / HTTP/1.1\r\nhost: here\r\n\r\n").await;
+    connection_lifetime(&server, &tls, b"GET / HTTP/1.1\r\nhost: here\r\n\r\n").await;
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
     assert_eq!(check(other).await.unwrap(), SERVING);
 }
 
 /// Clients that stall after the preface, or within a frame or header block, do not acknowledge keepalive pings.
 #[tokio::test]
-async fn whoever_does_not_answer_is_closed() {
+async fn missed_keepalive_closes_connection() {
     let limits = ServerLimits {
-        keepalive_every: SHORT,
+        keepalive_interval: SHORT,
         keepalive_timeout: SHORT,
         ..ServerLimits::standard()
     };
-    let (server, tls) = open_door(limits).await;
+    let (server, tls) = start_open_server(limits).await;
     let other = server.channel(Arc::clone(&tls));
     assert_eq!(check(other.clone()).await.unwrap(), SERVING);
     let begun = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
@@ -102,24 +102,24 @@ async fn whoever_does_not_answer_is_closed() {
         ("headers to be continued", [&begun[..], &frame(HEADERS, 0, 1, &call_headers())].concat()),
         ("half a body", [&begun[..], &head, &frame(DATA, 0, 1, &[0, 0, 0, 0, 9, 1])].concat()),
     ];
-    for (what, said) in rows {
-        assert!(lives(&server, &tls, &said).await < LONG / 2, "{what}");
+    for (what, prefix) in rows {
+        assert!(connection_lifetime(&server, &tls, &prefix).await < LONG / 2, "{what}");
     }
     assert_eq!(check(other).await.unwrap(), SERVING);
 }
 
 /// Both connections acknowledge pings. The older one has an open watch and must survive.
 #[tokio::test]
-async fn whoever_is_idle_is_closed_and_whoever_watches_is_not() {
+async fn idle_timeout_spares_open_streams() {
     let limits = ServerLimits { idle_timeout: SHORT, ..ServerLimits::standard() };
-    let (server, tls) = open_door(limits).await;
+    let (server, tls) = start_open_server(limits).await;
     let watching = server.channel(Arc::clone(&tls));
     let everything = HealthCheckRequest { service: String::new() };
     let mut watch = HealthClient::new(watching).watch(everything).await.unwrap().into_inner();
     assert_eq!(watch.next().await.unwrap().unwrap().status, SERVING);
 
-    let mut idle = h2_to(&server, &tls, 1 << 20).await;
-    assert_eq!(call_of(&mut idle.requests, "/unheard-of").await.unwrap().status(), 200);
+    let mut idle = connect_h2(&server, &tls, 1 << 20).await;
+    assert_eq!(call_path(&mut idle.requests, "/unheard-of").await.unwrap().status(), 200);
     timeout(LONG, idle.connection).await.expect("it is closed").unwrap().unwrap();
     assert_eq!(server.stats.connections_idle.load(Ordering::Relaxed), 1);
 
@@ -129,9 +129,9 @@ async fn whoever_is_idle_is_closed_and_whoever_watches_is_not() {
     let channel = server.channel(Arc::clone(&tls));
     while server.stats.connections_ready.load(Ordering::Relaxed) < 4 {
         match check(channel.clone()).await {
-            Ok(told) => assert_eq!(told, NOT_SERVING),
-            Err(met) => {
-                assert!(is_retryable(&met), "{met:?}");
+            Ok(received) => assert_eq!(received, NOT_SERVING),
+            Err(error) => {
+                assert!(is_retryable(&error), "{error:?}");
                 continue;
             }
         }
@@ -151,17 +151,17 @@ struct H2 {
     connection: tokio::task::JoinHandle<Result<(), h2::Error>>,
 }
 
-async fn h2_to(server: &Running, tls: &Arc<ClientConfig>, window: u32) -> H2 {
+async fn connect_h2(server: &TestServer, tls: &Arc<ClientConfig>, window: u32) -> H2 {
     let (requests, connection) = h2::client::Builder::new()
         .initial_window_size(window)
         .initial_connection_window_size(1 << 30)
-        .handshake(tls_to(server, tls).await)
+        .handshake(connect_tls(server, tls).await)
         .await
         .unwrap();
     H2 { requests, connection: tokio::spawn(connection) }
 }
 
-fn to(path: &str) -> http::request::Builder {
+fn request_to(path: &str) -> http::request::Builder {
     http::Request::builder()
         .method("POST")
         .uri(format!("https://localhost{path}"))
@@ -169,28 +169,28 @@ fn to(path: &str) -> http::request::Builder {
         .header("te", "trailers")
 }
 
-async fn call_of(
+async fn call_path(
     requests: &mut SendRequest<Bytes>,
     path: &str,
 ) -> Result<http::Response<h2::RecvStream>, h2::Error> {
     let mut ready = requests.clone().ready().await?;
-    let (answer, _) = ready.send_request(to(path).body(()).unwrap(), true)?;
-    timeout(LONG, answer).await.expect("the server responds in time")
+    let (response, _) = ready.send_request(request_to(path).body(()).unwrap(), true)?;
+    timeout(LONG, response).await.expect("the server responds in time")
 }
 
 /// A server whose `/large` response holds a single permit, with routes that consume a body or never respond.
-async fn with_large(limits: ServerLimits) -> (Running, Arc<ClientConfig>, Arc<Semaphore>) {
+async fn start_server_with_routes(limits: ServerLimits) -> (TestServer, Arc<ClientConfig>, Arc<Semaphore>) {
     let authority = Authority::new();
     let tls = authority.tls(&peer("keeper"), ClientAuth::None);
     let client = authority.tls(&peer("worker"), ClientAuth::None).client();
-    let room = Arc::new(Semaphore::new(1));
+    let permits = Arc::new(Semaphore::new(1));
     let large = {
-        let room = Arc::clone(&room);
+        let permits = Arc::clone(&permits);
         move || async move {
-            let permit = room.acquire_owned().await.unwrap();
-            let mut answer = http::Response::new(Body::from(vec![7; LARGE_BYTES]));
-            hold_until_taken(answer.extensions_mut(), permit);
-            answer
+            let permit = permits.acquire_owned().await.unwrap();
+            let mut response = http::Response::new(Body::from(vec![7; LARGE_BYTES]));
+            hold_until_consumed(response.extensions_mut(), permit);
+            response
         }
     };
     let add = |routes: Router| {
@@ -206,25 +206,25 @@ async fn with_large(limits: ServerLimits) -> (Running, Arc<ClientConfig>, Arc<Se
             .route("/collect", post(collect))
             .route("/think", post(async || std::future::pending::<()>().await))
     };
-    (Running::start_with(tls, limits, add).await, client, room)
+    (TestServer::start_with(tls, limits, add).await, client, permits)
 }
 
 /// The client acknowledges pings but never opens its window. The server closes the connection and releases the
 /// response's permit.
 #[tokio::test]
-async fn whoever_leaves_an_answer_lying_is_closed() {
-    let limits = ServerLimits { answer_stall_timeout: SHORT, ..ServerLimits::standard() };
-    let (server, tls, room) = with_large(limits).await;
+async fn unread_response_closes_connection() {
+    let limits = ServerLimits { response_stall_timeout: SHORT, ..ServerLimits::standard() };
+    let (server, tls, permits) = start_server_with_routes(limits).await;
     let other = server.channel(Arc::clone(&tls));
     for window in [0, 1, 65_535] {
-        let mut slow = h2_to(&server, &tls, window).await;
-        let answer = call_of(&mut slow.requests, "/large").await.unwrap();
-        assert_eq!(answer.status(), 200);
-        assert_eq!(room.available_permits(), 0, "window {window}: the response holds its permit");
+        let mut slow = connect_h2(&server, &tls, window).await;
+        let response = call_path(&mut slow.requests, "/large").await.unwrap();
+        assert_eq!(response.status(), 200);
+        assert_eq!(permits.available_permits(), 0, "window {window}: the response holds its permit");
         assert_eq!(check(other.clone()).await.unwrap(), SERVING);
         let closed = timeout(LONG, slow.connection).await.expect("it is closed").unwrap();
-        drop((closed, answer));
-        drop(timeout(LONG, room.acquire()).await.expect("the permit is released").unwrap());
+        drop((closed, response));
+        drop(timeout(LONG, permits.acquire()).await.expect("the permit is released").unwrap());
         assert_eq!(check(other.clone()).await.unwrap(), SERVING);
     }
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
@@ -232,46 +232,46 @@ async fn whoever_leaves_an_answer_lying_is_closed() {
 
 /// A response may outlast the stall timeout while bytes flow. Its permit is held until the end.
 #[tokio::test]
-async fn whoever_takes_an_answer_slowly_gets_it() {
-    let limits = ServerLimits { answer_stall_timeout: SHORT, ..ServerLimits::standard() };
-    let (server, tls, room) = with_large(limits).await;
-    let mut slow = h2_to(&server, &tls, 65_535).await;
-    let mut body = call_of(&mut slow.requests, "/large").await.unwrap().into_body();
+async fn slow_reader_receives_full_response() {
+    let limits = ServerLimits { response_stall_timeout: SHORT, ..ServerLimits::standard() };
+    let (server, tls, permits) = start_server_with_routes(limits).await;
+    let mut slow = connect_h2(&server, &tls, 65_535).await;
+    let mut body = call_path(&mut slow.requests, "/large").await.unwrap().into_body();
     let began = Instant::now();
-    let mut taken = 0;
+    let mut received_bytes = 0;
     while let Some(part) = timeout(LONG, body.data()).await.unwrap() {
         let part = part.unwrap().len();
-        taken += part;
-        if taken <= LARGE_BYTES / 2 {
-            assert_eq!(room.available_permits(), 0);
+        received_bytes += part;
+        if received_bytes <= LARGE_BYTES / 2 {
+            assert_eq!(permits.available_permits(), 0);
         }
         // Each pause is below the timeout, but their total is far above it.
         tokio::time::sleep(SHORT / 8).await;
         body.flow_control().release_capacity(part).unwrap();
     }
-    assert_eq!(taken, LARGE_BYTES);
+    assert_eq!(received_bytes, LARGE_BYTES);
     assert!(began.elapsed() > SHORT * 2, "{:?}", began.elapsed());
-    drop(timeout(LONG, room.acquire()).await.expect("the permit is released").unwrap());
+    drop(timeout(LONG, permits.acquire()).await.expect("the permit is released").unwrap());
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 0);
 }
 
 /// An incomplete message times out without affecting other calls on the connection.
 #[tokio::test]
-async fn whoever_stops_within_a_message_is_told_so() {
+async fn stalled_message_returns_too_slow() {
     let limits = ServerLimits { arrival_timeout: SHORT, ..ServerLimits::standard() };
-    let (server, tls) = open_door(limits).await;
-    let mut client = h2_to(&server, &tls, 1 << 20).await;
-    let request = to("/grpc.health.v1.Health/Check").body(()).unwrap();
-    for said in [&[][..], &[0, 0, 0], &[0, 0, 0, 0, 9, 1, 1]] {
-        let (answer, mut body) = client.requests.send_request(request.clone(), false).unwrap();
-        body.send_data(Bytes::copy_from_slice(said), false).unwrap();
-        let answer = timeout(LONG, answer).await.expect("the server responds in time").unwrap();
-        let status = Status::from_header_map(answer.headers()).unwrap();
-        assert_eq!(status.code(), Code::DeadlineExceeded, "{said:?}: {status:?}");
+    let (server, tls) = start_open_server(limits).await;
+    let mut client = connect_h2(&server, &tls, 1 << 20).await;
+    let request = request_to("/grpc.health.v1.Health/Check").body(()).unwrap();
+    for prefix in [&[][..], &[0, 0, 0], &[0, 0, 0, 0, 9, 1, 1]] {
+        let (response, mut body) = client.requests.send_request(request.clone(), false).unwrap();
+        body.send_data(Bytes::copy_from_slice(prefix), false).unwrap();
+        let response = timeout(LONG, response).await.expect("the server responds in time").unwrap();
+        let status = Status::from_header_map(response.headers()).unwrap();
+        assert_eq!(status.code(), Code::DeadlineExceeded, "{prefix:?}: {status:?}");
         assert_eq!(reason_of(&status).unwrap().code, "TOO_SLOW");
         assert!(is_retryable(&status));
     }
-    assert_eq!(call_of(&mut client.requests, "/unheard-of").await.unwrap().status(), 200);
+    assert_eq!(call_path(&mut client.requests, "/unheard-of").await.unwrap().status(), 200);
 }
 
 /// The pause allowed between messages to `/collect`: far longer than within one.
@@ -294,28 +294,28 @@ async fn collect(request: http::Request<Body>) -> String {
 
 /// One stream pauses between messages, one trickles within a message, and one exceeds the allowed pause.
 #[tokio::test]
-async fn pauses_are_allowed_between_messages_and_not_within() {
+async fn pauses_are_allowed_only_between_messages() {
     let limits = ServerLimits { arrival_timeout: SHORT, ..ServerLimits::standard() };
-    let (server, tls, _) = with_large(limits).await;
-    let mut client = h2_to(&server, &tls, 1 << 20).await;
+    let (server, tls, _) = start_server_with_routes(limits).await;
+    let mut client = connect_h2(&server, &tls, 1 << 20).await;
     let message = Bytes::from_static(&[0, 0, 0, 0, 3, 7, 7, 7]);
     let begin = async |client: &mut H2| {
         let mut ready = client.requests.clone().ready().await.unwrap();
-        ready.send_request(to("/collect").body(()).unwrap(), false).unwrap()
+        ready.send_request(request_to("/collect").body(()).unwrap(), false).unwrap()
     };
 
-    let (answer, mut body) = begin(&mut client).await;
+    let (response, mut body) = begin(&mut client).await;
     for _ in 0..3 {
         tokio::time::sleep(SHORT * 3 / 2).await;
         body.send_data(message.clone(), false).unwrap();
     }
     body.send_data(Bytes::new(), true).unwrap();
-    assert_eq!(told(answer).await, "24");
+    assert_eq!(response_text(response).await, "24");
 
-    let (answer, mut body) = begin(&mut client).await;
+    let (response, mut body) = begin(&mut client).await;
     let began = Instant::now();
     body.send_data(message.clone(), false).unwrap();
-    let dribble = async {
+    let trickle = async {
         for byte in 0..message.len() - 1 {
             // The call may already have been rejected.
             let _ = body.send_data(message.slice(byte..=byte), false);
@@ -323,58 +323,58 @@ async fn pauses_are_allowed_between_messages_and_not_within() {
         }
         std::future::pending::<()>().await;
     };
-    let refused =
-        tokio::select! { refused = told(answer) => refused, () = dribble => unreachable!() };
-    assert!(refused.contains("timed out receiving the request"), "{refused}");
+    let error_text =
+        tokio::select! { error_text = response_text(response) => error_text, () = trickle => unreachable!() };
+    assert!(error_text.contains("timed out receiving the request"), "{error_text}");
     assert!(began.elapsed() < PAUSE_MAX, "{:?}", began.elapsed());
 
-    let (answer, mut body) = begin(&mut client).await;
+    let (response, mut body) = begin(&mut client).await;
     let began = Instant::now();
     body.send_data(message, false).unwrap();
-    let refused = told(answer).await;
-    assert!(refused.contains("timed out receiving the request"), "{refused}");
+    let error_text = response_text(response).await;
+    assert!(error_text.contains("timed out receiving the request"), "{error_text}");
     assert!(began.elapsed() >= PAUSE_MAX, "{:?}", began.elapsed());
 }
 
 /// Sends many times the connection's buffer limit through one stream.
 #[tokio::test]
-async fn what_has_arrived_of_a_stream_is_not_unfinished() {
+async fn complete_messages_release_buffer_space() {
     const MESSAGE: usize = 400 << 10;
     let limits = ServerLimits {
         unfinished_bytes_per_connection_max: 2 * MESSAGE,
         ..ServerLimits::standard()
     };
-    let (server, tls, _) = with_large(limits).await;
-    let mut client = h2_to(&server, &tls, 1 << 20).await;
-    let request = to("/collect").body(()).unwrap();
-    let (answer, mut body) = client.requests.send_request(request, false).unwrap();
+    let (server, tls, _) = start_server_with_routes(limits).await;
+    let mut client = connect_h2(&server, &tls, 1 << 20).await;
+    let request = request_to("/collect").body(()).unwrap();
+    let (response, mut body) = client.requests.send_request(request, false).unwrap();
     let length = u32::try_from(MESSAGE).unwrap().to_be_bytes();
     let message = Bytes::from([&[0][..], &length, &vec![1; MESSAGE]].concat());
     for _ in 0..20 {
         body.send_data(message.clone(), false).unwrap();
     }
     body.send_data(Bytes::new(), true).unwrap();
-    assert_eq!(told(answer).await, (20 * message.len()).to_string());
+    assert_eq!(response_text(response).await, (20 * message.len()).to_string());
 }
 
 /// Calls to a handler that never responds always get `DeadlineExceeded`, from the client's deadline or the server's
 /// limit.
 #[tokio::test]
-async fn what_is_not_answered_by_its_deadline_is_told_so() {
+async fn late_response_returns_deadline_exceeded() {
     let limits = ServerLimits { request_timeout: Some(LONG / 10), ..ServerLimits::standard() };
-    let (server, tls, _) = with_large(limits).await;
-    let client = h2_to(&server, &tls, 1 << 20).await;
-    let mut answers = FuturesUnordered::new();
+    let (server, tls, _) = start_server_with_routes(limits).await;
+    let client = connect_h2(&server, &tls, 1 << 20).await;
+    let mut responses = FuturesUnordered::new();
     for call in 0..200 {
         let request = match call {
-            0 => to("/think"),
-            _ => to("/think").header("grpc-timeout", format!("{}m", 40 + call % 10)),
+            0 => request_to("/think"),
+            _ => request_to("/think").header("grpc-timeout", format!("{}m", 40 + call % 10)),
         };
         let mut ready = client.requests.clone().ready().await.unwrap();
-        answers.push(ready.send_request(request.body(()).unwrap(), true).unwrap().0);
+        responses.push(ready.send_request(request.body(()).unwrap(), true).unwrap().0);
     }
-    while let Some(answer) = timeout(LONG, answers.next()).await.unwrap() {
-        let status = Status::from_header_map(answer.unwrap().headers()).unwrap();
+    while let Some(response) = timeout(LONG, responses.next()).await.unwrap() {
+        let status = Status::from_header_map(response.unwrap().headers()).unwrap();
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
         assert_eq!(reason_of(&status).unwrap().code, "DEADLINE_PASSED");
     }
@@ -387,50 +387,50 @@ async fn what_is_not_answered_by_its_deadline_is_told_so() {
 async fn unfinished_messages_are_bounded() {
     const HALF: usize = 400 << 10;
     // The per-connection limit, the total limit, and the messages started on each connection: one more than fits.
-    for (of_one, of_all, begun) in
+    for (per_connection, total, begun) in
         [(2 * HALF, 9 * HALF, &[3][..]), (9 * HALF, 2 * HALF, &[3]), (2 * HALF, 3 * HALF, &[2, 2])]
     {
         let limits = ServerLimits {
-            unfinished_bytes_per_connection_max: of_one,
-            unfinished_bytes_max: of_all,
+            unfinished_bytes_per_connection_max: per_connection,
+            unfinished_bytes_max: total,
             ..ServerLimits::standard()
         };
-        let (server, tls, _) = with_large(limits).await;
-        let (mut answers, mut bodies) = (FuturesUnordered::new(), Vec::new());
+        let (server, tls, _) = start_server_with_routes(limits).await;
+        let (mut responses, mut bodies) = (FuturesUnordered::new(), Vec::new());
         let mut clients = Vec::new();
         for &count in begun {
-            let mut client = h2_to(&server, &tls, 1 << 20).await;
+            let mut client = connect_h2(&server, &tls, 1 << 20).await;
             for _ in 0..count {
-                let (answer, mut body) = begin(&mut client).await;
+                let (response, mut body) = begin(&mut client).await;
                 body.send_data(Bytes::from(vec![1; HALF]), false).unwrap();
-                answers.push(told(answer));
+                responses.push(response_text(response));
                 bodies.push(body);
             }
             clients.push(client);
         }
-        let refused = timeout(LONG, answers.next()).await.expect("one message exceeds the limit").unwrap();
-        assert!(refused.contains("receiving too many requests"), "{refused}");
+        let error_text = timeout(LONG, responses.next()).await.expect("one message exceeds the limit").unwrap();
+        assert!(error_text.contains("receiving too many requests"), "{error_text}");
         for body in &mut bodies {
             // The rejected stream is already closed.
             let _ = body.send_data(Bytes::new(), true);
         }
-        while let Some(told) = timeout(LONG, answers.next()).await.unwrap() {
-            assert_eq!(told, HALF.to_string());
+        while let Some(received) = timeout(LONG, responses.next()).await.unwrap() {
+            assert_eq!(received, HALF.to_string());
         }
         // All buffer space has been released.
-        let (answer, mut body) = begin(&mut clients[0]).await;
+        let (response, mut body) = begin(&mut clients[0]).await;
         body.send_data(Bytes::from(vec![1; 2 * HALF]), true).unwrap();
-        assert_eq!(told(answer).await, (2 * HALF).to_string());
+        assert_eq!(response_text(response).await, (2 * HALF).to_string());
     }
 }
 
 async fn begin(client: &mut H2) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
     let mut ready = timeout(LONG, client.requests.clone().ready()).await.unwrap().unwrap();
-    ready.send_request(to("/take").body(()).unwrap(), false).unwrap()
+    ready.send_request(request_to("/take").body(()).unwrap(), false).unwrap()
 }
 
-async fn told(answer: h2::client::ResponseFuture) -> String {
-    let mut body = timeout(LONG, answer).await.unwrap().unwrap().into_body();
+async fn response_text(response: h2::client::ResponseFuture) -> String {
+    let mut body = timeout(LONG, response).await.unwrap().unwrap().into_body();
     let text = timeout(LONG, body.data()).await.unwrap().unwrap().unwrap();
     String::from_utf8(text.to_vec()).unwrap()
 }

@@ -8,28 +8,28 @@ use tokio_util::task::TaskTracker;
 
 use super::*;
 
-async fn start(drain_timeout: Duration) -> (Running, Channel) {
+async fn start(drain_timeout: Duration) -> (TestServer, Channel) {
     let authority = Authority::new();
     let limits = ServerLimits { drain_timeout, ..ServerLimits::standard() };
-    let server = Running::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
     let channel = server.channel(authority.tls(&peer("worker"), ClientAuth::Required));
     (server, channel)
 }
 
 #[tokio::test]
-async fn an_idle_server_stops_at_once_and_leaves_its_port() {
+async fn idle_server_stops_and_releases_port() {
     let (server, channel) = start(LONG).await;
     assert_eq!(check(channel.clone()).await.unwrap(), SERVING);
     server.stop.cancel();
     tokio::time::timeout(LONG / 2, server.task).await.unwrap().unwrap().unwrap();
-    let refused = check_refused(channel).await;
-    assert!(is_retryable(&refused), "{refused:?}");
+    let status = check_rejected(channel).await;
+    assert!(is_retryable(&status), "{status:?}");
     TcpListener::bind(server.addr).await.unwrap();
 }
 
 /// An open watch is cut off after the drain timeout, with a retryable error.
 #[tokio::test]
-async fn a_stream_that_never_ends_is_cut_off() {
+async fn drain_timeout_aborts_endless_stream() {
     let (server, channel) = start(Duration::from_millis(50)).await;
     let request = HealthCheckRequest { service: String::new() };
     let mut watch = HealthClient::new(channel).watch(request).await.unwrap().into_inner();
@@ -41,7 +41,7 @@ async fn a_stream_that_never_ends_is_cut_off() {
 }
 
 #[tokio::test]
-async fn what_is_under_way_ends_before_the_server_does() {
+async fn shutdown_waits_for_requests_in_flight() {
     let (server, channel) = start(LONG).await;
     let request = HealthCheckRequest { service: String::new() };
     let mut watch = HealthClient::new(channel).watch(request).await.unwrap().into_inner();
@@ -55,7 +55,7 @@ async fn what_is_under_way_ends_before_the_server_does() {
 }
 
 #[tokio::test]
-async fn dropping_the_server_closes_its_connections() {
+async fn dropping_server_closes_connections() {
     let (server, channel) = start(LONG).await;
     let request = HealthCheckRequest { service: String::new() };
     let mut watch = HealthClient::new(channel).watch(request).await.unwrap().into_inner();
@@ -67,10 +67,10 @@ async fn dropping_the_server_closes_its_connections() {
 
 /// Many simultaneous connections all get through a small handshake limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rush_of_connections_is_served() {
+async fn connection_burst_is_served() {
     let authority = Authority::new();
     let limits = ServerLimits { handshakes_max: 2, ..ServerLimits::standard() };
-    let server = Running::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
     let tls = authority.tls(&peer("worker"), ClientAuth::Required);
     let options = ChannelOptions { connect_timeout: LONG, ..ChannelOptions::standard() };
     let clients = TaskTracker::new();

@@ -38,7 +38,7 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
 use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::status::is_retryable;
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::client_config;
 use coffer_service::tls::process_id::ProcessId;
 use ed25519_dalek::{Signer as _, SigningKey};
@@ -103,7 +103,7 @@ pub(crate) struct TestGroup {
     pub(crate) dir: TempDir,
     pub(crate) id: ClusterId,
     pub(crate) descriptor: Descriptor,
-    pub(crate) authority: OneBoxCa,
+    pub(crate) authority: BuiltinCa,
     pub(crate) nodes: Vec<Key>,
     pub(crate) configs: Vec<Config>,
     pub(crate) policy: LogPolicy,
@@ -120,7 +120,7 @@ impl TestGroup {
     /// Creates a group's files without starting any member.
     pub(crate) async fn founded(members: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = OneBoxCa::ephemeral().unwrap();
+        let authority = BuiltinCa::ephemeral().unwrap();
         let admin = Key::of("admin");
         let (mut listeners, mut listed) = (Vec::new(), Vec::new());
         for number in 0..members {
@@ -728,7 +728,7 @@ pub(crate) fn directory(channel: &Channel) -> DirectoryServiceClient<Channel> {
 
 fn config_of(
     dir: &Path,
-    authority: &OneBoxCa,
+    authority: &BuiltinCa,
     number: usize,
     listen: std::net::SocketAddr,
 ) -> Config {

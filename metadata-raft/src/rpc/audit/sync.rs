@@ -9,7 +9,7 @@ use coffer_model::session::SessionProof;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::audit_sync_service_client::AuditSyncServiceClient;
 use coffer_proto::internal::audit_sync_service_server::AuditSyncService;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::status::{Reason, status};
 use futures_util::future::{join, join_all};
 use tokio::time::timeout;
@@ -79,7 +79,7 @@ impl Audit {
         let channels = others.iter().filter_map(|member| self.context.channels.calls(member.id));
         let flushes = channels.map(|channel| async move {
             let mut client = AuditSyncServiceClient::new(channel);
-            let _ = contained(client.flush_events(pb::FlushEventsRequest {})).await;
+            let _ = catch_decode_panic(client.flush_events(pb::FlushEventsRequest {})).await;
         });
         let _ = timeout(FLUSH_TIMEOUT, join(self.log.flush(), join_all(flushes))).await;
     }

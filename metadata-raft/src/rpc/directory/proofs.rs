@@ -15,7 +15,7 @@ use coffer_model::session::SessionProof;
 use coffer_model::ticket::{Grant, TICKET_CHUNKS_MAX, TICKET_MS_MAX, Ticket};
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::Reason;
-use coffer_service::observe::audit::Act;
+use coffer_service::observe::audit::AuditedAction;
 use tonic::Status;
 
 use crate::cluster::group::Group;
@@ -78,7 +78,7 @@ pub(crate) struct Answers<'a, T> {
     shared: Vec<ChunkId>,
     void_until: VoidUntil,
     bytes: usize,
-    read: Option<Act>,
+    read: Option<AuditedAction>,
 }
 
 impl<'a, T: Tables> Answers<'a, T> {
@@ -107,7 +107,7 @@ impl<'a, T: Tables> Answers<'a, T> {
     }
 
     /// Takes the act recorded by [`Self::read`].
-    pub(crate) fn take_read(&mut self) -> Option<Act> {
+    pub(crate) fn take_read(&mut self) -> Option<AuditedAction> {
         self.read.take()
     }
 

@@ -12,7 +12,7 @@ use coffer_model::session::SessionProof;
 use coffer_proto::ask::{Signable, decode_message, reply_with, response_of};
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::{Reason, is_retryable, of_refusal, status, to_refusal};
-use coffer_service::grpc::watch::{name_wrapped, wraps};
+use coffer_service::grpc::watch::{set_wrapped_method, wraps};
 use coffer_service::observe::audit::{Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
@@ -196,7 +196,7 @@ impl Directory {
     ) -> Result<pb::AskResponse, Status> {
         let note = note_of(&request);
         let call = |to, mut request| async move {
-            name_wrapped(&mut request, method.name());
+            set_wrapped_method(&mut request, method.name());
             client(to).ask(request).await
         };
         let reply = self.context.forward(to, request, call).await.map(Response::into_inner)?;

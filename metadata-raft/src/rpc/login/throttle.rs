@@ -13,7 +13,7 @@ use coffer_model::hash::Hash;
 use coffer_model::name::UserName;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::grpc::call::contained;
+use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::caller::Network;
 use coffer_service::grpc::status::{Reason, status_with_retry};
 use parking_lot::Mutex;
@@ -164,7 +164,7 @@ impl Guesses {
             let Some(leader) = context.other_leader() else { continue };
             let Some(channel) = context.channels.calls(leader) else { continue };
             let mut client = MemberServiceClient::new(channel);
-            let answer = contained(client.get_guesses(pb::GetGuessesRequest {}));
+            let answer = catch_decode_panic(client.get_guesses(pb::GetGuessesRequest {}));
             // Older releases lack this RPC; a new leader then starts from zero.
             if let Ok(Ok(told)) = timeout(ASK_TIMEOUT, answer).await {
                 self.learn(told.get_ref());

@@ -12,7 +12,7 @@ use coffer_model::descriptor::Descriptor;
 use coffer_model::proposal::{Proposal, ProposalError, Proposed, Review};
 use coffer_model::signing::{PublicKey, Signer as _};
 use coffer_service::files::write_atomically;
-use coffer_service::tls::ca::{CA_FILE, OneBoxCa};
+use coffer_service::tls::ca::{CA_FILE, BuiltinCa};
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::read_certificates;
 use serde_json::json;
@@ -196,7 +196,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
                 let what = folder.join(CA_FILE).display().to_string();
                 return Err(ClientError::Exists { what }.into());
             }
-            OneBoxCa::create(&folder)?;
+            BuiltinCa::create(&folder)?;
             show(
                 &global,
                 &json!({ "certificate": folder.join(CA_FILE) }),

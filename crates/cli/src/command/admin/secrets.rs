@@ -11,7 +11,7 @@ use coffer_join::token::JoinToken;
 use coffer_kubernetes::{Ensured, Registration, Release, prepare};
 use coffer_login::new_opaque_setup;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::identity::ProcessIdentity;
 use zeroize::Zeroizing;
 
@@ -68,7 +68,7 @@ pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -
     let account = Account { user: TEST_USER.to_owned(), password: random_password()? };
     add("test-account", Zeroizing::new(serde_json::to_vec(&account)?));
     if !args.authority_elsewhere {
-        let (certificate, key) = OneBoxCa::new_pems()?;
+        let (certificate, key) = BuiltinCa::new_pems()?;
         add("ca.pem", Zeroizing::new(certificate.into_bytes()));
         add("ca.key", Zeroizing::new(key.as_bytes().to_vec()));
     }

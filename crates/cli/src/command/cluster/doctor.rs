@@ -4,7 +4,7 @@
 use anyhow::Result;
 use coffer_client::{VerificationStatus, tls_advice};
 use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
-use coffer_service::grpc::probe::ShownError;
+use coffer_service::grpc::probe::ProbeError;
 use coffer_service::tls::Validity;
 use serde_json::{Value, json};
 
@@ -48,7 +48,7 @@ struct Server {
     resolved: Option<Result<(), String>>,
     connected: Option<Result<(), String>>,
     /// The validity period of its certificate, or why it is not trusted.
-    certificate: Option<Result<Validity, ShownError>>,
+    certificate: Option<Result<Validity, ProbeError>>,
     /// The gateway's version, if it belongs to the expected cluster.
     answered: Option<Result<String, String>>,
     /// The gateway's own process status.

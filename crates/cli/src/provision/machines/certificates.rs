@@ -18,8 +18,8 @@ use anyhow::{Context, Result, bail, ensure};
 use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::encoding::decode;
 use coffer_service::files::write_atomically;
-use coffer_service::tls::ca::renewal::Present;
-use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
+use coffer_service::tls::ca::renewal::CurrentCertificate;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, LEAF_LIFE, BuiltinCa};
 use coffer_service::tls::process_id::ProcessId;
 use serde_json::json;
 
@@ -39,7 +39,7 @@ fn folder_of(dir: &Path, machine: &str, role: Role) -> PathBuf {
 }
 
 /// Saves a copy of the certificates in the machine directory `home`.
-pub(super) fn save_all(dir: &Path, machine: &str, home: &Path, authority: &OneBoxCa) -> Result<()> {
+pub(super) fn save_all(dir: &Path, machine: &str, home: &Path, authority: &BuiltinCa) -> Result<()> {
     for role in Role::ALL {
         let path = home.join(role.name()).join("tls").join(CERTIFICATE_FILE);
         if path.exists() {
@@ -54,7 +54,7 @@ fn save_certificate(
     dir: &Path,
     machine: &str,
     role: Role,
-    authority: &OneBoxCa,
+    authority: &BuiltinCa,
     certificate_pem: &str,
 ) -> Result<()> {
     let folder = folder_of(dir, machine, role);
@@ -79,7 +79,7 @@ pub(crate) fn process_id_of(dir: &Path, machine: &str, role: Role) -> Option<Pro
 /// The latest certificate of each server.
 #[derive(Default)]
 struct CertificateSet {
-    certificates: BTreeMap<(String, &'static str), Present>,
+    certificates: BTreeMap<(String, &'static str), CurrentCertificate>,
     /// Errors for the certificates that could not be used.
     faults: Vec<String>,
 }
@@ -112,7 +112,7 @@ impl CertificateSet {
             if !path.exists() {
                 continue;
             }
-            let certificate = match Present::read(&path) {
+            let certificate = match CurrentCertificate::read(&path) {
                 Ok(certificate) if certificate.peer().role() == role.name() => certificate,
                 Ok(certificate) => {
                     let actual_role = certificate.peer().role();
@@ -140,7 +140,7 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     let mut record = Record::load(dir)?;
     let secret = dir.join("secret");
     let authority =
-        OneBoxCa::load(&secret).context("cannot load the CA key that signs certificates")?;
+        BuiltinCa::load(&secret).context("cannot load the CA key that signs certificates")?;
     let CertificateSet { mut certificates, mut faults } = CertificateSet::find(dir)?;
     for ((_, role), certificate) in &mut certificates {
         if *role == Role::Gateway.name() {
@@ -180,7 +180,7 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
                 continue;
             }
         }
-        let saved = Present::read(&folder_of(dir, machine, role).join(CERTIFICATE_FILE))?;
+        let saved = CurrentCertificate::read(&folder_of(dir, machine, role).join(CERTIFICATE_FILE))?;
         until = until.max(Some(saved.validity().end_ms));
         renewed.entry(machine).or_default().push(name);
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::identity::ProcessIdentity;
 
 use crate::provision::bootstrap::{OPAQUE_FILE, Role, new_gateway};
@@ -19,7 +19,7 @@ pub(super) struct MachineSetup<'a> {
     pub(super) machine: &'a Machine,
     /// The machine's directory.
     pub(super) home: PathBuf,
-    pub(super) authority: &'a OneBoxCa,
+    pub(super) authority: &'a BuiltinCa,
     /// The first of its consecutive ports.
     pub(super) port: u16,
     /// Additional host names for its gateway certificate.

@@ -9,7 +9,7 @@ use coffer_join::volume::{init_member, init_node, install_descriptors};
 use coffer_model::encoding::encode;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -37,7 +37,7 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     }
     let secret = dir.join("secret");
     let authority =
-        OneBoxCa::load(&secret).context("cannot load the CA key that signs certificates")?;
+        BuiltinCa::load(&secret).context("cannot load the CA key that signs certificates")?;
     // A restored member has the descriptors, and the new servers fetch them from it.
     let successors = if args.restored_member.is_some() {
         Vec::new()

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::tls::ca::renewal::Present;
-use coffer_service::tls::ca::{CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
+use coffer_service::tls::ca::renewal::CurrentCertificate;
+use coffer_service::tls::ca::{CERTIFICATE_FILE, LEAF_LIFE, BuiltinCa};
 
 use crate::provision::bootstrap::load;
 use crate::ui::output;
@@ -39,11 +39,11 @@ pub(super) fn renew_due(dir: &Path, now: SystemTime) -> Result<SystemTime> {
 
 /// Renews one certificate if due, and returns the midpoint of the current certificate's lifetime.
 fn renew(dir: &Path, path: &Path, now: SystemTime) -> Result<SystemTime> {
-    let certificate = Present::read(path)?;
+    let certificate = CurrentCertificate::read(path)?;
     if certificate.half() > now {
         return Ok(certificate.half());
     }
-    let authority = OneBoxCa::load(&dir.join("secret"))?;
+    let authority = BuiltinCa::load(&dir.join("secret"))?;
     let end = UNIX_EPOCH + Duration::from_millis(certificate.validity().end_ms);
     if end > now && authority.end() == Some(end) {
         // Renewal would not help: the CA's expiry caps the certificate's.
@@ -52,5 +52,5 @@ fn renew(dir: &Path, path: &Path, now: SystemTime) -> Result<SystemTime> {
     let pem = authority.renew(&certificate, LEAF_LIFE)?;
     write_atomically(path, pem.as_bytes(), PRIVATE_FILE)
         .with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(Present::read(path)?.half())
+    Ok(CurrentCertificate::read(path)?.half())
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use coffer_join::volume::{init_member, init_node};
 use coffer_model::descriptor::{Member, StorageNode};
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 
 use crate::provision::bootstrap::{
     CLUSTER_FILE, ClusterSpec, Bootstrapper, MACHINES_FILE, Process, Role, VERSION, process_id_of,
@@ -58,7 +58,7 @@ pub(crate) fn recreate_if_lost(dir: &Path, process: &Process) -> Result<Process>
     };
     let process = Process { id, ..process.clone() };
     let peer = process_id_of(dir, &process.name, process.role)?;
-    let authority = OneBoxCa::load_or_create(&dir.join("secret"))?;
+    let authority = BuiltinCa::load_or_create(&dir.join("secret"))?;
     let tls_dir = dir.join(&process.name).join("tls");
     let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
     let is_later = successors_file(dir).exists();

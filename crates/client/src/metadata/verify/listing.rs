@@ -6,7 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use coffer_model::id::NameTag;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::caller::for_present_caller;
+use coffer_service::grpc::caller::with_current_caller;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::id_bytes;
@@ -247,7 +247,7 @@ impl Listing {
             let list = async move {
                 connection.members.list(&connection.login().credentials, request).await
             };
-            self.ahead = Some(AbortOnDropHandle::new(tokio::spawn(for_present_caller(list))));
+            self.ahead = Some(AbortOnDropHandle::new(tokio::spawn(with_current_caller(list))));
         }
         Ok(Some(answer))
     }

@@ -21,11 +21,11 @@ use tokio_util::sync::CancellationToken;
 use super::stream::ServedStream;
 use super::{ServerLimits, ServerStats};
 use crate::grpc::caller::network_of;
-use crate::grpc::pace::{Traffic, Unfinished};
+use crate::grpc::pace::{Traffic, BufferedRequestBytes};
 use crate::tls::LiveTls;
 
 /// How long a handshake may hold a permit. A slower one continues without it.
-const HANDSHAKE_TURN_MAX: Duration = Duration::from_millis(500);
+const HANDSHAKE_PERMIT_MAX: Duration = Duration::from_millis(500);
 /// The ALPN ID of HTTP/1.1, offered after HTTP/2.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// The delay after `accept` fails, typically for lack of file descriptors, to avoid spinning.
@@ -33,11 +33,11 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The number of connections per address.
 #[derive(Default)]
-pub(super) struct Addresses(pub(super) Mutex<HashMap<IpAddr, usize>>);
+pub(super) struct AddressCounts(pub(super) Mutex<HashMap<IpAddr, usize>>);
 
-impl Addresses {
+impl AddressCounts {
     /// Counts a connection, unless there are `max` already.
-    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, max: usize) -> Option<AddressSeat> {
+    pub(super) fn try_acquire(self: &Arc<Self>, from: IpAddr, max: usize) -> Option<AddressPermit> {
         let from = network_of(from);
         let mut counts = self.0.lock();
         let count = counts.entry(from).or_default();
@@ -46,17 +46,17 @@ impl Addresses {
             return None;
         }
         *count += 1;
-        Some(AddressSeat { addresses: Arc::clone(self), from })
+        Some(AddressPermit { addresses: Arc::clone(self), from })
     }
 }
 
 /// Counts a connection against its address until dropped.
-pub(super) struct AddressSeat {
-    pub(super) addresses: Arc<Addresses>,
+pub(super) struct AddressPermit {
+    pub(super) addresses: Arc<AddressCounts>,
     pub(super) from: IpAddr,
 }
 
-impl Drop for AddressSeat {
+impl Drop for AddressPermit {
     fn drop(&mut self) {
         let mut counts = self.addresses.0.lock();
         if let Some(count) = counts.get_mut(&self.from) {
@@ -69,22 +69,22 @@ impl Drop for AddressSeat {
 }
 
 /// A connection's share of the global and per-address limits.
-pub(super) struct Seat {
-    _of_all: OwnedSemaphorePermit,
-    _of_address: AddressSeat,
+pub(super) struct ConnectionPermit {
+    _global: OwnedSemaphorePermit,
+    _address: AddressPermit,
 }
 
 /// Accepts connections and performs their handshakes.
 pub(super) struct ConnectionAcceptor {
     pub(super) tls: Arc<LiveTls>,
     /// Whether clients may choose HTTP/1.1, as browsers behind some proxies do.
-    pub(super) for_web: bool,
+    pub(super) serves_web: bool,
     pub(super) limits: ServerLimits,
     pub(super) stats: Arc<ServerStats>,
     pub(super) connections: Arc<Semaphore>,
-    pub(super) addresses: Arc<Addresses>,
+    pub(super) addresses: Arc<AddressCounts>,
     pub(super) handshakes: Arc<Semaphore>,
-    pub(super) unfinished: Arc<Unfinished>,
+    pub(super) unfinished: Arc<BufferedRequestBytes>,
     pub(super) closing: CancellationToken,
     pub(super) ready: mpsc::Sender<Result<ServedStream, io::Error>>,
 }
@@ -108,38 +108,38 @@ impl ConnectionAcceptor {
                     continue;
                 }
             };
-            let Some(seat) = self.seat(from.ip()) else {
+            let Some(permit) = self.try_admit(from.ip()) else {
                 // Close instead of queueing, so that the client fails fast.
                 self.stats.connections_refused.fetch_add(1, Ordering::Relaxed);
                 continue;
             };
-            handshakes.spawn(self.shake_hands(stream, seat));
+            handshakes.spawn(self.handshake(stream, permit));
         }
     }
 
-    fn seat(&self, from: IpAddr) -> Option<Seat> {
-        let of_all = Arc::clone(&self.connections).try_acquire_owned().ok()?;
-        let of_address = self.addresses.enter(from, self.limits.connections_per_address_max)?;
-        Some(Seat { _of_all: of_all, _of_address: of_address })
+    fn try_admit(&self, from: IpAddr) -> Option<ConnectionPermit> {
+        let global = Arc::clone(&self.connections).try_acquire_owned().ok()?;
+        let address = self.addresses.try_acquire(from, self.limits.connections_per_address_max)?;
+        Some(ConnectionPermit { _global: global, _address: address })
     }
 
     /// Performs the handshake and passes the connection to tonic.
-    fn shake_hands(
+    fn handshake(
         &self,
         stream: TcpStream,
-        seat: Seat,
+        permit: ConnectionPermit,
     ) -> impl Future<Output = ()> + Send + 'static {
         let (tls, stats) = (Arc::clone(&self.tls), Arc::clone(&self.stats));
         let (handshakes, ready) = (Arc::clone(&self.handshakes), self.ready.clone());
-        let (limits, closing, for_web) = (self.limits, self.closing.clone(), self.for_web);
+        let (limits, closing, serves_web) = (self.limits, self.closing.clone(), self.serves_web);
         let traffic = Traffic::new(limits, Arc::clone(&self.unfinished));
         async move {
-            let ready_by = Instant::now() + limits.handshake_timeout;
-            let shaken = timeout_at(ready_by, shake_hands(stream, &tls, for_web, &handshakes));
-            match shaken.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            let deadline = Instant::now() + limits.handshake_timeout;
+            let result = timeout_at(deadline, handshake(stream, &tls, serves_web, &handshakes));
+            match result.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(stream) => {
                     stats.connections_ready.fetch_add(1, Ordering::Relaxed);
-                    let served = ServedStream::new(stream, seat, closing, traffic, ready_by, stats);
+                    let served = ServedStream::new(stream, permit, closing, traffic, deadline, stats);
                     // The send fails if tonic has already stopped.
                     let _ = ready.send(Ok(served)).await;
                 }
@@ -155,26 +155,26 @@ impl ConnectionAcceptor {
 
 /// The TLS handshake. A permit is taken only after the ClientHello and is held for a bounded time, so that a few
 /// stalled clients cannot block all others.
-async fn shake_hands(
+async fn handshake(
     stream: TcpStream,
     tls: &LiveTls,
-    for_web: bool,
+    serves_web: bool,
     handshakes: &Semaphore,
 ) -> io::Result<TlsStream<TcpStream>> {
     stream.set_nodelay(true)?;
-    let greeted = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    let started = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
     // The semaphore is never closed; if it were, handshakes would merely be unbounded.
-    let turn = handshakes.acquire().await;
+    let permit = handshakes.acquire().await;
     let mut config = tls.server();
-    if for_web {
+    if serves_web {
         Arc::make_mut(&mut config).alpn_protocols.push(ALPN_HTTP1.to_vec());
     }
-    let mut shaking = Box::pin(greeted.into_stream(config));
-    match timeout(HANDSHAKE_TURN_MAX, &mut shaking).await {
-        Ok(shaken) => shaken,
+    let mut pending = Box::pin(started.into_stream(config));
+    match timeout(HANDSHAKE_PERMIT_MAX, &mut pending).await {
+        Ok(result) => result,
         Err(_) => {
-            drop(turn);
-            shaking.await
+            drop(permit);
+            pending.await
         }
     }
 }

@@ -18,7 +18,7 @@ pub struct ServerLimits {
     /// Timeout for the TLS handshake and the HTTP/2 preface together.
     pub handshake_timeout: Duration,
     /// The keepalive ping interval.
-    pub keepalive_every: Duration,
+    pub keepalive_interval: Duration,
     /// Timeout for a ping's acknowledgement.
     pub keepalive_timeout: Duration,
     /// How long a connection without requests in flight stays open.
@@ -26,16 +26,16 @@ pub struct ServerLimits {
     /// How long a client may stall while sending a message.
     pub arrival_timeout: Duration,
     /// How long a client may stall while reading a response.
-    pub answer_stall_timeout: Duration,
+    pub response_stall_timeout: Duration,
     /// The longest a client may take to read one response frame, even if it is making progress.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
     /// Maximum bytes of incomplete messages across all connections.
     pub unfinished_bytes_max: usize,
     /// Maximum bytes of incomplete messages per connection.
     pub unfinished_bytes_per_connection_max: usize,
     /// Maximum bytes received on a connection without progress on any request, which stops floods of small frames. Must
     /// exceed [`CONNECTION_WINDOW_BYTES`], which can arrive before a request is polled.
-    pub useless_bytes_max: usize,
+    pub no_progress_bytes_max: usize,
     /// Maximum concurrent requests per connection; the client queues the rest.
     pub requests_per_connection_max: u32,
     /// Timeout until a response starts. A client may request a shorter one.
@@ -54,15 +54,15 @@ impl ServerLimits {
             connections_per_address_max: 1024,
             handshakes_max: 64,
             handshake_timeout: Duration::from_secs(10),
-            keepalive_every: Duration::from_secs(20),
+            keepalive_interval: Duration::from_secs(20),
             keepalive_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(10 * 60),
             arrival_timeout: Duration::from_secs(30),
-            answer_stall_timeout: Duration::from_secs(60),
-            answer_timeout: Duration::from_secs(15 * 60),
+            response_stall_timeout: Duration::from_secs(60),
+            response_timeout: Duration::from_secs(15 * 60),
             unfinished_bytes_max: 512 << 20,
             unfinished_bytes_per_connection_max: 64 << 20,
-            useless_bytes_max: 2 * CONNECTION_WINDOW_BYTES as usize,
+            no_progress_bytes_max: 2 * CONNECTION_WINDOW_BYTES as usize,
             requests_per_connection_max: 1024,
             request_timeout: None,
             connection_age_max: None,

@@ -13,9 +13,9 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-use super::accept::Seat;
+use super::accept::ConnectionPermit;
 use super::{ConnectionInfo, ServerStats};
-use crate::grpc::pace::{Traffic, Verdict};
+use crate::grpc::pace::{Traffic, ConnectionHealth};
 use crate::tls::process_id::process_of_certificate;
 
 /// Size of the HTTP/2 client preface (RFC 9113, section 3.4).
@@ -30,44 +30,44 @@ pub(super) struct ServedStream {
     /// Bytes of the HTTP/2 preface still to arrive.
     preface_left: usize,
     /// The deadline for the preface.
-    preface_by: Instant,
+    preface_deadline: Instant,
     /// The timer of the next progress check.
-    judged_next: Pin<Box<Sleep>>,
+    next_check: Pin<Box<Sleep>>,
     /// Closed as idle: reads return end of file.
     ended: bool,
     /// Why it failed, if it did.
     failed: Option<&'static str>,
     pub(super) stats: Arc<ServerStats>,
-    _seat: Seat,
+    _permit: ConnectionPermit,
 }
 
 impl ServedStream {
     pub(super) fn new(
         stream: TlsStream<TcpStream>,
-        seat: Seat,
+        permit: ConnectionPermit,
         closing: CancellationToken,
         traffic: Arc<Traffic>,
-        preface_by: Instant,
+        preface_deadline: Instant,
         stats: Arc<ServerStats>,
     ) -> Self {
-        let first = Instant::now() + traffic.judge_every();
+        let first = Instant::now() + traffic.check_interval();
         let peer = stream.get_ref().1.peer_certificates().and_then(process_of_certificate);
         Self {
             info: ConnectionInfo { tls: stream.connect_info(), peer, traffic },
             stream,
             closing: Box::pin(closing.cancelled_owned()),
             preface_left: PREFACE_BYTES,
-            preface_by,
-            judged_next: Box::pin(sleep_until(preface_by.min(first))),
+            preface_deadline,
+            next_check: Box::pin(sleep_until(preface_deadline.min(first))),
             ended: false,
             failed: None,
             stats,
-            _seat: seat,
+            _permit: permit,
         }
     }
 
     /// Returns the stream unless the connection must close. Registers the waker for shutdown and the next check.
-    fn open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
+    fn poll_checked(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
         if self.closing.as_mut().poll(cx).is_ready() {
             return Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
@@ -77,23 +77,23 @@ impl ServedStream {
         if let Some(why) = self.failed {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
         }
-        while !self.ended && self.judged_next.as_mut().poll(cx).is_ready() {
+        while !self.ended && self.next_check.as_mut().poll(cx).is_ready() {
             let now = Instant::now();
-            if self.preface_left > 0 && now >= self.preface_by {
-                return Err(self.stuck("no HTTP/2 preface was received"));
+            if self.preface_left > 0 && now >= self.preface_deadline {
+                return Err(self.fail("no HTTP/2 preface was received"));
             }
             match self.info.traffic.verdict() {
-                Verdict::GoOn => {}
-                Verdict::Idle => {
+                ConnectionHealth::Active => {}
+                ConnectionHealth::Idle => {
                     self.stats.connections_idle.fetch_add(1, Ordering::Relaxed);
                     self.ended = true;
                 }
-                Verdict::Stalled => return Err(self.stuck("the client is not reading its responses")),
-                Verdict::Useless => return Err(self.stuck("the client sends frames without making progress")),
+                ConnectionHealth::Stalled => return Err(self.fail("the client is not reading its responses")),
+                ConnectionHealth::Flooding => return Err(self.fail("the client sends frames without making progress")),
             }
-            let next = now + self.info.traffic.judge_every();
-            let due = if self.preface_left > 0 { next.min(self.preface_by) } else { next };
-            self.judged_next.as_mut().reset(due);
+            let next = now + self.info.traffic.check_interval();
+            let due = if self.preface_left > 0 { next.min(self.preface_deadline) } else { next };
+            self.next_check.as_mut().reset(due);
         }
         Ok(Pin::new(&mut self.stream))
     }
@@ -106,7 +106,7 @@ impl ServedStream {
     }
 
     /// Fails the connection permanently.
-    fn stuck(&mut self, why: &'static str) -> io::Error {
+    fn fail(&mut self, why: &'static str) -> io::Error {
         self.failed = Some(why);
         self.stats.connections_stuck.fetch_add(1, Ordering::Relaxed);
         tracing::debug!(connection = ?self.info, why, "a connection is closed");
@@ -129,15 +129,15 @@ impl AsyncRead for ServedStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        self.open(cx)?;
+        self.poll_checked(cx)?;
         if self.ended {
             return Poll::Ready(Ok(()));
         }
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         let bytes = buffer.filled().len() - before;
         self.preface_left = self.preface_left.saturating_sub(bytes);
-        if self.info.traffic.received(bytes) == Verdict::Useless {
-            return Poll::Ready(Err(self.stuck("the client sends frames without making progress")));
+        if self.info.traffic.received(bytes) == ConnectionHealth::Flooding {
+            return Poll::Ready(Err(self.fail("the client sends frames without making progress")));
         }
         read
     }
@@ -149,7 +149,7 @@ impl AsyncWrite for ServedStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = self.open(cx)?.poll_write(cx, bytes);
+        let written = self.poll_checked(cx)?.poll_write(cx, bytes);
         self.count(written)
     }
 
@@ -158,7 +158,7 @@ impl AsyncWrite for ServedStream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = self.open(cx)?.poll_write_vectored(cx, slices);
+        let written = self.poll_checked(cx)?.poll_write_vectored(cx, slices);
         self.count(written)
     }
 
@@ -167,10 +167,10 @@ impl AsyncWrite for ServedStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open(cx)?.poll_flush(cx)
+        self.poll_checked(cx)?.poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open(cx)?.poll_shutdown(cx)
+        self.poll_checked(cx)?.poll_shutdown(cx)
     }
 }

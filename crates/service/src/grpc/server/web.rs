@@ -8,9 +8,9 @@ use http::{HeaderName, HeaderValue, Method, Uri};
 use tower_http::cors::{AllowHeaders, CorsLayer};
 
 /// How long browsers may cache a preflight response.
-const LEAVE_MAX: Duration = Duration::from_secs(60 * 60);
+const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(60 * 60);
 /// Response headers exposed to pages. They carry the status of a call that is rejected immediately.
-const READABLE: [HeaderName; 4] = [
+const EXPOSED_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("grpc-status"),
     HeaderName::from_static("grpc-message"),
     HeaderName::from_static("grpc-status-details-bin"),
@@ -24,36 +24,36 @@ pub struct Origin(HeaderValue);
 /// The text is not a valid [`Origin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid origin: expected scheme://host[:port], without a path or a default port")]
-pub struct NoOrigin;
+pub struct InvalidOrigin;
 
 impl FromStr for Origin {
-    type Err = NoOrigin;
+    type Err = InvalidOrigin;
 
     /// Accepts only the canonical form that browsers send; any other would silently never match.
-    fn from_str(text: &str) -> Result<Self, NoOrigin> {
-        let uri: Uri = text.parse().map_err(|_| NoOrigin)?;
-        let (scheme, host) = uri.scheme_str().zip(uri.host()).ok_or(NoOrigin)?;
+    fn from_str(text: &str) -> Result<Self, InvalidOrigin> {
+        let uri: Uri = text.parse().map_err(|_| InvalidOrigin)?;
+        let (scheme, host) = uri.scheme_str().zip(uri.host()).ok_or(InvalidOrigin)?;
         let port = match (scheme, uri.port_u16()) {
             (_, None) | ("https", Some(443)) | ("http", Some(80)) => String::new(),
             (_, Some(port)) => format!(":{port}"),
         };
-        let as_browsers_say = format!("{scheme}://{host}{port}").to_ascii_lowercase();
-        if host.is_empty() || host.contains('*') || as_browsers_say != text {
-            return Err(NoOrigin);
+        let canonical = format!("{scheme}://{host}{port}").to_ascii_lowercase();
+        if host.is_empty() || host.contains('*') || canonical != text {
+            return Err(InvalidOrigin);
         }
-        HeaderValue::from_str(text).map(Self).map_err(|_| NoOrigin)
+        HeaderValue::from_str(text).map(Self).map_err(|_| InvalidOrigin)
     }
 }
 
 /// The CORS layer for these origins.
-pub(super) fn leave_for(origins: &[Origin]) -> CorsLayer {
+pub(super) fn cors_layer(origins: &[Origin]) -> CorsLayer {
     CorsLayer::new()
         .allow_origin(origins.iter().map(|origin| origin.0.clone()).collect::<Vec<_>>())
         .allow_methods([Method::POST])
         // Allow any request header, such as trace context.
         .allow_headers(AllowHeaders::mirror_request())
-        .expose_headers(READABLE)
-        .max_age(LEAVE_MAX)
+        .expose_headers(EXPOSED_HEADERS)
+        .max_age(PREFLIGHT_MAX_AGE)
 }
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_is_what_browsers_say() {
+    fn origin_must_be_canonical() {
         for good in [
             "https://files.example.org",
             "http://localhost:5173",

@@ -18,8 +18,8 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    pub(super) fn of(answer: Response<Body>, call: Call) -> Response<Body> {
-        answer.map(|body| Body::new(Self { body, call }))
+    pub(super) fn of(response: Response<Body>, call: Call) -> Response<Body> {
+        response.map(|body| Body::new(Self { body, call }))
     }
 }
 

@@ -25,7 +25,7 @@ fn request(path: &str) -> http::request::Builder {
 }
 
 /// Runs `calls` against an observed service. Returns the audit log's lines and the metrics text.
-async fn watched<F: Future<Output = ()>>(
+async fn run_observed<F: Future<Output = ()>>(
     calls: impl FnOnce(
         Watched<tower::util::BoxCloneService<Request<Body>, Response<Body>, Infallible>>,
     ) -> F,
@@ -35,13 +35,13 @@ async fn watched<F: Future<Output = ()>>(
     let service = service_fn(|request: Request<Body>| async move {
         let note = request.extensions().get::<Note>().unwrap().clone();
         note.add(|subject| subject.principal = Some("ab".to_owned()));
-        let act = |decision, reason| Act {
+        let act = |decision, reason| AuditedAction {
             action: "remove",
             decision,
             reason,
             objects: Objects { ids: vec![[7; 16]], ..Objects::default() },
         };
-        let answer = match request.uri().path() {
+        let response = match request.uri().path() {
             "/a.B/Mixed" => {
                 let denied = act(Decision::Denied, Some("NOT_YOURS"));
                 note.acts(vec![act(Decision::Allowed, None), denied]);
@@ -61,14 +61,14 @@ async fn watched<F: Future<Output = ()>>(
             }
             _ => Response::new(Body::empty()),
         };
-        Ok::<_, Infallible>(answer)
+        Ok::<_, Infallible>(response)
     });
-    let watch = Watch::start(WatchOptions {
+    let watch = Observer::start(ObserverOptions {
         methods: methods(),
         reasons: &["NOT_YOURS"],
         audit_log: Some(&path),
         quiet: &["/a.B/Often", "/a.B/OftenBad"],
-        ..WatchOptions::new("worker")
+        ..ObserverOptions::new("worker")
     })
     .unwrap();
     let metrics = watch.metrics();
@@ -80,20 +80,20 @@ async fn watched<F: Future<Output = ()>>(
 }
 
 #[tokio::test]
-async fn each_call_is_counted_and_written_down_with_its_reason() {
-    let (lines, text) = watched(async |service| {
+async fn calls_are_counted_and_audited_with_reason() {
+    let (lines, text) = run_observed(async |service| {
         for path in ["/a.B/Often", "/a.B/Good", "/a.B/Bad", "/a.B/Mixed"] {
             let request = request(path).body(Body::empty()).unwrap();
             service.clone().oneshot(request).await.unwrap();
         }
     })
     .await;
-    let told: Vec<_> = lines
+    let fields: Vec<_> = lines
         .iter()
         .map(|line| {
-            let told =
+            let fields =
                 ["action", "decision", "reason"].map(|key| line[key].as_str().unwrap_or("-"));
-            told.join(" ")
+            fields.join(" ")
         })
         .collect();
     let expected = [
@@ -102,7 +102,7 @@ async fn each_call_is_counted_and_written_down_with_its_reason() {
         "remove allowed -",
         "remove denied NOT_YOURS",
     ];
-    assert_eq!(told, expected);
+    assert_eq!(fields, expected);
     for line in &lines {
         assert_eq!(line["principal"], "ab");
         assert_eq!(line["trace_id"], TRACE_ID);
@@ -114,17 +114,17 @@ async fn each_call_is_counted_and_written_down_with_its_reason() {
 }
 
 #[tokio::test]
-async fn what_is_given_up_counts_as_well() {
-    let (lines, text) = watched(async |service| {
+async fn cancelled_and_timed_out_calls_are_recorded() {
+    let (lines, text) = run_observed(async |service| {
         for timeout in [None, Some("1m")] {
             let request = request("/a.B/Slow");
             let request = match timeout {
                 Some(timeout) => request.header("grpc-timeout", timeout),
                 None => request,
             };
-            let answer = service.clone().oneshot(request.body(Body::empty()).unwrap());
+            let response = service.clone().oneshot(request.body(Body::empty()).unwrap());
             let wait = std::time::Duration::from_millis(if timeout.is_some() { 5 } else { 0 });
-            tokio::time::timeout(wait, answer).await.unwrap_err();
+            tokio::time::timeout(wait, response).await.unwrap_err();
         }
     })
     .await;
@@ -138,12 +138,12 @@ async fn what_is_given_up_counts_as_well() {
 
 /// One stream is read to its error trailer, and the client drops another. Neither is a success.
 #[tokio::test]
-async fn a_stream_counts_when_it_ends() {
-    let (lines, _) = watched(async |service| {
+async fn stream_is_recorded_at_its_end() {
+    let (lines, _) = run_observed(async |service| {
         let get =
             || service.clone().oneshot(request("/a.B/GetStream").body(Body::empty()).unwrap());
-        let whole = http_body_util::BodyExt::collect(get().await.unwrap().into_body());
-        assert_eq!(whole.await.unwrap().to_bytes(), "part");
+        let body = http_body_util::BodyExt::collect(get().await.unwrap().into_body());
+        assert_eq!(body.await.unwrap().to_bytes(), "part");
         drop(get().await.unwrap());
     })
     .await;
@@ -155,14 +155,14 @@ async fn a_stream_counts_when_it_ends() {
 
 /// A caller must not be able to hide a change by cancelling the call.
 #[tokio::test]
-async fn work_that_outlives_its_call_is_logged_with_its_outcome() {
-    let (lines, _) = watched(async |mut service| {
-        let call = service.watch.begun(&mut request("/a.B/Slow").body(Body::empty()).unwrap());
+async fn work_outliving_call_is_audited() {
+    let (lines, _) = run_observed(async |mut service| {
+        let call = service.watch.start_call(&mut request("/a.B/Slow").body(Body::empty()).unwrap());
         let note = call.1.note.clone();
         note.hold();
         drop(call);
         let objects = Objects { ids: vec![[7; 16]], ..Objects::default() };
-        note.acts(vec![Act {
+        note.acts(vec![AuditedAction {
             action: "remove",
             decision: Decision::Allowed,
             reason: None,
@@ -172,9 +172,9 @@ async fn work_that_outlives_its_call_is_logged_with_its_outcome() {
         service.ready().await.unwrap();
     })
     .await;
-    let told: Vec<_> = lines
+    let fields: Vec<_> = lines
         .iter()
         .map(|line| ["action", "decision", "code"].map(|key| line[key].as_str().unwrap()))
         .collect();
-    assert_eq!(told, [["remove", "allowed", "CANCELLED"]]);
+    assert_eq!(fields, [["remove", "allowed", "CANCELLED"]]);
 }

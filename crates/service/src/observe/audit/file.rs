@@ -28,7 +28,7 @@ pub(super) struct Writer {
     lost: IntCounter,
     failing: bool,
     /// The file was rotated externally, and reopening the path failed.
-    astray: bool,
+    reopen_failed: bool,
 }
 
 impl Writer {
@@ -42,46 +42,46 @@ impl Writer {
         let bytes = file.metadata()?.len();
         let file = io::BufWriter::new(file);
         let path = path.to_owned();
-        Ok(Self { path, file, bytes, file_bytes_max, lost, failing: false, astray: false })
+        Ok(Self { path, file, bytes, file_bytes_max, lost, failing: false, reopen_failed: false })
     }
 
     /// Appends a line, given without its newline, or counts it as lost.
     pub(super) fn write(&mut self, line: &[u8]) {
         let written = self.add(line);
-        self.judge(written, 1);
+        self.record_result(written, 1);
     }
 
     /// Flushes the buffer, and reopens the path if the file was rotated externally.
     pub(super) fn flush(&mut self) {
         let flushed = self.file.flush();
-        self.judge(flushed, 0);
+        self.record_result(flushed, 0);
         if self.path == Path::new(STDOUT) {
             return;
         }
-        match self.follow() {
-            Ok(()) => self.astray = false,
+        match self.reopen_if_rotated() {
+            Ok(()) => self.reopen_failed = false,
             // Keep writing to the previous file, which is still open.
             Err(error) => {
-                if !self.astray {
+                if !self.reopen_failed {
                     tracing::error!(
                         %error, path = %self.path.display(),
                         "cannot reopen the audit log after it was moved; still writing to the previous file"
                     );
                 }
-                self.astray = true;
+                self.reopen_failed = true;
             }
         }
     }
 
-    fn follow(&mut self) -> io::Result<()> {
-        let own = self.file.get_ref().metadata()?;
-        let named = match std::fs::metadata(&self.path) {
+    fn reopen_if_rotated(&mut self) -> io::Result<()> {
+        let open_file = self.file.get_ref().metadata()?;
+        let at_path = match std::fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            named => Some(named?),
+            at_path => Some(at_path?),
         };
         // The file may have been truncated.
-        self.bytes = own.len();
-        if named.is_some_and(|named| (named.dev(), named.ino()) == (own.dev(), own.ino())) {
+        self.bytes = open_file.len();
+        if at_path.is_some_and(|at_path| (at_path.dev(), at_path.ino()) == (open_file.dev(), open_file.ino())) {
             return Ok(());
         }
         let file = append_to(&self.path)?;
@@ -93,7 +93,7 @@ impl Writer {
 
     fn add(&mut self, line: &[u8]) -> io::Result<()> {
         if self.bytes >= self.file_bytes_max {
-            self.set_aside()?;
+            self.rotate()?;
         }
         self.file.write_all(line)?;
         self.file.write_all(b"\n")?;
@@ -102,8 +102,8 @@ impl Writer {
     }
 
     /// Counts lost events, and logs only the first of consecutive failures.
-    fn judge(&mut self, done: io::Result<()>, events: u64) {
-        match done {
+    fn record_result(&mut self, result: io::Result<()>, events: u64) {
+        match result {
             Ok(()) => self.failing = false,
             Err(error) => {
                 self.lost.inc_by(events);
@@ -116,20 +116,20 @@ impl Writer {
     }
 
     /// Renames `audit.jsonl` to `audit.jsonl.1`, that one to `.2`, and so on. Drops the oldest.
-    fn set_aside(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         self.file.flush()?;
-        let aside = |number: u32| {
+        let rotated_path = |number: u32| {
             let mut name = self.path.clone().into_os_string();
             name.push(format!(".{number}"));
             PathBuf::from(name)
         };
         for number in (1..FILES_KEPT).rev() {
-            match std::fs::rename(aside(number), aside(number + 1)) {
+            match std::fs::rename(rotated_path(number), rotated_path(number + 1)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
         }
-        match std::fs::rename(&self.path, aside(1)) {
+        match std::fs::rename(&self.path, rotated_path(1)) {
             // Not found: another program has just moved it.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_set_aside_and_the_oldest_goes() {
+    fn rotation_drops_oldest_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         let mut log = Writer::open(&path, 100, lost()).unwrap();
@@ -174,7 +174,7 @@ mod tests {
 
     /// No line is lost or split when the file is moved, replaced, truncated or removed.
     #[test]
-    fn a_file_that_others_rotate_is_followed() {
+    fn external_rotation_reopens_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         let moved = |name: &str| dir.path().join(name);
@@ -214,7 +214,7 @@ mod tests {
 
     /// If the path cannot be reopened, the old file stays in use and each flush retries.
     #[test]
-    fn a_file_that_cannot_be_followed_is_kept() {
+    fn failed_reopen_keeps_old_file() {
         let dir = tempfile::tempdir().unwrap();
         let (here, away) = (dir.path().join("here"), dir.path().join("away"));
         std::fs::create_dir(&here).unwrap();
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_written_is_counted() {
+    fn failed_writes_are_counted() {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("nowhere/audit.jsonl");
         assert!(Writer::open(&missing, FILE_BYTES_MAX, lost()).is_err());

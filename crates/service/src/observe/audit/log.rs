@@ -13,16 +13,16 @@ use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::file::{FILE_BYTES_MAX, Writer};
-use super::fold::Folding;
+use super::fold::Deduplicator;
 use super::outbox::{Outbox, Series};
 use super::{Decision, Event, Objects, Subject};
 use crate::observe::metrics::code_name;
 use crate::observe::telemetry::spawn_thread;
 
 /// The capacity of the event queue.
-const QUEUE_EVENTS: usize = 16 * 1024;
+const QUEUE_CAPACITY: usize = 16 * 1024;
 /// The longest interval between file flushes.
-const FLUSH_EVERY: Duration = Duration::from_millis(200);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 /// Events with more objects are split, to bound the line length.
 const IDS_MAX: usize = 1000;
 
@@ -38,12 +38,12 @@ pub enum Collect {
 }
 
 /// Enriches an event with the role's knowledge of its objects, and may split it. Runs on the audit thread.
-pub type Complete = Box<dyn FnMut(Event) -> Vec<Event> + Send>;
+pub type Enricher = Box<dyn FnMut(Event) -> Vec<Event> + Send>;
 
 /// The destinations of events.
 pub(crate) struct Sinks {
     pub(crate) role: &'static str,
-    pub(crate) complete: Option<Complete>,
+    pub(crate) complete: Option<Enricher>,
     pub(crate) collect: Collect,
     pub(crate) outbox: Outbox,
     pub(crate) lost: IntCounter,
@@ -58,7 +58,7 @@ pub struct AuditLog {
     outbox: Outbox,
     lost: IntCounter,
     /// Events dropped since the worker last checked.
-    lost_lately: Arc<AtomicU64>,
+    recently_lost: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -87,17 +87,17 @@ impl Drop for Queue {
 impl AuditLog {
     /// Starts the worker, which appends to `path` if given.
     pub(crate) fn start(path: Option<&Path>, sinks: Sinks) -> io::Result<Self> {
-        let (lost, lost_lately) = (sinks.lost.clone(), Arc::<AtomicU64>::default());
+        let (lost, recently_lost) = (sinks.lost.clone(), Arc::<AtomicU64>::default());
         let file = path.map(|path| Writer::open(path, FILE_BYTES_MAX, lost.clone())).transpose()?;
-        let (events, queue) = sync_channel(QUEUE_EVENTS);
-        let (folding, outbox) = (Folding::new(Instant::now()), sinks.outbox.clone());
-        let worker = Worker { file, sinks, folding, lost_lately: Arc::clone(&lost_lately) };
+        let (events, queue) = sync_channel(QUEUE_CAPACITY);
+        let (dedup, outbox) = (Deduplicator::new(Instant::now()), sinks.outbox.clone());
+        let worker = Worker { file, sinks, dedup, recently_lost: Arc::clone(&recently_lost) };
         let writer = Some(spawn_thread("audit", move || worker.run(&queue))?);
         Ok(Self {
             queue: Arc::new(Queue { events: Some(events), writer }),
             outbox,
             lost,
-            lost_lately,
+            recently_lost,
         })
     }
 
@@ -106,7 +106,7 @@ impl AuditLog {
         let queue = self.queue.events.as_ref();
         if queue.is_none_or(|queue| queue.try_send(Queued::Event(Box::new(event))).is_err()) {
             self.lost.inc();
-            self.lost_lately.fetch_add(1, Ordering::Relaxed);
+            self.recently_lost.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -153,7 +153,7 @@ impl Event {
         Self { subject, decision: Decision::Failed, ..Self::of_process(role, action) }
     }
 
-    fn counts(&self, collect: Collect) -> bool {
+    fn is_collected(&self, collect: Collect) -> bool {
         match collect {
             _ if self.part || self.is_routine && self.decision != Decision::Denied => false,
             Collect::Nothing => false,
@@ -171,30 +171,30 @@ impl Event {
 struct Worker {
     file: Option<Writer>,
     sinks: Sinks,
-    folding: Folding,
-    lost_lately: Arc<AtomicU64>,
+    dedup: Deduplicator,
+    recently_lost: Arc<AtomicU64>,
 }
 
 impl Worker {
     fn run(mut self, queue: &Receiver<Queued>) {
-        let mut flush_at = Instant::now() + FLUSH_EVERY;
+        let mut flush_at = Instant::now() + FLUSH_INTERVAL;
         loop {
             let event = queue.recv_timeout(flush_at.saturating_duration_since(Instant::now()));
-            let is_over = matches!(event, Err(RecvTimeoutError::Disconnected));
+            let is_closed = matches!(event, Err(RecvTimeoutError::Disconnected));
             match event {
                 Ok(Queued::Event(event)) => self.take(*event),
                 Ok(Queued::Flush(done)) => {
-                    self.folding.take_counted().iter().for_each(|event| self.send(event));
+                    self.dedup.take_counted().iter().for_each(|event| self.send(event));
                     let _ = done.send(());
                 }
                 Err(_) => {}
             }
             let now = Instant::now();
-            if is_over || now >= flush_at {
-                flush_at = now + FLUSH_EVERY;
-                let equal = if is_over { self.folding.finish(now) } else { self.folding.end(now) };
-                equal.iter().for_each(|event| self.send(event));
-                let lost = self.lost_lately.swap(0, Ordering::Relaxed);
+            if is_closed || now >= flush_at {
+                flush_at = now + FLUSH_INTERVAL;
+                let aggregated = if is_closed { self.dedup.finish(now) } else { self.dedup.end(now) };
+                aggregated.iter().for_each(|event| self.send(event));
+                let lost = self.recently_lost.swap(0, Ordering::Relaxed);
                 if lost > 0 {
                     self.sinks.outbox.lose(lost);
                 }
@@ -202,7 +202,7 @@ impl Worker {
                     file.flush();
                 }
             }
-            if is_over {
+            if is_closed {
                 return;
             }
         }
@@ -215,24 +215,24 @@ impl Worker {
             let objects = Objects { ids: rest, ..event.objects.clone() };
             Event { objects, ..event.clone() }
         });
-        let completed = match &mut self.sinks.complete {
+        let enriched = match &mut self.sinks.complete {
             Some(complete) if !event.objects.ids.is_empty() => complete(event),
             _ => vec![event],
         };
-        for event in completed {
+        for event in enriched {
             if let Some(file) = &mut self.file {
                 match serde_json::to_vec(&event) {
                     Ok(line) => file.write(&line),
                     Err(_) => self.sinks.lost.inc(),
                 }
             }
-            if !event.counts(self.sinks.collect) {
+            if !event.is_collected(self.sinks.collect) {
                 continue;
             }
             let objects = u64::try_from(event.objects.ids.len()).unwrap_or(u64::MAX).max(1);
             let labels = [&*event.action, event.decision.name()];
             self.sinks.operations.with_label_values(&labels).inc_by(objects);
-            if let Some(event) = self.folding.take(event) {
+            if let Some(event) = self.dedup.take(event) {
                 self.send(&event);
             }
         }
@@ -276,16 +276,16 @@ pub(super) mod tests {
 
     /// Each event is one JSON line without empty fields, and an event with many objects is split.
     #[test]
-    fn an_event_is_one_line_of_json() {
+    fn events_are_written_as_json_lines() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         let sinks = sinks(Collect::All);
         let (outbox, operations) = (sinks.outbox.clone(), sinks.operations.clone());
         let log = AuditLog::start(Some(&path), sinks).unwrap();
-        let mut refused = event("remove", Decision::Denied);
-        refused.reason = Some("DENIED".to_owned());
-        refused.objects.within = Some([1; 16]);
-        log.write(refused);
+        let mut rejected = event("remove", Decision::Denied);
+        rejected.reason = Some("DENIED".to_owned());
+        rejected.objects.within = Some([1; 16]);
+        log.write(rejected);
         log.write(Event { part: true, ..event("put", Decision::Allowed) });
         let mut large = event("read", Decision::Allowed);
         large.objects.ids = vec![[7; 16]; 2500];
@@ -310,16 +310,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn those_who_only_pass_on_tell_what_they_refuse() {
+    fn forwarding_servers_collect_only_rejections() {
         let mut called = event("put", Decision::Allowed);
         called.method = Some("/a.B/Put".into());
-        assert!(called.counts(Collect::All));
-        assert!(!called.counts(Collect::Refusals));
-        let refused = Event { decision: Decision::Failed, ..called };
-        assert!(refused.counts(Collect::Refusals));
-        assert!(!refused.counts(Collect::Nothing));
-        let unreached = Event { code: Some("UNAVAILABLE"), ..refused.clone() };
-        assert!(!unreached.counts(Collect::Refusals));
-        assert!(!Event { part: true, ..refused }.counts(Collect::Refusals));
+        assert!(called.is_collected(Collect::All));
+        assert!(!called.is_collected(Collect::Refusals));
+        let rejected = Event { decision: Decision::Failed, ..called };
+        assert!(rejected.is_collected(Collect::Refusals));
+        assert!(!rejected.is_collected(Collect::Nothing));
+        let unavailable = Event { code: Some("UNAVAILABLE"), ..rejected.clone() };
+        assert!(!unavailable.is_collected(Collect::Refusals));
+        assert!(!Event { part: true, ..rejected }.is_collected(Collect::Refusals));
     }
 }

@@ -13,15 +13,15 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum buffered bytes per series.
-pub(crate) const WAITING_BYTES_MAX: usize = 8 << 20;
+pub(crate) const OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Maximum bytes per batch.
-const SENT_BYTES_MAX: usize = 1 << 20;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The delivery interval.
-const SEND_EVERY: Duration = Duration::from_secs(1);
+const SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// When idle, an empty request is sent after this many intervals, to measure the clock offset.
-const SEND_NOTHING_EVERY: u32 = 15;
+const IDLE_INTERVALS_MAX: u32 = 15;
 /// Timeout for the final delivery at shutdown.
-const LAST_SENT_WITHIN: Duration = Duration::from_secs(1);
+const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A stream of audit lines with its own storage, seals and expiry, so that many reads cannot displace changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, BorshSerialize, BorshDeserialize)]
@@ -55,15 +55,15 @@ pub struct Batch {
 
 /// The delivery buffer. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Outbox(Arc<Waiting>);
+pub struct Outbox(Arc<Shared>);
 
 #[derive(Debug)]
-struct Waiting {
+struct Shared {
     queues: [Mutex<Queue>; 2],
     lost: IntCounter,
     clock_offset: Gauge,
     /// Requests an immediate delivery.
-    hurry: Notify,
+    wake: Notify,
     delivered: Notify,
 }
 
@@ -86,8 +86,8 @@ impl Outbox {
             let (lines, bytes, lost) = (VecDeque::new(), 0, 0);
             Mutex::new(Queue { run, first: 1, lines, bytes, lost })
         };
-        let (hurry, delivered) = (Notify::new(), Notify::new());
-        Self(Arc::new(Waiting { queues: [queue(), queue()], lost, clock_offset, hurry, delivered }))
+        let (wake, delivered) = (Notify::new(), Notify::new());
+        Self(Arc::new(Shared { queues: [queue(), queue()], lost, clock_offset, wake, delivered }))
     }
 
     fn queue(&self, series: Series) -> MutexGuard<'_, Queue> {
@@ -103,7 +103,7 @@ impl Outbox {
         lost: impl FnOnce(u64) -> Option<Vec<u8>>,
     ) {
         let mut queue = self.queue(series);
-        if queue.bytes + line.len() > WAITING_BYTES_MAX {
+        if queue.bytes + line.len() > OUTBOX_BYTES_MAX {
             queue.lost += 1;
             self.0.lost.inc();
             return;
@@ -137,7 +137,7 @@ impl Outbox {
             if ends.iter().all(|(series, end)| self.queue(*series).first >= *end) {
                 return;
             }
-            self.0.hurry.notify_one();
+            self.0.wake.notify_one();
             delivered.await;
         }
     }
@@ -149,7 +149,7 @@ impl Outbox {
             let mut bytes = 0;
             let fits = |line: &&Vec<u8>| {
                 bytes += line.len();
-                bytes <= SENT_BYTES_MAX
+                bytes <= BATCH_BYTES_MAX
             };
             let lines: Vec<Vec<u8>> = queue.lines.iter().take_while(fits).cloned().collect();
             Batch { series, run: queue.run, first: queue.first, lines }
@@ -158,7 +158,7 @@ impl Outbox {
         batches.filter(|batch| !batch.lines.is_empty()).collect()
     }
 
-    fn sent(&self, batches: &[Batch]) {
+    fn acknowledge(&self, batches: &[Batch]) {
         for batch in batches {
             let mut queue = self.queue(batch.series);
             for line in &batch.lines {
@@ -176,43 +176,43 @@ impl Outbox {
     where
         F: Future<Output = Result<u64, E>>,
     {
-        self.deliver_every(SEND_EVERY, stop, send).await;
+        self.deliver_every(SEND_INTERVAL, stop, send).await;
     }
 
     async fn deliver_every<F, E>(
         &self,
-        every: Duration,
+        period: Duration,
         stop: CancellationToken,
         send: impl Fn(Vec<Batch>) -> F,
     ) where
         F: Future<Output = Result<u64, E>>,
     {
-        let mut turn = interval(every);
-        turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(period);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut idle = 0;
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
-                _ = turn.tick() => {}
-                () = self.0.hurry.notified() => {}
+                _ = ticker.tick() => {}
+                () = self.0.wake.notified() => {}
             }
             loop {
                 let batches = self.next();
-                if batches.is_empty() && idle > 0 && idle < SEND_NOTHING_EVERY {
+                if batches.is_empty() && idle > 0 && idle < IDLE_INTERVALS_MAX {
                     idle += 1;
                     break;
                 }
-                let asked = Instant::now();
-                let taken = tokio::select! {
+                let sent_at = Instant::now();
+                let result = tokio::select! {
                     () = stop.cancelled() => break,
-                    taken = send(batches.clone()) => taken,
+                    result = send(batches.clone()) => result,
                 };
-                let Ok(clock_ms) = taken else { break };
-                self.compare_clocks(clock_ms, asked.elapsed());
-                self.sent(&batches);
+                let Ok(clock_ms) = result else { break };
+                self.compare_clocks(clock_ms, sent_at.elapsed());
+                self.acknowledge(&batches);
                 idle = 1;
                 // New lines wait for the next interval unless they fill a batch.
-                if self.bytes() < SENT_BYTES_MAX {
+                if self.bytes() < BATCH_BYTES_MAX {
                     break;
                 }
             }
@@ -220,14 +220,14 @@ impl Outbox {
         let batches = self.next();
         if !batches.is_empty() {
             // Best effort: do not delay shutdown.
-            let _ = timeout(LAST_SENT_WITHIN, send(batches)).await;
+            let _ = timeout(FINAL_SEND_TIMEOUT, send(batches)).await;
         }
     }
 
-    fn compare_clocks(&self, theirs_ms: u64, took: Duration) {
-        let own = crate::clock::since_epoch();
-        let theirs = Duration::from_millis(theirs_ms) + took / 2;
-        self.0.clock_offset.set(own.as_secs_f64() - theirs.as_secs_f64());
+    fn compare_clocks(&self, remote_ms: u64, round_trip: Duration) {
+        let local = crate::clock::since_epoch();
+        let remote = Duration::from_millis(remote_ms) + round_trip / 2;
+        self.0.clock_offset.set(local.as_secs_f64() - remote.as_secs_f64());
     }
 }
 
@@ -243,27 +243,27 @@ mod tests {
         (Outbox::new(lost.clone(), Gauge::new("offset", "offset").unwrap()), lost)
     }
 
-    fn told(count: u64) -> Option<Vec<u8>> {
+    fn loss_line(count: u64) -> Option<Vec<u8>> {
         Some(format!("lost {count}").into_bytes())
     }
 
     /// Lines beyond the buffer limit are counted, and reported in a later line.
     #[test]
-    fn what_finds_no_room_is_counted_and_told() {
+    fn overflow_is_counted_and_reported() {
         let (outbox, lost) = outbox();
         for _ in 0..10 {
-            outbox.push(Series::Changes, vec![b'x'; WAITING_BYTES_MAX / 8], told);
+            outbox.push(Series::Changes, vec![b'x'; OUTBOX_BYTES_MAX / 8], loss_line);
         }
-        outbox.push(Series::Reads, b"read".to_vec(), told);
+        outbox.push(Series::Reads, b"read".to_vec(), loss_line);
         assert_eq!(lost.get(), 2);
-        assert!(outbox.bytes() <= 2 * WAITING_BYTES_MAX);
+        assert!(outbox.bytes() <= 2 * OUTBOX_BYTES_MAX);
         let mut lines = 0;
         while lines < 9 {
             let batches = outbox.next();
             lines += batches.iter().map(|batch| batch.lines.len()).sum::<usize>();
-            outbox.sent(&batches);
+            outbox.acknowledge(&batches);
         }
-        outbox.push(Series::Changes, b"next".to_vec(), told);
+        outbox.push(Series::Changes, b"next".to_vec(), loss_line);
         let batches = outbox.next();
         assert_eq!(batches[0].lines, [b"lost 2".to_vec(), b"next".to_vec()]);
         assert_eq!(batches[0].first, 9, "numbers have no gap");
@@ -271,9 +271,9 @@ mod tests {
 
     /// Failed deliveries are retried with the same sequence numbers.
     #[tokio::test]
-    async fn lines_are_sent_until_they_are_taken() {
+    async fn lines_are_retried_until_delivered() {
         let (outbox, _) = outbox();
-        outbox.push(Series::Changes, b"one".to_vec(), told);
+        outbox.push(Series::Changes, b"one".to_vec(), loss_line);
         let stop = CancellationToken::new();
         let (attempts, firsts) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
         let send = |batches: Vec<Batch>| {

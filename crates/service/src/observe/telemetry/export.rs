@@ -72,15 +72,15 @@ impl Otlp {
 }
 
 /// Whether `address` is a valid collector endpoint.
-pub fn is_collector(address: &str) -> bool {
+pub fn is_valid_collector_endpoint(address: &str) -> bool {
     endpoint_of(address).is_some()
 }
 
 fn endpoint_of(address: &str) -> Option<Endpoint> {
     let endpoint = Endpoint::from_shared(address.to_owned()).ok()?;
     // Only http: tonic's TLS would need certificates that are not configurable.
-    let fits = endpoint.uri().scheme_str() == Some("http") && endpoint.uri().port().is_some();
-    fits.then_some(endpoint)
+    let is_valid = endpoint.uri().scheme_str() == Some("http") && endpoint.uri().port().is_some();
+    is_valid.then_some(endpoint)
 }
 
 /// The exporters of a process.
@@ -115,7 +115,7 @@ impl Export {
             .with_channel(channel)
             .build()
             .map_err(|error| TelemetryError::Export(error.into()))?;
-        let spans = BatchSpanProcessor::builder(Counted::new("spans", spans, &undelivered))
+        let spans = BatchSpanProcessor::builder(CountingExporter::new("spans", spans, &undelivered))
             .with_batch_config(
                 SpanBatchConfig::default()
                     .with_max_queue_size(QUEUE_MAX)
@@ -124,7 +124,7 @@ impl Export {
                     .build(),
             )
             .build();
-        let lines = BatchLogProcessor::builder(Counted::new("log lines", lines, &undelivered))
+        let lines = BatchLogProcessor::builder(CountingExporter::new("log lines", lines, &undelivered))
             .with_batch_config(
                 LogBatchConfig::default()
                     .with_max_queue_size(QUEUE_MAX)
@@ -200,20 +200,20 @@ impl Traces {
 
 /// An exporter that counts failures, and logs when an outage begins and ends.
 #[derive(Debug)]
-struct Counted<E> {
+struct CountingExporter<E> {
     what: &'static str,
     exporter: E,
     undelivered: IntCounter,
     failing: AtomicBool,
 }
 
-impl<E> Counted<E> {
+impl<E> CountingExporter<E> {
     fn new(what: &'static str, exporter: E, undelivered: &IntCounter) -> Self {
         let failing = AtomicBool::new(false);
         Self { what, exporter, undelivered: undelivered.clone(), failing }
     }
 
-    fn note(&self, count: usize, outcome: &OTelSdkResult) {
+    fn record_result(&self, count: usize, outcome: &OTelSdkResult) {
         let what = self.what;
         match outcome {
             Ok(()) => {
@@ -231,11 +231,11 @@ impl<E> Counted<E> {
     }
 }
 
-impl opentelemetry_sdk::trace::SpanExporter for Counted<SpanExporter> {
+impl opentelemetry_sdk::trace::SpanExporter for CountingExporter<SpanExporter> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let count = batch.len();
         let outcome = self.exporter.export(batch).await;
-        self.note(count, &outcome);
+        self.record_result(count, &outcome);
         outcome
     }
 
@@ -248,11 +248,11 @@ impl opentelemetry_sdk::trace::SpanExporter for Counted<SpanExporter> {
     }
 }
 
-impl opentelemetry_sdk::logs::LogExporter for Counted<LogExporter> {
+impl opentelemetry_sdk::logs::LogExporter for CountingExporter<LogExporter> {
     async fn export(&self, batch: LogBatch<'_>) -> OTelSdkResult {
         let count = batch.iter().count();
         let outcome = self.exporter.export(batch).await;
-        self.note(count, &outcome);
+        self.record_result(count, &outcome);
         outcome
     }
 

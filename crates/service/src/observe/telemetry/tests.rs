@@ -33,7 +33,7 @@ use tracing::subscriber::DefaultGuard;
 use super::*;
 use crate::grpc::channel::Channel;
 use crate::grpc::status::{Reason, status};
-use crate::grpc::watch::{Watch, WatchOptions};
+use crate::grpc::watch::{Observer, ObserverOptions};
 use crate::observe::metrics::Metrics;
 use crate::process::shutdown::Shutdown;
 use crate::tls::process_id::ProcessId;
@@ -96,7 +96,7 @@ impl LogsService for Collector {
 }
 
 /// Installs an exporter to `address` for this thread.
-fn exporting(address: SocketAddr) -> (Export, DefaultGuard) {
+fn start_export(address: SocketAddr) -> (Export, DefaultGuard) {
     let otlp = Otlp {
         endpoint: format!("http://{address}"),
         role: "worker",
@@ -115,7 +115,7 @@ async fn handle_calls() -> Arc<Metrics> {
         tokio::task::yield_now().await;
         tracing::info!(parts = 3, "something was done");
         tracing::info!(target: "library", text = CANARY, "a library has said something");
-        let answer = match request.uri().path() {
+        let response = match request.uri().path() {
             "/a.B/Good" | "/a.B/Often" => Response::new(Body::empty()),
             "/a.B/Bad" => {
                 status(Code::Internal, Reason::DiskFailed, CANARY, &[("name", CANARY.to_owned())])
@@ -123,13 +123,13 @@ async fn handle_calls() -> Arc<Metrics> {
             }
             _ => Status::unimplemented(CANARY).into_http(),
         };
-        Ok::<_, Infallible>(answer)
+        Ok::<_, Infallible>(response)
     });
-    let watch = Watch::start(WatchOptions {
+    let watch = Observer::start(ObserverOptions {
         methods: methods.into(),
         reasons: &["DISK_FAILED"],
         quiet: &["/a.B/Often"],
-        ..WatchOptions::new("worker")
+        ..ObserverOptions::new("worker")
     })
     .unwrap();
     let metrics = watch.metrics();
@@ -147,7 +147,7 @@ async fn handle_calls() -> Arc<Metrics> {
     metrics
 }
 
-fn texts(attributes: &[KeyValue]) -> BTreeMap<String, String> {
+fn attribute_map(attributes: &[KeyValue]) -> BTreeMap<String, String> {
     let text = |value: &Option<AnyValue>| match value.as_ref()?.value.as_ref()? {
         Value::StringValue(text) => Some(text.clone()),
         Value::IntValue(number) => Some(number.to_string()),
@@ -159,16 +159,16 @@ fn texts(attributes: &[KeyValue]) -> BTreeMap<String, String> {
 
 #[track_caller]
 fn check_resource(attributes: &[KeyValue]) {
-    let resource = texts(attributes);
+    let resource = attribute_map(attributes);
     assert_eq!(resource["service.name"], "coffer-worker");
     assert_eq!(resource["service.version"], env!("CARGO_PKG_VERSION"));
     assert_eq!(resource["service.instance.id"], "0a".repeat(16));
 }
 
 #[tokio::test]
-async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about() {
+async fn exports_spans_and_logs_without_call_data() {
     let (collector, address) = Collector::serve().await;
-    let (export, _guard) = exporting(address);
+    let (export, _guard) = start_export(address);
     let metrics = handle_calls().await;
     export.stop().await;
 
@@ -179,10 +179,10 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
     assert!(bytes.windows(6).any(|at| at == b"a.B/Go"), "the search must find exported strings");
     assert!(!bytes.windows(CANARY.len()).any(|at| at == CANARY.as_bytes()), "{collected:?}");
 
-    let of_process = collected.spans.iter().flat_map(|sent| &sent.resource_spans);
-    let of_process: Vec<_> = of_process.collect();
-    of_process.iter().for_each(|it| check_resource(&it.resource.as_ref().unwrap().attributes));
-    let spans: Vec<_> = of_process
+    let resources = collected.spans.iter().flat_map(|sent| &sent.resource_spans);
+    let resources: Vec<_> = resources.collect();
+    resources.iter().for_each(|it| check_resource(&it.resource.as_ref().unwrap().attributes));
+    let spans: Vec<_> = resources
         .iter()
         .flat_map(|it| it.scope_spans.iter().flat_map(|scope| &scope.spans))
         .collect();
@@ -190,7 +190,7 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
     assert_eq!(names, ["a.B/Good", "a.B/Bad", "other"]);
     let expected = [("a.B", "Good", "0"), ("a.B", "Bad", "13"), ("other", "other", "12")];
     for (span, (service, method, code)) in spans.iter().zip(expected) {
-        let attributes = texts(&span.attributes);
+        let attributes = attribute_map(&span.attributes);
         let expected = [
             ("coffer.role", "worker"),
             ("rpc.grpc.status_code", code),
@@ -207,10 +207,10 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
         assert!(span.trace_state.is_empty() && span.events.is_empty(), "{span:?}");
     }
 
-    let of_process = collected.lines.iter().flat_map(|sent| &sent.resource_logs);
-    let of_process: Vec<_> = of_process.collect();
-    of_process.iter().for_each(|it| check_resource(&it.resource.as_ref().unwrap().attributes));
-    let lines: Vec<_> = of_process
+    let resources = collected.lines.iter().flat_map(|sent| &sent.resource_logs);
+    let resources: Vec<_> = resources.collect();
+    resources.iter().for_each(|it| check_resource(&it.resource.as_ref().unwrap().attributes));
+    let lines: Vec<_> = resources
         .iter()
         .flat_map(|it| it.scope_logs.iter().flat_map(|scope| &scope.log_records))
         .collect();
@@ -218,7 +218,7 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
     for line in &lines {
         let text = line.body.as_ref().and_then(|body| body.value.clone());
         assert_eq!(text, Some(Value::StringValue("something was done".to_owned())));
-        assert_eq!(texts(&line.attributes)["parts"], "3");
+        assert_eq!(attribute_map(&line.attributes)["parts"], "3");
     }
     // A log line carries the trace and span of its call.
     assert_eq!(lines[0].trace_id, spans[0].trace_id);
@@ -235,15 +235,15 @@ async fn call(channel: Channel) {
 }
 
 #[tokio::test]
-async fn a_call_made_while_another_is_handled_belongs_to_it() {
+async fn nested_call_propagates_trace() {
     let (collector, address) = Collector::serve().await;
     let (called, called_address) = Collector::serve().await;
-    let (export, _guard) = exporting(address);
+    let (export, _guard) = start_export(address);
     let endpoint = Endpoint::from_shared(format!("http://{called_address}")).unwrap();
     let channel = Channel::from(endpoint.connect_lazy());
-    let (within, shutdown) = (channel.clone(), Shutdown::new());
+    let (inner_channel, shutdown) = (channel.clone(), Shutdown::new());
     let service = service_fn(move |_: Request<Body>| {
-        let (channel, shutdown) = (within.clone(), shutdown.clone());
+        let (channel, shutdown) = (inner_channel.clone(), shutdown.clone());
         async move {
             call(channel.clone()).await;
             shutdown.spawn("call on the side", call(channel)).await.unwrap();
@@ -251,7 +251,7 @@ async fn a_call_made_while_another_is_handled_belongs_to_it() {
         }
     });
     let methods = vec![("/a.B/Good".to_owned(), "unary")];
-    let watch = Watch::start(WatchOptions { methods, ..WatchOptions::new("worker") }).unwrap();
+    let watch = Observer::start(ObserverOptions { methods, ..ObserverOptions::new("worker") }).unwrap();
     let request = Request::builder()
         .uri("/a.B/Good")
         .header("traceparent", format!("00-{TRACE_ID}-{SPAN_ID}-01"))
@@ -268,7 +268,7 @@ async fn a_call_made_while_another_is_handled_belongs_to_it() {
 }
 
 #[tokio::test]
-async fn without_an_endpoint_nothing_is_started() {
+async fn no_endpoint_disables_export() {
     let subscriber = tracing_subscriber::registry().with(None::<export::ExportLayer>);
     let _guard = tracing::subscriber::set_default(subscriber);
     assert!(Traces::present().is_none());
@@ -278,11 +278,11 @@ async fn without_an_endpoint_nothing_is_started() {
 }
 
 #[tokio::test]
-async fn where_nobody_listens_calls_go_on_and_the_loss_is_counted() {
+async fn unreachable_collector_counts_losses() {
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = free.local_addr().unwrap();
     drop(free);
-    let (export, _guard) = exporting(address);
+    let (export, _guard) = start_export(address);
     let metrics = handle_calls().await;
     export.stop().await;
     let text = metrics.text().unwrap();
@@ -290,26 +290,26 @@ async fn where_nobody_listens_calls_go_on_and_the_loss_is_counted() {
 }
 
 #[tokio::test]
-async fn a_collector_that_never_answers_does_not_hold_up_the_end() {
+async fn unresponsive_collector_does_not_block_shutdown() {
     // The kernel accepts connections, but nothing responds on them.
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (export, _guard) = exporting(silent.local_addr().unwrap());
+    let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (export, _guard) = start_export(unresponsive.local_addr().unwrap());
     handle_calls().await;
     tokio::time::timeout(export::FLUSH_MAX * 3, export.stop()).await.unwrap();
 }
 
 #[tokio::test]
-async fn addresses_are_checked() {
+async fn invalid_endpoints_are_rejected() {
     let bad = ["", "host:4317", "http://host", "https://host:4317", "http://", "unix:/path"];
     for endpoint in bad {
         let otlp = Otlp { endpoint: endpoint.to_owned(), role: "worker", instance: None };
-        let refused = Export::start(&otlp);
-        assert!(matches!(refused, Err(TelemetryError::InvalidEndpoint { .. })), "{endpoint}");
+        let result = Export::start(&otlp);
+        assert!(matches!(result, Err(TelemetryError::InvalidEndpoint { .. })), "{endpoint}");
     }
 }
 
 #[test]
-fn a_second_start_is_harmless_and_a_bad_filter_is_named() {
+fn init_is_idempotent_and_reports_bad_filter() {
     let _first = init(LogFormat::Text, "off", None).unwrap();
     let _second = init(LogFormat::Json, "info", None).unwrap();
     let error = init(LogFormat::Text, "coffer=loud", None).unwrap_err();
@@ -318,27 +318,27 @@ fn a_second_start_is_harmless_and_a_bad_filter_is_named() {
 
 /// A bare `debug` suppresses the network libraries, which can still be enabled by name.
 #[test]
-fn a_level_alone_leaves_out_every_frame() {
+fn bare_level_suppresses_network_libraries() {
     assert!(parse("DEBUG").unwrap().to_string().contains("h2=info"));
     for (named, is_quiet) in [("info", true), ("warn", true), ("off", false), ("rustls", false)] {
-        let told = parse(named).unwrap().to_string();
-        assert_eq!(told.contains(HANDSHAKES), is_quiet, "{named}: {told}");
+        let rendered = parse(named).unwrap().to_string();
+        assert_eq!(rendered.contains(HANDSHAKES), is_quiet, "{named}: {rendered}");
     }
     for named in ["info", "debug,h2=debug", "coffer_gateway=trace"] {
-        let told = parse(named).unwrap().to_string();
-        assert!(!told.contains("h2=info"), "{named}: {told}");
+        let rendered = parse(named).unwrap().to_string();
+        assert!(!rendered.contains("h2=info"), "{named}: {rendered}");
     }
     assert!(parse("no=such=level").is_err());
 }
 
 /// Aliases are accepted, and an unknown level is an error instead of silencing the log.
 #[test]
-fn levels_are_known_or_refused() {
+fn unknown_levels_are_rejected() {
     for filter in ["info", "warning", "WARN", "info,h2=warning", "coffer_gateway", "off"] {
         assert!(parse(filter).is_ok(), "{filter}");
     }
-    let told = parse("warning").unwrap().to_string();
-    assert!(told.split(',').any(|part| part == "warn"), "{told}");
+    let rendered = parse("warning").unwrap().to_string();
+    assert!(rendered.split(',').any(|part| part == "warn"), "{rendered}");
     for filter in ["verbose", "info,loud"] {
         assert!(matches!(parse(filter), Err(TelemetryError::UnknownLevel { .. })), "{filter}");
     }

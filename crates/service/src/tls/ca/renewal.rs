@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use super::{OneBoxCa, OneBoxError, certificate_error};
+use super::{BuiltinCa, CaError, certificate_error};
 use crate::tls::process_id::{ProcessId, process_of_certificate};
 use crate::tls::{TlsError, Validity, read_certificates};
 
@@ -27,20 +27,20 @@ pub enum RenewalError {
         peer: ProcessId,
     },
     #[error(transparent)]
-    Issue(#[from] OneBoxError),
+    Issue(#[from] CaError),
 }
 
 /// A server's current certificate.
 #[derive(Clone, Debug)]
-pub struct Present {
+pub struct CurrentCertificate {
     certificate: CertificateDer<'static>,
     peer: ProcessId,
     validity: Validity,
     /// Additional hosts for the renewed certificate.
-    also: Vec<String>,
+    extra_hosts: Vec<String>,
 }
 
-impl Present {
+impl CurrentCertificate {
     /// Reads the first certificate of a file.
     pub fn read(path: &Path) -> Result<Self, RenewalError> {
         let certificate = read_certificates(path)?.swap_remove(0);
@@ -48,7 +48,7 @@ impl Present {
         let (Some(peer), Some(validity)) = (peer, Validity::of(&certificate)) else {
             return Err(RenewalError::Unnamed);
         };
-        Ok(Self { certificate, peer, validity, also: Vec::new() })
+        Ok(Self { certificate, peer, validity, extra_hosts: Vec::new() })
     }
 
     pub const fn peer(&self) -> &ProcessId {
@@ -58,17 +58,17 @@ impl Present {
     /// Adds a host to the renewed certificate.
     pub fn add_host(&mut self, host: &str) {
         if !self.is_for(host) {
-            self.also.push(host.to_owned());
+            self.extra_hosts.push(host.to_owned());
         }
     }
 
     /// Whether the certificate lists this host name or IP address literally.
     pub fn is_for(&self, host: &str) -> bool {
         let Ok((_, leaf)) = parse_x509_certificate(&self.certificate) else { return false };
-        let named = leaf.subject_alternative_name().ok().flatten();
+        let alt_names = leaf.subject_alternative_name().ok().flatten();
         let address = host.parse::<IpAddr>().ok();
-        named.is_some_and(|named| {
-            named.value.general_names.iter().any(|name| match name {
+        alt_names.is_some_and(|alt_names| {
+            alt_names.value.general_names.iter().any(|name| match name {
                 GeneralName::DNSName(name) => name.eq_ignore_ascii_case(host),
                 GeneralName::IPAddress(bytes) => address.is_some() && ip_address(bytes) == address,
                 _ => false,
@@ -87,14 +87,14 @@ impl Present {
     }
 }
 
-impl OneBoxCa {
+impl BuiltinCa {
     /// Reissues a certificate with the same key and names, plus any added hosts. Rejects one that no CA in this CA's
     /// file issued.
-    pub fn renew(&self, present: &Present, life: Duration) -> Result<String, RenewalError> {
-        let peer = &present.peer;
+    pub fn renew(&self, current: &CurrentCertificate, lifetime: Duration) -> Result<String, RenewalError> {
+        let peer = &current.peer;
         let foreign = || RenewalError::Foreign { peer: peer.clone() };
         let (_, leaf) =
-            parse_x509_certificate(&present.certificate).map_err(|_| RenewalError::Unnamed)?;
+            parse_x509_certificate(&current.certificate).map_err(|_| RenewalError::Unnamed)?;
         let is_ours = self.authorities().iter().any(|authority| {
             parse_x509_certificate(authority)
                 .is_ok_and(|(_, it)| leaf.verify_signature(Some(it.public_key())).is_ok())
@@ -102,9 +102,9 @@ impl OneBoxCa {
         if !is_ours {
             return Err(foreign());
         }
-        let named = leaf.subject_alternative_name().ok().flatten().ok_or_else(foreign)?;
+        let alt_names = leaf.subject_alternative_name().ok().flatten().ok_or_else(foreign)?;
         let mut names = Vec::new();
-        for name in &named.value.general_names {
+        for name in &alt_names.value.general_names {
             names.push(match name {
                 GeneralName::DNSName(name) => SanType::DnsName(
                     (*name).try_into().map_err(certificate_error("use a host name"))?,
@@ -120,18 +120,18 @@ impl OneBoxCa {
                 _ => continue,
             });
         }
-        let also = CertificateParams::new(present.also.clone())
+        let extra_hosts = CertificateParams::new(current.extra_hosts.clone())
             .map_err(certificate_error("use a host name in a certificate"))?;
-        names.extend(also.subject_alt_names);
+        names.extend(extra_hosts.subject_alt_names);
         let key = SubjectPublicKeyInfo::from_der(leaf.public_key().raw)
             .map_err(certificate_error("parse a certificate's key"))?;
-        Ok(self.sign(&key, names, peer, life)?)
+        Ok(self.sign(&key, names, peer, lifetime)?)
     }
 }
 
 fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
-    let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 #[cfg(test)]

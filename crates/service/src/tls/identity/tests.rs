@@ -10,7 +10,7 @@ fn open(dir: &Path, cluster: Option<&ClusterId>) -> Result<ProcessIdentity, Iden
 }
 
 #[test]
-fn a_reopened_volume_has_the_same_identity() {
+fn identity_survives_reopen() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(ProcessIdentity::recorded(dir.path()), None);
     let (id, key) = {
@@ -32,7 +32,7 @@ fn a_reopened_volume_has_the_same_identity() {
 }
 
 #[test]
-fn a_signature_verifies_for_its_purpose_and_cluster_only() {
+fn signature_binds_domain_and_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let identity = open(dir.path(), Some(&A)).unwrap();
     let signature = identity.sign(Domain::Process, &A, b"hello");
@@ -43,25 +43,25 @@ fn a_signature_verifies_for_its_purpose_and_cluster_only() {
 }
 
 #[test]
-fn a_volume_is_bound_once_and_for_ever() {
+fn cluster_binding_is_permanent() {
     let dir = tempfile::tempdir().unwrap();
     let id = {
         let identity = open(dir.path(), None).unwrap();
         identity.bind(&A).unwrap();
         identity.bind(&A).unwrap();
-        let refused = identity.bind(&B).unwrap_err();
+        let error = identity.bind(&B).unwrap_err();
         assert!(
-            matches!(refused, IdentityError::ForeignVolume { expected: B, found: A, .. }),
-            "{refused:?}"
+            matches!(error, IdentityError::ForeignVolume { expected: B, found: A, .. }),
+            "{error:?}"
         );
         *identity.id()
     };
-    let refused = open(dir.path(), Some(&B)).unwrap_err();
+    let error = open(dir.path(), Some(&B)).unwrap_err();
     assert!(
-        matches!(refused, IdentityError::ForeignVolume { expected: B, found: A, .. }),
-        "{refused:?}"
+        matches!(error, IdentityError::ForeignVolume { expected: B, found: A, .. }),
+        "{error:?}"
     );
-    assert!(refused.to_string().contains("mount the correct volume"), "{refused}");
+    assert!(error.to_string().contains("mount the correct volume"), "{error}");
     for cluster in [None, Some(&A)] {
         let identity = open(dir.path(), cluster).unwrap();
         assert_eq!((identity.cluster(), *identity.id()), (Some(A), id));
@@ -69,32 +69,32 @@ fn a_volume_is_bound_once_and_for_ever() {
 }
 
 #[test]
-fn a_volume_serves_one_process_at_a_time() {
+fn volume_lock_is_exclusive() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(dir.path(), None).unwrap();
-    let refused = open(dir.path(), None).unwrap_err();
-    assert!(matches!(refused, IdentityError::Locked { .. }), "{refused:?}");
+    let error = open(dir.path(), None).unwrap_err();
+    assert!(matches!(error, IdentityError::Locked { .. }), "{error:?}");
     drop(first);
     open(dir.path(), None).unwrap();
 }
 
 #[test]
-fn a_volume_of_another_role_is_refused() {
+fn wrong_role_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), None).unwrap());
-    let refused = ProcessIdentity::load_or_create(dir.path(), "keeper", None).unwrap_err();
+    let error = ProcessIdentity::load_or_create(dir.path(), "keeper", None).unwrap_err();
     assert!(
-        matches!(&refused, IdentityError::WrongRole { expected, found, .. }
+        matches!(&error, IdentityError::WrongRole { expected, found, .. }
             if expected == "keeper" && found == "worker"),
-        "{refused:?}"
+        "{error:?}"
     );
-    let refused = ProcessIdentity::load_or_create(dir.path(), "Not A Role", None).unwrap_err();
-    assert!(matches!(refused, IdentityError::InvalidRole { .. }), "{refused:?}");
+    let error = ProcessIdentity::load_or_create(dir.path(), "Not A Role", None).unwrap_err();
+    assert!(matches!(error, IdentityError::InvalidRole { .. }), "{error:?}");
 }
 
 /// Flips every byte and truncates at every length. Opening must fail and leave the file unchanged.
 #[test]
-fn a_damaged_file_is_refused_and_kept() {
+fn corrupt_file_is_rejected_and_preserved() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), Some(&A)).unwrap());
     let path = dir.path().join(FILE);
@@ -105,14 +105,14 @@ fn a_damaged_file_is_refused_and_kept() {
         bad[at] ^= 0x10;
         bad
     });
-    let cut = (0..good.len()).map(|len| good[..len].to_vec());
+    let truncated = (0..good.len()).map(|len| good[..len].to_vec());
     let longer = std::iter::once([&good[..], b"x"].concat());
-    for bad in flipped.chain(cut).chain(longer) {
+    for bad in flipped.chain(truncated).chain(longer) {
         fs::write(&path, &bad).unwrap();
-        let refused = open(dir.path(), Some(&A)).unwrap_err();
+        let error = open(dir.path(), Some(&A)).unwrap_err();
         assert!(
-            matches!(refused, IdentityError::Corrupt { .. } | IdentityError::UnknownVersion { .. }),
-            "{refused:?}"
+            matches!(error, IdentityError::Corrupt { .. } | IdentityError::UnknownVersion { .. }),
+            "{error:?}"
         );
         assert_eq!(fs::read(&path).unwrap(), bad);
     }
@@ -121,7 +121,7 @@ fn a_damaged_file_is_refused_and_kept() {
 }
 
 #[test]
-fn what_a_crash_left_unfinished_is_not_an_identity() {
+fn leftover_temp_file_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let unfinished = dir.path().join(".identity.0000000000000001.unfinished");
     fs::write(&unfinished, b"half").unwrap();
@@ -131,7 +131,7 @@ fn what_a_crash_left_unfinished_is_not_an_identity() {
 
 /// Version 1 must stay readable.
 #[test]
-fn version_1_has_these_bytes() {
+fn version_1_encoding_is_stable() {
     let record = Record {
         role: "worker".to_owned(),
         id: [1; 16],
@@ -150,7 +150,7 @@ fn version_1_has_these_bytes() {
 }
 
 #[test]
-fn debug_tells_no_secret() {
+fn debug_output_omits_secret() {
     let dir = tempfile::tempdir().unwrap();
     let identity = open(dir.path(), None).unwrap();
     let seed = fs::read(dir.path().join(FILE)).unwrap()[60..92].to_vec();

@@ -11,7 +11,7 @@ use coffer_proto::ask::{Signable, response_of};
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::status::of_refusal;
-use coffer_service::grpc::watch::name_wrapped;
+use coffer_service::grpc::watch::set_wrapped_method;
 use tokio::time::{Duration, Instant, timeout};
 use tonic::Status;
 
@@ -111,7 +111,7 @@ impl Auditor {
             pb::AskRequest::wrap(self.calls.to_le_bytes(), Some(self.session), since, wrapped);
         let mut ask = with_header(ask, &at.proof);
         ask.set_timeout(at.time);
-        name_wrapped(&mut ask, method.name());
+        set_wrapped_method(&mut ask, method.name());
         let reply =
             timeout(at.time + Duration::from_secs(1), directory(&at.channel).ask(ask)).await;
         let reply = reply.map_err(|_| Status::deadline_exceeded("it is late"))??.into_inner();

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use coffer_chaos::{Cluster, wait_for};
-use coffer_service::tls::ca::renewal::Present;
-use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, OneBoxCa};
+use coffer_service::tls::ca::renewal::CurrentCertificate;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, BuiltinCa};
 
 use crate::deploy::machines::{Machines, NAMES, copy_over};
 
@@ -17,8 +17,8 @@ const MONTH: Duration = Duration::from_secs(30 * 86_400);
 const SLOW_CLOCKS: Duration = Duration::from_secs(3600);
 
 /// Reissues a certificate for the same process and key, to expire after `life`.
-fn shorten(authority: &OneBoxCa, certificate: &Path, life: Duration) {
-    let present = Present::read(certificate).unwrap();
+fn shorten(authority: &BuiltinCa, certificate: &Path, life: Duration) {
+    let present = CurrentCertificate::read(certificate).unwrap();
     fs::write(certificate, authority.renew(&present, life).unwrap()).unwrap();
 }
 
@@ -41,7 +41,7 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
     let mut machines = Machines::found();
     let dir = machines.dir();
     let kept = dir.join("certificates");
-    let authority = OneBoxCa::load(&dir.join("secret")).unwrap();
+    let authority = BuiltinCa::load(&dir.join("secret")).unwrap();
     let certificate =
         |folder: &Path, role: &str| folder.join(role).join("tls").join(CERTIFICATE_FILE);
     fs::create_dir(dir.join("one")).unwrap();
@@ -86,7 +86,7 @@ fn a_cluster_on_one_machine_renews_its_certificates() {
     let mut cluster = Cluster::start().unwrap();
     cluster.stop().unwrap();
     let dir = cluster.cluster_dir();
-    let authority = OneBoxCa::load(&dir.join("secret")).unwrap();
+    let authority = BuiltinCa::load(&dir.join("secret")).unwrap();
     let certificate = |name: &str| dir.join(name).join("tls").join(CERTIFICATE_FILE);
     for name in cluster.processes().unwrap() {
         let life =
@@ -95,7 +95,7 @@ fn a_cluster_on_one_machine_renews_its_certificates() {
     }
     cluster.start_again().unwrap();
     wait_for("the gateway's certificate to be renewed", || {
-        let present = Present::read(&certificate("gateway"))?;
+        let present = CurrentCertificate::read(&certificate("gateway"))?;
         Ok((present.half() > SystemTime::now() + MONTH).then_some(()))
     })
     .unwrap();

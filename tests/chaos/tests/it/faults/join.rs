@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use coffer_chaos::{Cluster, coffer_binary, wait_for};
 use coffer_client::Session;
 use coffer_metadata_core::state::CORE_VERSION_REPLACEMENT;
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::process_id::ProcessId;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -134,7 +134,7 @@ fn newcomer(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, String) {
     let volume: Value = serde_json::from_str(&volume.unwrap()).unwrap();
     let id = volume["id"].as_str().unwrap().to_owned();
     let peer: ProcessId = coffer_service::tls::identity::ProcessIdentity::recorded(&data).unwrap();
-    let authority = OneBoxCa::load_or_create(&cluster.cluster_dir().join("secret")).unwrap();
+    let authority = BuiltinCa::load_or_create(&cluster.cluster_dir().join("secret")).unwrap();
     authority.issue_into(&folder.join("tls"), &[like], &peer).unwrap();
     let config = cluster.cluster_dir().join(like).join("config.toml");
     fs::copy(config, folder.join("config.toml")).unwrap();

@@ -15,7 +15,7 @@ use coffer_model::text::one_line;
 use coffer_proto::v1::{GetDescriptorRequest, GetStatusRequest, GetStatusResponse};
 use coffer_service::clock::now_ms;
 use coffer_service::grpc::channel::host_of;
-use coffer_service::grpc::probe::shown_certificate;
+use coffer_service::grpc::probe::probe_certificate;
 use coffer_service::tls::read_certificates;
 use tokio::net::{TcpStream, lookup_host};
 
@@ -227,7 +227,7 @@ async fn check_certificates(servers: &mut Vec<Server>, trust: &Trust) {
             if server.is_usable() {
                 let name =
                     if server_name.is_empty() { host_of(&server.address) } else { &server_name };
-                let shown = shown_certificate(&server.address, name, &authorities, CONNECT_TIMEOUT);
+                let shown = probe_certificate(&server.address, name, &authorities, CONNECT_TIMEOUT);
                 server.certificate = Some(shown.await);
             }
             server

@@ -101,12 +101,12 @@ fn faulty_gateway_is_identified() {
         ),
         (|it| it.connected = Some(Err("refused".into())), "connection", "two:1: refused"),
         (
-            |it| it.certificate = Some(Err(ShownError::Ended)),
+            |it| it.certificate = Some(Err(ProbeError::Ended)),
             "TLS and cluster",
             "two:1 is not trusted: its certificate has expired",
         ),
         (
-            |it| it.certificate = Some(Err(ShownError::OtherName)),
+            |it| it.certificate = Some(Err(ProbeError::OtherName)),
             "TLS and cluster",
             "two:1 is not trusted: its certificate is not valid for this name",
         ),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use coffer_chaos::noise;
-use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::process_id::ProcessId;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -27,7 +27,7 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// The API server's CA and objects.
 pub(crate) struct Api {
-    authority: OneBoxCa,
+    authority: BuiltinCa,
     kept: Mutex<Kept>,
 }
 
@@ -44,7 +44,7 @@ struct Kept {
 
 impl Api {
     pub(crate) fn new() -> Result<Arc<Self>> {
-        Ok(Arc::new(Self { authority: OneBoxCa::ephemeral()?, kept: Mutex::default() }))
+        Ok(Arc::new(Self { authority: BuiltinCa::ephemeral()?, kept: Mutex::default() }))
     }
 
     pub(crate) fn apply(&self, rendered: &Rendered) {

@@ -8,21 +8,21 @@ use coffer_service::tls::read_certificates;
 use super::*;
 
 #[tokio::test]
-async fn leaves_of_a_reloaded_authority_are_accepted() {
+async fn reloaded_ca_issues_valid_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("ca");
-    let first = OneBoxCa::load_or_create(&home).unwrap();
+    let first = BuiltinCa::load_or_create(&home).unwrap();
     let keeper = first.issue_into(
         &dir.path().join("keeper"),
         &["keeper.example", "10.1.2.3"],
         &peer("keeper"),
     );
-    let again = OneBoxCa::load_or_create(&home).unwrap();
+    let again = BuiltinCa::load_or_create(&home).unwrap();
     assert_eq!(first.certificate_pem(), again.certificate_pem());
     let worker = again.issue_into(&dir.path().join("worker"), &[], &peer("worker")).unwrap();
 
     let live = LiveTls::load(keeper.unwrap(), ClientAuth::Required).unwrap();
-    let mut server = Running::start(live, ServerLimits::standard()).await;
+    let mut server = TestServer::start(live, ServerLimits::standard()).await;
     let tls = LiveTls::load(worker, ClientAuth::Required).unwrap();
     for name in ["localhost", "127.0.0.1", "::1", "keeper.example", "10.1.2.3"] {
         let addr = server.addr.to_string();
@@ -33,10 +33,10 @@ async fn leaves_of_a_reloaded_authority_are_accepted() {
 }
 
 #[test]
-fn files_are_private_and_leaves_say_who_they_are() {
+fn files_are_private_and_certificates_carry_identity() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("ca");
-    let ca = OneBoxCa::create(&home).unwrap();
+    let ca = BuiltinCa::create(&home).unwrap();
     let files = ca.issue_into(&dir.path().join("leaf"), &[], &peer("worker")).unwrap();
     for path in [
         home.join("ca.pem"),
@@ -53,6 +53,6 @@ fn files_are_private_and_leaves_say_who_they_are() {
         Some(peer("worker"))
     );
     assert_eq!(process_of_certificate(&read_certificates(&files.ca).unwrap()), None);
-    assert!(OneBoxCa::load(dir.path()).is_err());
+    assert!(BuiltinCa::load(dir.path()).is_err());
     assert!(ca.issue(&["not\u{e4}ascii"], &peer("worker")).is_err());
 }

@@ -31,14 +31,14 @@ enum Family {
 }
 
 /// A metric family whose values come from a callback.
-pub(super) struct Shown {
+pub(super) struct CallbackCollector {
     family: Family,
     read: Read,
     /// Serialises scrapes, so that none sees a partly reset family.
-    turn: Mutex<()>,
+    scrape_lock: Mutex<()>,
 }
 
-impl Shown {
+impl CallbackCollector {
     pub(super) fn gauges(
         name: &str,
         help: &str,
@@ -46,7 +46,7 @@ impl Shown {
         read: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<Self, prometheus::Error> {
         let family = Family::Gauges(GaugeVec::new(Opts::new(name, help), labels)?);
-        Ok(Self { family, read: Box::new(read), turn: Mutex::default() })
+        Ok(Self { family, read: Box::new(read), scrape_lock: Mutex::default() })
     }
 
     pub(super) fn counters(
@@ -56,11 +56,11 @@ impl Shown {
         read: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
     ) -> Result<Self, prometheus::Error> {
         let family = Family::Counters(CounterVec::new(Opts::new(name, help), labels)?);
-        Ok(Self { family, read: Box::new(read), turn: Mutex::default() })
+        Ok(Self { family, read: Box::new(read), scrape_lock: Mutex::default() })
     }
 }
 
-impl Collector for Shown {
+impl Collector for CallbackCollector {
     fn desc(&self) -> Vec<&Desc> {
         match &self.family {
             Family::Gauges(gauges) => gauges.desc(),
@@ -69,7 +69,7 @@ impl Collector for Shown {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let _turn = self.turn.lock();
+        let _guard = self.scrape_lock.lock();
         match &self.family {
             Family::Gauges(gauges) => {
                 gauges.reset();
@@ -157,7 +157,7 @@ mod tests {
     use crate::observe::metrics::{Metrics, Sample};
 
     #[test]
-    fn values_are_looked_up_for_each_scrape() {
+    fn values_are_computed_per_scrape() {
         let metrics = Metrics::new("worker", [], []).unwrap();
         let number = std::sync::Arc::new(AtomicUsize::new(3));
         let read = |number: &std::sync::Arc<AtomicUsize>| {
@@ -166,7 +166,7 @@ mod tests {
         };
         let used = read(&number);
         metrics.limit("calls", move || (used(), 64));
-        let seen = read(&number);
+        let current = read(&number);
         let sample = move || {
             let labels = vec![seen().to_string()];
             vec![Sample { labels, value: 1.0 }]

@@ -14,15 +14,15 @@ use super::raw::*;
 use super::*;
 
 /// The number of connections to open, if the file descriptor limit allows.
-const CROWD: usize = 10_000;
+const CONNECTIONS: usize = 10_000;
 /// Connections per batch. Connecting faster than the server accepts would only test the listen backlog.
-const AT_ONCE: usize = 100;
+const BATCH_SIZE: usize = 100;
 
 /// The number of connections for which client and server, both in this process, have file descriptors to spare.
-fn crowd() -> usize {
+fn connection_count() -> usize {
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let descriptors = descriptors.map_or(usize::MAX, |it| usize::try_from(it).unwrap());
-    CROWD.min(descriptors.saturating_sub(200) / 2)
+    CONNECTIONS.min(descriptors.saturating_sub(200) / 2)
 }
 
 fn resident_bytes() -> u64 {
@@ -32,40 +32,40 @@ fn resident_bytes() -> u64 {
 }
 
 /// Opens connections that send nothing. `from` gives each one's source address.
-async fn silent(server: &Running, count: usize, from: fn(usize) -> Ipv4Addr) -> Vec<TcpStream> {
+async fn open_idle(server: &TestServer, count: usize, from: fn(usize) -> Ipv4Addr) -> Vec<TcpStream> {
     let mut streams = Vec::with_capacity(count);
     while streams.len() < count {
-        let wave = (streams.len()..count).take(AT_ONCE).map(|number| async move {
+        let batch = (streams.len()..count).take(BATCH_SIZE).map(|number| async move {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind((from(number), 0).into()).unwrap();
             timeout(LONG, socket.connect(server.addr)).await.unwrap().unwrap()
         });
-        let wave = join_all(wave).await;
-        streams.extend(wave);
+        let batch = join_all(batch).await;
+        streams.extend(batch);
     }
     streams
 }
 
 /// The server keeps one address's quota of connections, closes the rest immediately and still serves other addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowd_from_one_address_keeps_nobody_out() {
+async fn one_address_cannot_exhaust_connections() {
     let standard = ServerLimits::standard();
     let limits = ServerLimits { handshake_timeout: LONG * 2, ..standard };
-    let (server, tls) = open_door(limits).await;
+    let (server, tls) = start_open_server(limits).await;
     let before = server.channel(Arc::clone(&tls));
     assert_eq!(check(before.clone()).await.unwrap(), SERVING);
-    let crowd = crowd();
-    assert!(crowd > 2 * limits.connections_per_address_max, "too few descriptors to test anything");
+    let total = connection_count();
+    assert!(total > 2 * limits.connections_per_address_max, "too few descriptors to test anything");
     let memory = resident_bytes();
-    let mut streams = silent(&server, crowd, |_| Ipv4Addr::new(127, 0, 0, 2)).await;
+    let mut streams = open_idle(&server, total, |_| Ipv4Addr::new(127, 0, 0, 2)).await;
 
     // Existing and new clients from another address are served.
     assert_eq!(check(before).await.unwrap(), SERVING);
     assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING);
-    let surplus = u64::try_from(crowd - limits.connections_per_address_max).unwrap();
+    let surplus = u64::try_from(total - limits.connections_per_address_max).unwrap();
     assert_eq!(server.stats.connections_refused.load(Ordering::Relaxed), surplus);
     let grown = resident_bytes().saturating_sub(memory);
-    assert!(grown < 64 << 20, "{crowd} connections cost {grown} bytes");
+    assert!(grown < 64 << 20, "{total} connections cost {grown} bytes");
     // Surplus connections are closed immediately; the admitted ones are still pending.
     let last = streams.last_mut().unwrap();
     let end = timeout(LONG, last.read(&mut [0])).await.unwrap();
@@ -75,65 +75,65 @@ async fn a_crowd_from_one_address_keeps_nobody_out() {
 
 /// A full server keeps serving existing clients, and admits new ones after idle handshakes time out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crowd_from_everywhere_goes_away_again() {
+async fn full_server_recovers_after_handshake_timeout() {
     let limits = ServerLimits {
         connections_max: 1000,
         handshake_timeout: Duration::from_secs(5),
         ..ServerLimits::standard()
     };
-    let (server, tls) = open_door(limits).await;
+    let (server, tls) = start_open_server(limits).await;
     let before = server.channel(Arc::clone(&tls));
     assert_eq!(check(before.clone()).await.unwrap(), SERVING);
     let from = |number| Ipv4Addr::new(127, 0, 1, u8::try_from(number % 200).unwrap() + 1);
     let mut streams = Vec::new();
-    let shut_out = async {
+    let until_full = async {
         // Repeat, in case the first connections time out before the last are open.
         loop {
-            streams.extend(silent(&server, limits.connections_max, from).await);
+            streams.extend(open_idle(&server, limits.connections_max, from).await);
             if check(server.channel(Arc::clone(&tls))).await.is_err() {
                 break;
             }
         }
     };
-    timeout(LONG, shut_out).await.expect("the server is full");
+    timeout(LONG, until_full).await.expect("the server is full");
     assert!(server.stats.connections_refused.load(Ordering::Relaxed) > 0);
     assert_eq!(check(before.clone()).await.unwrap(), SERVING);
 
-    let let_in = async {
+    let until_admitted = async {
         while check(server.channel(Arc::clone(&tls))).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(LONG, let_in).await.unwrap();
+    timeout(LONG, until_admitted).await.unwrap();
     assert_eq!(check(before).await.unwrap(), SERVING);
     drop(streams);
 }
 
 /// Fills one address's quota with established connections, then closes one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ready_connections_are_bounded_and_come_back() {
+async fn established_connections_are_limited_and_released() {
     let limits = ServerLimits { connections_per_address_max: 200, ..ServerLimits::standard() };
-    let (server, tls) = open_door(limits).await;
+    let (server, tls) = start_open_server(limits).await;
     let memory = resident_bytes();
     let mut raw = Vec::new();
     for _ in 0..limits.connections_per_address_max {
-        raw.push(Raw::open(&server, &tls).await);
+        raw.push(RawConnection::open(&server, &tls).await);
     }
     let grown = resident_bytes().saturating_sub(memory);
     assert!(grown < 64 << 20, "{} connections cost {grown} bytes", raw.len());
-    check_refused(server.channel(Arc::clone(&tls))).await;
+    check_rejected(server.channel(Arc::clone(&tls))).await;
     raw.pop();
-    let let_in = async {
+    let until_admitted = async {
         while check(server.channel(Arc::clone(&tls))).await.is_err() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(LONG, let_in).await.unwrap();
+    timeout(LONG, until_admitted).await.unwrap();
 }
 
 /// Idle connections fill the plaintext port, one more is rejected, and a probe succeeds once they reach the age limit.
 #[tokio::test]
-async fn the_plain_port_is_bounded() {
+async fn plaintext_port_limits_connections() {
     let health = Health::new().await;
     health.set_serving().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -142,18 +142,18 @@ async fn the_plain_port_is_bounded() {
     let stop = CancellationToken::new();
     let serving = health.clone();
     tokio::spawn(async move { serving.serve_plain_with(listener, stop, age).await });
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for number in 0..PLAIN_CONNECTIONS_MAX {
         let mut stream = TcpStream::connect(addr).await.unwrap();
         // Stall before any bytes, within an HTTP/1 header, or after the HTTP/2 preface.
-        let said = [&b""[..], b"GET /metrics HTTP/1.1\r\nHost", PREFACE][number % 3];
-        stream.write_all(said).await.unwrap();
-        silent.push(stream);
+        let prefix = [&b""[..], b"GET /metrics HTTP/1.1\r\nHost", PREFACE][number % 3];
+        stream.write_all(prefix).await.unwrap();
+        idle.push(stream);
     }
     let mut surplus = TcpStream::connect(addr).await.unwrap();
     let end = timeout(LONG, surplus.read(&mut [0])).await.unwrap();
     assert!(matches!(end, Ok(0) | Err(_)));
-    for mut stream in silent {
+    for mut stream in idle {
         let mut rest = Vec::new();
         let _ = timeout(LONG, stream.read_to_end(&mut rest)).await.expect("it is closed");
     }
