@@ -43,7 +43,7 @@ impl Revocations {
 
     /// Checks one batch of sessions, and returns whether more remain.
     async fn ask(&mut self) -> bool {
-        let (question, has_more) = self.sessions.question(Instant::now());
+        let (question, has_more) = self.sessions.next_query(Instant::now());
         let sessions = question.sessions();
         if sessions.is_empty() {
             return false;

@@ -139,7 +139,7 @@ pub async fn run(
     let lending = Lending::open(&session, &options).map_err(failed)?;
     let peer_id = Hash::of("coffer/v1/peer", &certificate);
     let clock = Arc::new(Clock::default());
-    let sessions = Arc::new(Sessions::believed_for(SESSION_CONFIRMATION_TTL));
+    let sessions = Arc::new(Sessions::valid_for(SESSION_CONFIRMATION_TTL));
     let audience =
         Audience { cluster: session.cluster(), proofs: ClusterId::from_bytes(*peer_id.as_bytes()) };
     let keys = Arc::new(DescriptorKeys(session.clone()));

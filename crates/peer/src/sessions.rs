@@ -50,7 +50,7 @@ pub(crate) async fn watch_sessions(session: Session, served: Arc<Sessions>, shut
 
 /// Checks one batch of sessions. Returns whether more remain.
 async fn check_batch(session: &Session, served: &Sessions) -> bool {
-    let (query, has_more) = served.question(Instant::now());
+    let (query, has_more) = served.next_query(Instant::now());
     let callers: Vec<pb::ServedCaller> = query
         .sessions()
         .into_iter()

@@ -14,11 +14,11 @@ use coffer_service::observe::audit::note;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
-use crate::present::Present;
+use crate::clock::Present;
 use crate::sessions::{Refusal, Sessions};
 
 /// Capacity of the caches of verified proofs and tickets.
-const REMEMBERED: usize = 16_384;
+const CACHE_CAPACITY: usize = 16_384;
 /// Retry hint when the session table is full.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(5);
 
@@ -54,7 +54,7 @@ pub struct Admitted {
     used: AtomicU64,
 }
 
-fn refuse(error: &TicketError) -> Status {
+fn ticket_status(error: &TicketError) -> Status {
     let reason = match error {
         TicketError::Malformed(_) | TicketError::Forged => Reason::TicketForged,
         TicketError::Expired => Reason::TicketExpired,
@@ -72,20 +72,20 @@ impl Authorizer {
         sessions: Arc<Sessions>,
         clock: impl Fn() -> Present + Send + Sync + 'static,
     ) -> Self {
-        let proofs = BoundedCache::new(REMEMBERED, None);
-        let tickets = BoundedCache::new(REMEMBERED, None);
+        let proofs = BoundedCache::new(CACHE_CAPACITY, None);
+        let tickets = BoundedCache::new(CACHE_CAPACITY, None);
         Self { audience, members, sessions, clock: Box::new(clock), proofs, tickets }
     }
 
     fn proof(&self, metadata: &MetadataMap, now: Present) -> Result<SessionProof, Status> {
-        let refused = |message: &str| {
+        let invalid = |message: &str| {
             tracing::warn!("session proof rejected");
             status(Code::Unauthenticated, Reason::SessionProofInvalid, message, &[])
         };
         let value = metadata.get_bin(PROOF_HEADER);
-        let value = value.ok_or_else(|| refused("this call requires a session; log in first"))?;
+        let value = value.ok_or_else(|| invalid("this call requires a session; log in first"))?;
         let bytes =
-            value.to_bytes().map_err(|_| refused("the session proof is not valid base64"))?;
+            value.to_bytes().map_err(|_| invalid("the session proof is not valid base64"))?;
         if let Some(proof) =
             self.proofs.get(bytes.as_ref()).filter(|it| now.is_before(it.expires_unix_ms))
         {
@@ -107,9 +107,9 @@ impl Authorizer {
     /// Checks that the session is still open and the ticket has not been revoked, as far as this server knows.
     async fn is_open(&self, proof: &SessionProof, ticket: &Ticket) -> Result<(), Status> {
         let served = self.sessions.serve(proof, ticket.expires_unix_ms).await;
-        served.map_err(|refusal| match refusal {
+        served.map_err(|error| match error {
             // A user who still has access can request a new ticket.
-            Refusal::Void => refuse(&TicketError::Expired),
+            Refusal::Void => ticket_status(&TicketError::Expired),
             Refusal::Ended => {
                 tracing::warn!(reason = Reason::SessionClosed.as_str(), "ticket rejected");
                 let message = "session expired or revoked; log in again";
@@ -159,11 +159,11 @@ impl Authorizer {
         let verify = |now| Ticket::verify(signed, &self.audience.cluster, proof, now, key);
         let ticket = now
             .check(verify, |error| matches!(error, TicketError::Expired))
-            .map_err(|error| refuse(&error))?;
+            .map_err(|error| ticket_status(&error))?;
         let admitted = Arc::new(Admitted { ticket, used: AtomicU64::new(0) });
         self.tickets
             .get_or_insert_with(name, || Ok::<_, Status>(Arc::clone(&admitted)))
-            .map(|kept| if kept.ticket == admitted.ticket { kept } else { admitted })
+            .map(|cached| if cached.ticket == admitted.ticket { cached } else { admitted })
     }
 }
 
@@ -176,7 +176,7 @@ impl Admitted {
     /// Checks that the ticket allows reading all of `chunks`.
     pub fn read(&self, chunks: &[ChunkId]) -> Result<(), Status> {
         for chunk in chunks {
-            self.ticket.allows_read(chunk).map_err(|error| refuse(&error))?;
+            self.ticket.allows_read(chunk).map_err(|error| ticket_status(&error))?;
         }
         Ok(())
     }
@@ -184,7 +184,7 @@ impl Admitted {
     /// Charges `bytes` to the ticket's write allowance.
     pub fn write(&self, bytes: u64) -> Result<(), Status> {
         let Grant::Write { bytes_max, .. } = self.ticket.grant else {
-            return Err(refuse(&TicketError::NotAllowed));
+            return Err(ticket_status(&TicketError::NotAllowed));
         };
         let used = self.used.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
         if used > bytes_max {

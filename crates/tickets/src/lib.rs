@@ -4,9 +4,9 @@
 //! `coffer_model::ticket` defines what a ticket grants. The metadata members report which sessions have ended.
 
 mod authorizer;
-mod present;
+mod clock;
 mod sessions;
 
 pub use authorizer::{Admitted, Audience, Authorizer, MemberKeys};
-pub use present::Present;
-pub use sessions::{Question, Refusal, Sessions};
+pub use clock::Present;
+pub use sessions::{SessionQuery, Refusal, Sessions};

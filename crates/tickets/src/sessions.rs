@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 /// Maximum number of tracked sessions. Each requires a ticket signed by a member.
 const SESSIONS_MAX: usize = 65_536;
 /// How long a session is tracked after its last call. No ticket lasts longer, even with the maximum clock skew.
-const KEPT_FOR: Duration = Duration::from_secs(5 * 60);
+const SESSION_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// How long the first call of a session waits for a member's response.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ const FIRST_WAIT: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub struct Sessions {
     /// How long a member's confirmation is valid. `None`: until the next one.
-    believed_for: Option<Duration>,
+    valid_for: Option<Duration>,
     state: Mutex<State>,
     /// Signalled when a call waits for a new session to be checked.
     wanted: Notify,
@@ -39,7 +39,7 @@ pub struct Sessions {
 
 #[derive(Default)]
 struct State {
-    known: BTreeMap<Key, Known>,
+    known: BTreeMap<Key, SessionState>,
     /// Cursor of the round-robin polling: the last session queried.
     asked: Option<Key>,
 }
@@ -48,7 +48,7 @@ struct State {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Key([u8; 32]);
 
-struct Known {
+struct SessionState {
     certificate: CertificateHash,
     used: Instant,
     has_ended: bool,
@@ -72,12 +72,12 @@ pub enum Refusal {
 }
 
 /// A batch of sessions to check with a member.
-pub struct Question {
+pub struct SessionQuery {
     sessions: Vec<(Key, CertificateHash)>,
     asked: Instant,
 }
 
-impl Question {
+impl SessionQuery {
     /// The sessions in wire format.
     pub fn sessions(&self) -> Vec<wire::ServedSession> {
         let sessions = self.sessions.iter().map(|(key, certificate)| wire::ServedSession {
@@ -90,8 +90,8 @@ impl Question {
 
 impl Sessions {
     /// Creates a cache in which each confirmation expires after `time`.
-    pub fn believed_for(time: Duration) -> Self {
-        Self { believed_for: Some(time), ..Self::default() }
+    pub fn valid_for(time: Duration) -> Self {
+        Self { valid_for: Some(time), ..Self::default() }
     }
 
     /// Records a call and checks its session and ticket. The first call of a session waits for a member's response.
@@ -108,7 +108,7 @@ impl Sessions {
         let until = Instant::now() + FIRST_WAIT;
         while !self.is_checked(key) {
             if timeout_at(until, answered.as_mut()).await.is_err() {
-                if self.believed_for.is_some() {
+                if self.valid_for.is_some() {
                     return Err(Refusal::Unknown);
                 }
                 if let Some(known) = self.state().known.get_mut(&key) {
@@ -128,13 +128,13 @@ impl Sessions {
     }
 
     fn is_checked(&self, key: Key) -> bool {
-        self.state().known.get(&key).is_none_or(|known| self.counts(known, Instant::now()))
+        self.state().known.get(&key).is_none_or(|known| self.is_confirmed(known, Instant::now()))
     }
 
     /// Whether the session's last confirmation is still valid.
-    fn counts(&self, known: &Known, now: Instant) -> bool {
+    fn is_confirmed(&self, known: &SessionState, now: Instant) -> bool {
         let age = known.checked.map(|checked| now.saturating_duration_since(checked));
-        age.is_some_and(|age| self.believed_for.is_none_or(|time| age < time))
+        age.is_some_and(|age| self.valid_for.is_none_or(|time| age < time))
     }
 
     /// Records a call, and returns whether the session has a valid confirmation.
@@ -150,8 +150,8 @@ impl Sessions {
             if expires_ms <= known.void_until_ms {
                 return Err(Refusal::Void);
             }
-            let counts = self.counts(known, now);
-            return Ok(counts);
+            let is_valid = self.is_confirmed(known, now);
+            return Ok(is_valid);
         }
         if state.known.len() >= SESSIONS_MAX {
             state.forget(now);
@@ -159,7 +159,7 @@ impl Sessions {
         if state.known.len() >= SESSIONS_MAX {
             return Err(Refusal::TooMany);
         }
-        let known = Known {
+        let known = SessionState {
             certificate: proof.certificate,
             used: now,
             has_ended: false,
@@ -172,12 +172,12 @@ impl Sessions {
 
     /// Returns the next batch to check (unchecked sessions first, then the others round-robin), and whether more
     /// remain.
-    pub fn question(&self, now: Instant) -> (Question, bool) {
+    pub fn next_query(&self, now: Instant) -> (SessionQuery, bool) {
         let mut state = self.state();
         state.forget(now);
         let from = state.asked.map_or(Bound::Unbounded, Bound::Excluded);
-        let named = |(key, known): (&Key, &Known)| (*key, known.certificate);
-        let open = |(_, known): &(&Key, &Known)| !known.has_ended;
+        let named = |(key, known): (&Key, &SessionState)| (*key, known.certificate);
+        let open = |(_, known): &(&Key, &SessionState)| !known.has_ended;
         let new = state.known.iter().filter(open).filter(|(_, known)| known.checked.is_none());
         let mut asked: Vec<(Key, CertificateHash)> =
             new.take(SESSIONS_PER_FEED).map(named).collect();
@@ -187,26 +187,26 @@ impl Sessions {
         // A partial batch has reached the end, so the next one starts over.
         let has_more = asked.len() == SESSIONS_PER_FEED;
         state.asked = has_more.then(|| asked.last().map(|it| it.0)).flatten();
-        (Question { sessions: asked, asked: now }, has_more)
+        (SessionQuery { sessions: asked, asked: now }, has_more)
     }
 
     /// Applies a member's response: the ended sessions, and the revoked tickets of the others.
     pub fn learn(
         &self,
-        question: &Question,
+        query: &SessionQuery,
         ended: &[u32],
         void: &[wire::VoidTickets],
         now: Instant,
     ) {
         let mut state = self.state();
-        for (key, _) in &question.sessions {
+        for (key, _) in &query.sessions {
             if let Some(known) = state.known.get_mut(key) {
                 // The response reflects a state at least as recent as the query.
-                known.checked = Some(question.asked);
+                known.checked = Some(query.asked);
             }
         }
-        let at = |place: u32| question.sessions.get(usize::try_from(place).unwrap_or(usize::MAX));
-        for (key, _) in ended.iter().filter_map(|place| at(*place)) {
+        let at = |index: u32| query.sessions.get(usize::try_from(index).unwrap_or(usize::MAX));
+        for (key, _) in ended.iter().filter_map(|index| at(*index)) {
             if let Some(known) = state.known.get_mut(key) {
                 (known.has_ended, known.used) = (true, now);
             }
@@ -227,7 +227,7 @@ impl Sessions {
 
 impl State {
     fn forget(&mut self, now: Instant) {
-        self.known.retain(|_, known| now.saturating_duration_since(known.used) < KEPT_FOR);
+        self.known.retain(|_, known| now.saturating_duration_since(known.used) < SESSION_TTL);
     }
 }
 
@@ -256,11 +256,11 @@ mod tests {
     }
 
     #[test]
-    fn tickets_count_until_their_user_has_lost_access() {
+    fn tickets_are_revoked_when_access_is_lost() {
         let (sessions, now) = (Sessions::default(), Instant::now());
         served(&sessions, &proof(1, b"c"), now).unwrap();
-        let (question, _) = sessions.question(now);
-        sessions.learn(&question, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
+        let (query, _) = sessions.next_query(now);
+        sessions.learn(&query, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
         assert_eq!(served(&sessions, &proof(1, b"c"), now), Err(Refusal::Void));
         assert_eq!(sessions.note(&proof(1, b"c"), 1001, now), Ok(true), "one that was given since");
     }
@@ -268,13 +268,13 @@ mod tests {
     /// A revoked ticket is rejected even by a node that has not seen the session. If no member responds, the first call
     /// is served after a short wait.
     #[tokio::test(start_paused = true)]
-    async fn the_first_call_waits_for_a_member() {
+    async fn first_call_waits_for_member() {
         let sessions = std::sync::Arc::new(Sessions::default());
         let asked = std::sync::Arc::clone(&sessions);
         let member = tokio::spawn(async move {
             asked.wanted().await;
-            let ((question, _), now) = (asked.question(Instant::now()), Instant::now());
-            asked.learn(&question, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
+            let ((query, _), now) = (asked.next_query(Instant::now()), Instant::now());
+            asked.learn(&query, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
         });
         assert_eq!(sessions.serve(&proof(1, b"c"), 1000).await, Err(Refusal::Void));
         member.await.unwrap();
@@ -287,40 +287,40 @@ mod tests {
 
     /// A peer that cannot reach a member stops serving, even sessions that it served before.
     #[tokio::test(start_paused = true)]
-    async fn a_word_that_counts_for_a_while_has_to_come_again() {
-        let sessions = Sessions::believed_for(Duration::from_secs(2));
+    async fn confirmation_expires_without_refresh() {
+        let sessions = Sessions::valid_for(Duration::from_secs(2));
         assert_eq!(sessions.serve(&proof(1, b"c"), 1000).await, Err(Refusal::Unknown));
-        let (question, _) = sessions.question(Instant::now());
+        let (query, _) = sessions.next_query(Instant::now());
         tokio::time::advance(Duration::from_secs(1)).await;
-        sessions.learn(&question, &[], &[], Instant::now());
+        sessions.learn(&query, &[], &[], Instant::now());
         assert_eq!(sessions.serve(&proof(1, b"c"), 1000).await, Ok(()));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(sessions.serve(&proof(1, b"c"), 1000).await, Err(Refusal::Unknown));
     }
 
     #[test]
-    fn a_session_is_served_until_a_member_says_that_it_has_ended() {
+    fn session_is_served_until_reported_ended() {
         let (sessions, now) = (Sessions::default(), Instant::now());
         for number in 0..3 {
             served(&sessions, &proof(number, b"c"), now).unwrap();
         }
-        let (question, _) = sessions.question(now);
-        assert_eq!(question.sessions().len(), 3);
+        let (query, _) = sessions.next_query(now);
+        assert_eq!(query.sessions().len(), 3);
         // Out-of-range indices are ignored.
-        sessions.learn(&question, &[1, 3, u32::MAX], &[], now);
+        sessions.learn(&query, &[1, 3, u32::MAX], &[], now);
         assert_eq!(served(&sessions, &proof(0, b"c"), now), Ok(()));
         assert_eq!(served(&sessions, &proof(1, b"c"), now), Err(Refusal::Ended));
         assert_eq!(served(&sessions, &proof(1, b"another"), now), Err(Refusal::Ended));
-        assert_eq!(sessions.question(now).0.sessions().len(), 2, "what has ended stays so");
+        assert_eq!(sessions.next_query(now).0.sessions().len(), 2, "what has ended stays so");
         // The session is dropped once all its tickets must have expired.
-        let later = now + KEPT_FOR;
+        let later = now + SESSION_TTL;
         assert_eq!(served(&sessions, &proof(1, b"c"), later), Err(Refusal::Ended));
-        assert!(sessions.question(later).0.sessions().is_empty());
+        assert!(sessions.next_query(later).0.sessions().is_empty());
         assert_eq!(served(&sessions, &proof(1, b"c"), later), Ok(()));
     }
 
     #[test]
-    fn a_session_has_one_certificate() {
+    fn session_rejects_second_certificate() {
         let (sessions, now) = (Sessions::default(), Instant::now());
         served(&sessions, &proof(1, b"right"), now).unwrap();
         assert_eq!(served(&sessions, &proof(1, b"another"), now), Err(Refusal::Ended));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn many_are_asked_about_in_turns_and_too_many_are_refused() {
+    fn sessions_are_polled_in_batches_and_bounded() {
         let (sessions, now) = (Sessions::default(), Instant::now());
         let count = u32::try_from(SESSIONS_PER_FEED).unwrap() * 2 + 1;
         for number in 0..count {
@@ -336,18 +336,18 @@ mod tests {
         }
         // All sessions start unchecked, so each batch is as large as possible.
         for _ in 0..3 {
-            let (question, _) = sessions.question(now);
-            sessions.learn(&question, &[], &[], now);
+            let (query, _) = sessions.next_query(now);
+            sessions.learn(&query, &[], &[], now);
         }
         sessions.state().asked = None;
-        let asked: Vec<usize> = (0..4).map(|_| sessions.question(now).0.sessions().len()).collect();
+        let asked: Vec<usize> = (0..4).map(|_| sessions.next_query(now).0.sessions().len()).collect();
         assert_eq!(asked, [SESSIONS_PER_FEED, SESSIONS_PER_FEED, 1, SESSIONS_PER_FEED]);
-        let most = u32::try_from(SESSIONS_MAX).unwrap();
-        for number in count..most {
+        let max = u32::try_from(SESSIONS_MAX).unwrap();
+        for number in count..max {
             served(&sessions, &proof(number, b"c"), now).unwrap();
         }
-        assert_eq!(served(&sessions, &proof(most, b"c"), now), Err(Refusal::TooMany));
+        assert_eq!(served(&sessions, &proof(max, b"c"), now), Err(Refusal::TooMany));
         assert_eq!(served(&sessions, &proof(0, b"c"), now), Ok(()));
-        assert_eq!(served(&sessions, &proof(most, b"c"), now + KEPT_FOR), Ok(()));
+        assert_eq!(served(&sessions, &proof(max, b"c"), now + SESSION_TTL), Ok(()));
     }
 }

@@ -26,11 +26,11 @@ impl Present {
     pub fn check<T, E>(
         self,
         check: impl Fn(u64) -> Result<T, E>,
-        is_of_another_time: impl Fn(&E) -> bool,
+        is_time_error: impl Fn(&E) -> bool,
     ) -> Result<T, E> {
         let first = check(self.own_unix_ms);
         match (&first, self.log_unix_ms) {
-            (Err(refusal), Some(now)) if is_of_another_time(refusal) => check(now).or(first),
+            (Err(error), Some(now)) if is_time_error(error) => check(now).or(first),
             _ => first,
         }
     }
