@@ -106,10 +106,10 @@ pub(crate) async fn deliver(outbox: Outbox, members: Arc<Members>, stop: Cancell
                 clock_ms: coffer_service::clock::now_ms(),
                 ..AppendEventsRequest::default()
             };
-            let answer = members.ask(async |channel| {
+            let response = members.ask(async |channel| {
                 MemberServiceClient::new(channel).append_events(request.clone()).await
             });
-            answer.await.map(|answer| answer.get_ref().clock_ms)
+            response.await.map(|response| response.get_ref().clock_ms)
         }
     };
     outbox.deliver(stop, send).await;

@@ -9,7 +9,7 @@ use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request, Status};
 
 /// Capacity of the cache of verified proofs. A proof is valid for a minute.
-const PROOFS_REMEMBERED: usize = 16_384;
+const PROOF_CACHE_CAPACITY: usize = 16_384;
 
 /// Verifies session proofs and caches the results.
 pub(crate) struct Authenticator {
@@ -26,23 +26,23 @@ struct Verified {
 
 impl Authenticator {
     pub(crate) fn new(cluster: ClusterId) -> Self {
-        Self { cluster, verified: BoundedCache::new(PROOFS_REMEMBERED, None) }
+        Self { cluster, verified: BoundedCache::new(PROOF_CACHE_CAPACITY, None) }
     }
 
     /// Verifies the proof and returns its header value. The members check whether the session is still open.
     pub(crate) fn admit<T>(&self, request: &Request<T>) -> Result<BinaryMetadataValue, Status> {
-        let refused = |message: &str| {
+        let invalid = |message: &str| {
             status(Code::Unauthenticated, Reason::SessionProofInvalid, message, &[])
         };
         let value = request
             .metadata()
             .get_bin(PROOF_HEADER)
-            .ok_or_else(|| refused("this call requires a session; log in first"))?;
+            .ok_or_else(|| invalid("this call requires a session; log in first"))?;
         let bytes =
-            value.to_bytes().map_err(|_| refused("the session proof is not valid base64"))?;
+            value.to_bytes().map_err(|_| invalid("the session proof is not valid base64"))?;
         let now = now_unix_ms();
-        let known = self.verified.get(bytes.as_ref()).filter(|it| now < it.expires_unix_ms);
-        let verified = match known {
+        let cached = self.verified.get(bytes.as_ref()).filter(|it| now < it.expires_unix_ms);
+        let verified = match cached {
             Some(verified) => verified,
             None => {
                 let proof = SessionProof::verify(&bytes, &self.cluster, now).map_err(|error| {

@@ -29,7 +29,7 @@ use crate::cluster::Cluster;
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
 /// The budget for responses that clients have not read yet, as a multiple of the in-flight budget. It is separate so
 /// that slow readers delay only each other.
-const UNTAKEN_FACTOR: usize = 4;
+const UNREAD_FACTOR: usize = 4;
 /// Minimum charge of a call against the in-flight budget.
 const CALL_BYTES_MIN: usize = 4 << 10;
 
@@ -37,7 +37,7 @@ pub(crate) struct Chunks {
     cluster: Arc<Cluster>,
     authenticator: Arc<Authenticator>,
     in_flight: Arc<Semaphore>,
-    untaken: Arc<Semaphore>,
+    unread: Arc<Semaphore>,
     served: Arc<TrafficCounters>,
     shutdown: Shutdown,
 }
@@ -52,8 +52,8 @@ impl Chunks {
     ) -> Self {
         let permits = usize::try_from(in_flight_bytes).unwrap_or(Semaphore::MAX_PERMITS);
         let bound = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
-        let untaken = bound(permits.saturating_mul(UNTAKEN_FACTOR));
-        Self { cluster, authenticator, in_flight: bound(permits), untaken, served, shutdown }
+        let unread = bound(permits.saturating_mul(UNREAD_FACTOR));
+        Self { cluster, authenticator, in_flight: bound(permits), unread, served, shutdown }
     }
 
     /// Exports the use of the in-flight budget as metrics.
@@ -66,11 +66,11 @@ impl Chunks {
 
     /// Converts a failure to a status. If the nodes have a newer layout, refreshes the view and asks the caller to
     /// retry.
-    async fn refused(&self, failure: Failure) -> Status {
+    async fn failure_status(&self, failure: Failure) -> Status {
         match failure {
-            Failure::Refused(refusal) => {
+            Failure::Refused(status) => {
                 mark_rejected_downstream();
-                *refusal
+                *status
             }
             Failure::Moved => {
                 if let Err(error) = self.cluster.refresh().await {
@@ -89,12 +89,12 @@ impl Chunks {
     }
 
     /// Reserves `bytes` of the in-flight budget, or fails with a retry hint.
-    fn room(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
-        room_in(&self.in_flight, bytes)
+    fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+        try_reserve(&self.in_flight, bytes)
     }
 }
 
-fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+fn try_reserve(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the gateway is overloaded; try again shortly";
@@ -106,11 +106,11 @@ fn invalid(reason: Reason, message: &str) -> Status {
     status(Code::InvalidArgument, reason, message, &[])
 }
 
-fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
-    if ids.len() > most {
+fn parse_ids(ids: &[Bytes], max: usize) -> Result<Vec<ChunkId>, Status> {
+    if ids.len() > max {
         return Err(invalid(
             Reason::TooManyChunks,
-            &format!("at most {most} chunks are allowed per call"),
+            &format!("at most {max} chunks are allowed per call"),
         ));
     }
     let parsed: Result<Vec<ChunkId>, _> =
@@ -135,7 +135,7 @@ impl ChunkService for Chunks {
                 "at most 256 chunks and 4 MiB are allowed per call",
             ));
         }
-        let room = Arc::new(self.room(bytes)?);
+        let permit = Arc::new(self.reserve(bytes)?);
         if is_remote {
             self.served.take(bytes);
         }
@@ -145,10 +145,10 @@ impl ChunkService for Chunks {
             .collect::<Result<_, ChunkError>>()
             .map_err(|error| invalid(Reason::ChunkTooLarge, &error.to_string()))?;
         let view = self.cluster.view()?;
-        let spread = Replicator { view: &view, proof: &proof };
-        match spread.put(&ticket, &named, &self.shutdown, room).await {
+        let replicator = Replicator { view: &view, proof: &proof };
+        match replicator.put(&ticket, &named, &self.shutdown, permit).await {
             Ok(stored) => Ok(Response::new(pb::PutChunksResponse { stored })),
-            Err(failure) => Err(self.refused(failure).await),
+            Err(failure) => Err(self.failure_status(failure).await),
         }
     }
 
@@ -162,13 +162,13 @@ impl ChunkService for Chunks {
         let pb::GetChunksRequest { ticket, chunk_ids } = request.into_inner();
         let ids = parse_ids(&chunk_ids, CHUNKS_PER_CALL)?;
         let bytes = ids.len().saturating_mul(SEALED_BYTES_MAX).min(CHUNK_BYTES_PER_CALL);
-        let _room = self.room(bytes)?;
-        let untaken = room_in(&self.untaken, bytes)?;
+        let _permit = self.reserve(bytes)?;
+        let unread = try_reserve(&self.unread, bytes)?;
         let view = self.cluster.view()?;
-        let spread = Replicator { view: &view, proof: &proof };
-        let found = match spread.get(&ticket, &ids, Check::Here).await {
+        let replicator = Replicator { view: &view, proof: &proof };
+        let found = match replicator.get(&ticket, &ids, Check::Here).await {
             Ok(found) => found,
-            Err(failure) => return Err(self.refused(failure).await),
+            Err(failure) => return Err(self.failure_status(failure).await),
         };
         if is_remote {
             self.served.add_sent(found.iter().map(|chunk| chunk.len()).sum());
@@ -178,11 +178,11 @@ impl ChunkService for Chunks {
             .zip(found)
             .map(|(chunk_id, data)| pb::Fetched { chunk_id, data })
             .collect();
-        let mut answer = Response::new(pb::GetChunksResponse { fetched });
-        let pieces = answer.get_ref().in_pieces();
-        attach(answer.extensions_mut(), pieces);
-        hold_until_consumed(answer.extensions_mut(), untaken);
-        Ok(answer)
+        let mut response = Response::new(pb::GetChunksResponse { fetched });
+        let pieces = response.get_ref().in_pieces();
+        attach(response.extensions_mut(), pieces);
+        hold_until_consumed(response.extensions_mut(), unread);
+        Ok(response)
     }
 
     async fn renew_receipts(
@@ -194,12 +194,12 @@ impl ChunkService for Chunks {
         note(&request, |subject| subject.object = Some(format!("{count} chunks")));
         let pb::RenewReceiptsRequest { ticket, chunk_ids } = request.into_inner();
         let ids = parse_ids(&chunk_ids, RENEWALS_PER_CALL)?;
-        let room = Arc::new(self.room(ids.len() * 512)?);
+        let permit = Arc::new(self.reserve(ids.len() * 512)?);
         let view = self.cluster.view()?;
-        let spread = Replicator { view: &view, proof: &proof };
-        match spread.renew(&ticket, &ids, &self.shutdown, room).await {
-            Ok(answer) => Ok(Response::new(answer)),
-            Err(failure) => Err(self.refused(failure).await),
+        let replicator = Replicator { view: &view, proof: &proof };
+        match replicator.renew(&ticket, &ids, &self.shutdown, permit).await {
+            Ok(response) => Ok(Response::new(response)),
+            Err(failure) => Err(self.failure_status(failure).await),
         }
     }
 }

@@ -81,7 +81,7 @@ impl Cluster {
     pub(crate) async fn refresh(&self) -> Result<(), Status> {
         let known = Arc::clone(&self.followed.read());
         let known_number = known.descriptor.number;
-        let answer = self
+        let response = self
             .members
             .ask(async |channel| {
                 let request = pb::GetDescriptorRequest { known_number };
@@ -91,7 +91,7 @@ impl Cluster {
                 Ok((descriptor.into_inner(), status.into_inner()))
             })
             .await?;
-        let (records, status) = answer;
+        let (records, status) = response;
         let damaged = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
         let mut followed = DescriptorChain::clone(&known);
         followed.follow(&self.id, &records.successors).map_err(|error| damaged(&error))?;

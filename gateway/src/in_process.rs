@@ -60,8 +60,8 @@ impl InProcess {
     {
         self.repeats
             .call(|| {
-                let answer = send(with_proof(session, message.clone()));
-                async move { answer.await.map(Response::into_inner) }
+                let response = send(with_proof(session, message.clone()));
+                async move { response.await.map(Response::into_inner) }
             })
             .await
     }
@@ -77,8 +77,8 @@ impl InProcess {
     {
         self.repeats
             .call_with_chunks(|| {
-                let answer = send(with_proof(Some(session), message.clone()));
-                async move { answer.await.map(Response::into_inner) }
+                let response = send(with_proof(Some(session), message.clone()));
+                async move { response.await.map(Response::into_inner) }
             })
             .await
     }
@@ -86,12 +86,12 @@ impl InProcess {
 
 /// Removes the retry hint from a rate-limit error, so that the engine does not retry. The gateway adds its own hint for
 /// the caller.
-fn without_hint(refused: Status) -> Status {
-    let too_many = known_reason(&refused) == Some(Reason::TooManyAttempts);
-    if refused.code() == Code::ResourceExhausted && too_many {
-        return status(refused.code(), Reason::TooManyAttempts, refused.message(), &[]);
+fn without_hint(error: Status) -> Status {
+    let too_many = known_reason(&error) == Some(Reason::TooManyAttempts);
+    if error.code() == Code::ResourceExhausted && too_many {
+        return status(error.code(), Reason::TooManyAttempts, error.message(), &[]);
     }
-    refused
+    error
 }
 
 /// Defines a method that calls the gateway's own handler.
@@ -139,8 +139,8 @@ impl Transport for InProcess {
         request: pb::AskRequest,
     ) -> Answer<'a, pb::AskResponse> {
         if is_single_attempt(method, &request) {
-            let answer = self.members.relay(with_proof(session, request));
-            return Box::pin(async move { answer.await.map(Response::into_inner) });
+            let response = self.members.relay(with_proof(session, request));
+            return Box::pin(async move { response.await.map(Response::into_inner) });
         }
         Box::pin(self.call(session, request, |request| self.members.relay(request)))
     }

@@ -17,9 +17,9 @@ mod members;
 mod peers;
 mod readiness;
 mod serve;
-mod served;
+mod traffic;
 mod status;
-mod unreadable;
+mod decode_errors;
 
 pub use config::{Config, read_config};
 pub use serve::{Error, ROLE, run};

@@ -48,19 +48,19 @@ pub(crate) struct Members {
     moved: Moved,
     /// A restored member that the descriptor may not list yet.
     restored: Option<String>,
-    first: First,
+    first: PreferredMember,
     authenticator: Arc<Authenticator>,
 }
 
 /// The member to try first: the newest leader, or the member that responded after a failover.
 #[derive(Default)]
-struct First {
+struct PreferredMember {
     at: AtomicUsize,
     /// The address of the last preferred leader, and when it was preferred.
     leader: Mutex<Option<(String, Instant)>>,
 }
 
-impl First {
+impl PreferredMember {
     fn at(&self) -> usize {
         self.at.load(Ordering::Relaxed)
     }
@@ -79,7 +79,7 @@ impl First {
 
     /// Records the leader. The same leader is not preferred again at once: if only this gateway cannot reach it, every
     /// refresh would cause another timeout.
-    fn leads(&self, at: usize, address: &str, now: Instant) {
+    fn set_leader(&self, at: usize, address: &str, now: Instant) {
         let mut leader = self.leader.lock();
         let is_preferred = leader.as_ref().is_some_and(|(former, since)| {
             former == address && now.duration_since(*since) < PREFER_AGAIN_AFTER
@@ -113,7 +113,7 @@ impl Members {
         authenticator: Arc<Authenticator>,
     ) -> Result<Self, Error> {
         let connections = RwLock::new(connect(members, restored.as_deref(), tls, &moved)?.into());
-        let (tls, first) = (Arc::clone(tls), First::default());
+        let (tls, first) = (Arc::clone(tls), PreferredMember::default());
         Ok(Self { connections, tls, moved, restored, first, authenticator })
     }
 
@@ -133,7 +133,7 @@ impl Members {
         if let Some(at) =
             self.connections().iter().position(|connection| connection.address == address)
         {
-            self.first.leads(at, address, Instant::now());
+            self.first.set_leader(at, address, Instant::now());
         }
     }
 
@@ -146,19 +146,19 @@ impl Members {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        self.ask_by(None, |connection| &connection.channel, call).await
+        self.ask_with_failover(None, |connection| &connection.channel, call).await
     }
 
     /// Like [`Self::ask`], for streaming calls.
-    pub(crate) async fn ask_on<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
+    pub(crate) async fn ask_streaming<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        self.ask_by(None, |connection| &connection.streams, call).await
+        self.ask_with_failover(None, |connection| &connection.streams, call).await
     }
 
     /// Starts with the member `preferred`, if there is one.
-    async fn ask_by<T, F>(
+    async fn ask_with_failover<T, F>(
         &self,
         preferred: Option<MemberId>,
         channel: impl Fn(&MemberConnection) -> &Channel,
@@ -175,30 +175,30 @@ impl Members {
             .position(|connection| preferred.is_some() && connection.id == preferred);
         let first = preferred.unwrap_or_else(|| self.first.at());
         let began = Instant::now();
-        for turn in 0..connections.len() {
-            let (at, lost) = ((first + turn) % connections.len(), began.elapsed());
-            let answer = catch_decode_panic(call(channel(&connections[at]).clone())).await;
-            match answer.map_err(|failure| relayed(&failure)) {
+        for attempt in 0..connections.len() {
+            let (at, lost) = ((first + attempt) % connections.len(), began.elapsed());
+            let response = catch_decode_panic(call(channel(&connections[at]).clone())).await;
+            match response.map_err(|failure| relayed(&failure)) {
                 // Unreachable, leaderless or timed out: try the next member.
                 Err(error)
                     if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) =>
                 {
-                    last = more_telling(last, error);
+                    last = more_informative(last, error);
                 }
                 // The proof is valid by the gateway's clock, so the member's clock is wrong. It will notice, or another
                 // member will become leader.
-                Err(error) if is_of_another_time(&error) => {
+                Err(error) if is_proof_expired(&error) => {
                     let text = "clock skew between this gateway and a metadata member; try again";
                     last = status(Code::Unavailable, Reason::ClocksDiffer, text, &[]);
                 }
-                answer => {
-                    if turn > 0 && preferred.is_none() {
+                response => {
+                    if attempt > 0 && preferred.is_none() {
                         self.first.failed_over(at, lost);
                     }
-                    if answer.is_err() {
+                    if response.is_err() {
                         mark_rejected_downstream();
                     }
-                    return answer;
+                    return response;
                 }
             }
         }
@@ -206,12 +206,12 @@ impl Members {
     }
 
     /// The request to forward: the same message, with only the session proof of its headers. `object` is for the audit log.
-    pub(crate) fn pass_on<M>(
+    pub(crate) fn forward<M>(
         &self,
         request: Request<M>,
         auth: Auth,
         object: Option<String>,
-    ) -> Result<Passed<M>, Status> {
+    ) -> Result<Forwarded<M>, Status> {
         if object.is_some() {
             note(&request, |subject| subject.object = object);
         }
@@ -220,7 +220,7 @@ impl Members {
         if auth == Auth::Required || auth == Auth::Optional && has_proof {
             headers.insert_bin(PROOF_HEADER, self.authenticator.admit(&request)?);
         }
-        Ok(Passed { headers, message: request.into_inner() })
+        Ok(Forwarded { headers, message: request.into_inner() })
     }
 }
 
@@ -248,12 +248,12 @@ fn connect(
     listed.chain(unlisted.map(|address| (None, address))).map(connection).collect()
 }
 
-pub(crate) struct Passed<M> {
+pub(crate) struct Forwarded<M> {
     headers: MetadataMap,
     message: M,
 }
 
-impl<M: Clone> Passed<M> {
+impl<M: Clone> Forwarded<M> {
     pub(crate) fn request(&self) -> Request<M> {
         let mut request = Request::new(self.message.clone());
         *request.metadata_mut() = self.headers.clone();
@@ -263,16 +263,16 @@ impl<M: Clone> Passed<M> {
 
 /// Prefers the later error, unless only the earlier one came from a member (such as "no leader"). Callers retry sooner
 /// after an election than after a connection failure.
-fn more_telling(former: Status, later: Status) -> Status {
-    let is_of_a_member = |failure: &Status| {
+fn more_informative(former: Status, later: Status) -> Status {
+    let is_from_member = |failure: &Status| {
         reason_of(failure)
             .is_some_and(|it| it.code != Reason::NoMember && it.code != Reason::PeerUnreachable)
     };
-    if is_of_a_member(&former) && !is_of_a_member(&later) { former } else { later }
+    if is_from_member(&former) && !is_from_member(&later) { former } else { later }
 }
 
-fn is_of_another_time(refused: &Status) -> bool {
-    known_reason(refused) == Some(Reason::SessionProofExpired)
+fn is_proof_expired(error: &Status) -> bool {
+    known_reason(error) == Some(Reason::SessionProofExpired)
 }
 
 /// The identity that a server's certificate must contain.
@@ -292,36 +292,36 @@ mod tests {
 
     /// The caller must learn of an election, and so retry soon, even if the dead leader was tried last.
     #[test]
-    fn what_a_member_says_counts_for_more_than_that_another_is_not_there() {
+    fn member_error_outranks_connection_error() {
         let failure = |reason| status(Code::Unavailable, reason, "text", &[]);
-        let (said, broken) = (failure(Reason::NotLeader), relayed(&Status::cancelled("broken")));
-        for (former, later, told) in [
+        let (not_leader, broken) = (failure(Reason::NotLeader), relayed(&Status::cancelled("broken")));
+        for (former, later, expected) in [
             (failure(Reason::NoMember), broken.clone(), Reason::PeerUnreachable),
-            (said.clone(), broken.clone(), Reason::NotLeader),
-            (broken, said.clone(), Reason::NotLeader),
-            (said.clone(), Status::deadline_exceeded("no answer"), Reason::NotLeader),
-            (said, failure(Reason::NoQuorum), Reason::NoQuorum),
+            (not_leader.clone(), broken.clone(), Reason::NotLeader),
+            (broken, not_leader.clone(), Reason::NotLeader),
+            (not_leader.clone(), Status::deadline_exceeded("no answer"), Reason::NotLeader),
+            (not_leader, failure(Reason::NoQuorum), Reason::NoQuorum),
         ] {
-            assert_eq!(reason_of(&more_telling(former, later)).unwrap().code, told);
+            assert_eq!(reason_of(&more_informative(former, later)).unwrap().code, expected);
         }
     }
 
     /// A gateway that cannot reach the leader does not retry it after every refresh.
     #[test]
-    fn a_leader_is_not_preferred_again_at_once() {
-        let (first, began) = (First::default(), Instant::now());
-        first.leads(1, "metadata-2:7000", began);
+    fn unreachable_leader_is_not_retried_immediately() {
+        let (first, began) = (PreferredMember::default(), Instant::now());
+        first.set_leader(1, "metadata-2:7000", began);
         assert_eq!(first.at(), 1);
         first.failed_over(2, CALL_TIMEOUT);
-        first.leads(1, "metadata-2:7000", began + PREFER_AGAIN_AFTER / 2);
+        first.set_leader(1, "metadata-2:7000", began + PREFER_AGAIN_AFTER / 2);
         assert_eq!(first.at(), 2);
-        first.leads(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER / 2);
+        first.set_leader(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER / 2);
         assert_eq!(first.at(), 0);
         first.failed_over(2, CALL_TIMEOUT);
-        first.leads(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
+        first.set_leader(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
         assert_eq!(first.at(), 0);
         first.failed_over(2, Duration::ZERO);
-        first.leads(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
+        first.set_leader(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
         assert_eq!(first.at(), 0, "a leader that was only starting is asked again");
     }
 }

@@ -48,10 +48,10 @@ impl Members {
         &self,
         request: Request<pb::WatchPeersRequest>,
     ) -> Result<Response<PeerEvents>, Status> {
-        let passed = self.pass_on(request, Auth::Required, Some("peers".to_owned()))?;
-        let answer =
-            self.ask_on(async |channel| peers(channel).watch_peers(passed.request()).await).await?;
-        Ok(answer.map(StreamExt::boxed))
+        let forwarded = self.forward(request, Auth::Required, Some("peers".to_owned()))?;
+        let response =
+            self.ask_streaming(async |channel| peers(channel).watch_peers(forwarded.request()).await).await?;
+        Ok(response.map(StreamExt::boxed))
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 /// How long the leader may be unreachable. The gateway polls every two seconds, and finding a dead leader's successor
 /// takes two five-second timeouts.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Signalled on each response from the leader.
 #[derive(Default)]
@@ -31,13 +31,13 @@ impl Readiness {
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => break,
-                () = self.turned(true) => {}
+                () = self.wait_for_state(true) => {}
             }
             tracing::info!("metadata leader reachable; gateway is ready");
             health.set_serving().await;
             tokio::select! {
                 () = shutdown.cancelled() => break,
-                () = self.turned(false) => {}
+                () = self.wait_for_state(false) => {}
             }
             tracing::warn!("no metadata leader reachable; gateway is not ready");
             health.set_not_serving().await;
@@ -45,9 +45,9 @@ impl Readiness {
         health.set_not_serving().await;
     }
 
-    /// Waits until a leader responds (`true`), or until none has for `SILENCE_MAX` (`false`).
-    async fn turned(&self, answers: bool) {
-        while timeout(SILENCE_MAX, self.0.notified()).await.is_ok() != answers {}
+    /// Waits until a leader responds (`true`), or until none has for `LEADER_TIMEOUT` (`false`).
+    async fn wait_for_state(&self, is_ready: bool) {
+        while timeout(LEADER_TIMEOUT, self.0.notified()).await.is_ok() != is_ready {}
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
 
     /// An election does not make the gateway unready, a long outage does, and the next response restores it.
     #[tokio::test(start_paused = true)]
-    async fn a_gateway_is_ready_while_a_leader_answers() {
+    async fn gateway_is_ready_while_leader_responds() {
         let readiness = Readiness::default();
         let began = Instant::now();
         let answers = async {
@@ -69,15 +69,15 @@ mod tests {
             }
             std::future::pending::<()>().await;
         };
-        let turns = async {
-            let mut turns = Vec::new();
+        let transitions = async {
+            let mut transitions = Vec::new();
             for answers in [true, false, true, false] {
-                readiness.turned(answers).await;
-                turns.push(began.elapsed().as_secs());
+                readiness.wait_for_state(answers).await;
+                transitions.push(began.elapsed().as_secs());
             }
-            turns
+            transitions
         };
-        let turns = tokio::select! { turns = turns => turns, () = answers => Vec::new() };
-        assert_eq!(turns, [0, 37 + 20, 37 + 60, 37 + 60 + 2 + 20]);
+        let transitions = tokio::select! { transitions = transitions => transitions, () = answers => Vec::new() };
+        assert_eq!(transitions, [0, 37 + 20, 37 + 60, 37 + 60 + 2 + 20]);
     }
 }

@@ -45,16 +45,16 @@ use crate::in_process::engine;
 use crate::members::Members;
 use crate::peers::PeerCalls;
 use crate::readiness::Readiness;
-use crate::served::AllServed;
+use crate::traffic::TrafficCounters;
 use crate::status::ClusterCalls;
-use crate::unreadable::explained;
+use crate::decode_errors::map_decode_error;
 
 /// The role of a gateway, in its logs, its audit log and its traces.
 pub const ROLE: &str = "gateway";
 
 const TLS_RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// Refresh interval of the gateway's own process status.
-const LOOK_AT_PROCESS_EVERY: Duration = Duration::from_secs(10);
+const PROCESS_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long calls in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -128,10 +128,10 @@ fn folder_of(file: &Path) -> PathBuf {
 
 /// Announces the gateway on the local networks until `shutdown`. Failures are not fatal.
 async fn keep_announcing(cluster: ClusterId, at: String, shutdown: Shutdown) {
-    let what = Announcement { cluster, at, server_name: None };
+    let announcement = Announcement { cluster, at, server_name: None };
     loop {
         let network = interfaces();
-        let _announcing = announce(&what, &Reach::Everywhere).inspect_err(
+        let _announcing = announce(&announcement, &Reach::Everywhere).inspect_err(
             |error| tracing::warn!(%error, "cannot announce the gateway on the local network"),
         );
         tokio::select! {
@@ -180,7 +180,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         ..ObserverOptions::new(ROLE)
     })?;
     let metrics = watch.metrics();
-    let served = AllServed::shown_in(&metrics).map_err(ObserverError::Metrics)?;
+    let served = TrafficCounters::shown_in(&metrics).map_err(ObserverError::Metrics)?;
     let stats = ServerStats::shown_in(&metrics).map_err(ObserverError::Metrics)?;
     let delivered = audit::deliver(watch.outbox(), Arc::clone(&members), shutdown.token());
     shutdown.spawn("audit events", delivered);
@@ -202,16 +202,16 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     let process = Arc::new(process.map_err(ObserverError::Metrics)?);
     shutdown.spawn(
         "look at certificate and volume",
-        Arc::clone(&process).watch(LOOK_AT_PROCESS_EVERY, shutdown.token()),
+        Arc::clone(&process).watch(PROCESS_STATUS_INTERVAL, shutdown.token()),
     );
 
-    let AllServed { sealed, files } = served;
+    let TrafficCounters { sealed, files } = served;
     let in_flight = config.in_flight_bytes;
     let chunks = Chunks::new(cluster, authenticator, in_flight, sealed, shutdown.clone());
     chunks.show_in(&metrics);
     let chunks = Arc::new(chunks);
-    let (of_members, of_chunks) = (Arc::clone(&members), Arc::clone(&chunks));
-    let engine = engine(cluster_id, signed, of_members, of_chunks);
+    let (engine_members, engine_chunks) = (Arc::clone(&members), Arc::clone(&chunks));
+    let engine = engine(cluster_id, signed, engine_members, engine_chunks);
     let files = Arc::new(Files::at_gateway(engine, files, config.console));
     files.show_in(&metrics);
     shutdown.spawn("wipe idle sessions", Arc::clone(&files).sweep(shutdown.clone()));
@@ -248,7 +248,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .add_service(AdminServiceServer::from_arc(Arc::clone(&members)))
         .add_service(AuditServiceServer::new(audit).max_encoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(ClusterServiceServer::new(ClusterCalls::new(members, process)));
-    let routes = ServiceBuilder::new().map_response(explained).service(routes);
+    let routes = ServiceBuilder::new().map_response(map_decode_error).service(routes);
     tracing::info!(address = %config.listen, cluster = %cluster_id, "gateway serving");
     if let Some(at) = config.announce {
         shutdown.spawn("announce", keep_announcing(cluster_id, at, shutdown.clone()));

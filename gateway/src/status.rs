@@ -33,10 +33,10 @@ impl ClusterService for ClusterCalls {
         &self,
         request: Request<pb::GetStatusRequest>,
     ) -> Result<Response<pb::GetStatusResponse>, Status> {
-        let mut answer = self.members.get_status(request).await?;
-        let status = answer.get_mut();
-        status.gateway = Some(told(&self.process.latest(), status.clock_ms));
-        Ok(answer)
+        let mut response = self.members.get_status(request).await?;
+        let status = response.get_mut();
+        status.gateway = Some(status_to_proto(&self.process.latest(), status.clock_ms));
+        Ok(response)
     }
 
     async fn get_health(
@@ -50,7 +50,7 @@ impl ClusterService for ClusterCalls {
 
 /// Converts a process status, with its clock as an offset from the leader's. The offset is 0 if `leader_clock_ms` is 0
 /// (unknown).
-fn told(process: &ProcessStatus, leader_clock_ms: u64) -> pb::ProcessStatus {
+fn status_to_proto(process: &ProcessStatus, leader_clock_ms: u64) -> pb::ProcessStatus {
     let ahead_ms = match leader_clock_ms {
         0 => 0,
         leader => i128::from(process.clock_ms) - i128::from(leader),
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_told_beside_the_leaders() {
+    fn clock_offset_is_relative_to_leader() {
         let process = ProcessStatus {
             certificate_start_ms: 1,
             certificate_expiry_ms: 2,
@@ -78,10 +78,10 @@ mod tests {
             clock_ms: 10_000,
         };
         for (leader, offset) in [(0, 0), (4_000, 6_000), (12_000, -2_000), (u64::MAX, 0)] {
-            let told = told(&process, leader);
-            assert_eq!(told.clock_offset_ms, offset, "{leader}");
-            assert_eq!((told.certificate_start_ms, told.certificate_expiry_ms), (1, 2));
-            assert_eq!((told.volume_size_bytes, told.volume_free_bytes), (3, 4));
+            let reported = status_to_proto(&process, leader);
+            assert_eq!(reported.clock_offset_ms, offset, "{leader}");
+            assert_eq!((reported.certificate_start_ms, reported.certificate_expiry_ms), (1, 2));
+            assert_eq!((reported.volume_size_bytes, reported.volume_free_bytes), (3, 4));
         }
     }
 }

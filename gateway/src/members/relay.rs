@@ -110,7 +110,7 @@ macro_rules! relay {
         {
             Box::pin(async move {
                 let (note, object) = (note_of(&request), audit_object!($method, request.get_ref()));
-                let passed = self.pass_on(request, Auth::$auth, object)?;
+                let passed = self.forward(request, Auth::$auth, object)?;
                 let attempt = async |channel| send!($service.$method(channel, passed.request()));
                 let response = self.ask(attempt).await?;
                 audit_response!($method, note, passed.message, response.get_ref());

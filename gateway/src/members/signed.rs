@@ -29,12 +29,12 @@ impl Members {
             return Err(malformed("the `coffer-method` header names a different method"));
         }
         let (note, member) = (note_of(&request), ask.member.map(MemberId::from_u64));
-        let passed = match object_of(method, ask.message.clone()) {
-            Some(object) => self.pass_on(request, Auth::Required, Some(object))?,
-            None => self.pass_on(request, Auth::Optional, None)?,
+        let forwarded = match object_of(method, ask.message.clone()) {
+            Some(object) => self.forward(request, Auth::Required, Some(object))?,
+            None => self.forward(request, Auth::Optional, None)?,
         };
         let call = async |channel| {
-            let mut request = passed.request();
+            let mut request = forwarded.request();
             set_wrapped_method(&mut request, method.name());
             directory(channel).ask(request).await
         };
@@ -52,7 +52,7 @@ impl Members {
                 // A member that is down has its own alert, and fails no user's call.
                 reply.unwrap_or_else(|| Response::new(pb::AskResponse::default()))
             }
-            None => self.ask_by(member, |connection| &connection.channel, &call).await?,
+            None => self.ask_with_failover(member, |connection| &connection.channel, &call).await?,
         };
         note_result(&note, method, reply.get_ref());
         Ok(reply)

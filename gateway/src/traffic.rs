@@ -7,25 +7,25 @@ use coffer_files_api::TrafficCounters;
 use coffer_service::observe::metrics::{Metrics, MetricsError, Sample};
 
 #[derive(Clone, Default)]
-pub(crate) struct AllServed {
+pub(crate) struct TrafficCounters {
     /// Encrypted chunks.
     pub(crate) sealed: Arc<TrafficCounters>,
     /// Plaintext content of the files API.
     pub(crate) files: Arc<TrafficCounters>,
 }
 
-impl AllServed {
+impl TrafficCounters {
     /// Creates the counters and registers them in `metrics`.
     pub(crate) fn shown_in(metrics: &Metrics) -> Result<Self, MetricsError> {
         let all = Self::default();
-        let shown = all.clone();
+        let counters = all.clone();
         let help = "Content bytes received and sent, by API";
         metrics.counted("coffer_gateway_bytes_total", help, &["api", "direction"], move || {
             let bytes = [
-                ("sealed", "in", &shown.sealed.received),
-                ("sealed", "out", &shown.sealed.sent),
-                ("files", "in", &shown.files.received),
-                ("files", "out", &shown.files.sent),
+                ("sealed", "in", &counters.sealed.received),
+                ("sealed", "out", &counters.sealed.sent),
+                ("files", "in", &counters.files.received),
+                ("files", "out", &counters.files.sent),
             ];
             let sample = |(api, direction, bytes): (&str, &str, &AtomicU64)| Sample {
                 labels: vec![api.to_owned(), direction.to_owned()],

@@ -7,10 +7,10 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 /// Rewrites a decoding error from tonic, recognised by its lack of details. Other responses pass unchanged.
-pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
-    let Some(bare) = Status::from_header_map(answer.headers()) else { return answer };
+pub(crate) fn map_decode_error(response: Response<Body>) -> Response<Body> {
+    let Some(bare) = Status::from_header_map(response.headers()) else { return response };
     if !bare.details().is_empty() {
-        return answer;
+        return response;
     }
     let (code, reason, text) = match bare.code() {
         Code::Internal => (
@@ -22,7 +22,7 @@ pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
             let text = "the request is too large; use an upload or a stream";
             (Code::OutOfRange, Reason::ContentTooLarge, text)
         }
-        _ => return answer,
+        _ => return response,
     };
     status(code, reason, text, &[]).into_http()
 }
@@ -34,20 +34,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_has_no_reason_is_given_one() {
+    fn only_bare_errors_are_rewritten() {
         let ours = status(Code::Internal, Reason::EngineFailed, "the gateway could not do it", &[]);
-        for (answer, code, reason) in [
+        for (response, code, reason) in [
             (Status::internal("no protobuf"), Code::InvalidArgument, Reason::Malformed),
             (Status::out_of_range("too large"), Code::OutOfRange, Reason::ContentTooLarge),
             (ours, Code::Internal, Reason::EngineFailed),
         ] {
-            let answer = explained(answer.into_http());
-            let told = Status::from_header_map(answer.headers()).unwrap();
-            assert_eq!((told.code(), &*reason_of(&told).unwrap().code), (code, reason));
+            let response = map_decode_error(response.into_http());
+            let mapped = Status::from_header_map(response.headers()).unwrap();
+            assert_eq!((mapped.code(), &*reason_of(&mapped).unwrap().code), (code, reason));
         }
-        let unknown = explained(Status::unimplemented("").into_http());
+        let unknown = map_decode_error(Status::unimplemented("").into_http());
         assert_eq!(Status::from_header_map(unknown.headers()).unwrap().code(), Code::Unimplemented);
-        let good = explained(Response::new(Body::empty()));
+        let good = map_decode_error(Response::new(Body::empty()));
         assert!(Status::from_header_map(good.headers()).is_none());
     }
 }
