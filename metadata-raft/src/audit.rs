@@ -7,8 +7,8 @@
 pub(crate) mod detection;
 pub(crate) mod files;
 mod objects;
-mod repeats;
-mod room;
+mod deduplicator;
+mod disk_guard;
 pub(crate) mod search;
 pub(crate) mod view;
 
@@ -21,12 +21,12 @@ use coffer_service::observe::metrics::IntCounter;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 
-pub(crate) use self::objects::{completing, kind_name};
+pub(crate) use self::objects::{enricher, kind_name};
 
 use self::detection::Detection;
-use self::files::Files;
-use self::repeats::Repeats;
-use self::room::DiskRoom;
+use self::files::SeriesWriter;
+use self::deduplicator::Deduplicator;
+use self::disk_guard::DiskGuard;
 
 /// Subdirectory of the data directory.
 pub(crate) const FOLDER: &str = "audit";
@@ -35,10 +35,10 @@ pub(crate) const FOLDER: &str = "audit";
 pub(crate) struct Events {
     pub(crate) instance: String,
     lost: IntCounter,
-    reads: Mutex<Files>,
-    changes: Mutex<Files>,
-    room: Mutex<DiskRoom>,
-    repeats: Mutex<Repeats>,
+    reads: Mutex<SeriesWriter>,
+    changes: Mutex<SeriesWriter>,
+    disk_guard: Mutex<DiskGuard>,
+    deduplicator: Mutex<Deduplicator>,
     detection: Arc<Detection>,
 }
 
@@ -61,19 +61,19 @@ impl Events {
         lost: IntCounter,
         detection: Arc<Detection>,
     ) -> Self {
-        let files = |series| Mutex::new(Files::open(folder, series, &instance, keep));
+        let files = |series| Mutex::new(SeriesWriter::open(folder, series, &instance, keep));
         Self {
             reads: files(Series::Reads),
             changes: files(Series::Changes),
-            room: Mutex::new(DiskRoom::of(folder)),
-            repeats: Mutex::default(),
+            disk_guard: Mutex::new(DiskGuard::of(folder)),
+            deduplicator: Mutex::default(),
             instance,
             lost,
             detection,
         }
     }
 
-    fn files(&self, series: Series) -> MutexGuard<'_, Files> {
+    fn files(&self, series: Series) -> MutexGuard<'_, SeriesWriter> {
         let files = match series {
             Series::Reads => &self.reads,
             Series::Changes => &self.changes,
@@ -83,8 +83,8 @@ impl Events {
 
     /// Deduplicates a batch, passes its lines to the detector and stores them. Detection continues on a full disk.
     pub(crate) fn append(&self, batch: &Batch, sender: &Sender, now_ms: u64) {
-        let has_room = self.room.lock().has(batch.series);
-        let continuation = self.repeats.lock().follow(sender, batch, now_ms);
+        let has_space = self.disk_guard.lock().has_space_for(batch.series);
+        let continuation = self.deduplicator.lock().follow(sender, batch, now_ms);
         let instance = &sender.instance;
         if continuation.has_gap {
             self.detection.note_gap(instance);
@@ -107,13 +107,13 @@ impl Events {
             );
             let line = [open, rest.as_bytes()].concat();
             self.detection.observe(&line, now_ms);
-            if has_room {
-                self.judge(&mut files, &line, now_ms);
+            if has_space {
+                self.append_or_count_loss(&mut files, &line, now_ms);
             } else {
                 self.lost.inc();
             }
         }
-        if has_room && files.flush().is_err() {
+        if has_space && files.flush().is_err() {
             self.lost.inc();
         }
     }
@@ -129,10 +129,10 @@ impl Events {
         let _ = files.flush();
     }
 
-    fn judge(&self, files: &mut Files, line: &[u8], now_ms: u64) {
+    fn append_or_count_loss(&self, files: &mut SeriesWriter, line: &[u8], now_ms: u64) {
         if let Err(error) = files.append(line, now_ms) {
             self.lost.inc();
-            if files.begins_to_fail() {
+            if files.record_failure() {
                 tracing::error!(%error, "cannot write the cluster audit log");
             }
         }

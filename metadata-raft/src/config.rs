@@ -264,7 +264,7 @@ mod tests {
     "#;
 
     #[test]
-    fn what_is_left_out_has_a_default() {
+    fn omitted_settings_have_defaults() {
         let config = parse(FULL, [], ENV_PREFIX, Config::read).unwrap();
         assert_eq!((config.timing, config.log), (Timing::STANDARD, LogLimits::STANDARD));
         assert!(!config.bootstrap && config.health_listen.is_none());
@@ -274,18 +274,18 @@ mod tests {
     }
 
     #[test]
-    fn the_log_has_bounds_and_they_have_bounds() {
+    fn log_limits_are_validated() {
         let read =
             |log: &str| parse(&format!("{FULL}\n[log]\n{log}"), [], ENV_PREFIX, Config::read);
         let config = read("entries_max = 5000\nbytes_max = \"64MiB\"\n").unwrap();
         assert_eq!(config.log, LogLimits { entries_max: 5000, bytes_max: 64 << 20 });
-        for refused in ["entries_max = 99\n", "bytes_max = \"1MiB\"\n", "entries = 5000\n"] {
-            assert!(read(refused).is_err(), "{refused}");
+        for invalid in ["entries_max = 99\n", "bytes_max = \"1MiB\"\n", "entries = 5000\n"] {
+            assert!(read(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_join_token_needs_a_place() {
+    fn join_token_requires_replaces() {
         let text = format!("join_token_file = \"token\"\n{FULL}");
         let Err(ConfigError::Faults(faults)) = parse(&text, [], ENV_PREFIX, Config::read) else {
             panic!("`replaces` must be required")
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn all_faults_are_told_together() {
+    fn all_errors_are_reported_together() {
         let text = "listen = 1\nbootstap = true\n[timing]\nheartbeat = 400\nelection_max = 400\n";
         let Err(ConfigError::Faults(faults)) = parse(text, [], ENV_PREFIX, Config::read) else {
             panic!("the configuration is wrong")

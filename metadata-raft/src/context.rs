@@ -24,13 +24,13 @@ use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 
-use crate::cluster::disk_space::Room;
+use crate::cluster::disk_space::DiskSpace;
 use crate::cluster::gateways::OldGateways;
 use crate::cluster::group::{Group, Process};
-use crate::cluster::liveness::{Heard, Seat};
+use crate::cluster::liveness::{Liveness, ServerId};
 use crate::cluster::member_channels::MemberChannels;
 use crate::context::status::{ELECTION_RETRY, busy, stopping, store_failed};
-use crate::raft::divergence::Histories;
+use crate::raft::divergence::LogComparisons;
 use crate::raft::leadership::Leadership;
 use crate::raft::proposer::ProposeError;
 use crate::raft::read_index::ReadError;
@@ -56,12 +56,12 @@ pub(crate) struct MemberContext {
     pub(crate) group: Arc<Group>,
     pub(crate) leadership: Leadership,
     pub(crate) channels: MemberChannels,
-    pub(crate) heard: Arc<Heard>,
+    pub(crate) liveness: Arc<Liveness>,
     /// Which members' logs match this one's.
-    pub(crate) histories: Arc<Histories>,
+    pub(crate) histories: Arc<LogComparisons>,
     pub(crate) voting: Arc<Voting>,
     /// Whether the members have enough free disk space.
-    pub(crate) room: Arc<Room>,
+    pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) integrity: Arc<Integrity>,
     pub(crate) old_gateways: Arc<OldGateways>,
     proofs: Arc<BoundedCache<Bytes, SessionProof>>,
@@ -84,16 +84,16 @@ impl MemberContext {
         integrity: Arc<Integrity>,
     ) -> Self {
         let proofs = Arc::new(BoundedCache::new(PROOFS_MAX, None));
-        let (heard, histories, closed) = (Arc::default(), Arc::default(), Arc::default());
-        let (voting, room, old_gateways) = (Arc::new(voting), Arc::default(), Arc::default());
+        let (liveness, histories, closed) = (Arc::default(), Arc::default(), Arc::default());
+        let (voting, disk_space, old_gateways) = (Arc::new(voting), Arc::default(), Arc::default());
         Self {
             group,
             leadership,
             channels,
-            heard,
+            liveness,
             histories,
             voting,
-            room,
+            disk_space,
             integrity,
             old_gateways,
             proofs,
@@ -129,7 +129,7 @@ impl MemberContext {
 
     /// The leader, unless it is this member.
     pub(crate) fn other_leader(&self) -> Option<MemberId> {
-        self.leadership.heard_of().filter(|leader| *leader != self.group.me)
+        self.leadership.live_leader().filter(|leader| *leader != self.group.me)
     }
 
     /// Routes a call to this member, unless it is stopping.
@@ -162,18 +162,18 @@ impl MemberContext {
         let channel = self.channels.calls(to).ok_or_else(|| self.not_leader(None))?;
         let note = note_of(&request);
         let (metadata, _, message) = request.into_parts();
-        let mut passed = Request::new(message);
+        let mut forwarded = Request::new(message);
         // Default timeout; the caller's deadline overrides it.
-        passed.set_timeout(FORWARD_TIMEOUT);
+        forwarded.set_timeout(FORWARD_TIMEOUT);
         if let Some(deadline) = metadata.get(DEADLINE_HEADER) {
-            passed.metadata_mut().insert(DEADLINE_HEADER, deadline.clone());
+            forwarded.metadata_mut().insert(DEADLINE_HEADER, deadline.clone());
         }
         if let Some(proof) = metadata.get_bin(PROOF_HEADER) {
-            passed.metadata_mut().insert_bin(PROOF_HEADER, proof.clone());
+            forwarded.metadata_mut().insert_bin(PROOF_HEADER, proof.clone());
         }
         let mark = "1".parse().expect("a digit is a header value");
-        passed.metadata_mut().insert(FORWARDED_HEADER, mark);
-        match catch_decode_panic(call(channel, passed)).await {
+        forwarded.metadata_mut().insert(FORWARDED_HEADER, mark);
+        match catch_decode_panic(call(channel, forwarded)).await {
             Ok(answer) => {
                 note.decided_elsewhere();
                 Ok(Response::new(answer.into_inner()))
@@ -200,7 +200,7 @@ impl MemberContext {
         status_with_retry(Code::Unavailable, Reason::NotLeader, text, &facts, ELECTION_RETRY)
     }
 
-    pub(crate) fn read_refused(&self, error: ReadError) -> Status {
+    pub(crate) fn read_error_status(&self, error: ReadError) -> Status {
         match error {
             ReadError::Busy => busy(),
             ReadError::NotLeader(leader) => self.not_leader(leader),
@@ -215,7 +215,7 @@ impl MemberContext {
         }
     }
 
-    pub(crate) fn propose_refused(&self, error: ProposeError) -> Status {
+    pub(crate) fn propose_error_status(&self, error: ProposeError) -> Status {
         match error {
             ProposeError::Busy => busy(),
             ProposeError::NotLeader(leader) => self.not_leader(leader),
@@ -226,7 +226,7 @@ impl MemberContext {
     /// Verifies that the caller holds the session key. [`authorised`] checks that the session is open.
     pub(crate) fn proof<T>(&self, request: &Request<T>) -> Result<SessionProof, Status> {
         let header = request.metadata().get_bin(PROOF_HEADER).ok_or_else(|| {
-            session_refused(Reason::SessionRequired, "this call requires a session; log in first")
+            session_error(Reason::SessionRequired, "this call requires a session; log in first")
         })?;
         let header = header.to_bytes().map_err(|_| malformed_proof())?;
         if header.len() > PROOF_BYTES_MAX {
@@ -242,8 +242,8 @@ impl MemberContext {
                 status(Code::Unauthenticated, Reason::from(&error), &text, &facts)
             })?
             .into_inner();
-        let left = proof.expires_unix_ms.saturating_add(CLOCK_SKEW_MS_MAX).saturating_sub(now);
-        if let Some(expires) = Instant::now().checked_add(Duration::from_millis(left)) {
+        let remaining_ms = proof.expires_unix_ms.saturating_add(CLOCK_SKEW_MS_MAX).saturating_sub(now);
+        if let Some(expires) = Instant::now().checked_add(Duration::from_millis(remaining_ms)) {
             self.proofs.insert_until(header, proof.clone(), expires);
         }
         Ok(proof)
@@ -277,11 +277,11 @@ impl MemberContext {
         let peer = peer.or_else(|| request.extensions().get());
         let process = peer.and_then(|peer| self.group.process(peer));
         if let Some(process) = process {
-            let seat = match process {
-                Process::Member(member) => Seat::Member(member),
-                Process::Node(node) => Seat::Node(node),
+            let server = match process {
+                Process::Member(member) => ServerId::Member(member),
+                Process::Node(node) => ServerId::Node(node),
             };
-            self.heard.note(seat, Instant::now());
+            self.liveness.note(server, Instant::now());
         }
         process.ok_or_else(|| {
             let text = "the calling server is not in the cluster descriptor";
@@ -324,7 +324,7 @@ pub(crate) fn authorised(
         if let Some(certificate) = revoked.filter(|certificate| certificate.key == proof.key) {
             note_revoked(note, certificate.principal);
         }
-        return Err(session_refused(
+        return Err(session_error(
             Reason::SessionClosed,
             "session expired or revoked; log in again",
         ));
@@ -341,18 +341,18 @@ pub(crate) fn note_revoked(note: &Note, user: PrincipalId) {
     });
 }
 
-fn session_refused(reason: Reason, text: &str) -> Status {
+fn session_error(reason: Reason, text: &str) -> Status {
     status(Code::Unauthenticated, reason, text, &[])
 }
 
 fn malformed_proof() -> Status {
-    session_refused(Reason::SessionProofInvalid, "the session proof is malformed")
+    session_error(Reason::SessionProofInvalid, "the session proof is malformed")
 }
 
 /// Maximum concurrent store reads. More threads would use more memory without reading faster.
-const READS_AT_ONCE: usize = 16;
+const CONCURRENT_READS_MAX: usize = 16;
 
-static READERS: Semaphore = Semaphore::const_new(READS_AT_ONCE);
+static READERS: Semaphore = Semaphore::const_new(CONCURRENT_READS_MAX);
 
 /// Runs a store read on a blocking thread.
 pub(crate) async fn reading<T: Send + 'static>(
@@ -360,10 +360,10 @@ pub(crate) async fn reading<T: Send + 'static>(
 ) -> Result<T, Status> {
     // The semaphore is never closed. Simulations bypass it, because each has its own virtual time.
     #[cfg(test)]
-    let _turn =
+    let _permit =
         if crate::member::simulation::is_on() { None } else { Some(READERS.acquire().await) };
     #[cfg(not(test))]
-    let _turn = READERS.acquire().await;
+    let _permit = READERS.acquire().await;
     blocking(work).await.unwrap_or_else(|error| {
         tracing::error!(%error, "a read failed");
         Err(status(Code::Internal, Reason::ReadFailed, "the read failed", &[]))

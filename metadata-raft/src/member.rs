@@ -47,7 +47,7 @@ use tonic::service::Routes;
 use tower::Layer;
 
 pub use self::error::MemberError;
-use self::leading::Leading;
+use self::leading::LeadershipWatcher;
 use self::open::Opened;
 use self::upkeep::{collect_garbage, index_log, sweep, sync_mark};
 use crate::audit::detection::Detection;
@@ -56,7 +56,7 @@ use crate::cluster::clock::Clock;
 use crate::cluster::group::{Group, ROLE, Records, member_id};
 use crate::cluster::member_channels::MemberChannels;
 use crate::cluster::nodes::Nodes;
-use crate::cluster::silence::Silence;
+use crate::cluster::silence::RaftMute;
 use crate::config::{Config, Timing};
 use crate::context::MemberContext;
 use crate::member::metrics as figures;
@@ -66,7 +66,7 @@ use crate::raft::network::{HigherVoteSender, Network};
 use crate::raft::proposer::{Batcher, Proposer};
 use crate::raft::read_index::Reads;
 use crate::raft::voting::Voting;
-use crate::recovery::former::FormerMembers;
+use crate::recovery::previous::FormerMembers;
 use crate::recovery::waiting::{OpenError, Waiter};
 use crate::rpc::acts;
 use crate::rpc::admin::Admin;
@@ -76,22 +76,22 @@ use crate::rpc::cluster::Cluster;
 use crate::rpc::directory::Directory;
 use crate::rpc::directory::listing::Listings;
 use crate::rpc::directory::positions::Positions;
-use crate::rpc::join::{Join, Vouching};
-use crate::rpc::login::throttle::Guesses;
+use crate::rpc::join::{Join, Cosigner};
+use crate::rpc::login::throttle::LoginThrottle;
 use crate::rpc::login::{Login, LoginCounters};
 use crate::rpc::presence::{PeerCalls, Presence};
 use crate::rpc::serve::{Internal, Snapshots, routes};
 use crate::storage::machine::Machine;
 use crate::storage::state_hash::StateHashes;
 use crate::storage::store::{Store, StoreError};
-use crate::storage::truncation::{LogPolicy, Sent, Truncation};
+use crate::storage::truncation::{LogPolicy, SentSnapshots, Truncation};
 use crate::storage::types::Raft;
 use crate::tasks::comparison::Comparisons;
 use crate::tasks::detection::{assess_weekly, exchange};
-use crate::tasks::duties::Duties;
+use crate::tasks::leader_tasks::LeaderTasks;
 use crate::tasks::election::{self, HandOver};
-use crate::tasks::membership::Following;
-use crate::tasks::probe::Greeter;
+use crate::tasks::membership::MembershipReconciler;
+use crate::tasks::probe::Prober;
 use crate::tasks::voting::Candidacy;
 use crate::threads::blocking;
 
@@ -101,7 +101,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKLOG: u32 = 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Routine background calls, which are not audited when they succeed.
-const QUIET: [&str; 23] = [
+const QUIET_METHODS: [&str; 23] = [
     "/coffer.internal.v1.AuditSyncService/ExchangeRecords",
     "/coffer.internal.v1.AuditSyncService/FlushEvents",
     "/coffer.internal.v1.BackupService/ListChunks",
@@ -173,7 +173,7 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
     }
     // Holds the volume lock until the member has joined.
     let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, None)?;
-    if identity.cluster().is_some() || records.check_named(&identity).is_ok() {
+    if identity.cluster().is_some() || records.check_listed(&identity).is_ok() {
         // A current or previous member: startup reports any problem.
         return Ok(true);
     }
@@ -206,7 +206,7 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
     };
     let path = config.joined_file();
     write_atomically(&path, &encode(&successors), PRIVATE_FILE)
-        .map_err(|source| MemberError::KeepDescriptors { path, source })?;
+        .map_err(|source| MemberError::WriteDescriptors { path, source })?;
     Ok(true)
 }
 
@@ -244,17 +244,17 @@ pub(crate) struct Running {
     raft: Raft,
     store: Arc<Store>,
     context: MemberContext,
-    greeter: Greeter,
+    prober: Prober,
     health: Health,
     timing: Timing,
     me: MemberId,
-    dismissed: CancellationToken,
+    removed: CancellationToken,
     /// Background tasks. They keep running during graceful shutdown.
     tasks: Shutdown,
     proposer: Proposer,
     stop_serving: CancellationToken,
     #[cfg(test)]
-    duties: Duties,
+    leader_tasks: LeaderTasks,
     server: Server,
     // Holds the volume's lock.
     _group: Arc<Group>,
@@ -301,9 +301,9 @@ impl Running {
         let channels = MemberChannels::new(&group, &tls, &config.moved)?;
         let machine = Machine::new(Arc::clone(&store), group.cluster(), Arc::clone(&integrity));
         let (prepared, recent) = (machine.prepared(), machine.recent());
-        let sent = Sent::default();
+        let sent = SentSnapshots::default();
         let (higher_votes, votes) = HigherVoteSender::new();
-        let (silence, confirmations) = (Silence::default(), Confirmations::default());
+        let (silence, confirmations) = (RaftMute::default(), Confirmations::default());
         let raft = Raft::new(
             group.me.as_u64(),
             Arc::new(raft_config(&config.timing, &group)),
@@ -329,7 +329,7 @@ impl Running {
             raft: raft.clone(),
             me: group.me,
             channels: channels.clone(),
-            patience: config.timing.election_max + config.timing.election_min,
+            leader_timeout: config.timing.election_max + config.timing.election_min,
             heartbeat: config.timing.heartbeat,
             lease: config.timing.election_max,
             heartbeats: Heartbeats::default(),
@@ -354,7 +354,7 @@ impl Running {
             confirmations,
             &tasks,
         );
-        let channels_of_clock = channels.clone();
+        let clock_channels = channels.clone();
         let batcher = Batcher {
             leadership,
             group: Arc::clone(&group),
@@ -365,7 +365,7 @@ impl Running {
         let proposer = Proposer::start(batcher, &tasks);
         let nodes = Arc::new(Nodes::default());
         let listings = Arc::new(Listings::new(group.me, random_number()));
-        let guesses = Arc::new(Guesses::new(opaque.guess_key()));
+        let throttle = Arc::new(LoginThrottle::new(opaque.guess_key()));
         // The audit writer thread would run outside simulated time.
         #[cfg(test)]
         let collect = if simulation::is_on() { Collect::Nothing } else { Collect::All };
@@ -375,9 +375,9 @@ impl Running {
             methods: coffer_proto::methods(),
             reasons: Reason::COUNTED,
             audit_log: config.audit_log.as_deref(),
-            quiet: &QUIET,
+            quiet: &QUIET_METHODS,
             collect,
-            complete: Some(audit::completing(&store, config.detection.aged_after)),
+            complete: Some(audit::enricher(&store, config.detection.aged_after)),
             ..ObserverOptions::new(ROLE)
         })?
         .with_actions(acts::actions());
@@ -399,8 +399,8 @@ impl Running {
         let volume = Some(config.data_dir.clone());
         let process =
             StatusMonitor::new(&metrics, Arc::clone(&tls), volume).map_err(ObserverError::from)?;
-        let greeter = Greeter::new(context.clone(), reads.clone(), Arc::new(process));
-        let candidacy = Candidacy { context: context.clone(), greeter: greeter.clone() };
+        let prober = Prober::new(context.clone(), reads.clone(), Arc::new(process));
+        let candidacy = Candidacy { context: context.clone(), prober: prober.clone() };
         let directory = Directory {
             context: context.clone(),
             reads: reads.clone(),
@@ -423,13 +423,13 @@ impl Running {
             proposer: proposer.clone(),
             opaque,
             attempts: Arc::default(),
-            guesses: Arc::clone(&guesses),
+            throttle: Arc::clone(&throttle),
             counters: LoginCounters::new(&metrics).map_err(ObserverError::from)?,
         };
         let audit = Audit {
             context: context.clone(),
             reads: reads.clone(),
-            guesses: Arc::clone(&guesses),
+            throttle: Arc::clone(&throttle),
             folder,
             log: watch.audit(),
             detection: Arc::clone(&detection),
@@ -439,27 +439,27 @@ impl Running {
             reads: reads.clone(),
             nodes: Arc::clone(&nodes),
             waiting: Arc::default(),
-            greeter: greeter.clone(),
+            prober: prober.clone(),
         };
         let internal = Internal::new(
             candidacy.clone(),
             reads.clone(),
             proposer.clone(),
             Arc::clone(&nodes),
-            Arc::clone(&guesses),
+            Arc::clone(&throttle),
             Arc::clone(&events),
             watch.audit(),
         );
         let hashes = Arc::<StateHashes>::default();
         let snapshots = Snapshots::new(
-            greeter.clone(),
+            prober.clone(),
             Arc::clone(&store),
             Arc::clone(&recent),
             Arc::clone(&hashes),
         );
         let admin =
             Admin { context: context.clone(), reads: reads.clone(), proposer: proposer.clone() };
-        let vouching = Vouching { context: context.clone(), reads: reads.clone() };
+        let vouching = Cosigner { context: context.clone(), reads: reads.clone() };
         let join = Join::new(vouching, proposer.clone(), Arc::clone(&cluster.waiting));
         let presence = Arc::<Presence>::default();
         let peers = PeerCalls::new(context.clone(), reads.clone(), Arc::clone(&presence));
@@ -491,7 +491,7 @@ impl Running {
             tasks.spawn("former members", former.watch(tasks.token()));
         }
         tasks.spawn("certificates", tls.watch(RELOAD_EVERY, tasks.token()));
-        let log_of_metrics = log.clone();
+        let metrics_log = log.clone();
         let truncation = Truncation { sent, raft: raft.clone(), log, policy };
         tasks.spawn("log truncation", truncation.watch(tasks.token()));
         tasks.spawn("higher votes", votes.step_down_for_each(raft.clone(), tasks.token()));
@@ -516,24 +516,24 @@ impl Running {
                 crate::tasks::audit::seal_each_minute(events, context.clone(), tasks.token());
             tasks.spawn("seals", sealing);
         }
-        let compared = Clock::watch(Arc::clone(&group), channels_of_clock, tasks.token());
-        tasks.spawn("clock", compared);
-        let (counting, stop) = (context.clone(), tasks.token());
-        tasks.spawn("guesses", async move { guesses.follow(counting, stop).await });
-        let dismissed = CancellationToken::new();
-        let following = Following {
+        let clock_task = Clock::watch(Arc::clone(&group), clock_channels, tasks.token());
+        tasks.spawn("clock", clock_task);
+        let (throttle_context, stop) = (context.clone(), tasks.token());
+        tasks.spawn("guesses", async move { throttle.follow(throttle_context, stop).await });
+        let removed = CancellationToken::new();
+        let following = MembershipReconciler {
             context: context.clone(),
             reads: reads.clone(),
-            dismissed: dismissed.clone(),
+            removed: removed.clone(),
         };
         tasks.spawn("descriptor", following.watch(tasks.token()));
-        tasks.spawn("greetings", greeter.clone().run(tasks.token()));
+        tasks.spawn("greetings", prober.clone().run(tasks.token()));
         tasks.spawn("becoming a voter", candidacy.watch(tasks.token()));
-        let duties =
-            Duties { context: context.clone(), reads: reads.clone(), proposer: proposer.clone() };
-        tasks.spawn("duties", duties.clone().watch(tasks.token()));
-        tasks.spawn("elections", election::watch(greeter.clone(), tasks.token()));
-        let leading = Leading {
+        let leader_tasks =
+            LeaderTasks { context: context.clone(), reads: reads.clone(), proposer: proposer.clone() };
+        tasks.spawn("duties", leader_tasks.clone().watch(tasks.token()));
+        tasks.spawn("elections", election::watch(prober.clone(), tasks.token()));
+        let leading = LeadershipWatcher {
             context: context.clone(),
             reads,
             proposer: proposer.clone(),
@@ -542,40 +542,40 @@ impl Running {
             health: health.clone(),
             changes: figures::leader_changes(&metrics).map_err(ObserverError::from)?,
         };
-        figures::show(&metrics, &context.leadership, &log_of_metrics, &store)
+        figures::show(&metrics, &context.leadership, &metrics_log, &store)
             .map_err(ObserverError::from)?;
-        figures::show_integrity(&metrics, &context).map_err(ObserverError::from)?;
-        figures::show_queues(&metrics, &leading.reads, &proposer);
-        let of_leader =
-            figures::OfLeader::new(&metrics, watch.audit()).map_err(ObserverError::from)?;
-        let looking = of_leader.watch(
+        figures::register_integrity(&metrics, &context).map_err(ObserverError::from)?;
+        figures::register_queues(&metrics, &leading.reads, &proposer);
+        let leader_metrics =
+            figures::LeaderMetrics::new(&metrics, watch.audit()).map_err(ObserverError::from)?;
+        let leader_metrics_task = leader_metrics.watch(
             context.clone(),
             leading.reads.clone(),
             (nodes, Arc::clone(&leading.presence)),
             tasks.token(),
         );
-        tasks.spawn("figures of the leader", looking);
+        tasks.spawn("figures of the leader", leader_metrics_task);
         tasks.spawn("leading", leading.watch(tasks.token()));
 
         // A member that joined later must not bootstrap: the group already exists.
         if config.bootstrap && group.records.first.member_key(group.me).is_some() {
-            tasks.spawn("founding", form_group(raft.clone(), greeter.clone(), tasks.token()));
+            tasks.spawn("founding", form_group(raft.clone(), prober.clone(), tasks.token()));
         }
         tracing::info!(member = %group.me, cluster = %group.cluster(), "the member runs");
         Ok(Self {
             raft,
             store,
             context,
-            greeter,
+            prober,
             health,
             timing: config.timing,
             me: group.me,
-            dismissed,
+            removed,
             tasks,
             proposer,
             stop_serving,
             #[cfg(test)]
-            duties,
+            leader_tasks,
             server,
             _group: group,
         })
@@ -583,11 +583,11 @@ impl Running {
 
     /// Runs until `shutdown` or a fatal error, then stops.
     pub(crate) async fn until(mut self, shutdown: &Shutdown) -> Result<(), MemberError> {
-        let ended = tokio::select! {
+        let result = tokio::select! {
             () = shutdown.cancelled() => Ok(()),
             () = self.store.poison().poisoned() => Err(self.poisoned()),
-            () = self.dismissed.cancelled() => Err(MemberError::Dismissed { member: self.me }),
-            () = self.greeter.outnumbered() => Err(MemberError::OtherLog { member: self.me }),
+            () = self.removed.cancelled() => Err(MemberError::Dismissed { member: self.me }),
+            () = self.prober.outnumbered() => Err(MemberError::OtherLog { member: self.me }),
             () = self.tasks.cancelled() => {
                 let cause = self.tasks.cause().map(|cause| cause.to_string());
                 Err(MemberError::Task(cause.unwrap_or_default()))
@@ -605,7 +605,7 @@ impl Running {
         self.health.set_not_serving().await;
         self.context.close();
         self.proposer.close();
-        match ended {
+        match result {
             Ok(()) => {
                 self.step_down().await;
                 let synced = self.stop(true).await;
@@ -645,7 +645,7 @@ impl Running {
         }
         let settings = self.raft.runtime_config();
         settings.elect(false);
-        match election::hand_over(&self.greeter).await {
+        match election::hand_over(&self.prober).await {
             HandOver::Done => {
                 tracing::info!("another member took the lead");
                 return;
@@ -675,7 +675,7 @@ impl Running {
     async fn stop(mut self, sync: bool) -> Result<(), MemberError> {
         // Only the next leader could confirm that an uncommitted entry is lost, and it can no longer reach this member.
         // Fail the callers now rather than at the drain timeout.
-        self.proposer.give_up();
+        self.proposer.abort_pending();
         self.stop_serving.cancel();
         if !self.server.is_finished() {
             // Bounded by the server's drain timeout.
@@ -688,9 +688,9 @@ impl Running {
             tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
         }
         #[cfg(test)]
-        drop(self.duties);
-        let Self { raft, store, context, greeter, .. } = self;
-        drop((raft, context, greeter));
+        drop(self.leader_tasks);
+        let Self { raft, store, context, prober, .. } = self;
+        drop((raft, context, prober));
         let synced = if sync {
             let store = Arc::clone(&store);
             let synced = tokio::task::spawn_blocking(move || store.sync()).await;
@@ -748,12 +748,12 @@ fn raft_config(timing: &Timing, group: &Group) -> openraft::Config {
 }
 
 /// Initialises the Raft group from the descriptor, if necessary, once this member may vote.
-async fn form_group(raft: Raft, greeter: Greeter, stop: CancellationToken) {
-    let context = greeter.context();
+async fn form_group(raft: Raft, prober: Prober, stop: CancellationToken) {
+    let context = prober.context();
     let votes = async {
-        context.voting.begun().await;
+        context.voting.wait_until_voter().await;
         if context.stage() == MemberStage::New {
-            greeter.until_all_vote().await;
+            prober.until_all_vote().await;
         }
     };
     tokio::select! {

@@ -4,7 +4,7 @@
 //! descriptors that it lacks, until administrators sign a recovery ([`waiting`]). It then starts as a group of one. [`former`]
 //! stops the members of the old group.
 
-pub(crate) mod former;
+pub(crate) mod previous;
 pub(crate) mod restore;
 mod serve;
 pub(crate) mod waiting;

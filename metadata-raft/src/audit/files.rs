@@ -17,8 +17,8 @@ use super::{name_of, seal_line};
 
 /// Size at which a file is rotated.
 const FILE_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 64 << 20 };
-/// A series may use `1 / VOLUME_PART` of the volume, up to `SERIES_BYTES_MAX`.
-const VOLUME_PART: u64 = 20;
+/// A series may use `1 / VOLUME_DIVISOR` of the volume, up to `SERIES_BYTES_MAX`.
+const VOLUME_DIVISOR: u64 = 20;
 const SERIES_BYTES_MAX: u64 = 2 << 30;
 /// File extensions.
 const PLAIN: &str = "jsonl";
@@ -27,7 +27,7 @@ const COMPRESSED: &str = "jsonl.zst";
 const COMPRESSION_LEVEL: i32 = 3;
 
 /// Writer for the files of one series.
-pub(crate) struct Files {
+pub(crate) struct SeriesWriter {
     folder: PathBuf,
     series: Series,
     instance: String,
@@ -36,7 +36,7 @@ pub(crate) struct Files {
     chain: SealChain,
     /// Whether lines were added since the last seal. Other members' seals do not count, or members would seal each
     /// other's seals for ever.
-    is_worth_sealing: bool,
+    needs_seal: bool,
     is_failing: bool,
 }
 
@@ -47,7 +47,7 @@ struct Current {
 
 /// A log file on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct LogFile {
     pub(crate) path: PathBuf,
     /// The time of its first line.
     pub(crate) first_ms: u64,
@@ -72,7 +72,7 @@ pub(crate) struct Seal {
     pub(crate) hash: String,
 }
 
-impl Files {
+impl SeriesWriter {
     /// Opens the series, truncating any partial line left by a crash.
     pub(crate) fn open(folder: &Path, series: Series, instance: &str, keep: Duration) -> Self {
         let mut files = Self {
@@ -82,25 +82,25 @@ impl Files {
             keep,
             current: None,
             chain: SealChain::after(Hash::from_bytes([0; 32])),
-            is_worth_sealing: true,
+            needs_seal: true,
             is_failing: false,
         };
-        if let Err(error) = files.take_up() {
+        if let Err(error) = files.recover() {
             // Not fatal: the next append retries.
             tracing::error!(%error, "cannot open the cluster audit log");
         }
         files
     }
 
-    fn take_up(&mut self) -> io::Result<()> {
+    fn recover(&mut self) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;
-        let all = stored(&self.folder, self.series)?;
+        let all = list_files(&self.folder, self.series)?;
         for stored in all.iter().filter(|stored| stored.is_compressed) {
             // A crash during compression may have left the uncompressed file behind.
             let _ = fs::remove_file(stored.path.with_extension(""));
         }
         if let Some(last) = all.last().filter(|stored| !stored.is_compressed) {
-            let bytes = self.follow(&last.path)?;
+            let bytes = self.replay(&last.path)?;
             let file = OpenOptions::new().append(true).open(&last.path)?;
             file.set_len(bytes)?;
             self.current = Some(Current { file: io::BufWriter::new(file), bytes });
@@ -109,17 +109,17 @@ impl Files {
     }
 
     /// Replays a file to restore the seal chain. Returns the total length of its complete lines.
-    fn follow(&mut self, path: &Path) -> io::Result<u64> {
+    fn replay(&mut self, path: &Path) -> io::Result<u64> {
         let mut lines = BufReader::new(File::open(path)?);
         let (mut bytes, mut line) = (0, Vec::new());
         loop {
             line.clear();
             let read = lines.read_until(b'\n', &mut line)?;
-            let Some(whole) = line.strip_suffix(b"\n") else { return Ok(bytes) };
+            let Some(complete_line) = line.strip_suffix(b"\n") else { return Ok(bytes) };
             bytes += u64::try_from(read).unwrap_or(0);
-            match self.own_seal(whole) {
+            match self.own_seal(complete_line) {
                 Some(hash) => self.chain = SealChain::after(hash),
-                None => self.chain.add(whole),
+                None => self.chain.add(complete_line),
             }
         }
     }
@@ -137,9 +137,9 @@ impl Files {
 
     /// Adds the seal of another member.
     pub(crate) fn append_seal(&mut self, line: &[u8], now_ms: u64) -> io::Result<()> {
-        let is_worth_sealing = self.is_worth_sealing;
+        let needs_seal = self.needs_seal;
         let appended = self.append(line, now_ms);
-        self.is_worth_sealing = is_worth_sealing;
+        self.needs_seal = needs_seal;
         appended
     }
 
@@ -151,11 +151,11 @@ impl Files {
         if self.current.is_none() {
             // Use the event time, not the arrival time, so that the opening seal sorts correctly.
             let time_ms = serde_json::from_slice(line).map_or(now_ms, |Timed { time_ms }| time_ms);
-            self.begin(time_ms.min(now_ms), now_ms)?;
+            self.start_file(time_ms.min(now_ms), now_ms)?;
         }
         self.write(line)?;
         self.chain.add(line);
-        self.is_worth_sealing = true;
+        self.needs_seal = true;
         Ok(())
     }
 
@@ -174,13 +174,13 @@ impl Files {
     }
 
     /// Records a failure. Returns whether it is the first since the last success.
-    pub(crate) const fn begins_to_fail(&mut self) -> bool {
+    pub(crate) const fn record_failure(&mut self) -> bool {
         !std::mem::replace(&mut self.is_failing, true)
     }
 
     /// Starts a file with a seal, so that the chain can be resumed from that file alone.
-    fn begin(&mut self, time_ms: u64, now_ms: u64) -> io::Result<()> {
-        let last = stored(&self.folder, self.series)?.pop().map_or(0, |last| last.first_ms);
+    fn start_file(&mut self, time_ms: u64, now_ms: u64) -> io::Result<()> {
+        let last = list_files(&self.folder, self.series)?.pop().map_or(0, |last| last.first_ms);
         let first_ms = now_ms.max(last + 1);
         let path = self.folder.join(format!("{}-{first_ms:013}.{PLAIN}", name_of(self.series)));
         let file = OpenOptions::new().create_new(true).append(true).mode(0o600).open(path)?;
@@ -192,13 +192,13 @@ impl Files {
         let line = seal_line(self.series, &self.instance, &self.chain, now_ms);
         self.write(line.as_bytes())?;
         self.chain = SealChain::after(self.chain.hash());
-        self.is_worth_sealing = false;
+        self.needs_seal = false;
         Ok(line)
     }
 
     /// Seals and syncs the lines since the last seal. Returns `None` if there are none.
     pub(crate) fn seal(&mut self, now_ms: u64) -> io::Result<Option<String>> {
-        if self.chain.lines() == 0 || !self.is_worth_sealing || self.current.is_none() {
+        if self.chain.lines() == 0 || !self.needs_seal || self.current.is_none() {
             return Ok(None);
         }
         let seal = self.write_seal(now_ms)?;
@@ -224,7 +224,7 @@ impl Files {
     }
 
     fn try_prune(&self, now_ms: u64) -> io::Result<()> {
-        let mut all = stored(&self.folder, self.series)?;
+        let mut all = list_files(&self.folder, self.series)?;
         // The last file is still open, unless it has just been closed.
         let closed = all.len() - usize::from(self.current.is_some());
         for stored in all.iter_mut().take(closed).filter(|stored| !stored.is_compressed) {
@@ -232,7 +232,7 @@ impl Files {
         }
         let volume = statvfs(&self.folder)?;
         let size = volume.f_blocks.saturating_mul(volume.f_frsize);
-        let bytes_max = (size / VOLUME_PART).min(SERIES_BYTES_MAX);
+        let bytes_max = (size / VOLUME_DIVISOR).min(SERIES_BYTES_MAX);
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
         let sizes = all.iter().map(|stored| fs::metadata(&stored.path).map(|it| it.len()));
         let sizes = sizes.collect::<io::Result<Vec<u64>>>()?;
@@ -252,27 +252,27 @@ impl Files {
 
 /// Replaces a file with its compressed version.
 fn compress(path: &Path) -> io::Result<PathBuf> {
-    let (done, under_way) = (path.with_extension(COMPRESSED), path.with_extension("under-way"));
+    let (compressed, temporary) = (path.with_extension(COMPRESSED), path.with_extension("under-way"));
     let mut to =
-        OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&under_way)?;
+        OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
     zstd::stream::copy_encode(File::open(path)?, &mut to, COMPRESSION_LEVEL)?;
     to.sync_all()?;
-    fs::rename(&under_way, &done)?;
+    fs::rename(&temporary, &compressed)?;
     fs::remove_file(path)?;
-    Ok(done)
+    Ok(compressed)
 }
 
 /// The files of a series, the oldest first.
-pub(crate) fn stored(folder: &Path, series: Series) -> io::Result<Vec<Stored>> {
+pub(crate) fn list_files(folder: &Path, series: Series) -> io::Result<Vec<LogFile>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
         let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
-        let Some((stem, ending)) = name.split_once('.') else { continue };
+        let Some((stem, extension)) = name.split_once('.') else { continue };
         let number = stem.strip_prefix(name_of(series)).and_then(|rest| rest.strip_prefix('-'));
         let Some(first_ms) = number.and_then(|number| number.parse().ok()) else { continue };
-        if [PLAIN, COMPRESSED].contains(&ending) {
-            all.push(Stored { first_ms, is_compressed: ending == COMPRESSED, path });
+        if [PLAIN, COMPRESSED].contains(&extension) {
+            all.push(LogFile { first_ms, is_compressed: extension == COMPRESSED, path });
         }
     }
     // A crash during compression can leave both versions.
@@ -281,7 +281,7 @@ pub(crate) fn stored(folder: &Path, series: Series) -> io::Result<Vec<Stored>> {
     Ok(all)
 }
 
-impl Stored {
+impl LogFile {
     /// Opens the file at an offset into its uncompressed content.
     pub(crate) fn lines_from(&self, offset: u64) -> io::Result<Box<dyn BufRead + Send>> {
         let file = File::open(&self.path)?;

@@ -14,7 +14,7 @@ use coffer_service::observe::audit::{Enricher, Decision, Event, Objects};
 use crate::storage::store::{Store, View};
 
 /// Capacity of the cache of homes and kinds, which never change.
-const KNOWN_MAX: usize = 16 * 1024;
+const CACHE_ENTRIES_MAX: usize = 16 * 1024;
 /// Maximum rows read to count the files in a removed directory.
 const TREE_ROWS_MAX: usize = 1000;
 /// After this many such rows in a second, each directory gets only a few, so that removals cannot stall the audit log.
@@ -33,20 +33,20 @@ pub(crate) const fn kind_name(kind: Kind) -> &'static str {
 }
 
 /// Returns the callback that enriches events from `store`. A file is old once it has existed for `aged_after`.
-pub(crate) fn completing(store: &Arc<Store>, aged_after: Duration) -> Enricher {
-    let mut completer = Completer {
+pub(crate) fn enricher(store: &Arc<Store>, aged_after: Duration) -> Enricher {
+    let mut completer = Enricher {
         // Weak, because shutdown waits until all references to the store are dropped.
         store: Arc::downgrade(store),
-        known: HashMap::new(),
+        cache: HashMap::new(),
         aged_after_ms: u64::try_from(aged_after.as_millis()).unwrap_or(u64::MAX),
         tree_rows: (Instant::now(), 0),
     };
-    Box::new(move |event| completer.complete(event))
+    Box::new(move |event| completer.enrich(event))
 }
 
-struct Completer {
+struct Enricher {
     store: Weak<Store>,
-    known: HashMap<InodeId, (InodeId, Kind)>,
+    cache: HashMap<InodeId, (InodeId, Kind)>,
     aged_after_ms: u64,
     /// The start of the current second, and the rows read in it.
     tree_rows: (Instant, usize),
@@ -64,8 +64,8 @@ impl LazyView {
     }
 }
 
-impl Completer {
-    fn complete(&mut self, mut event: Event) -> Vec<Event> {
+impl Enricher {
+    fn enrich(&mut self, mut event: Event) -> Vec<Event> {
         let mut view = LazyView(Weak::clone(&self.store), None);
         let ids = std::mem::take(&mut event.objects.ids);
         let within = event.objects.within.map(InodeId::from_bytes);
@@ -120,14 +120,14 @@ impl Completer {
     }
 
     fn look_up(&mut self, view: &mut LazyView, inode: InodeId) -> Option<(InodeId, Kind)> {
-        if let Some(found) = self.known.get(&inode) {
+        if let Some(found) = self.cache.get(&inode) {
             return Some(*found);
         }
         let found = query::belongs_to(view.get()?, &inode).ok()??;
-        if self.known.len() >= KNOWN_MAX {
-            self.known.clear();
+        if self.cache.len() >= CACHE_ENTRIES_MAX {
+            self.cache.clear();
         }
-        self.known.insert(inode, found);
+        self.cache.insert(inode, found);
         Some(found)
     }
 
@@ -142,7 +142,7 @@ impl Completer {
         let now_ms = query::log_time(view)?.unix_ms();
         let cutoff = LogTime::from_unix_ms(now_ms.saturating_sub(self.aged_after_ms));
         let file = match (action, kind) {
-            ("remove", Kind::Directory) => return self.aged_below(view, inode, cutoff),
+            ("remove", Kind::Directory) => return self.count_aged_below(view, inode, cutoff),
             (_, Kind::Directory) => None,
             ("rename" | "move", _) => query::replaced_by(view, &inode)?,
             _ => Some(inode),
@@ -150,7 +150,7 @@ impl Completer {
         file.map_or(Ok(0), |file| query::existed_at(view, &file, cutoff).map(u32::from))
     }
 
-    fn aged_below(
+    fn count_aged_below(
         &mut self,
         view: &View,
         directory: InodeId,

@@ -7,9 +7,9 @@ use coffer_service::grpc::watch::{Observer, ObserverOptions};
 use coffer_service::observe::audit::{Batch, Series};
 use serde_json::Value;
 
-use super::files::stored;
-use super::search::{Wanted, page};
-use super::view::{Sight, Viewer};
+use super::files::list_files;
+use super::search::{SearchRequest, page};
+use super::view::{Visibility, Viewer};
 use super::*;
 use crate::config::DetectionConfig;
 
@@ -18,10 +18,10 @@ const MEMBER: &str = "coffer://metadata/01010101010101010101010101010101";
 const HOUR_MS: u64 = 3_600_000;
 
 fn open(folder: &Path) -> Events {
-    open_keeping(folder, Duration::from_secs(90 * 86_400))
+    open_with_retention(folder, Duration::from_secs(90 * 86_400))
 }
 
-fn open_keeping(folder: &Path, keep: Duration) -> Events {
+fn open_with_retention(folder: &Path, keep: Duration) -> Events {
     let lost = IntCounter::new("lost", "lost").unwrap();
     Events::open(folder, MEMBER.to_owned(), keep, lost, Arc::new(detection(folder)))
 }
@@ -42,14 +42,14 @@ fn batch(series: Series, first: u64, times: impl IntoIterator<Item = u64>) -> Ba
 
 /// Reads all pages of the given series.
 fn read(folder: &Path, series: &[Series], since_ms: u64, lines_max: usize) -> Vec<Value> {
-    let mut wanted = Wanted { series: series.to_vec(), since_ms, lines_max, ..Wanted::default() };
+    let mut request = SearchRequest { series: series.to_vec(), since_ms, lines_max, ..SearchRequest::default() };
     let mut all = Vec::new();
     loop {
-        let found = page(folder, &wanted, |line| Some(line.to_owned())).unwrap().unwrap();
+        let found = page(folder, &request, |line| Some(line.to_owned())).unwrap().unwrap();
         assert!(found.lines.len() <= lines_max);
         all.extend(found.lines.iter().map(|line| serde_json::from_str(line).unwrap()));
         match found.next {
-            Some(next) => wanted.token = next,
+            Some(next) => request.token = next,
             None => return all,
         }
     }
@@ -57,7 +57,7 @@ fn read(folder: &Path, series: &[Series], since_ms: u64, lines_max: usize) -> Ve
 
 /// Each line is stored once, with its sender and number, however often it is sent.
 #[test]
-fn lines_are_kept_once_and_given_in_their_order() {
+fn lines_are_deduplicated_and_merged_by_time() {
     let dir = tempfile::tempdir().unwrap();
     let events = open(dir.path());
     events.append(&batch(Series::Changes, 1, [100, 300]), &gateway(400), 400);
@@ -65,11 +65,11 @@ fn lines_are_kept_once_and_given_in_their_order() {
     events.append(&batch(Series::Reads, 1, [200]), &gateway(500), 600);
     let all = read(dir.path(), &Series::ALL, 0, 2);
     let all: Vec<&Value> = all.iter().filter(|line| line["action"] != "seal").collect();
-    let told: Vec<_> =
+    let actual: Vec<_> =
         all.iter().map(|line| (line["time_ms"].as_u64().unwrap(), &line["seq"])).collect();
     let numbers = ["00000007-1", "00000007-1", "00000007-2", "00000007-3"].map(Value::from);
     assert_eq!(
-        told,
+        actual,
         [(100, &numbers[0]), (200, &numbers[1]), (300, &numbers[2]), (500, &numbers[3])]
     );
     assert!(all.iter().all(|line| line["instance"] == GATEWAY));
@@ -78,7 +78,7 @@ fn lines_are_kept_once_and_given_in_their_order() {
 
 /// Leaves a partial line at the end of a file, appends more, then recomputes the chain from disk.
 #[test]
-fn the_chain_of_seals_goes_on_after_a_crash() {
+fn seal_chain_resumes_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let changes = &[Series::Changes];
     let events = open(dir.path());
@@ -89,7 +89,7 @@ fn the_chain_of_seals_goes_on_after_a_crash() {
     assert!(events.seal(180).is_empty(), "other members' seals must not trigger a seal");
     events.append(&batch(Series::Changes, 2, [200]), &gateway(200), 200);
     drop(events);
-    let file = stored(dir.path(), Series::Changes).unwrap().pop().unwrap().path;
+    let file = list_files(dir.path(), Series::Changes).unwrap().pop().unwrap().path;
     let mut text = std::fs::read(&file).unwrap();
     text.extend_from_slice(b"{\"time_ms\":250,\"act");
     std::fs::write(&file, text).unwrap();
@@ -117,7 +117,7 @@ fn the_chain_of_seals_goes_on_after_a_crash() {
 #[test]
 fn old_files_are_compressed_and_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let events = open_keeping(dir.path(), Duration::from_secs(5 * 3600));
+    let events = open_with_retention(dir.path(), Duration::from_secs(5 * 3600));
     for hour in 1..=10 {
         let first = (hour - 1) * 1000 + 1;
         let times = (0..1000).map(|line| hour * HOUR_MS + line);
@@ -128,7 +128,7 @@ fn old_files_are_compressed_and_removed() {
         );
         events.seal(hour * HOUR_MS + 1000);
     }
-    let files = stored(dir.path(), Series::Changes).unwrap();
+    let files = list_files(dir.path(), Series::Changes).unwrap();
     assert!(files.len() > 3 && files[0].first_ms >= 5 * HOUR_MS, "{files:?}");
     assert!(files.iter().rev().skip(1).all(|file| file.is_compressed));
     let since_ms = 8 * HOUR_MS;
@@ -145,9 +145,9 @@ fn old_files_are_compressed_and_removed() {
 
 /// A user sees other users' events only if they concern the user's home.
 #[test]
-fn users_see_their_own_lines_and_little_of_others() {
+fn other_users_events_are_redacted() {
     let (me, home) = ("ab".repeat(16), "cd".repeat(16));
-    let sight = |query| Sight {
+    let visibility = |query| Visibility {
         viewer: Viewer::User {
             principal: me.clone(),
             objects: ["user alice".to_owned(), "name 01".to_owned()],
@@ -157,13 +157,13 @@ fn users_see_their_own_lines_and_little_of_others() {
         person: None,
     };
     let line = |fields: Value| fields.to_string();
-    let all = sight(EventQuery::default());
+    let all = visibility(EventQuery::default());
     let own = line(
         json!({"principal": me, "from": "192.0.2.1", "action": "read", "decision": "allowed"}),
     );
     assert_eq!(all.show(&own), Some(own.clone()));
-    let tried = line(json!({"object": "name 01", "from": "192.0.2.9", "decision": "failed"}));
-    assert_eq!(all.show(&tried), Some(tried));
+    let failed_login = line(json!({"object": "name 01", "from": "192.0.2.9", "decision": "failed"}));
+    assert_eq!(all.show(&failed_login), Some(failed_login));
     let other = json!({"principal": "ef", "home": home, "from": "192.0.2.7", "user_agent": "x", "action": "remove",
         "decision": "allowed", "ids": [me]});
     let shown: Value = serde_json::from_str(&all.show(&line(other)).unwrap()).unwrap();
@@ -176,14 +176,14 @@ fn users_see_their_own_lines_and_little_of_others() {
     let decoy =
         json!({"principal": me, "home": home, "action": "watch_file", "decision": "allowed"});
     assert_eq!(all.show(&line(decoy)), None);
-    let refused = sight(EventQuery { refused: true, ..EventQuery::default() });
+    let refused = visibility(EventQuery { refused: true, ..EventQuery::default() });
     assert_eq!(refused.show(&own), None);
 }
 
 /// Skipped numbers are suspicious only if no other member can have received those lines.
 #[test]
-fn a_gap_counts_only_under_one_settled_leader() {
-    let mut repeats = Repeats::default();
+fn gap_is_reported_only_under_stable_leader() {
+    let mut deduplicator = Deduplicator::default();
     for (term, first, now_ms, has_gap) in [
         (1, 1, 0, false),
         (1, 5, 30_000, false),
@@ -194,14 +194,14 @@ fn a_gap_counts_only_under_one_settled_leader() {
     ] {
         let sender = Sender { term, ..gateway(now_ms) };
         let continuation =
-            repeats.follow(&sender, &batch(Series::Changes, first, [now_ms]), now_ms);
+            deduplicator.follow(&sender, &batch(Series::Changes, first, [now_ms]), now_ms);
         assert_eq!(continuation.has_gap, has_gap, "line {first} at {now_ms}");
     }
 }
 
 /// More records than fit a page survive a restart, even beside a damaged line.
 #[test]
-fn detection_records_survive_a_restart() {
+fn detection_records_survive_restart() {
     use coffer_detect::{Id, Scope};
 
     let dir = tempfile::tempdir().unwrap();

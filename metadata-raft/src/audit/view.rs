@@ -4,7 +4,7 @@ use coffer_model::audit::EventQuery;
 use serde_json::Value;
 
 /// Fields that a user sees of other users' events in their home. The address and user agent stay private.
-const OF_OTHERS: [&str; 18] = [
+const UNREDACTED_FIELDS: [&str; 18] = [
     "time_ms",
     "late_ms",
     "role",
@@ -26,7 +26,7 @@ const OF_OTHERS: [&str; 18] = [
 ];
 
 /// Actions that would reveal decoy files to an attacker with a stolen session.
-const OF_DECOYS: [&str; 2] = ["watch_file", "unwatch_file"];
+const DECOY_ACTIONS: [&str; 2] = ["watch_file", "unwatch_file"];
 
 /// The caller of an audit query.
 pub(crate) enum Viewer {
@@ -49,28 +49,28 @@ pub(crate) struct Person {
 }
 
 /// A query and its caller, which together decide which lines are shown.
-pub(crate) struct Sight {
+pub(crate) struct Visibility {
     pub(crate) viewer: Viewer,
     pub(crate) query: EventQuery,
     pub(crate) person: Option<Person>,
 }
 
-impl Sight {
+impl Visibility {
     /// Returns the line, redacted if necessary, or `None` if it does not match or the viewer may not see it.
     pub(crate) fn show(&self, line: &str) -> Option<String> {
         // A substring search is much faster than parsing.
-        let may_be_asked_for =
-            self.texts().iter().all(|any| any.iter().any(|it| line.contains(it)));
-        if !may_be_asked_for {
+        let may_match =
+            self.required_substrings().iter().all(|any| any.iter().any(|it| line.contains(it)));
+        if !may_match {
             return None;
         }
         let value: Value = serde_json::from_str(line).ok()?;
-        if !self.is_asked_for(&value) {
+        if !self.matches_query(&value) {
             return None;
         }
         match &self.viewer {
             Viewer::Administrator => Some(line.to_owned()),
-            Viewer::User { .. } if OF_DECOYS.iter().any(|it| value["action"] == *it) => None,
+            Viewer::User { .. } if DECOY_ACTIONS.iter().any(|it| value["action"] == *it) => None,
             Viewer::User { principal, objects, homes } => {
                 if is_about_user(&value, principal, objects) {
                     return Some(line.to_owned());
@@ -79,14 +79,14 @@ impl Sight {
                     return None;
                 }
                 let Value::Object(mut fields) = value else { return None };
-                fields.retain(|key, _| OF_OTHERS.contains(&key.as_str()));
+                fields.retain(|key, _| UNREDACTED_FIELDS.contains(&key.as_str()));
                 Some(Value::Object(fields).to_string())
             }
         }
     }
 
     /// Prefilter: a matching line contains at least one string from each list.
-    fn texts(&self) -> Vec<Vec<String>> {
+    fn required_substrings(&self) -> Vec<Vec<String>> {
         let mut all = Vec::new();
         if let Viewer::User { principal, objects, homes } = &self.viewer {
             all.push([std::slice::from_ref(principal), homes, objects].concat());
@@ -103,16 +103,16 @@ impl Sight {
         all
     }
 
-    fn is_asked_for(&self, value: &Value) -> bool {
+    fn matches_query(&self, value: &Value) -> bool {
         let EventQuery { inodes, trace_id, actions, refused, .. } = &self.query;
-        let is_of_person =
+        let matches_user =
             |person: &Person| is_about_user(value, &person.principal, &person.objects);
         let is_about = |value: &Value| {
             let id = value.as_str();
             id.is_some_and(|id| inodes.iter().any(|inode| inode.to_string() == id))
         };
         let ids = value["ids"].as_array().map(Vec::as_slice).unwrap_or_default();
-        self.person.as_ref().is_none_or(is_of_person)
+        self.person.as_ref().is_none_or(matches_user)
             && (inodes.is_empty() || ids.iter().any(is_about) || is_about(&value["in"]))
             && (trace_id.is_empty() || value["trace_id"] == **trace_id)
             && (actions.is_empty()

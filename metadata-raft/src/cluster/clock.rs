@@ -27,16 +27,16 @@ const READINGS_TIMEOUT: Duration = Duration::from_millis(300);
 const STRAGGLERS_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// How often a member compares its clock with the others'.
-const COMPARE_EVERY: Duration = Duration::from_secs(10);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while too few members reply.
-const COMPARE_FIRST: Duration = Duration::from_secs(1);
+const COMPARE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether the local clock was stepped.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Generous: no caller waits, and a few seconds are negligible compared with `WRONG_FROM_MS`.
+const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Generous: no caller waits, and a few seconds are negligible compared with `CORRECTION_THRESHOLD_MS`.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Offset at which a clock is corrected: half the skew allowed to callers, so that a timestamp that is right by one
 /// member's clock is not rejected by another.
-const WRONG_FROM_MS: u64 = CLOCK_SKEW_MS_MAX / 2;
+const CORRECTION_THRESHOLD_MS: u64 = CLOCK_SKEW_MS_MAX / 2;
 
 /// The clock used to check session proofs. Without correction, a member with a wrong clock would reject all callers
 /// and, as leader, block all writes. Readings for log time are never corrected.
@@ -85,13 +85,13 @@ impl Clock {
             let pause = match correction(own, &readings, members) {
                 Some(correction) => {
                     group.clock.correct(correction);
-                    COMPARE_EVERY
+                    COMPARE_INTERVAL
                 }
-                None => COMPARE_FIRST,
+                None => COMPARE_RETRY_INTERVAL,
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = until_set(|| group.clock.uncorrected_unix_ms(), own, pause) => {}
+                () = sleep_unless_stepped(|| group.clock.uncorrected_unix_ms(), own, pause) => {}
             }
         }
     }
@@ -112,12 +112,12 @@ impl Clock {
 
 /// Sleeps for `pause`, but returns early if the clock, which has just read `own`, is stepped: that invalidates the
 /// correction.
-async fn until_set(clock: impl Fn() -> u64, own: u64, pause: Duration) {
-    let began = Instant::now();
-    while let Some(left) = pause.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
-        sleep(left.min(LOOK_EVERY)).await;
-        let passed = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if clock().abs_diff(own.saturating_add(passed)) >= WRONG_FROM_MS {
+async fn sleep_unless_stepped(clock: impl Fn() -> u64, own: u64, pause: Duration) {
+    let start = Instant::now();
+    while let Some(left) = pause.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {
+        sleep(left.min(STEP_CHECK_INTERVAL)).await;
+        let elapsed_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if clock().abs_diff(own.saturating_add(elapsed_ms)) >= CORRECTION_THRESHOLD_MS {
             return;
         }
     }
@@ -125,11 +125,11 @@ async fn until_set(clock: impl Fn() -> u64, own: u64, pause: Duration) {
 
 /// Reads the clocks of the other members that reply in time.
 async fn others(group: &Group, channels: &MemberChannels) -> Vec<u64> {
-    let mut asked: FuturesUnordered<_> =
-        group.others().iter().map(|member| ask(group, channels, member.id)).collect();
+    let mut requests: FuturesUnordered<_> =
+        group.others().iter().map(|member| fetch_reading(group, channels, member.id)).collect();
     let deadline = Instant::now() + COMPARE_TIMEOUT;
     let mut readings = Vec::new();
-    while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {
+    while let Ok(Some(answer)) = timeout_at(deadline, requests.next()).await {
         readings.extend(answer.map(|reading| reading.time.unix_ms()));
     }
     readings
@@ -143,11 +143,11 @@ fn correction(own: u64, others: &[u64], members: usize) -> Option<i64> {
     }
     let mut all = [others, &[own]].concat();
     all.sort_unstable();
-    let middle = all[(all.len() - 1) / 2];
-    if own.abs_diff(middle) < WRONG_FROM_MS {
+    let median = all[(all.len() - 1) / 2];
+    if own.abs_diff(median) < CORRECTION_THRESHOLD_MS {
         return Some(0);
     }
-    i64::try_from(i128::from(middle) - i128::from(own)).ok()
+    i64::try_from(i128::from(median) - i128::from(own)).ok()
 }
 
 /// The clock of this machine, in milliseconds since the Unix epoch.
@@ -172,18 +172,18 @@ pub(crate) async fn readings(
     group: &Arc<Group>,
     channels: &MemberChannels,
 ) -> Option<Vec<ClockReading>> {
-    let mut asked: FuturesUnordered<_> =
-        group.others().iter().map(|member| ask(group, channels, member.id)).collect();
+    let mut requests: FuturesUnordered<_> =
+        group.others().iter().map(|member| fetch_reading(group, channels, member.id)).collect();
     let majority = group.descriptor().members.len() / 2 + 1;
     let mut readings = vec![own_reading(group)];
     let mut deadline = Instant::now() + READINGS_TIMEOUT;
-    let mut hurried = false;
+    let mut is_deadline_shortened = false;
     loop {
-        if readings.len() >= majority && !hurried {
+        if readings.len() >= majority && !is_deadline_shortened {
             deadline = deadline.min(Instant::now() + STRAGGLERS_TIMEOUT);
-            hurried = true;
+            is_deadline_shortened = true;
         }
-        match timeout_at(deadline, asked.next()).await {
+        match timeout_at(deadline, requests.next()).await {
             Ok(Some(Some(reading))) => readings.push(reading),
             Ok(Some(None)) => {}
             Ok(None) | Err(_) => break,
@@ -194,19 +194,19 @@ pub(crate) async fn readings(
 }
 
 /// Fetches and verifies one member's reading.
-async fn ask(group: &Group, channels: &MemberChannels, member: MemberId) -> Option<ClockReading> {
+async fn fetch_reading(group: &Group, channels: &MemberChannels, member: MemberId) -> Option<ClockReading> {
     let answer =
         channels.raft(member)?.read_clock(pb::ReadClockRequest {}).await.ok()?.into_inner();
     let reading: ClockReading = decode("clock reading", &answer.reading).ok()?;
     let bytes = encode(&(reading.member, reading.time));
     let key = group.descriptor().member_key(member)?;
-    let good = reading.member == member
+    let is_valid = reading.member == member
         && key.verify(Domain::ClockReading, &group.cluster(), &bytes, &reading.signature).is_ok();
-    if !good {
+    if !is_valid {
         // One invalid reading would invalidate the whole tick.
         tracing::warn!(%member, "a member sent another member's clock reading");
     }
-    good.then_some(reading)
+    is_valid.then_some(reading)
 }
 
 #[cfg(test)]
@@ -217,20 +217,20 @@ mod tests {
     const NOW: u64 = 1_800_000_000_000;
 
     #[tokio::test(start_paused = true)]
-    async fn a_clock_that_is_set_is_compared_again_at_once() {
-        let began = Instant::now();
-        let passed = || u64::try_from(began.elapsed().as_millis()).unwrap_or(0);
-        until_set(|| NOW + passed(), NOW, COMPARE_EVERY).await;
-        assert_eq!(began.elapsed().as_secs(), 10);
-        let own = NOW + passed();
-        let set = || NOW + passed() - if passed() < 14_000 { 0 } else { HOUR };
-        until_set(set, own, COMPARE_EVERY).await;
-        assert_eq!(began.elapsed().as_secs(), 14);
+    async fn stepped_clock_is_rechecked_immediately() {
+        let start = Instant::now();
+        let elapsed_ms = || u64::try_from(start.elapsed().as_millis()).unwrap_or(0);
+        sleep_unless_stepped(|| NOW + elapsed_ms(), NOW, COMPARE_INTERVAL).await;
+        assert_eq!(start.elapsed().as_secs(), 10);
+        let own = NOW + elapsed_ms();
+        let set = || NOW + elapsed_ms() - if elapsed_ms() < 14_000 { 0 } else { HOUR };
+        sleep_unless_stepped(set, own, COMPARE_INTERVAL).await;
+        assert_eq!(start.elapsed().as_secs(), 14);
     }
 
     /// A single member with a wrong clock cannot cause another to correct its own.
     #[test]
-    fn a_clock_is_corrected_by_a_majority_of_others_only() {
+    fn clock_correction_requires_majority() {
         type Row = (&'static str, u64, &'static [u64], usize, Option<i64>);
         let rows: [Row; 10] = [
             ("right", NOW, &[NOW + 5, NOW - 7], 3, Some(0)),

@@ -10,7 +10,7 @@ use coffer_service::grpc::status::{Reason, status};
 use tonic::{Code, Status};
 
 /// Space reserved for deletion, purging and compaction: a fraction of the volume, within these bounds.
-const RESERVE_PART: u64 = 20;
+const RESERVE_DIVISOR: u64 = 20;
 const RESERVE_BYTES_MIN: u64 = 32 << 20;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 
@@ -23,21 +23,21 @@ pub(crate) struct Volume {
 }
 
 impl Volume {
-    fn has_room(self) -> bool {
-        let reserve = (self.size_bytes / RESERVE_PART).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
+    fn has_space(self) -> bool {
+        let reserve = (self.size_bytes / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
         self.size_bytes == 0 || self.free_bytes >= reserve
     }
 }
 
 /// Whether too few members have free space, as of the last probes.
 #[derive(Debug, Default)]
-pub(crate) struct Room(AtomicBool);
+pub(crate) struct DiskSpace(AtomicBool);
 
-impl Room {
+impl DiskSpace {
     /// Updates the state from all members' volumes. Returns whether it changed.
     pub(crate) fn note(&self, volumes: &[Volume]) -> bool {
-        let with_room = volumes.iter().filter(|volume| volume.has_room()).count();
-        let is_low = with_room * 2 <= volumes.len();
+        let with_space = volumes.iter().filter(|volume| volume.has_space()).count();
+        let is_low = with_space * 2 <= volumes.len();
         self.0.swap(is_low, Ordering::Relaxed) != is_low
     }
 
@@ -47,7 +47,7 @@ impl Room {
 
     /// Rejects ops that add data while space is low.
     pub(crate) fn check(&self, ops: &[Op]) -> Result<(), Status> {
-        if !self.is_low() || !ops.iter().any(takes_room) {
+        if !self.is_low() || !ops.iter().any(consumes_space) {
             return Ok(());
         }
         let text = "the metadata members' disks are nearly full";
@@ -55,7 +55,7 @@ impl Room {
     }
 }
 
-fn takes_room(op: &Op) -> bool {
+fn consumes_space(op: &Op) -> bool {
     match op {
         Op::Register { .. }
         | Op::Create { .. }
@@ -90,12 +90,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_new_is_taken_while_most_members_have_no_room() {
+    fn space_is_low_unless_majority_has_reserve() {
         let volume = |size_mib: u64, free_mib: u64| Volume {
             size_bytes: size_mib << 20,
             free_bytes: free_mib << 20,
         };
-        let room = Room::default();
+        let space = DiskSpace::default();
         let full = volume(100, 31);
         let (small, large) = (volume(100, 32), volume(100 << 10, 1 << 10));
         for (volumes, is_low) in [
@@ -106,9 +106,9 @@ mod tests {
             (vec![full], true),
             (vec![small], false),
         ] {
-            room.note(&volumes);
-            assert_eq!(room.is_low(), is_low, "{volumes:?}");
+            space.note(&volumes);
+            assert_eq!(space.is_low(), is_low, "{volumes:?}");
         }
-        assert!(room.note(&[full]) && !room.note(&[full]));
+        assert!(space.note(&[full]) && !space.note(&[full]));
     }
 }

@@ -124,8 +124,8 @@ impl Records {
     }
 
     /// Checks that the latest descriptor known without the log lists this process.
-    pub(crate) fn check_named(&self, identity: &ProcessIdentity) -> Result<(), GroupError> {
-        named(&self.descriptor, identity).map(|_| ())
+    pub(crate) fn check_listed(&self, identity: &ProcessIdentity) -> Result<(), GroupError> {
+        listed_member_id(&self.descriptor, identity).map(|_| ())
     }
 }
 
@@ -134,7 +134,7 @@ pub fn known_descriptor(config: &Config) -> Result<(ClusterId, Descriptor), Grou
     Records::read(config).map(|records| (records.cluster, records.descriptor))
 }
 
-fn named(descriptor: &Descriptor, identity: &ProcessIdentity) -> Result<MemberId, GroupError> {
+fn listed_member_id(descriptor: &Descriptor, identity: &ProcessIdentity) -> Result<MemberId, GroupError> {
     use coffer_model::signing::Signer as _;
     let (member, key) = (member_id(identity), identity.public_key());
     if descriptor.member_key(member) == Some(key) {
@@ -209,7 +209,7 @@ impl Group {
         let descriptor = latest
             .filter(|latest| latest.number > records.descriptor.number)
             .unwrap_or_else(|| records.descriptor.clone());
-        let me = named(&descriptor, &identity)?;
+        let me = listed_member_id(&descriptor, &identity)?;
         let current = Current { descriptor: Arc::new(descriptor), leaving: Arc::new([]) };
         let (identity, current) = (Arc::new(identity), RwLock::new(current));
         Ok(Self { records, identity, me, clock: Clock::new(), current })

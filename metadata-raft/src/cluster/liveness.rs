@@ -15,16 +15,16 @@ use parking_lot::Mutex;
 use crate::cluster::clock::unix_ms;
 
 /// A gap this long between refreshes means that this member was paused.
-const STOPPED_AFTER: Duration = Duration::from_secs(6);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(6);
 
 /// Identifies a metadata member or storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Seat {
+pub(crate) enum ServerId {
     Member(MemberId),
     Node(NodeId),
 }
 
-impl Seat {
+impl ServerId {
     /// The server that is being replaced.
     pub(crate) const fn lost(replaced: &Replaced) -> Self {
         match replaced {
@@ -36,75 +36,75 @@ impl Seat {
 
 /// Last contact and reported status of each server. Bounded by the descriptor.
 #[derive(Debug, Default)]
-pub(crate) struct Heard(Mutex<State>);
+pub(crate) struct Liveness(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    last: HashMap<Seat, Instant>,
-    processes: HashMap<Seat, v1::ProcessStatus>,
-    looked: Option<Instant>,
+    last: HashMap<ServerId, Instant>,
+    processes: HashMap<ServerId, v1::ProcessStatus>,
+    refreshed_at: Option<Instant>,
 }
 
-impl Heard {
+impl Liveness {
     /// Syncs the tracked servers with the descriptor. New servers count as seen at `now`.
     pub(crate) fn look(&self, descriptor: &Descriptor, now: Instant) {
         let mut state = self.0.lock();
-        let members = descriptor.members.iter().map(|member| Seat::Member(member.id));
-        let seats: Vec<Seat> =
-            members.chain(descriptor.nodes.iter().map(|node| Seat::Node(node.id))).collect();
-        let ran =
-            state.looked.is_none_or(|looked| now.saturating_duration_since(looked) < STOPPED_AFTER);
-        if !ran {
+        let members = descriptor.members.iter().map(|member| ServerId::Member(member.id));
+        let servers: Vec<ServerId> =
+            members.chain(descriptor.nodes.iter().map(|node| ServerId::Node(node.id))).collect();
+        let was_running =
+            state.refreshed_at.is_none_or(|refreshed_at| now.saturating_duration_since(refreshed_at) < PAUSE_THRESHOLD);
+        if !was_running {
             tracing::warn!("this member was paused; resetting its failure detection timers");
             state.last.clear();
         }
-        state.looked = Some(now);
-        state.last.retain(|seat, _| seats.contains(seat));
-        state.processes.retain(|seat, _| seats.contains(seat));
-        for seat in seats {
-            state.last.entry(seat).or_insert(now);
+        state.refreshed_at = Some(now);
+        state.last.retain(|server, _| servers.contains(server));
+        state.processes.retain(|server, _| servers.contains(server));
+        for server in servers {
+            state.last.entry(server).or_insert(now);
         }
     }
 
     /// Records contact with a server.
-    pub(crate) fn note(&self, seat: Seat, now: Instant) {
-        if let Some(last) = self.0.lock().last.get_mut(&seat) {
+    pub(crate) fn note(&self, server: ServerId, now: Instant) {
+        if let Some(last) = self.0.lock().last.get_mut(&server) {
             *last = (*last).max(now);
         }
     }
 
     /// Records the status that a server has just reported.
-    pub(crate) fn note_process(&self, seat: Seat, told: &internal::ProcessStatus) {
-        self.0.lock().processes.insert(seat, process_status(told, unix_ms()));
+    pub(crate) fn note_process(&self, server: ServerId, reported: &internal::ProcessStatus) {
+        self.0.lock().processes.insert(server, process_status(reported, unix_ms()));
     }
 
     /// The last status that a server reported to this member.
-    pub(crate) fn process(&self, seat: Seat) -> Option<v1::ProcessStatus> {
-        self.0.lock().processes.get(&seat).copied()
+    pub(crate) fn process(&self, server: ServerId) -> Option<v1::ProcessStatus> {
+        self.0.lock().processes.get(&server).copied()
     }
 
     /// Time since the last contact with a server. Zero if the server is unknown or this member was paused.
-    pub(crate) fn silent_for(&self, seat: Seat, now: Instant) -> Duration {
+    pub(crate) fn unreachable_for(&self, server: ServerId, now: Instant) -> Duration {
         let state = self.0.lock();
-        let ran = state
-            .looked
-            .is_some_and(|looked| now.saturating_duration_since(looked) < STOPPED_AFTER);
-        match state.last.get(&seat) {
-            Some(last) if ran => now.saturating_duration_since(*last),
+        let was_running = state
+            .refreshed_at
+            .is_some_and(|refreshed_at| now.saturating_duration_since(refreshed_at) < PAUSE_THRESHOLD);
+        match state.last.get(&server) {
+            Some(last) if was_running => now.saturating_duration_since(*last),
             _ => Duration::ZERO,
         }
     }
 }
 
 /// Converts a reported status, computing its clock offset from this member.
-pub(crate) fn process_status(told: &internal::ProcessStatus, now_ms: u64) -> v1::ProcessStatus {
+pub(crate) fn process_status(reported: &internal::ProcessStatus, now_ms: u64) -> v1::ProcessStatus {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     v1::ProcessStatus {
-        certificate_expiry_ms: told.certificate_expiry_ms,
-        certificate_start_ms: told.certificate_start_ms,
-        volume_size_bytes: told.volume_size_bytes,
-        volume_free_bytes: told.volume_free_bytes,
-        clock_offset_ms: match told.clock_ms {
+        certificate_expiry_ms: reported.certificate_expiry_ms,
+        certificate_start_ms: reported.certificate_start_ms,
+        volume_size_bytes: reported.volume_size_bytes,
+        volume_free_bytes: reported.volume_free_bytes,
+        clock_offset_ms: match reported.clock_ms {
             0 => 0,
             clock_ms => signed(clock_ms) - signed(now_ms),
         },
@@ -118,8 +118,8 @@ mod tests {
 
     use super::*;
 
-    const MEMBER: Seat = Seat::Member(MemberId::from_u64(1));
-    const NODE: Seat = Seat::Node(NodeId::from_bytes([2; 16]));
+    const MEMBER: ServerId = ServerId::Member(MemberId::from_u64(1));
+    const NODE: ServerId = ServerId::Node(NodeId::from_bytes([2; 16]));
 
     fn descriptor() -> Descriptor {
         let key = PublicKey::from_bytes([0; 32]);
@@ -145,51 +145,51 @@ mod tests {
     }
 
     /// Refreshes every second from `from` to `to`, like a running member.
-    fn run(heard: &Heard, start: Instant, from: u64, to: u64) {
+    fn run(liveness: &Liveness, start: Instant, from: u64, to: u64) {
         for second in from..=to {
-            heard.look(&descriptor(), start + Duration::from_secs(second));
+            liveness.look(&descriptor(), start + Duration::from_secs(second));
         }
     }
 
     #[test]
-    fn silence_is_counted_from_the_start_and_from_the_last_word() {
-        let (heard, start) = (Heard::default(), Instant::now());
+    fn downtime_counts_from_startup_or_last_contact() {
+        let (liveness, start) = (Liveness::default(), Instant::now());
         let at = |secs| start + Duration::from_secs(secs);
-        let silent = |seat, secs| heard.silent_for(seat, at(secs)).as_secs();
-        assert_eq!(silent(NODE, 100), 0, "no refresh has run yet");
-        run(&heard, start, 100, 130);
-        assert_eq!((silent(NODE, 130), silent(MEMBER, 130)), (30, 30));
-        heard.note(NODE, at(125));
-        heard.note(NODE, at(110));
-        assert_eq!((silent(NODE, 130), silent(MEMBER, 130)), (5, 30));
-        let stranger = Seat::Node(NodeId::from_bytes([9; 16]));
-        heard.note(stranger, at(101));
-        assert_eq!(silent(stranger, 130), 0);
+        let downtime = |server, secs| liveness.unreachable_for(server, at(secs)).as_secs();
+        assert_eq!(downtime(NODE, 100), 0, "no refresh has run yet");
+        run(&liveness, start, 100, 130);
+        assert_eq!((downtime(NODE, 130), downtime(MEMBER, 130)), (30, 30));
+        liveness.note(NODE, at(125));
+        liveness.note(NODE, at(110));
+        assert_eq!((downtime(NODE, 130), downtime(MEMBER, 130)), (5, 30));
+        let unknown = ServerId::Node(NodeId::from_bytes([9; 16]));
+        liveness.note(unknown, at(101));
+        assert_eq!(downtime(unknown, 130), 0);
     }
 
     #[test]
-    fn who_was_stopped_has_heard_nobody_and_begins_anew() {
-        let (heard, start) = (Heard::default(), Instant::now());
+    fn pause_resets_timers() {
+        let (liveness, start) = (Liveness::default(), Instant::now());
         let at = |secs| start + Duration::from_secs(secs);
-        run(&heard, start, 0, 60);
-        assert_eq!(heard.silent_for(NODE, at(60)).as_secs(), 60);
+        run(&liveness, start, 0, 60);
+        assert_eq!(liveness.unreachable_for(NODE, at(60)).as_secs(), 60);
         // Before and after the next refresh.
-        assert_eq!(heard.silent_for(NODE, at(600)).as_secs(), 0);
-        run(&heard, start, 600, 610);
-        assert_eq!(heard.silent_for(NODE, at(610)).as_secs(), 10);
+        assert_eq!(liveness.unreachable_for(NODE, at(600)).as_secs(), 0);
+        run(&liveness, start, 600, 610);
+        assert_eq!(liveness.unreachable_for(NODE, at(610)).as_secs(), 10);
     }
 
     #[test]
-    fn who_comes_later_counts_from_then_and_who_goes_is_forgotten() {
-        let (heard, start) = (Heard::default(), Instant::now());
+    fn timers_follow_descriptor_changes() {
+        let (liveness, start) = (Liveness::default(), Instant::now());
         let at = |secs| start + Duration::from_secs(secs);
         let without = Descriptor { nodes: Vec::new(), ..descriptor() };
         for second in 0..=50 {
-            heard.look(&without, at(second));
+            liveness.look(&without, at(second));
         }
-        run(&heard, start, 51, 54);
-        assert_eq!(heard.silent_for(NODE, at(54)).as_secs(), 3);
-        heard.look(&without, at(55));
-        assert_eq!(heard.silent_for(NODE, at(55)).as_secs(), 0);
+        run(&liveness, start, 51, 54);
+        assert_eq!(liveness.unreachable_for(NODE, at(54)).as_secs(), 3);
+        liveness.look(&without, at(55));
+        assert_eq!(liveness.unreachable_for(NODE, at(55)).as_secs(), 0);
     }
 }

@@ -31,16 +31,16 @@ use tonic::transport::Endpoint;
 use tower::service_fn;
 
 use crate::cluster::group::{Group, member_of_process};
-use crate::cluster::silence::UNREACHED_AFTER;
+use crate::cluster::silence::UNREACHABLE_AFTER;
 
 /// Covers the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// HTTP/2 keep-alive interval while a call is in flight.
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member that has answered no Raft message for this long counts as unreachable.
-const SILENT_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Channels to all other members. Clones share them.
 #[derive(Clone)]
@@ -58,22 +58,22 @@ struct MemberChannel {
     raft: Channel,
     calls: Channel,
     snapshots: Channel,
-    answered: Mutex<Option<Instant>>,
-    greeted: Mutex<Greeted>,
+    answered_at: Mutex<Option<Instant>>,
+    last_probe: Mutex<LastProbe>,
 }
 
 /// The last response to a probe.
 #[derive(Clone, Copy, Debug)]
-struct Greeted {
+struct LastProbe {
     at: Instant,
     votes: bool,
     /// Whether the member has been logged as unreachable.
-    is_missed: bool,
+    is_reported_down: bool,
 }
 
-impl Greeted {
+impl LastProbe {
     fn now(votes: bool) -> Self {
-        Self { at: Instant::now(), votes, is_missed: false }
+        Self { at: Instant::now(), votes, is_reported_down: false }
     }
 }
 
@@ -134,8 +134,8 @@ impl MemberChannels {
             raft: connect()?,
             calls: connect()?,
             snapshots: connect()?,
-            answered: Mutex::new(None),
-            greeted: Mutex::new(Greeted::now(false)),
+            answered_at: Mutex::new(None),
+            last_probe: Mutex::new(LastProbe::now(false)),
         })
     }
 
@@ -168,58 +168,58 @@ impl MemberChannels {
     }
 
     /// Records a response to a Raft message.
-    pub(crate) fn note_answer(&self, member: MemberId) {
+    pub(crate) fn record_response(&self, member: MemberId) {
         if let Some(peer) = self.get(member) {
-            *peer.answered.lock() = Some(Instant::now());
+            *peer.answered_at.lock() = Some(Instant::now());
         }
     }
 
     /// Whether a member has recently answered a Raft message. Meaningful only on the leader.
     pub(crate) fn reached(&self, member: MemberId) -> bool {
-        self.answered_within(member, SILENT_MAX)
+        self.answered_within(member, RESPONSE_AGE_MAX)
     }
 
     /// Whether a member has answered a Raft message within the given time.
     pub(crate) fn answered_within(&self, member: MemberId, within: Duration) -> bool {
         self.get(member).is_some_and(|peer| {
-            let answered = *peer.answered.lock();
-            answered.is_some_and(|at| at.elapsed() <= within)
+            let answered_at = *peer.answered_at.lock();
+            answered_at.is_some_and(|at| at.elapsed() <= within)
         })
     }
 
     /// Records a successful probe and whether the member votes.
-    pub(crate) fn note_greeted(&self, member: MemberId, votes: bool) {
+    pub(crate) fn record_probe_success(&self, member: MemberId, votes: bool) {
         let Some(peer) = self.get(member) else { return };
-        let mut greeted = peer.greeted.lock();
-        if greeted.is_missed {
+        let mut last_probe = peer.last_probe.lock();
+        if last_probe.is_reported_down {
             tracing::info!(%member, address = peer.address, "the member is reachable again");
         }
-        *greeted = Greeted::now(votes);
+        *last_probe = LastProbe::now(votes);
     }
 
-    /// Records a failed probe. Logs a warning once failures have lasted for `UNREACHED_AFTER`.
-    pub(crate) fn note_missed(&self, member: MemberId, cause: &str) {
+    /// Records a failed probe. Logs a warning once failures have lasted for `UNREACHABLE_AFTER`.
+    pub(crate) fn record_probe_failure(&self, member: MemberId, cause: &str) {
         let Some(peer) = self.get(member) else { return };
-        let mut greeted = peer.greeted.lock();
-        if !greeted.is_missed && greeted.at.elapsed() > UNREACHED_AFTER {
-            greeted.is_missed = true;
+        let mut last_probe = peer.last_probe.lock();
+        if !last_probe.is_reported_down && last_probe.at.elapsed() > UNREACHABLE_AFTER {
+            last_probe.is_reported_down = true;
             tracing::warn!(%member, address = peer.address, cause, "a member is unreachable");
         }
     }
 
-    fn greeted(&self, member: MemberId) -> Option<Greeted> {
+    fn last_probe(&self, member: MemberId) -> Option<LastProbe> {
         let peer = self.get(member)?;
-        Some(*peer.greeted.lock())
+        Some(*peer.last_probe.lock())
     }
 
     /// Whether a member reported that it votes.
     pub(crate) fn votes(&self, member: MemberId) -> bool {
-        self.greeted(member).is_some_and(|greeted| greeted.votes)
+        self.last_probe(member).is_some_and(|last_probe| last_probe.votes)
     }
 
-    /// Whether a member has answered no probe for `UNREACHED_AFTER`.
-    pub(crate) fn is_unreached(&self, member: MemberId) -> bool {
-        self.greeted(member).is_some_and(|greeted| greeted.at.elapsed() > UNREACHED_AFTER)
+    /// Whether a member has answered no probe for `UNREACHABLE_AFTER`.
+    pub(crate) fn is_unreachable(&self, member: MemberId) -> bool {
+        self.last_probe(member).is_some_and(|last_probe| last_probe.at.elapsed() > UNREACHABLE_AFTER)
     }
 
     pub(crate) fn address(&self, member: MemberId) -> Option<String> {
@@ -277,7 +277,7 @@ impl Target {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX)
-            .http2_keep_alive_interval(KEEPALIVE_EVERY)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(false))
     }

@@ -9,7 +9,7 @@ use coffer_model::log::NodeReport;
 use parking_lot::Mutex;
 
 /// A node that has not reported for this long counts as unreachable.
-const SILENT_MAX: Duration = Duration::from_secs(15);
+const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
 /// A host name of up to 253 bytes, a colon and a five-digit port.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 259;
 /// Lost chunks remembered, so that each is audited only once.
@@ -42,7 +42,7 @@ pub(crate) struct Nodes(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    seen: HashMap<NodeId, Seen>,
+    reports: HashMap<NodeId, LastReport>,
     /// When this member became leader, if it is the leader.
     leading_since: Option<Instant>,
     /// Chunks that nodes have reported as having no intact replica.
@@ -50,7 +50,7 @@ struct State {
 }
 
 #[derive(Debug)]
-struct Seen {
+struct LastReport {
     report: NodeReport,
     condition: Condition,
     at: Instant,
@@ -71,12 +71,12 @@ impl Nodes {
         now: Instant,
     ) -> Result<bool, Stale> {
         let mut state = self.0.lock();
-        let seen = state.seen.get(&report.node).map(|seen| &seen.report);
+        let seen = state.reports.get(&report.node).map(|seen| &seen.report);
         let newest = [seen, logged].into_iter().flatten().map(|former| former.number).max();
         if let Some(newest) = newest.filter(|newest| *newest > report.number) {
             return Err(Stale(newest));
         }
-        state.seen.insert(report.node, Seen { report: report.clone(), condition, at: now });
+        state.reports.insert(report.node, LastReport { report: report.clone(), condition, at: now });
         let changed = logged.is_none_or(|logged| {
             logged.address != report.address || logged.capacity_bytes != report.capacity_bytes
         });
@@ -106,10 +106,10 @@ impl Nodes {
     /// Whether a node is reachable, and its last reported health. A new leader has no reports yet, so it assumes at
     /// first that all nodes are reachable.
     pub(crate) fn condition(&self, node: NodeId, now: Instant) -> (bool, Condition) {
-        let recent = |at: Instant| now.saturating_duration_since(at) < SILENT_MAX;
+        let recent = |at: Instant| now.saturating_duration_since(at) < REPORT_AGE_MAX;
         let state = self.0.lock();
         let new_leader = state.leading_since.is_some_and(recent);
-        match state.seen.get(&node) {
+        match state.reports.get(&node) {
             Some(seen) => (recent(seen.at) || new_leader, seen.condition.clone()),
             None => (new_leader, Condition::default()),
         }
@@ -127,23 +127,23 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changed_goes_to_the_log_and_nothing_old_is_taken() {
+    fn logs_changes_and_rejects_stale_reports() {
         let (nodes, now) = (Nodes::default(), Instant::now());
-        let take = |report: &NodeReport, logged: Option<&NodeReport>| {
+        let submit = |report: &NodeReport, logged: Option<&NodeReport>| {
             nodes.report(report, Condition::default(), logged, now)
         };
         let first = report(5, "a:1");
-        assert_eq!(take(&first, None), Ok(true));
-        assert_eq!(take(&first, None), Ok(true), "the log did not get it yet");
-        assert_eq!(take(&first, Some(&first)), Ok(false));
-        assert_eq!(take(&report(6, "a:1"), Some(&first)), Ok(false));
-        assert_eq!(take(&report(5, "b:1"), Some(&first)), Err(Stale(6)));
-        assert_eq!(take(&report(7, "b:1"), Some(&first)), Ok(true));
-        assert_eq!(take(&report(7, "b:1"), Some(&report(9, "c:1"))), Err(Stale(9)));
+        assert_eq!(submit(&first, None), Ok(true));
+        assert_eq!(submit(&first, None), Ok(true), "the log did not get it yet");
+        assert_eq!(submit(&first, Some(&first)), Ok(false));
+        assert_eq!(submit(&report(6, "a:1"), Some(&first)), Ok(false));
+        assert_eq!(submit(&report(5, "b:1"), Some(&first)), Err(Stale(6)));
+        assert_eq!(submit(&report(7, "b:1"), Some(&first)), Ok(true));
+        assert_eq!(submit(&report(7, "b:1"), Some(&report(9, "c:1"))), Err(Stale(9)));
     }
 
     #[test]
-    fn a_silent_node_counts_as_gone_but_not_for_a_new_leader() {
+    fn node_times_out_after_leader_grace_period() {
         let nodes = Nodes::default();
         let (node, start) = (NodeId::from_bytes([1; 16]), Instant::now());
         let at = |secs| start + Duration::from_secs(secs);

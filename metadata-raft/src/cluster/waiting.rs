@@ -13,9 +13,9 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::cluster::group::{STORAGE_ROLE, member_of_process};
 
 /// Three times the longest pause between two announcements.
-const LISTED_FOR: Duration = Duration::from_secs(45);
+const ENTRY_TTL: Duration = Duration::from_secs(45);
 /// A holder of the join token can announce any number of nodes.
-const LISTED_MAX: usize = 128;
+const ENTRIES_MAX: usize = 128;
 
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
@@ -27,15 +27,15 @@ pub(crate) struct Waiting {
 struct List(Mutex<BTreeMap<NodeId, (pb::WaitingNode, Instant)>>);
 
 /// A valid announcement.
-pub(crate) struct Announced {
+pub(crate) struct Announcement {
     id: NodeId,
     server: pb::WaitingNode,
     is_member: bool,
 }
 
-impl Announced {
+impl Announcement {
     pub(crate) fn of(request: &internal::AnnounceRequest) -> Option<Self> {
-        let (id, mut server) = checked(request.node.as_ref().or(request.member.as_ref())?)?;
+        let (id, mut server) = validate(request.node.as_ref().or(request.member.as_ref())?)?;
         let is_member = request.node.is_none();
         if is_member {
             server.id = MemberId::of_volume(id.as_bytes()).to_string();
@@ -57,7 +57,7 @@ impl Waiting {
     /// Returns false if the list is full.
     pub(crate) fn note(
         &self,
-        Announced { id, server, is_member }: Announced,
+        Announcement { id, server, is_member }: Announcement,
         now: Instant,
     ) -> bool {
         if is_member { &self.members } else { &self.nodes }.note(id, server, now)
@@ -76,7 +76,7 @@ impl Waiting {
 }
 
 /// Validates an announcement and converts it to its status form.
-fn checked(node: &internal::WaitingNode) -> Option<(NodeId, pb::WaitingNode)> {
+fn validate(node: &internal::WaitingNode) -> Option<(NodeId, pb::WaitingNode)> {
     let ((id, key), address, zone) =
         (coffer_join::identify(node)?, node.address.clone(), node.zone.clone());
     Some((id, pb::WaitingNode { id: id.to_string(), public_key: key.to_string(), address, zone }))
@@ -85,11 +85,11 @@ fn checked(node: &internal::WaitingNode) -> Option<(NodeId, pb::WaitingNode)> {
 impl List {
     fn note(&self, id: NodeId, node: pb::WaitingNode, now: Instant) -> bool {
         let mut nodes = self.current(now);
-        let has_room = nodes.len() < LISTED_MAX || nodes.contains_key(&id);
-        if has_room {
+        let has_capacity = nodes.len() < ENTRIES_MAX || nodes.contains_key(&id);
+        if has_capacity {
             nodes.insert(id, (node, now));
         }
-        has_room
+        has_capacity
     }
 
     fn list(&self, is_waiting: impl Fn(NodeId) -> bool, now: Instant) -> Vec<pb::WaitingNode> {
@@ -103,7 +103,7 @@ impl List {
         now: Instant,
     ) -> MutexGuard<'_, BTreeMap<NodeId, (pb::WaitingNode, Instant)>> {
         let mut nodes = self.0.lock();
-        nodes.retain(|_, (_, at)| now.saturating_duration_since(*at) < LISTED_FOR);
+        nodes.retain(|_, (_, at)| now.saturating_duration_since(*at) < ENTRY_TTL);
         nodes
     }
 }
@@ -116,32 +116,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_is_bounded_and_forgets_silent_nodes() {
+    fn list_is_bounded_and_entries_expire() {
         let (waiting, start) = (List::default(), Instant::now());
         let note = |number: usize, at| {
             let id = NodeId::from_bytes((number as u128).to_le_bytes());
             waiting.note(id, pb::WaitingNode::default(), at)
         };
-        assert!((0..LISTED_MAX).all(|number| note(number, start)));
-        assert!(!note(LISTED_MAX, start));
-        assert!(note(0, start + LISTED_FOR / 2), "a listed node can repeat its announcement");
-        assert!(note(LISTED_MAX, start + LISTED_FOR));
-        assert_eq!(waiting.current(start + LISTED_FOR).len(), 2);
+        assert!((0..ENTRIES_MAX).all(|number| note(number, start)));
+        assert!(!note(ENTRIES_MAX, start));
+        assert!(note(0, start + ENTRY_TTL / 2), "a listed node can repeat its announcement");
+        assert!(note(ENTRIES_MAX, start + ENTRY_TTL));
+        assert_eq!(waiting.current(start + ENTRY_TTL).len(), 2);
     }
 
     #[test]
-    fn an_announcement_cannot_steer_a_terminal_or_carry_an_unusable_key() {
+    fn rejects_control_characters_and_invalid_keys() {
         let key = JoinToken::random().unwrap().public_key().as_bytes().to_vec().into();
         let (id, address) = (vec![1; 16].into(), "node:7422".to_owned());
         let good = internal::WaitingNode { id, key, address, zone: "Zürich 1".to_owned() };
-        assert!(checked(&good).is_some());
+        assert!(validate(&good).is_some());
         for bad in [
             internal::WaitingNode { id: vec![1; 15].into(), ..good.clone() },
             internal::WaitingNode { key: vec![0; 32].into(), ..good.clone() },
             internal::WaitingNode { address: "a".repeat(300), ..good.clone() },
             internal::WaitingNode { zone: "\u{1b}[2J".to_owned(), ..good.clone() },
         ] {
-            assert!(checked(&bad).is_none(), "{bad:?}");
+            assert!(validate(&bad).is_none(), "{bad:?}");
         }
     }
 }

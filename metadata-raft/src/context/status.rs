@@ -40,7 +40,7 @@ pub(crate) fn tree_failed(error: TreeError) -> Status {
     }
 }
 
-pub(crate) fn query_refused(error: QueryError) -> Status {
+pub(crate) fn query_error_status(error: QueryError) -> Status {
     match error {
         QueryError::Store(error) => store_failed(error),
         QueryError::Denied => {

@@ -13,20 +13,20 @@ const LABELS: &[&str] = &["rule", "severity"];
 
 pub(super) fn show(metrics: &Metrics, detection: &Arc<Detection>) -> Result<(), MetricsError> {
     // The detector holds the audit log, which must close when the member stops.
-    let of = |read: fn(&Detection) -> Vec<Sample>| {
+    let collector = |read: fn(&Detection) -> Vec<Sample>| {
         let detection = Arc::downgrade(detection);
         move || detection.upgrade().map_or_else(Vec::new, |detection| read(&detection))
     };
     let help = "Audit events that the detector has examined; only the leader receives them";
-    let events = of(|detection| Sample::single(number(detection.counts().events)));
+    let events = collector(|detection| Sample::single(number(detection.counts().events)));
     metrics.counted("coffer_detector_events_total", help, &[], events)?;
-    let raised = of(|detection| {
+    let raised = collector(|detection| {
         let counts = detection.counts();
         by_rule(|rule, severity| counts.findings.get(&(rule, severity)).copied().unwrap_or(0))
     });
     let help = "Findings that this member raised as the leader, excluding expected ones";
     metrics.counted("coffer_findings_total", help, LABELS, raised)?;
-    let active = of(|detection| {
+    let active = collector(|detection| {
         let (detector, now_ms) = (detection.detector(), unix_ms());
         let active: Vec<_> = detector.alerts.findings().filter(|it| it.is_active(now_ms)).collect();
         by_rule(|rule, severity| {
@@ -35,15 +35,15 @@ pub(super) fn show(metrics: &Metrics, detection: &Arc<Detection>) -> Result<(), 
     });
     let help = "Findings with an event in the last ten minutes, excluding expected ones";
     metrics.gauges("coffer_findings_active", help, LABELS, active)?;
-    let time = of(|it| assessed(it, |last| Sample::single(number(last.time_ms / 1000))));
+    let time = collector(|it| assessed(it, |last| Sample::single(number(last.time_ms / 1000))));
     metrics.gauges("coffer_assess_timestamp_seconds", "Time of the last assessment", &[], time)?;
     let help = "False alarms per 100 users and week in the last assessment, on generated traffic";
-    let rate = of(|it| assessed(it, |last| Sample::single(last.false_alarm_rate.value)));
+    let rate = collector(|it| assessed(it, |last| Sample::single(last.false_alarm_rate.value)));
     metrics.gauges("coffer_assess_false_alarms", help, &[], rate)?;
     let help = "Lower end of the 95% confidence interval of coffer_assess_false_alarms";
-    let low = of(|it| assessed(it, |last| Sample::single(last.false_alarm_rate.low)));
+    let low = collector(|it| assessed(it, |last| Sample::single(last.false_alarm_rate.low)));
     metrics.gauges("coffer_assess_false_alarms_low", help, &[], low)?;
-    let found = of(|detection| {
+    let found = collector(|detection| {
         assessed(detection, |last| {
             let rules = last.rules.iter();
             rules

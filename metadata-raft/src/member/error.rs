@@ -55,7 +55,7 @@ pub enum MemberError {
     #[error(transparent)]
     JoinToken(#[from] TokenError),
     #[error("cannot write {}", path.display())]
-    KeepDescriptors {
+    WriteDescriptors {
         path: PathBuf,
         #[source]
         source: io::Error,

@@ -17,10 +17,10 @@ use crate::rpc::presence::{Moment, Presence};
 use crate::threads::blocking;
 
 /// Readiness poll interval in the absence of Raft events.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The task that tracks leadership and readiness.
-pub(super) struct Leading {
+pub(super) struct LeadershipWatcher {
     pub(super) context: MemberContext,
     pub(super) reads: Reads,
     pub(super) proposer: Proposer,
@@ -31,7 +31,7 @@ pub(super) struct Leading {
     pub(super) changes: IntCounter,
 }
 
-impl Leading {
+impl LeadershipWatcher {
     pub(super) async fn watch(self, stop: CancellationToken) {
         let raft = &self.context.leadership.raft;
         let (mut metrics, mut role) = (raft.metrics(), raft.server_metrics());
@@ -52,19 +52,19 @@ impl Leading {
                 last = Some(leader);
             }
             if !formed {
-                formed = self.is_formed().await;
+                formed = self.has_genesis().await;
             }
             if !formed && leads {
-                self.form().await;
-                formed = self.is_formed().await;
+                self.propose_genesis().await;
+                formed = self.has_genesis().await;
             }
             // A rolling update proceeds to the next pod once this one is ready.
-            let wanted = formed
+            let should_be_ready = formed
                 && leader.is_some()
                 && self.context.voting.is_voter()
                 && self.context.here().is_ok();
-            if wanted != ready && !stop.is_cancelled() {
-                ready = wanted;
+            if should_be_ready != ready && !stop.is_cancelled() {
+                ready = should_be_ready;
                 tracing::info!(ready, leads, "readiness changed");
                 if ready {
                     self.health.set_serving().await;
@@ -77,19 +77,19 @@ impl Leading {
                 changed = role.changed() => if changed.is_err() { return },
                 // The full metrics change with every message.
                 changed = metrics.changed(), if !(ready && is_current) => if changed.is_err() { return },
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
-    async fn is_formed(&self) -> bool {
+    async fn has_genesis(&self) -> bool {
         let view = self.reads.local();
         let found = blocking(move || query::genesis(&view)).await;
         matches!(found, Ok(Ok(Some(_))))
     }
 
     /// Proposes the genesis entry. Idempotent.
-    async fn form(&self) {
+    async fn propose_genesis(&self) {
         let records = &self.context.group.records;
         let op = SystemOp::Genesis {
             descriptor: records.signed_descriptor.clone(),

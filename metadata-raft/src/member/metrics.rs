@@ -27,9 +27,9 @@ use crate::storage::store::{Store, View};
 use crate::threads::blocking;
 
 /// Refresh interval of the leader's gauges, which read the store.
-const LOOK_EVERY: Duration = Duration::from_secs(15);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Quota usage above which a home counts as nearly full.
-const NEARLY_FULL: u64 = 90;
+const NEARLY_FULL_PERCENT: u64 = 90;
 
 /// Registers the Raft and store metrics.
 pub(crate) fn show(
@@ -39,9 +39,9 @@ pub(crate) fn show(
     store: &Arc<Store>,
 ) -> Result<(), MetricsError> {
     type Read = fn(&Leadership) -> f64;
-    let of_raft: [(&str, &str, Read); 4] = [
+    let raft_gauges: [(&str, &str, Read); 4] = [
         ("coffer_raft_has_leader", "1 if this member is the leader or follows one", |it| {
-            flag(it.heard_of().is_some())
+            flag(it.live_leader().is_some())
         }),
         ("coffer_raft_is_leader", "1 if this member is the leader", |it| flag(it.is_mine())),
         ("coffer_raft_voters", "Voting members known to this member", |it| {
@@ -58,19 +58,19 @@ pub(crate) fn show(
             },
         ),
     ];
-    for (name, help, read) in of_raft {
+    for (name, help, read) in raft_gauges {
         let leadership = leadership.clone();
         metrics.gauges(name, help, &[], move || Sample::single(read(&leadership)))?;
     }
     // Weak, because the log holds the store and shutdown waits for all references to it.
-    let of_log = log.sizes_of();
+    let log_sizes = log.sizes_of();
     metrics.gauges("coffer_raft_log_bytes", "Size of the Raft log", &[], move || {
-        Sample::single(number(of_log.upgrade().map_or(0, |sizes| LogStore::bytes(&sizes))))
+        Sample::single(number(log_sizes.upgrade().map_or(0, |sizes| LogStore::bytes(&sizes))))
     })?;
-    let of_store = Arc::downgrade(store);
+    let weak_store = Arc::downgrade(store);
     let help = "Size of this member's store, including the Raft log";
     metrics.gauges("coffer_store_bytes", help, &[], move || {
-        Sample::single(number(of_store.upgrade().map_or(0, |store| store.bytes())))
+        Sample::single(number(weak_store.upgrade().map_or(0, |store| store.bytes())))
     })?;
     let help = "Latency of synced writes to the store";
     store.time_syncs(metrics.seconds("coffer_raft_fsync_seconds", help)?);
@@ -78,7 +78,7 @@ pub(crate) fn show(
 }
 
 /// Registers metrics on divergence from the other members' logs and state.
-pub(crate) fn show_integrity(
+pub(crate) fn register_integrity(
     metrics: &Metrics,
     context: &MemberContext,
 ) -> Result<(), MetricsError> {
@@ -107,9 +107,9 @@ pub(crate) fn show_integrity(
 }
 
 /// Registers the usage of the read and proposal queues.
-pub(crate) fn show_queues(metrics: &Metrics, reads: &Reads, proposer: &Proposer) {
-    let places = Arc::downgrade(&reads.places());
-    metrics.limit("reads", move || places.upgrade().map_or((0, 0), |places| Reads::usage(&places)));
+pub(crate) fn register_queues(metrics: &Metrics, reads: &Reads, proposer: &Proposer) {
+    let permits = Arc::downgrade(&reads.permits());
+    metrics.limit("reads", move || permits.upgrade().map_or((0, 0), |permits| Reads::usage(&permits)));
     let queue = proposer.queue_usage();
     metrics.limit("changes", queue);
 }
@@ -121,8 +121,8 @@ pub(crate) fn leader_changes(metrics: &Metrics) -> Result<IntCounter, MetricsErr
 }
 
 /// Gauges that only the leader sets.
-pub(crate) struct OfLeader {
-    nodes_silent: IntGauge,
+pub(crate) struct LeaderMetrics {
+    nodes_unreachable: IntGauge,
     former_layouts: IntGauge,
     deleted_inodes: IntGauge,
     purge_overdue: IntGauge,
@@ -136,8 +136,8 @@ pub(crate) struct OfLeader {
 
 /// One sample of the leader's gauges.
 #[derive(Default)]
-struct Found {
-    nodes_silent: u64,
+struct LeaderSample {
+    nodes_unreachable: u64,
     former_layouts: u64,
     deleted_inodes: u64,
     purge_overdue_seconds: u64,
@@ -148,11 +148,11 @@ struct Found {
     partitions_unreachable: u64,
 }
 
-impl OfLeader {
+impl LeaderMetrics {
     pub(crate) fn new(metrics: &Metrics, audit: AuditLog) -> Result<Self, MetricsError> {
         let gauge = |name, help| metrics.gauge(name, help);
         Ok(Self {
-            nodes_silent: gauge(
+            nodes_unreachable: gauge(
                 "coffer_nodes_silent",
                 "Storage nodes that have not reported recently; 0 except on the leader",
             )?,
@@ -197,40 +197,40 @@ impl OfLeader {
         (nodes, presence): (Arc<Nodes>, Arc<Presence>),
         stop: CancellationToken,
     ) {
-        let mut turn = interval(LOOK_EVERY);
-        turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = interval(REFRESH_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = turn.tick() => {}
+                _ = ticker.tick() => {}
             }
-            let found = if context.leadership.is_mine() {
+            let sample = if context.leadership.is_mine() {
                 let (view, nodes) = (reads.local(), Arc::clone(&nodes));
                 let descriptor = context.group.descriptor();
                 let now = Instant::now();
                 let conditions =
                     descriptor.nodes.iter().map(|it| (it.id, nodes.condition(it.id, now)));
                 let conditions: Conditions = conditions.collect();
-                self.report_other_logs(&context, &conditions);
-                let found = blocking(move || look(&view, &conditions)).await;
+                self.report_diverged_logs(&context, &conditions);
+                let sample = blocking(move || take_sample(&view, &conditions)).await;
                 // The store reports its own read failures.
-                let Ok(Ok(found)) = found else { continue };
+                let Ok(Ok(sample)) = sample else { continue };
                 let term = context.leadership.term();
                 let (peers, _) = presence.all(Moment { term, now });
-                Found { peers_online: u64::try_from(peers.len()).unwrap_or(0), ..found }
+                LeaderSample { peers_online: u64::try_from(peers.len()).unwrap_or(0), ..sample }
             } else {
-                Found::default()
+                LeaderSample::default()
             };
             for (gauge, value) in [
-                (&self.nodes_silent, found.nodes_silent),
-                (&self.former_layouts, found.former_layouts),
-                (&self.deleted_inodes, found.deleted_inodes),
-                (&self.purge_overdue, found.purge_overdue_seconds),
-                (&self.homes_nearly_full, found.homes_nearly_full),
-                (&self.peers_online, found.peers_online),
-                (&self.partitions, found.partitions),
-                (&self.partitions_unwritable, found.partitions_unwritable),
-                (&self.partitions_unreachable, found.partitions_unreachable),
+                (&self.nodes_unreachable, sample.nodes_unreachable),
+                (&self.former_layouts, sample.former_layouts),
+                (&self.deleted_inodes, sample.deleted_inodes),
+                (&self.purge_overdue, sample.purge_overdue_seconds),
+                (&self.homes_nearly_full, sample.homes_nearly_full),
+                (&self.peers_online, sample.peers_online),
+                (&self.partitions, sample.partitions),
+                (&self.partitions_unwritable, sample.partitions_unwritable),
+                (&self.partitions_unreachable, sample.partitions_unreachable),
             ] {
                 gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
             }
@@ -238,7 +238,7 @@ impl OfLeader {
     }
 
     /// Emits an audit event for each server whose log diverges from this member's.
-    fn report_other_logs(&self, context: &MemberContext, conditions: &Conditions) {
+    fn report_diverged_logs(&self, context: &MemberContext, conditions: &Conditions) {
         let nodes =
             conditions.iter().filter(|(_, (is_reachable, it))| *is_reachable && it.other_log);
         let members = context.group.others();
@@ -253,7 +253,7 @@ impl OfLeader {
 /// For each storage node, whether it is reachable, and its last report.
 type Conditions = BTreeMap<NodeId, (bool, Condition)>;
 
-fn look(view: &View, conditions: &Conditions) -> Result<Found, TableError> {
+fn take_sample(view: &View, conditions: &Conditions) -> Result<LeaderSample, TableError> {
     let layouts = query::layouts(view)?;
     // Counts the partitions with fewer than `needed` reachable nodes that satisfy `passes`.
     let lacking = |needed: usize, passes: fn(&Condition) -> bool| {
@@ -267,8 +267,8 @@ fn look(view: &View, conditions: &Conditions) -> Result<Found, TableError> {
         })
     };
     let due_ms = query::next_purge(view)?.map(|due| due.unix_ms());
-    Ok(Found {
-        nodes_silent: conditions.values().filter(|(is_reachable, _)| !is_reachable).count() as u64,
+    Ok(LeaderSample {
+        nodes_unreachable: conditions.values().filter(|(is_reachable, _)| !is_reachable).count() as u64,
         partitions: layouts.as_ref().map_or(0, |it| 1 << it.in_force().partition_bits()),
         partitions_unwritable: lacking(REPLICAS_DURABLE, |condition| condition.fault.is_empty()),
         partitions_unreachable: lacking(1, |_| true),
@@ -276,13 +276,13 @@ fn look(view: &View, conditions: &Conditions) -> Result<Found, TableError> {
             .map_or(0, |layouts| u64::try_from(layouts.former().len()).unwrap_or(0)),
         deleted_inodes: query::deleted_inodes(view)?,
         purge_overdue_seconds: due_ms.map_or(0, |due_ms| unix_ms().saturating_sub(due_ms) / 1000),
-        homes_nearly_full: query::nearly_full_homes(view, NEARLY_FULL)?,
+        homes_nearly_full: query::nearly_full_homes(view, NEARLY_FULL_PERCENT)?,
         peers_online: 0,
     })
 }
 
-fn flag(is_so: bool) -> f64 {
-    f64::from(u8::from(is_so))
+fn flag(value: bool) -> f64 {
+    f64::from(u8::from(value))
 }
 
 /// Prometheus values are `f64`, which is exact up to nine petabytes.

@@ -59,15 +59,15 @@ impl Opened {
         tracing::info!(fingerprint = %opaque.fingerprint(), "loaded the login secret");
         if !Store::exists(&path) {
             // Do not create a store unless the descriptor lists this member.
-            records.check_named(&identity)?;
+            records.check_listed(&identity)?;
         }
         let store = Store::open(&path, &cluster, member_id(&identity))?;
-        let unread = |error: TableError| StoreError::Read {
+        let read_error = |error: TableError| StoreError::Read {
             what: "the cluster's settings",
             reason: error.to_string(),
         };
-        let latest = latest_descriptor(&*store).map_err(unread)?;
-        let version = query::core_version(&*store).map_err(unread)?;
+        let latest = latest_descriptor(&*store).map_err(read_error)?;
+        let version = query::core_version(&*store).map_err(read_error)?;
         let is_upgraded = (1..CORE_VERSION_SIGNED).contains(&version);
         let integrity = Arc::new(Integrity::open(&config.data_dir, records.was_alone()));
         let group = Group::new(records, latest, identity)?;

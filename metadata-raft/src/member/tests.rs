@@ -29,7 +29,7 @@ use coffer_simulation::copy_dir;
 use tonic::{Code, Request, Status};
 
 use self::kit::{
-    Draft, Key, LONG, TestGroup, User, chunk_id, directory, eventually, member_client, node_id,
+    Draft, Key, TEST_TIMEOUT, TestGroup, User, chunk_id, directory, eventually, member_client, node_id,
     tag, with_header,
 };
 use super::*;
@@ -60,23 +60,23 @@ fn rejection(status: &Status) -> BundleRejection {
 }
 
 /// A follower of `leader`.
-fn other_than(leader: usize) -> usize {
+fn follower_of(leader: usize) -> usize {
     (leader + 1) % 3
 }
 
 /// Proves S3, S6 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
+async fn every_member_serves_writes_and_reads() {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
     versions::settled(&group, leader).await;
-    let (at_leader, elsewhere) = (group.channel(leader), group.channel(other_than(leader)));
-    let alice = User::registered(&group, other_than(leader), "alice").await;
+    let (at_leader, at_follower) = (group.channel(leader), group.channel(follower_of(leader)));
+    let alice = User::registered(&group, follower_of(leader), "alice").await;
 
     // A retry returns the original result.
     let draft = || Draft::default().file(alice.home, "a", &[1, 2, 3], 0);
     let submission = alice.submission(draft());
-    let first = alice.send(&elsewhere, submission.clone()).await;
+    let first = alice.send(&at_follower, submission.clone()).await;
     assert_eq!(first.0.len(), 1);
     assert!(first.0[0].is_ok());
     assert_eq!(alice.send(&at_leader, submission).await, first);
@@ -84,7 +84,7 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
     let again = alice.send(&at_leader, alice.submission(draft())).await;
     assert!(matches!(again.0[0], Err(Rejection::Conflict { .. })), "{again:?}");
 
-    for channel in [&at_leader, &elsewhere] {
+    for channel in [&at_leader, &at_follower] {
         let read = alice.walk(channel, "a").await;
         assert_eq!(read.revision, again.1);
         let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
@@ -117,7 +117,7 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
     }
 
     // A missing name, and another user's directory.
-    let read = alice.walk(&elsewhere, "b").await;
+    let read = alice.walk(&at_follower, "b").await;
     let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
     assert!(walk.steps.is_empty());
     let bob = User::registered(&group, leader, "bob").await;
@@ -134,7 +134,7 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
 
     // Reads never go back before `min_revision`.
     let behind = alice.request(alice.walk_request("a", u64::MAX));
-    let behind = directory(&elsewhere).read(behind).await.unwrap_err();
+    let behind = directory(&at_follower).read(behind).await.unwrap_err();
     assert_eq!((behind.code(), reason(&behind).as_str()), (Code::Unavailable, "BEHIND"));
 
     // A write ticket is charged to the inode's home.
@@ -142,19 +142,19 @@ async fn a_group_takes_submissions_and_answers_reads_at_every_member() {
         let inode = alice.home.as_bytes().to_vec().into();
         alice.request(pb::IssueWriteTicketRequest { inode, bytes })
     };
-    let ticket = directory(&elsewhere).issue_write_ticket(ask(1 << 20)).await.unwrap();
+    let ticket = directory(&at_follower).issue_write_ticket(ask(1 << 20)).await.unwrap();
     let keys = |id: MemberId| group.descriptor.member_key(id);
     let ticket = ticket.into_inner().ticket;
     let ticket = Ticket::verify(&ticket, &group.id, &alice.proof(0), unix_ms(), keys).unwrap();
     assert_eq!(ticket.allows_write(), Ok((alice.home, 1 << 20)));
-    let refused = directory(&elsewhere).issue_write_ticket(ask(0)).await.unwrap_err();
-    assert_eq!(reason(&refused), "TICKET_BYTES");
+    let error = directory(&at_follower).issue_write_ticket(ask(0)).await.unwrap_err();
+    assert_eq!(reason(&error), "TICKET_BYTES");
     group.stop_all().await;
 }
 
 /// Proves S9 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_a_listing_are_from_one_moment() {
+async fn listing_pages_share_one_snapshot() {
     let mut group = TestGroup::running(1).await;
     versions::settled(&group, 0).await;
     let channel = group.channel(0);
@@ -237,7 +237,7 @@ async fn pages_of_a_listing_are_from_one_moment() {
 /// Each bundle creates two names; a read of both must never see only one.
 /// Proves S8 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_read_is_of_one_moment() {
+async fn batched_queries_share_one_snapshot() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -250,13 +250,13 @@ async fn one_read_is_of_one_moment() {
             assert!(outcomes.iter().all(Result::is_ok));
         }
     };
-    let looks = async {
+    let reads = async {
         for number in 0..30 {
             loop {
                 let mut both = alice.walk_request(&format!("left {number}"), 0);
                 both.queries.extend(alice.walk_request(&format!("right {number}"), 0).queries);
                 let answer = directory(&channel).read(alice.request(both)).await.unwrap();
-                let there: Vec<bool> = answer
+                let found: Vec<bool> = answer
                     .into_inner()
                     .answers
                     .iter()
@@ -265,19 +265,19 @@ async fn one_read_is_of_one_moment() {
                         other => panic!("{other:?}"),
                     })
                     .collect();
-                assert_eq!(there[0], there[1], "half a bundle");
-                if there[0] {
+                assert_eq!(found[0], found[1], "half a bundle");
+                if found[0] {
                     break;
                 }
             }
         }
     };
-    tokio::join!(writes, looks);
+    tokio::join!(writes, reads);
     group.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn long_answers_are_cut_or_refused() {
+async fn oversized_reads_are_paged_or_rejected() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -312,8 +312,8 @@ async fn long_answers_are_cut_or_refused() {
     let mut wide = alice.walk_request("0 1", 0);
     let Some(pb::query::Query::Walk(walk)) = &mut wide.queries[0].query else { panic!() };
     walk.want = Some(pb::Want { to_slot: 1025, ..pb::Want::default() });
-    let refused = directory(&channel).read(alice.request(wide)).await.unwrap_err();
-    assert_eq!(reason(&refused), "SLOT_RANGE");
+    let error = directory(&channel).read(alice.request(wide)).await.unwrap_err();
+    assert_eq!(reason(&error), "SLOT_RANGE");
     group.stop_all().await;
 }
 
@@ -321,8 +321,8 @@ async fn long_answers_are_cut_or_refused() {
 /// the reads themselves.
 /// Proves S6 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_member_answers_reads_and_none_from_the_past() {
-    let mut group = TestGroup::founded(3).await;
+async fn follower_reads_are_linearisable() {
+    let mut group = TestGroup::prepared(3).await;
     let audit_log = |number: usize| group.dir.path().join(format!("audit-{number}"));
     let logs: Vec<_> = (0..3).map(audit_log).collect();
     for (config, log) in group.configs.iter_mut().zip(&logs) {
@@ -361,7 +361,7 @@ async fn every_member_answers_reads_and_none_from_the_past() {
 
 /// An administrator replaces a lost member. The new member counts towards the quorum, and the old volume cannot rejoin.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_member_is_replaced() {
+async fn lost_member_is_replaced() {
     let mut group = TestGroup::running(3).await;
     let first = group.leader().await;
     let alice = User::registered(&group, first, "alice").await;
@@ -370,8 +370,8 @@ async fn a_lost_member_is_replaced() {
     group.crash(first).await;
     let lost = group.descriptor.members[first].id;
     let new = group.new_member().await;
-    let refused = group.start(3).await.unwrap_err();
-    assert!(matches!(refused, MemberError::Group(GroupError::NotAMember { .. })), "{refused}");
+    let error = group.start(3).await.unwrap_err();
+    assert!(matches!(error, MemberError::Group(GroupError::NotAMember { .. })), "{error}");
     let unsigned = group.latest.clone();
     let signed = group.next_descriptor(|next| {
         next.members.retain(|member| member.id != lost);
@@ -385,11 +385,11 @@ async fn a_lost_member_is_replaced() {
     };
     let stranger = Descriptor { number: 1, former: Some(unsigned.hash()), ..unsigned };
     let stranger = SignedDescriptor::next(&group.id, &stranger, &[&Key::of("mallory")]);
-    let refused = eventually(async || match change(encode(&stranger)).await {
+    let error = eventually(async || match change(encode(&stranger)).await {
         Err(status) if status.code() == Code::Unavailable => Err(status),
         other => Ok(other),
     });
-    assert_eq!(reason(&refused.await.unwrap_err()), "RECORD_REFUSED");
+    assert_eq!(reason(&error.await.unwrap_err()), "RECORD_REFUSED");
     eventually(async || change(signed.clone()).await).await;
     // Resubmitting the current descriptor is harmless.
     change(signed.clone()).await.unwrap();
@@ -397,7 +397,7 @@ async fn a_lost_member_is_replaced() {
     group.start(3).await.unwrap();
     let wanted: BTreeSet<u64> = group.latest.members.iter().map(|it| it.id.as_u64()).collect();
     let raft = &group.members[3].as_ref().unwrap().raft;
-    let waiting = raft.wait(Some(LONG));
+    let waiting = raft.wait(Some(TEST_TIMEOUT));
     let made = waiting.metrics(
         |metrics| {
             let membership = metrics.membership_config.membership();
@@ -421,17 +421,17 @@ async fn a_lost_member_is_replaced() {
     // The old volume restarts, learns of its removal and exits with an error.
     group.start(first).await.unwrap();
     let old = group.members[first].take().unwrap();
-    let ended = tokio::time::timeout(LONG, old.until(&Shutdown::new())).await.unwrap();
+    let ended = tokio::time::timeout(TEST_TIMEOUT, old.until(&Shutdown::new())).await.unwrap();
     assert!(matches!(ended, Err(MemberError::Dismissed { member }) if member == lost), "{ended:?}");
     group.stop_all().await;
 }
 
 /// Proves S19 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_outlives_the_leader_and_a_restart_of_all() {
+async fn acknowledged_writes_survive_failover_and_restart() {
     let mut group = TestGroup::running(3).await;
     let first_leader = group.leader().await;
-    let survivor = other_than(first_leader);
+    let survivor = follower_of(first_leader);
     let channel = group.channel(survivor);
     let alice = User::registered(&group, survivor, "alice").await;
     let before = alice.create(&channel, "before", &[1]).await;
@@ -465,7 +465,7 @@ async fn what_was_acknowledged_outlives_the_leader_and_a_restart_of_all() {
 }
 
 /// A group of three whose followers have crashed, with a channel to the leader and a registered user.
-async fn a_leader_alone() -> (TestGroup, usize, Channel, User) {
+async fn isolated_leader() -> (TestGroup, usize, Channel, User) {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
     let channel = group.channel(leader);
@@ -480,8 +480,8 @@ async fn a_leader_alone() -> (TestGroup, usize, Channel, User) {
 /// returns.
 /// Proves S6, S23 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_a_majority_answers_nothing() {
-    let (mut group, leader, channel, alice) = a_leader_alone().await;
+async fn leader_without_quorum_serves_nothing() {
+    let (mut group, leader, channel, alice) = isolated_leader().await;
     let submission = alice.submission(Draft::default().file(alice.home, "a", &[], 0));
     let mut request = alice.request(pb::SubmitRequest { submission: submission.clone().into() });
     request.set_timeout(Duration::from_millis(300));
@@ -491,21 +491,21 @@ async fn a_leader_without_a_majority_answers_nothing() {
         "{unanswered:?}"
     );
     // Reads fail with `NO_QUORUM` until the leader steps down.
-    let given_up = async {
+    let stepped_down = async {
         loop {
             let request = alice.request(alice.walk_request("a", 0));
-            let refused = directory(&channel).read(request).await.unwrap_err();
-            assert_eq!(refused.code(), Code::Unavailable);
-            match reason(&refused).as_str() {
+            let error = directory(&channel).read(request).await.unwrap_err();
+            assert_eq!(error.code(), Code::Unavailable);
+            match reason(&error).as_str() {
                 "NO_QUORUM" => {}
                 "NOT_LEADER" => return,
                 other => panic!("{other}"),
             }
         }
     };
-    tokio::time::timeout(LONG, given_up).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, stepped_down).await.unwrap();
 
-    group.start(other_than(leader)).await.unwrap();
+    group.start(follower_of(leader)).await.unwrap();
     let (outcomes, _) = alice.send(&channel, submission.clone()).await;
     assert!(outcomes[0].is_ok(), "{outcomes:?}");
     let read = alice.walk(&channel, "a").await;
@@ -515,18 +515,18 @@ async fn a_leader_without_a_majority_answers_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_stop_lets_another_lead_first() {
+async fn stopping_leader_waits_for_successor() {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
-    let channel = group.channel(other_than(leader));
+    let channel = group.channel(follower_of(leader));
     let alice = User::registered(&group, leader, "alice").await;
     let shutdown = Shutdown::new();
     let mut stopping = group.members[leader].take().unwrap();
     // Elections take longer on a busy machine.
-    stopping.timing.step_down = LONG;
+    stopping.timing.step_down = TEST_TIMEOUT;
     let raft = stopping.raft.clone();
     shutdown.request("the test says so");
-    tokio::time::timeout(LONG, stopping.until(&shutdown)).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
     let last_known = raft.metrics().borrow().current_leader;
     let own = group.descriptor.members[leader].id.as_u64();
     assert!(last_known.is_some_and(|last| last != own), "{last_known:?}");
@@ -536,17 +536,17 @@ async fn a_leader_that_is_told_to_stop_lets_another_lead_first() {
 
 /// With `step_down` at zero, only an explicit handover can produce a successor in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_stop_hands_over() {
+async fn stopping_leader_hands_over() {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
-    let channel = group.channel(other_than(leader));
+    let channel = group.channel(follower_of(leader));
     let alice = User::registered(&group, leader, "alice").await;
     let shutdown = Shutdown::new();
     let mut stopping = group.members[leader].take().unwrap();
     stopping.timing.step_down = Duration::ZERO;
     let raft = stopping.raft.clone();
     shutdown.request("the test says so");
-    tokio::time::timeout(LONG, stopping.until(&shutdown)).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
     let last_known = raft.metrics().borrow().current_leader;
     let own = group.descriptor.members[leader].id.as_u64();
     assert!(last_known.is_some_and(|last| last != own), "{last_known:?}");
@@ -556,8 +556,8 @@ async fn a_leader_that_is_told_to_stop_hands_over() {
 
 /// A submission that can never commit fails with `STOPPING` instead of waiting for the drain timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_stop_keeps_nobody_waiting() {
-    let (mut group, leader, channel, alice) = a_leader_alone().await;
+async fn stopping_leader_fails_pending_submissions() {
+    let (mut group, leader, channel, alice) = isolated_leader().await;
     let mut stopping = group.members[leader].take().unwrap();
     let raft = stopping.raft.clone();
     let before = raft.metrics().borrow().last_log_index;
@@ -568,15 +568,15 @@ async fn a_leader_that_is_told_to_stop_keeps_nobody_waiting() {
     let shutdown = Shutdown::new();
     stopping.timing.step_down = Duration::ZERO;
     shutdown.request("the test says so");
-    tokio::time::timeout(LONG, stopping.until(&shutdown)).await.unwrap().unwrap();
-    let refused = waiting.await.unwrap().unwrap_err();
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::Unavailable, "STOPPING"));
+    tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
+    let error = waiting.await.unwrap().unwrap_err();
+    assert_eq!((error.code(), reason(&error).as_str()), (Code::Unavailable, "STOPPING"));
     group.stop_all().await;
 }
 
 /// Proves S24 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_are_proven_and_bundles_checked_at_the_door() {
+async fn invalid_proofs_and_bundles_are_rejected() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -584,19 +584,19 @@ async fn sessions_are_proven_and_bundles_checked_at_the_door() {
     let now = unix_ms();
 
     // Reads require a fresh proof of an open session.
-    let stranger = alice.proof(now + 50_000);
+    let valid_proof = alice.proof(now + 50_000);
     let other_key = coffer_model::session::SessionProof {
         key: coffer_model::signing::Signer::public_key(&mallory.session),
-        ..stranger.clone()
+        ..valid_proof.clone()
     };
-    let elsewhere = coffer_model::session::SessionProof {
+    let other_cluster = coffer_model::session::SessionProof {
         audience: coffer_model::id::ClusterId::from_bytes([1; 32]),
-        ..stranger.clone()
+        ..valid_proof.clone()
     };
     let rows = [
-        ("forged", stranger.sign(&mallory.session), "SESSION_PROOF_INVALID"),
+        ("forged", valid_proof.sign(&mallory.session), "SESSION_PROOF_INVALID"),
         ("of another session's key", other_key.sign(&mallory.session), "SESSION_CLOSED"),
-        ("for another cluster", elsewhere.sign(&alice.session), "SESSION_PROOF_INVALID"),
+        ("for another cluster", other_cluster.sign(&alice.session), "SESSION_PROOF_INVALID"),
         (
             "expired",
             alice.proof(now - CLOCK_SKEW_MS_MAX - 1000).sign(&alice.session),
@@ -608,16 +608,16 @@ async fn sessions_are_proven_and_bundles_checked_at_the_door() {
     ];
     for (what, header, expected) in rows {
         let request = with_header(alice.walk_request("a", 0), &header);
-        let refused = directory(&channel).read(request).await.unwrap_err();
+        let error = directory(&channel).read(request).await.unwrap_err();
         assert_eq!(
-            (refused.code(), reason(&refused).as_str()),
+            (error.code(), reason(&error).as_str()),
             (Code::Unauthenticated, expected),
             "{what}"
         );
     }
     let bare = Request::new(alice.walk_request("a", 0));
-    let refused = directory(&channel).read(bare).await.unwrap_err();
-    assert_eq!(reason(&refused), "SESSION_REQUIRED");
+    let error = directory(&channel).read(bare).await.unwrap_err();
+    assert_eq!(reason(&error), "SESSION_REQUIRED");
 
     // A bundle that can never apply is rejected with the reason.
     let submit = async |user: &User, submission: Vec<u8>| {
@@ -629,19 +629,19 @@ async fn sessions_are_proven_and_bundles_checked_at_the_door() {
     let middle = tampered.len() / 2;
     tampered[middle] ^= 1;
     assert_eq!(reason(&submit(&alice, tampered).await), "BUNDLE_REJECTED");
-    let refused = submit(&alice, vec![7; 5 << 20]).await;
-    assert!(matches!(rejection(&refused), BundleRejection::Malformed(_)));
-    assert_eq!(refused.code(), Code::FailedPrecondition);
+    let error = submit(&alice, vec![7; 5 << 20]).await;
+    assert!(matches!(rejection(&error), BundleRejection::Malformed(_)));
+    assert_eq!(error.code(), Code::FailedPrecondition);
     // Another user's proof.
-    let refused = submit(&mallory, alice.submission(draft())).await;
-    assert_eq!(rejection(&refused), BundleRejection::Session);
-    assert_eq!(refused.code(), Code::Unauthenticated);
+    let error = submit(&mallory, alice.submission(draft())).await;
+    assert_eq!(rejection(&error), BundleRejection::Session);
+    assert_eq!(error.code(), Code::Unauthenticated);
     // An expired bundle: the rejection includes the current log time.
     let session = coffer_model::bundle::Author::Session(alice.certificate.hash());
     let log_time = coffer_model::time::LogTime::from_unix_ms(group.log_time().await);
     let past = coffer_model::time::LogTime::from_unix_ms(1000);
-    let refused = submit(&alice, alice.sign(draft(), session, past)).await;
-    assert!(matches!(rejection(&refused), BundleRejection::Expired(time) if time >= log_time));
+    let error = submit(&alice, alice.sign(draft(), session, past)).await;
+    assert!(matches!(rejection(&error), BundleRejection::Expired(time) if time >= log_time));
     // None of the rejected bundles was applied.
     let read = alice.walk(&channel, "a").await;
     let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
@@ -650,40 +650,40 @@ async fn sessions_are_proven_and_bundles_checked_at_the_door() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_password_is_proven_and_guesses_are_counted() {
+async fn login_verifies_password_and_throttles_failures() {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
-    let follower = other_than(leader);
-    let (at_leader, elsewhere) = (group.channel(leader), group.channel(follower));
+    let follower = follower_of(leader);
+    let (at_leader, at_follower) = (group.channel(leader), group.channel(follower));
     let alice = User::registered(&group, leader, "alice").await;
 
     // A login can start at one member and finish at another.
-    for channels in [(&at_leader, &elsewhere), (&elsewhere, &at_leader)] {
+    for channels in [(&at_leader, &at_follower), (&at_follower, &at_leader)] {
         let login = alice.login(channels, b"secret").await.unwrap();
         assert_eq!(login.keyring, "keyring of alice".as_bytes());
         assert!(login.log_time_ms > 0);
         let proof: OpProof = decode("op proof", &login.user_proof).unwrap();
         proof.verify(&group.id, |_, _| false).unwrap();
     }
-    let wrong = alice.login((&elsewhere, &elsewhere), b"guess").await.unwrap_err();
+    let wrong = alice.login((&at_follower, &at_follower), b"guess").await.unwrap_err();
     assert_eq!((wrong.code(), reason(&wrong).as_str()), (Code::Unauthenticated, "WRONG_PASSWORD"));
 
     // An unknown name is indistinguishable from a wrong password.
-    let mut nobody = User::registered(&group, leader, "bob").await;
-    nobody.name = "nobody".parse().unwrap();
-    let unknown = nobody.login((&at_leader, &at_leader), b"guess").await.unwrap_err();
+    let mut unknown_user = User::registered(&group, leader, "bob").await;
+    unknown_user.name = "nobody".parse().unwrap();
+    let unknown = unknown_user.login((&at_leader, &at_leader), b"guess").await.unwrap_err();
     assert_eq!((unknown.code(), unknown.message()), (wrong.code(), wrong.message()));
     assert_eq!(unknown.details(), wrong.details());
 
     // Any member returns an existing user's encrypted keyring without a login.
     let keyring = async |name: &str| {
-        coffer_proto::v1::login_service_client::LoginServiceClient::new(elsewhere.clone())
+        coffer_proto::v1::login_service_client::LoginServiceClient::new(at_follower.clone())
             .get_keyring(pb::GetKeyringRequest { name: name.to_owned() })
             .await
     };
-    let told = keyring("alice").await.unwrap().into_inner();
-    assert_eq!(told.keyring, "keyring of alice".as_bytes());
-    let proof: OpProof = decode("op proof", &told.user_proof).unwrap();
+    let response = keyring("alice").await.unwrap().into_inner();
+    assert_eq!(response.keyring, "keyring of alice".as_bytes());
+    let proof: OpProof = decode("op proof", &response.user_proof).unwrap();
     proof.verify(&group.id, |_, _| false).unwrap();
     let unknown = keyring("somebody").await.unwrap_err();
     assert_eq!((unknown.code(), reason(&unknown).as_str()), (Code::NotFound, "USER_UNKNOWN"));
@@ -694,14 +694,14 @@ async fn a_password_is_proven_and_guesses_are_counted() {
     }
     let limited = async {
         loop {
-            let refused = alice.login((&at_leader, &at_leader), b"guess").await.unwrap_err();
-            if refused.code() == Code::ResourceExhausted {
-                return refused;
+            let error = alice.login((&at_leader, &at_leader), b"guess").await.unwrap_err();
+            if error.code() == Code::ResourceExhausted {
+                return error;
             }
-            assert_eq!(reason(&refused), "WRONG_PASSWORD");
+            assert_eq!(reason(&error), "WRONG_PASSWORD");
         }
     };
-    let limited = tokio::time::timeout(LONG, limited).await.unwrap();
+    let limited = tokio::time::timeout(TEST_TIMEOUT, limited).await.unwrap();
     assert_eq!(reason(&limited), "TOO_MANY_ATTEMPTS");
     // The same limit applies to fetching the keyring.
     assert_eq!(reason(&keyring("alice").await.unwrap_err()), "TOO_MANY_ATTEMPTS");
@@ -718,10 +718,10 @@ async fn a_password_is_proven_and_guesses_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn storage_nodes_report_and_follow_the_feed() {
+async fn storage_nodes_report_and_read_feed() {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
-    let follower = other_than(leader);
+    let follower = follower_of(leader);
     let alice = User::registered(&group, leader, "alice").await;
     let chunks: Vec<u64> = (0..100).collect();
     alice.create(&group.channel(leader), "big", &chunks).await;
@@ -837,7 +837,7 @@ async fn storage_nodes_report_and_follow_the_feed() {
 
 /// A valid certificate alone does not grant access to the member service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_those_in_the_descriptor_are_members() {
+async fn member_service_requires_listed_member() {
     let mut group = TestGroup::running(1).await;
     group.leader().await;
     let member = |id: [u8; 16]| ProcessId::new("metadata", id).unwrap();
@@ -854,8 +854,8 @@ async fn only_those_in_the_descriptor_are_members() {
         (group.node_channel(0, 0), "NOT_A_MEMBER"),
     ];
     for (channel, expected) in rows {
-        let refused = ask(channel.clone()).await;
-        assert_eq!((refused.code(), reason(&refused).as_str()), (Code::PermissionDenied, expected));
+        let error = ask(channel.clone()).await;
+        assert_eq!((error.code(), reason(&error).as_str()), (Code::PermissionDenied, expected));
         let clock = member_client(channel).read_clock(internal_pb::ReadClockRequest {}).await;
         assert_eq!(clock.unwrap_err().code(), Code::PermissionDenied);
     }
@@ -864,15 +864,15 @@ async fn only_those_in_the_descriptor_are_members() {
     let mut files =
         stranger.issue_into(&group.dir.path().join("stranger"), &[], &member([1; 16])).unwrap();
     files.ca = group.configs[0].tls.ca.clone();
-    let refused = ask(group.channel_with(0, &files)).await;
-    assert_ne!(refused.code(), Code::PermissionDenied);
+    let error = ask(group.channel_with(0, &files)).await;
+    assert_ne!(error.code(), Code::PermissionDenied);
     group.stop_all().await;
 }
 
 /// A storage node, or a member with another ID, listens at a member's address and must not be called.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_else_answers_for_a_member() {
-    let group = TestGroup::founded(2).await;
+async fn channels_verify_member_identity() {
+    let group = TestGroup::prepared(2).await;
     let (address, own) = (group.configs[1].listen, group.descriptor.members[1].id);
     let opened = Opened::open(&group.configs[0]).unwrap();
     let channels = MemberChannels::new(&opened.group, &opened.tls, &Moved::default()).unwrap();
@@ -880,7 +880,7 @@ async fn nobody_else_answers_for_a_member() {
     let node = ProcessId::new("storage", *node_id(0).as_bytes()).unwrap();
     let right =
         process_of_certificate(&read_certificates(&group.configs[1].tls.certificate).unwrap());
-    for (peer, let_in) in [(stranger, false), (node, false), (right.unwrap(), true)] {
+    for (peer, is_accepted) in [(stranger, false), (node, false), (right.unwrap(), true)] {
         let files = group.dir.path().join("answering");
         let files = group.authority.issue_into(&files, &[], &peer).unwrap();
         let server = GrpcServer::new(
@@ -893,7 +893,7 @@ async fn nobody_else_answers_for_a_member() {
         let serving = tokio::spawn(server.serve(listener, routes, stop.clone()));
         let call = channels.raft(own).unwrap().read_clock(internal_pb::ReadClockRequest {}).await;
         // The right identity receives the call, but does not implement the service.
-        let expected = if let_in { Code::Unimplemented } else { Code::Unavailable };
+        let expected = if is_accepted { Code::Unimplemented } else { Code::Unavailable };
         assert_eq!(call.unwrap_err().code(), expected, "{peer}");
         stop.cancel();
         serving.await.unwrap().unwrap();
@@ -901,7 +901,7 @@ async fn nobody_else_answers_for_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_is_used_by_its_own_member_of_its_own_cluster_only() {
+async fn startup_rejects_locked_or_foreign_volume() {
     let mut group = TestGroup::running(1).await;
     group.leader().await;
 
@@ -919,51 +919,51 @@ async fn a_volume_is_used_by_its_own_member_of_its_own_cluster_only() {
     group.stop_all().await;
 
     // Another cluster's descriptor.
-    let other = TestGroup::founded(1).await;
+    let other = TestGroup::prepared(1).await;
     let foreign = Config {
         descriptor: other.configs[0].descriptor.clone(),
         layout: other.configs[0].layout.clone(),
         ..group.configs[0].clone()
     };
-    let refused = start_anywhere(foreign).await;
+    let error = startup_error(foreign).await;
     assert!(
-        matches!(refused, MemberError::Identity(IdentityError::ForeignVolume { .. })),
-        "{refused}"
+        matches!(error, MemberError::Identity(IdentityError::ForeignVolume { .. })),
+        "{error}"
     );
 
     // A new volume with another's certificate, then one that is not in the descriptor.
     let stranger = Config { data_dir: group.dir.path().join("new"), ..group.configs[0].clone() };
-    let refused = start_anywhere(stranger).await;
-    assert!(matches!(refused, MemberError::Certificate { .. }), "{refused}");
+    let error = startup_error(stranger).await;
+    assert!(matches!(error, MemberError::Certificate { .. }), "{error}");
     let data_dir = group.dir.path().join("other");
     let identity = ProcessIdentity::load_or_create(&data_dir, ROLE, None).unwrap();
     let tls = group.authority.issue_into(&group.dir.path().join("x"), &[], identity.process_id());
     drop(identity);
     let stranger = Config { data_dir, tls: tls.unwrap(), ..group.configs[0].clone() };
-    let refused = start_anywhere(stranger).await;
-    assert!(matches!(refused, MemberError::Group(GroupError::NotAMember { .. })), "{refused}");
+    let error = startup_error(stranger).await;
+    assert!(matches!(error, MemberError::Group(GroupError::NotAMember { .. })), "{error}");
 
     // Another member's store under this member's identity.
     let mixed = group.dir.path().join("mixed");
     copy_dir(&group.configs[0].data_dir, &mixed);
     std::fs::remove_dir_all(mixed.join("raft")).unwrap();
     let lost = Config { data_dir: mixed.clone(), ..group.configs[0].clone() };
-    let refused = start_anywhere(lost.clone()).await;
-    assert!(matches!(refused, MemberError::StoreLost { .. }), "{refused}");
+    let error = startup_error(lost.clone()).await;
+    assert!(matches!(error, MemberError::StoreLost { .. }), "{error}");
     let stranger = MemberId::from_u64(1);
     drop(Store::open(&mixed.join("raft"), &group.id, stranger).unwrap());
-    let refused = start_anywhere(lost).await;
-    assert!(matches!(refused, MemberError::Store(StoreError::Foreign { .. })), "{refused}");
+    let error = startup_error(lost).await;
+    assert!(matches!(error, MemberError::Store(StoreError::Foreign { .. })), "{error}");
 
     // A world-readable login secret.
     use std::os::unix::fs::PermissionsExt;
     let open = std::fs::Permissions::from_mode(0o644);
     std::fs::set_permissions(&group.configs[0].opaque_setup, open).unwrap();
-    let refused = start_anywhere(group.configs[0].clone()).await;
-    assert!(matches!(refused, MemberError::Setup(SetupError::Exposed { .. })), "{refused}");
+    let error = startup_error(group.configs[0].clone()).await;
+    assert!(matches!(error, MemberError::Setup(SetupError::Exposed { .. })), "{error}");
 }
 
-async fn start_anywhere(config: Config) -> MemberError {
+async fn startup_error(config: Config) -> MemberError {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     Running::start(config, LogPolicy::STANDARD, ListenSocket::Listening(listener))
         .await
@@ -975,7 +975,7 @@ async fn start_anywhere(config: Config) -> MemberError {
 /// reached the disk.
 /// Proves S22 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_write_ends_the_member_and_the_next_start_recovers() {
+async fn write_failure_stops_member_and_restart_recovers() {
     for fault in [WriteFault::NotDone, WriteFault::DoneButReported] {
         let mut group = TestGroup::running(1).await;
         let channel = group.channel(0);
@@ -1005,7 +1005,7 @@ async fn a_failed_write_ends_the_member_and_the_next_start_recovers() {
 
 /// Concurrent submissions share Raft entries, and each gets its own result.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn submissions_that_wait_share_an_entry() {
+async fn concurrent_submissions_are_batched() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -1045,7 +1045,7 @@ const SHORT_LOG: LogPolicy = LogPolicy {
     bytes_max: 100 << 20,
     kept_entries: 60,
     kept_bytes: 50 << 20,
-    look_every: Duration::from_millis(20),
+    check_interval: Duration::from_millis(20),
 };
 
 /// Polls until `done` returns true.
@@ -1055,7 +1055,7 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(LONG, waiting).await.unwrap_or_else(|_| panic!("{what}"));
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("{what}"));
 }
 
 impl TestGroup {
@@ -1064,18 +1064,18 @@ impl TestGroup {
     }
 
     /// The first unpurged index of a member's log.
-    fn log_begin(&self, number: usize) -> u64 {
+    fn first_log_index(&self, number: usize) -> u64 {
         let metrics = self.running_member(number).raft.metrics().borrow().clone();
         metrics.purged.map_or(0, |purged| purged.index + 1)
     }
 
     /// Creates files until a member's log is truncated beyond `index`.
-    async fn fill_until_cut(&self, user: &User, number: usize, index: u64, word: &str) -> u64 {
+    async fn fill_until_truncated(&self, user: &User, number: usize, index: u64, label: &str) -> u64 {
         let (channel, mut count, mut revision) = (self.channel(number), 0, 0);
         // Chunk IDs unique to this call.
-        let first = word.bytes().map(u64::from).sum::<u64>() * 1000;
-        while self.log_begin(number) <= index {
-            revision = user.create(&channel, &format!("{word} {count}"), &[first + count]).await;
+        let first = label.bytes().map(u64::from).sum::<u64>() * 1000;
+        while self.first_log_index(number) <= index {
+            revision = user.create(&channel, &format!("{label} {count}"), &[first + count]).await;
             count += 1;
             assert!(count < 1000, "the log was not truncated");
         }
@@ -1101,7 +1101,7 @@ impl TestGroup {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(LONG, compared).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, compared).await.unwrap();
     }
 
     async fn assert_has(&self, user: &User, number: usize, name: &str) {
@@ -1114,46 +1114,46 @@ impl TestGroup {
 /// A member behind the truncated log receives an identical state by snapshot while the group keeps serving. It can then
 /// restart and form a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
-    let mut group = TestGroup::founded(3).await;
+async fn lagging_member_catches_up_by_snapshot() {
+    let mut group = TestGroup::prepared(3).await;
     group.policy = SHORT_LOG;
     for number in 0..3 {
         group.start(number).await.unwrap();
     }
     let leader = group.leader().await;
-    let (away, third) = (other_than(leader), other_than(other_than(leader)));
+    let (lagging, third) = (follower_of(leader), follower_of(follower_of(leader)));
     let alice = User::registered(&group, leader, "alice").await;
     alice.create(&group.channel(leader), "before", &[1]).await;
-    let last = group.running_member(away).raft.metrics().borrow().last_log_index.unwrap();
-    group.crash(away).await;
-    let revision = group.fill_until_cut(&alice, leader, last + 1, "while away").await;
+    let last = group.running_member(lagging).raft.metrics().borrow().last_log_index.unwrap();
+    group.crash(lagging).await;
+    let revision = group.fill_until_truncated(&alice, leader, last + 1, "while away").await;
 
-    group.start(away).await.unwrap();
+    group.start(lagging).await.unwrap();
     // The group keeps serving.
     let during = alice.create(&group.channel(leader), "during", &[2]).await;
     assert!(during > revision);
-    group.assert_same_state(leader, away).await;
+    group.assert_same_state(leader, lagging).await;
     let generation = |store: &Store| {
         store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap()
     };
-    assert!(generation(&group.running_member(away).store).is_some(), "it came by snapshot");
+    assert!(generation(&group.running_member(lagging).store).is_some(), "it came by snapshot");
     for name in ["before", "while away 0", "during"] {
-        group.assert_has(&alice, away, name).await;
+        group.assert_has(&alice, lagging, name).await;
     }
-    until("a matching comparison", || group.state_of(away).unchecked_seconds.is_none()).await;
+    until("a matching comparison", || group.state_of(lagging).unchecked_seconds.is_none()).await;
     // The snapshot survives a restart, and the log continues from it.
-    group.crash(away).await;
-    group.start(away).await.unwrap();
-    group.assert_same_state(leader, away).await;
+    group.crash(lagging).await;
+    group.start(lagging).await.unwrap();
+    group.assert_same_state(leader, lagging).await;
 
     // The quorum now depends on the member that installed the snapshot.
     group.crash(third).await;
-    group.fill_until_cut(&alice, leader, group.log_begin(leader) + 100, "with two").await;
+    group.fill_until_truncated(&alice, leader, group.first_log_index(leader) + 100, "with two").await;
     group.start(third).await.unwrap();
     group.assert_same_state(leader, third).await;
     group.crash(leader).await;
-    alice.create(&group.channel(away), "without the leader", &[3]).await;
-    group.assert_same_state(away, third).await;
+    alice.create(&group.channel(lagging), "without the leader", &[3]).await;
+    group.assert_same_state(lagging, third).await;
     group.assert_has(&alice, third, "before").await;
     group.stop_all().await;
 
@@ -1171,23 +1171,23 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
 
 /// An empty member catches up by snapshot if the log was truncated, and from the log otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_nothing_catches_up() {
+async fn empty_member_catches_up() {
     for (policy, by_snapshot) in [(SHORT_LOG, true), (LogPolicy::STANDARD, false)] {
-        let mut group = TestGroup::founded(3).await;
+        let mut group = TestGroup::prepared(3).await;
         group.policy = policy;
-        let founding = volumes::copy_of_volume(&group, 2, "founding");
+        let initial_volume = volumes::copy_of_volume(&group, 2, "founding");
         for number in 0..3 {
             group.start(number).await.unwrap();
         }
         group.leader().await;
         group.crash(2).await;
-        volumes::replace_volume(&group, 2, &founding);
+        volumes::replace_volume(&group, 2, &initial_volume);
         let leader = group.leader().await;
         // Log time starts without the missing member's clock.
         while group.log_time().await == 0 {}
         let alice = User::registered(&group, leader, "alice").await;
         if policy == SHORT_LOG {
-            group.fill_until_cut(&alice, leader, 50, "early").await;
+            group.fill_until_truncated(&alice, leader, 50, "early").await;
         } else {
             for number in 0..20 {
                 alice.create(&group.channel(leader), &format!("early {number}"), &[number]).await;
@@ -1208,33 +1208,33 @@ async fn a_member_with_nothing_catches_up() {
 
 /// A short absence needs no snapshot, even across a truncation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_shortly_catches_up_from_the_log() {
-    let mut group = TestGroup::founded(3).await;
+async fn briefly_absent_member_catches_up_from_log() {
+    let mut group = TestGroup::prepared(3).await;
     group.policy = LogPolicy { kept_entries: 95, ..SHORT_LOG };
     for number in 0..3 {
         group.start(number).await.unwrap();
     }
     let leader = group.leader().await;
-    let away = other_than(leader);
+    let lagging = follower_of(leader);
     let alice = User::registered(&group, leader, "alice").await;
     // Stop just before the next truncation.
     let channel = group.channel(leader);
     let last = || group.running_member(leader).raft.metrics().borrow().last_log_index.unwrap();
     let mut number = 0;
-    while last() < group.log_begin(leader) + 98 {
+    while last() < group.first_log_index(leader) + 98 {
         alice.create(&channel, &format!("file {number}"), &[number]).await;
         number += 1;
     }
-    let begin = group.log_begin(leader);
-    let raft = group.running_member(away).raft.clone();
+    let begin = group.first_log_index(leader);
+    let raft = group.running_member(lagging).raft.clone();
     let reached = last();
     until("it has all", || raft.metrics().borrow().last_log_index >= Some(reached)).await;
     drop(raft);
-    group.crash(away).await;
-    group.fill_until_cut(&alice, leader, begin, "away").await;
-    group.start(away).await.unwrap();
-    group.assert_same_state(leader, away).await;
-    let store = &group.running_member(away).store;
+    group.crash(lagging).await;
+    group.fill_until_truncated(&alice, leader, begin, "away").await;
+    group.start(lagging).await.unwrap();
+    group.assert_same_state(leader, lagging).await;
+    let store = &group.running_member(lagging).store;
     let generation =
         store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
     assert_eq!(generation, None, "no snapshot was needed");
@@ -1242,20 +1242,20 @@ async fn a_member_that_was_away_shortly_catches_up_from_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_large_entries_is_cut() {
-    let mut group = TestGroup::founded(1).await;
+async fn log_is_truncated_by_size() {
+    let mut group = TestGroup::prepared(1).await;
     let (bytes_max, kept_bytes) = (2 << 20, 1 << 20);
     group.policy = LogPolicy {
         bytes_max,
         kept_bytes,
-        look_every: SHORT_LOG.look_every,
+        check_interval: SHORT_LOG.check_interval,
         ..LogPolicy::STANDARD
     };
     group.start(0).await.unwrap();
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
     let mut number = 0;
-    while group.log_begin(0) == 0 {
+    while group.first_log_index(0) == 0 {
         let draft = Draft::default().file(alice.home, &format!("file {number}"), &[], 60 << 10);
         alice.send(&channel, alice.submission(draft)).await;
         number += 1;
@@ -1275,10 +1275,10 @@ async fn a_log_of_large_entries_is_cut() {
 
 /// Damaged snapshots and unauthorised senders are rejected, and the member's state is unaffected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
+async fn invalid_or_unauthorised_snapshots_are_rejected() {
     let mut group = TestGroup::running(3).await;
     let leader = group.leader().await;
-    let follower = other_than(leader);
+    let follower = follower_of(leader);
     let alice = User::registered(&group, leader, "alice").await;
     alice.create(&group.channel(leader), "before", &[1]).await;
     let peer = |number: usize| {
@@ -1286,11 +1286,11 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
         process_of_certificate(&read_certificates(certificate).unwrap()).unwrap()
     };
     let vote = group.running_member(leader).raft.metrics().borrow().vote;
-    let led = openraft::CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
+    let leader_id = openraft::CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
     let header = Header {
         cluster: group.id,
         vote,
-        last: LogId::new(led, 1 << 40),
+        last: LogId::new(leader_id, 1 << 40),
         membership: StoredMembership::default(),
     };
     let view = View::of(&group.running_member(leader).store);
@@ -1335,18 +1335,18 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
         (&as_leader, later, "SNAPSHOT_VERSION"),
         (&as_leader, messages(&foreign), "SNAPSHOT_FOREIGN"),
         (&as_leader, messages(&candidate), "NOT_YOURS"),
-        (&group.channel_as(follower, &peer(other_than(follower))), good.clone(), "NOT_YOURS"),
+        (&group.channel_as(follower, &peer(follower_of(follower))), good.clone(), "NOT_YOURS"),
         (&group.node_channel(follower, 0), good.clone(), "NOT_A_MEMBER"),
         (&group.channel(follower), good.clone(), "NOT_IN_DESCRIPTOR"),
     ];
     for (channel, messages, expected) in rows {
-        let refused = send(channel, &messages).await.unwrap_err();
-        assert_eq!(reason(&refused), expected, "{refused}");
+        let error = send(channel, &messages).await.unwrap_err();
+        assert_eq!(reason(&error), expected, "{error}");
     }
     // A snapshot from a deposed leader, or of entries already applied, is ignored. The response carries the current
     // vote.
     let former = Header { vote: Vote::new_committed(0, vote.leader_id.node_id), ..header.clone() };
-    let known = Header { last: LogId::new(led, 0), ..header };
+    let known = Header { last: LogId::new(leader_id, 0), ..header };
     for header in [former, known] {
         let answer = send(&as_leader, &messages(&header)[..1]).await.unwrap().into_inner();
         assert_eq!(answer.message, encode_vote(&vote));
@@ -1363,7 +1363,7 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
 }
 
 #[test]
-fn a_members_id_is_the_beginning_of_its_volumes_id() {
+fn member_id_is_prefix_of_volume_id() {
     let dir = tempfile::tempdir().unwrap();
     let (id, key) = init_member(dir.path()).unwrap();
     assert_eq!(init_member(dir.path()).unwrap(), (id, key));

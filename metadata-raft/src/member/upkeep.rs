@@ -11,20 +11,20 @@ use crate::storage::store::{INDEX_STEP, Store};
 use crate::threads::blocking;
 
 /// How often expired listings and recent states are dropped.
-const SWEEP_EVERY: Duration = Duration::from_secs(10);
-const INDEX_LOOK_EVERY: Duration = Duration::from_secs(1);
-const SYNC_MARK_EVERY: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+const INDEX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MARK_SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// How often to check whether blob files need compaction.
-const GARBAGE_LOOK_EVERY: Duration = Duration::from_secs(30);
+const GC_INTERVAL: Duration = Duration::from_secs(30);
 /// Backoff after a failed or ineffective collection.
-const GARBAGE_RETRY_AFTER: Duration = Duration::from_secs(3600);
+const GC_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// Periodically syncs the store's durability mark.
 pub(super) async fn sync_mark(store: Arc<Store>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(SYNC_MARK_EVERY) => {}
+            () = tokio::time::sleep(MARK_SYNC_INTERVAL) => {}
         }
         let store = Arc::clone(&store);
         // A disk failure poisons the store, which stops the member.
@@ -34,7 +34,7 @@ pub(super) async fn sync_mark(store: Arc<Store>, stop: CancellationToken) {
 
 /// Periodically reclaims the space of unreferenced blobs.
 pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) {
-    let mut pause = GARBAGE_LOOK_EVERY;
+    let mut pause = GC_INTERVAL;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -46,11 +46,11 @@ pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) 
             () = stop.cancelled() => return,
             collected = collecting => collected,
         };
-        pause = GARBAGE_LOOK_EVERY;
+        pause = GC_INTERVAL;
         if !matches!(collected, Ok(Ok(true))) {
             // The store reports corruption and write failures itself.
             tracing::warn!(?collected, "garbage collection failed");
-            pause = GARBAGE_RETRY_AFTER;
+            pause = GC_BACKOFF;
         }
     }
 }
@@ -58,7 +58,7 @@ pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) 
 /// Stores the upper nodes of the log's Merkle tree as the log grows.
 pub(super) async fn index_log(store: Arc<Store>, recent: Arc<Recent>, stop: CancellationToken) {
     let mut indexed = 0;
-    while stop.run_until_cancelled(tokio::time::sleep(INDEX_LOOK_EVERY)).await.is_some() {
+    while stop.run_until_cancelled(tokio::time::sleep(INDEX_CHECK_INTERVAL)).await.is_some() {
         while recent.latest() >= indexed + INDEX_STEP && !stop.is_cancelled() {
             let store = Arc::clone(&store);
             // A failure poisons the store, which stops the member.
@@ -71,7 +71,7 @@ pub(super) async fn index_log(store: Arc<Store>, recent: Arc<Recent>, stop: Canc
 }
 
 pub(super) async fn sweep(listings: Arc<Listings>, recent: Arc<Recent>, stop: CancellationToken) {
-    let mut tick = tokio::time::interval(SWEEP_EVERY);
+    let mut tick = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,

@@ -15,7 +15,7 @@ use tonic::Status;
 use crate::storage::types::{LogId, TypeConfig, Vote};
 
 /// Base timeout of an append, in addition to its transfer time.
-const ARRIVED_WITHIN: Duration = Duration::from_secs(1);
+const BASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Slowest supported link, 1.2 Mbit/s: the largest message, 4 MiB, takes half a minute.
 const BYTES_PER_SECOND_MIN: usize = 150_000;
 
@@ -24,24 +24,24 @@ type Answer = Result<AppendEntriesResponse<u64>, Status>;
 
 /// The append in flight to one member.
 #[derive(Debug, Default)]
-pub(crate) struct Appends(Option<Underway>);
+pub(crate) struct Appends(Option<InFlightAppend>);
 
 #[derive(Debug)]
-struct Underway {
+struct InFlightAppend {
     vote: Vote,
-    before: Option<LogId>,
+    prev_log_id: Option<LogId>,
     last: LogId,
     answer: AbortOnDropHandle<Answer>,
 }
 
 /// The timeout after which a request counts as lost and is resent.
-fn time_for(request: &Request) -> Duration {
+fn timeout_for(request: &Request) -> Duration {
     let bytes = request.entries.iter().map(|entry| match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.bytes().len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     });
     let millis = bytes.sum::<usize>().saturating_mul(1000) / BYTES_PER_SECOND_MIN;
-    ARRIVED_WITHIN + Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
+    BASE_TIMEOUT + Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
 async fn within(limit: Duration, answer: impl Future<Output = Answer>) -> Answer {
@@ -49,10 +49,10 @@ async fn within(limit: Duration, answer: impl Future<Output = Answer>) -> Answer
     timeout(limit, answer).await.map_err(late)?
 }
 
-impl Underway {
+impl InFlightAppend {
     /// Whether the response to this append is also valid for `request`.
-    fn answers(&self, request: &Request, last: LogId) -> bool {
-        self.vote == request.vote && self.before == request.prev_log_id && self.last <= last
+    fn covers(&self, request: &Request, last: LogId) -> bool {
+        self.vote == request.vote && self.prev_log_id == request.prev_log_id && self.last <= last
     }
 }
 
@@ -67,10 +67,10 @@ impl Appends {
         F: Future<Output = Answer> + Send + 'static,
     {
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
-            return send(request, ARRIVED_WITHIN).await;
+            return send(request, BASE_TIMEOUT).await;
         };
-        let underway = match self.0.take() {
-            Some(underway) if underway.answers(&request, last) => {
+        let in_flight = match self.0.take() {
+            Some(in_flight) if in_flight.covers(&request, last) => {
                 let heartbeat = Request {
                     vote: request.vote,
                     prev_log_id: request.prev_log_id,
@@ -78,18 +78,18 @@ impl Appends {
                     entries: Vec::new(),
                 };
                 // `send` records the response itself.
-                tokio::spawn(timeout(ARRIVED_WITHIN, send(heartbeat, ARRIVED_WITHIN)));
-                underway
+                tokio::spawn(timeout(BASE_TIMEOUT, send(heartbeat, BASE_TIMEOUT)));
+                in_flight
             }
             _ => {
-                let (vote, before, limit) = (request.vote, request.prev_log_id, time_for(&request));
+                let (vote, prev_log_id, limit) = (request.vote, request.prev_log_id, timeout_for(&request));
                 let answer = tokio::spawn(within(limit, send(request, limit)));
-                Underway { vote, before, last, answer: AbortOnDropHandle::new(answer) }
+                InFlightAppend { vote, prev_log_id, last, answer: AbortOnDropHandle::new(answer) }
             }
         };
-        let sent = underway.last;
+        let sent = in_flight.last;
         // Keep the call in `self`, so that dropping this future does not cancel it.
-        let answer = (&mut self.0.insert(underway).answer).await;
+        let answer = (&mut self.0.insert(in_flight).answer).await;
         self.0 = None;
         match answer {
             Ok(Ok(AppendEntriesResponse::Success)) if sent < last => {
@@ -126,14 +126,14 @@ mod tests {
 
     /// The link takes six heartbeats, the leader waits for one, and more entries arrive meanwhile.
     #[tokio::test(start_paused = true)]
-    async fn entries_arrive_however_often_raft_stops_waiting() {
+    async fn slow_append_survives_raft_timeouts() {
         let heartbeat = Duration::from_millis(150);
         let sent = Arc::new(Mutex::new(Vec::new()));
-        let line = |request: Request, _| {
+        let link = |request: Request, _| {
             sent.lock().push(request.entries.len());
-            let takes = if request.entries.is_empty() { Duration::ZERO } else { heartbeat * 6 };
+            let latency = if request.entries.is_empty() { Duration::ZERO } else { heartbeat * 6 };
             async move {
-                sleep(takes).await;
+                sleep(latency).await;
                 Ok(AppendEntriesResponse::Success)
             }
         };
@@ -141,7 +141,7 @@ mod tests {
         let mut answer = None;
         for attempt in 0..20 {
             let request = request(if attempt < 3 { 6 } else { 9 });
-            if let Ok(answered) = timeout(heartbeat, appends.send(request, line)).await {
+            if let Ok(answered) = timeout(heartbeat, appends.send(request, link)).await {
                 answer = Some(answered.unwrap());
                 break;
             }
@@ -157,26 +157,26 @@ mod tests {
 
     /// A small append times out quickly, because the timeout scales with its size.
     #[tokio::test(start_paused = true)]
-    async fn lost_entries_are_sent_again_soon() {
-        let line = |_: Request, _| std::future::pending::<Answer>();
+    async fn lost_small_append_times_out_quickly() {
+        let link = |_: Request, _| std::future::pending::<Answer>();
         let mut appends = Appends::default();
         let began = tokio::time::Instant::now();
-        let lost = appends.send(request(6), line).await.unwrap_err();
+        let lost = appends.send(request(6), link).await.unwrap_err();
         assert_eq!(lost.code(), tonic::Code::DeadlineExceeded);
         assert!(began.elapsed() < Duration::from_secs(2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_term_waits_for_nothing_of_the_one_before() {
-        let line = |request: Request, _| async move {
+    async fn new_term_ignores_earlier_append() {
+        let link = |request: Request, _| async move {
             sleep(Duration::from_secs(u64::from(request.vote.leader_id().term == 1))).await;
             Ok(AppendEntriesResponse::Success)
         };
         let mut appends = Appends::default();
         let soon = Duration::from_millis(100);
-        assert!(timeout(soon, appends.send(request(6), line)).await.is_err());
+        assert!(timeout(soon, appends.send(request(6), link)).await.is_err());
         let next = Request { vote: Vote::new_committed(2, 1), ..request(6) };
-        let answer = timeout(soon, appends.send(next, line)).await.unwrap().unwrap();
+        let answer = timeout(soon, appends.send(next, link)).await.unwrap().unwrap();
         assert!(matches!(answer, AppendEntriesResponse::Success));
     }
 }

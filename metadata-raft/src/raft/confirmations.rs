@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Hedging delay: the extra latency of one read when the fastest follower has failed.
-const LATE_AFTER: Duration = Duration::from_millis(3);
+const HEDGE_DELAY: Duration = Duration::from_millis(3);
 
 /// The current confirmation round, shared with the connections that openraft creates for it.
 #[derive(Clone, Debug, Default)]
@@ -53,7 +53,7 @@ impl Round {
     pub(crate) async fn needs(&self, follower: MemberId) -> bool {
         self.first.is_empty()
             || self.first.contains(&follower)
-            || timeout(LATE_AFTER, self.done.cancelled()).await.is_err()
+            || timeout(HEDGE_DELAY, self.done.cancelled()).await.is_err()
     }
 
     pub(crate) fn answered(&self, follower: MemberId) {
@@ -68,15 +68,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn another_follower_is_asked_only_if_the_first_is_late() {
+    async fn second_follower_is_asked_only_after_delay() {
         let ([first, other], confirmations) =
             ([1, 2].map(MemberId::from_u64), Confirmations::default());
-        for (takes, is_asked) in [(LATE_AFTER / 3, false), (LATE_AFTER * 3, true)] {
+        for (latency, is_asked) in [(HEDGE_DELAY / 3, false), (HEDGE_DELAY * 3, true)] {
             let confirm = async {
                 let round = confirmations.current().unwrap();
                 assert!(round.needs(first).await);
                 let asked = tokio::spawn(async move { round.needs(other).await });
-                sleep(takes).await;
+                sleep(latency).await;
                 Some(asked)
             };
             let (asked, _) = confirmations.run(vec![first], confirm).await;

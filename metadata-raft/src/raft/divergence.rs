@@ -49,9 +49,9 @@ pub(crate) fn compare(view: &View, mark: &pb::LogMark) -> Result<Comparison, Tre
 
 /// The latest result of comparing each other member's log with this one.
 #[derive(Debug, Default)]
-pub(crate) struct Histories(Mutex<HashMap<MemberId, bool>>);
+pub(crate) struct LogComparisons(Mutex<HashMap<MemberId, bool>>);
 
-impl Histories {
+impl LogComparisons {
     /// Records whether a member's log matches. Returns whether that changed.
     pub(crate) fn note(&self, member: MemberId, is_same: bool) -> bool {
         self.0.lock().insert(member, is_same) != Some(is_same)
@@ -80,9 +80,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_log_that_more_than_half_have_otherwise_is_given_up() {
+    fn outnumbered_only_if_majority_differs() {
         let ids: Vec<MemberId> = (1..=4).map(MemberId::from_u64).collect();
-        let histories = Histories::default();
+        let histories = LogComparisons::default();
         let outnumbered = |others: &[MemberId]| histories.is_outnumbered(others);
         assert!(histories.note(ids[0], false) && !histories.note(ids[0], false));
         assert!(!outnumbered(&ids[..1]), "one against one");

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::member_channels::MemberChannels;
-use crate::cluster::silence::Silence;
+use crate::cluster::silence::RaftMute;
 use crate::storage::types::{Membership, Raft};
 
 /// This member's view of the leader. It may be stale, so reads always need quorum confirmation.
@@ -20,13 +20,13 @@ pub(crate) struct Leadership {
     pub(crate) channels: MemberChannels,
     /// A leader without a quorum response for this long no longer counts as one. openraft would still report it after
     /// the others have elected a successor.
-    pub(crate) patience: Duration,
+    pub(crate) leader_timeout: Duration,
     /// The heartbeat interval.
     pub(crate) heartbeat: Duration,
     /// A member grants no vote for this long after a message from the leader.
     pub(crate) lease: Duration,
     pub(crate) heartbeats: Heartbeats,
-    pub(crate) silence: Silence,
+    pub(crate) silence: RaftMute,
     /// The last candidate that this member has rejected because its log is shorter than this one's.
     pub(crate) rejected_candidate: Arc<watch::Sender<Option<MemberId>>>,
 }
@@ -36,17 +36,17 @@ impl Leadership {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let leader = metrics.current_leader.map(MemberId::from_u64)?;
-        let silent = Duration::from_millis(metrics.millis_since_quorum_ack.unwrap_or(0));
-        let is_heard = || self.is_answered(metrics.membership_config.membership());
-        (leader != self.me || silent <= self.patience || is_heard()).then_some(leader)
+        let since_quorum_ack = Duration::from_millis(metrics.millis_since_quorum_ack.unwrap_or(0));
+        let has_contact = || self.has_quorum_contact(metrics.membership_config.membership());
+        (leader != self.me || since_quorum_ack <= self.leader_timeout || has_contact()).then_some(leader)
     }
 
     /// Whether a majority has responded recently. openraft does not count the extra heartbeats sent during slow
     /// appends.
-    fn is_answered(&self, membership: &Membership) -> bool {
+    fn has_quorum_contact(&self, membership: &Membership) -> bool {
         let answers = |id: &&u64| {
             let member = MemberId::from_u64(**id);
-            member == self.me || self.channels.answered_within(member, self.patience)
+            member == self.me || self.channels.answered_within(member, self.leader_timeout)
         };
         let groups = membership.get_joint_config();
         groups.iter().all(|group| group.iter().filter(answers).count() * 2 > group.len())
@@ -61,9 +61,9 @@ impl Leadership {
     }
 
     /// The leader, if it is this member or has sent a message within the election timeout.
-    pub(crate) fn heard_of(&self) -> Option<MemberId> {
+    pub(crate) fn live_leader(&self) -> Option<MemberId> {
         let leader = self.leader()?;
-        (leader == self.me || self.heartbeats.is_recent(self.patience)).then_some(leader)
+        (leader == self.me || self.heartbeats.is_recent(self.leader_timeout)).then_some(leader)
     }
 }
 

@@ -30,7 +30,7 @@ use tonic::{Code, Request, Status};
 
 use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
-use crate::cluster::silence::Silence;
+use crate::cluster::silence::RaftMute;
 use crate::raft::appends::Appends;
 use crate::raft::confirmations::{Confirmations, Round};
 use crate::storage::codec::{
@@ -38,16 +38,16 @@ use crate::storage::codec::{
 };
 use crate::storage::snapshot::{Header, SnapshotData, stream};
 use crate::storage::store::{StoreError, View};
-use crate::storage::truncation::Sent;
+use crate::storage::truncation::SentSnapshots;
 use crate::storage::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
 /// Replication backoff for an unreachable member.
-const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_millis(200);
 /// Snapshot messages read ahead of the receiver.
 const PIECES_AHEAD: usize = 2;
 /// A snapshot transfer fails after this long without progress or a final response.
-const STALL_MAX: Duration = Duration::from_secs(45);
-const STALL_LOOK: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(45);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Timeout for Raft to step down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,23 +61,23 @@ pub(crate) struct HigherVoteSender(mpsc::Sender<(Vote, oneshot::Sender<()>)>);
 
 impl HigherVoteSender {
     pub(crate) fn new() -> (Self, HigherVotes) {
-        let (votes, heard) = mpsc::channel(1);
-        (Self(votes), HigherVotes(heard))
+        let (votes, receiver) = mpsc::channel(1);
+        (Self(votes), HigherVotes(receiver))
     }
 
-    async fn tell(&self, vote: Vote, me: MemberId) {
+    async fn notify(&self, vote: Vote, me: MemberId) {
         // A late response may carry a vote for this member.
         if vote.leader_id().node_id == me.as_u64() {
             return;
         }
-        let (noted, is_noted) = oneshot::channel();
-        let telling = async {
-            if self.0.send((vote, noted)).await.is_ok() {
-                let _ = is_noted.await;
+        let (ack, acked) = oneshot::channel();
+        let notification = async {
+            if self.0.send((vote, ack)).await.is_ok() {
+                let _ = acked.await;
             }
         };
         // On timeout, Raft learns of the vote when the stream ends.
-        let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, telling).await;
+        let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, notification).await;
     }
 }
 
@@ -88,11 +88,11 @@ impl HigherVotes {
     /// Makes Raft step down for each higher vote, by injecting a vote request from that candidate.
     pub(crate) async fn step_down_for_each(mut self, raft: Raft, stop: CancellationToken) {
         let stepping_down = async {
-            while let Some((vote, noted)) = self.0.recv().await {
+            while let Some((vote, ack)) = self.0.recv().await {
                 // The maximum log ID ensures that the request is not rejected for a shorter log.
                 let any_log = LogId::new(CommittedLeaderId::new(u64::MAX, u64::MAX), u64::MAX);
                 let _ = raft.vote(VoteRequest::new(vote, Some(any_log))).await;
-                let _ = noted.send(());
+                let _ = ack.send(());
             }
         };
         tokio::select! {
@@ -107,9 +107,9 @@ impl HigherVotes {
 pub(crate) struct Network {
     pub(crate) group: Arc<Group>,
     pub(crate) channels: MemberChannels,
-    pub(crate) sent: Sent,
+    pub(crate) sent: SentSnapshots,
     pub(crate) higher_votes: HigherVoteSender,
-    pub(crate) silence: Silence,
+    pub(crate) silence: RaftMute,
     pub(crate) confirmations: Confirmations,
 }
 
@@ -118,9 +118,9 @@ pub(crate) struct Network {
 pub(crate) struct Connection {
     group: Arc<Group>,
     channels: MemberChannels,
-    sent: Sent,
+    sent: SentSnapshots,
     higher_votes: HigherVoteSender,
-    silence: Silence,
+    silence: RaftMute,
     target: MemberId,
     appends: Appends,
     /// The confirmation round that this connection was probably created for.
@@ -153,7 +153,7 @@ fn unreachable<E: Error>(status: &Status) -> Failure<E> {
     }
 }
 
-fn garbled(error: Malformed) -> Failure {
+fn decode_failure(error: Malformed) -> Failure {
     NetworkError::new(&error).into()
 }
 
@@ -172,34 +172,34 @@ impl Connection {
     }
 }
 
-type Refusal = StreamingError<TypeConfig, Fatal<u64>>;
+type SendError = StreamingError<TypeConfig, Fatal<u64>>;
 
 /// Maps any snapshot failure to `Unreachable`, so that openraft backs off.
-fn gone(reason: AnyError) -> Refusal {
+fn snapshot_failure(reason: AnyError) -> SendError {
     Unreachable::from(reason).into()
 }
 
 /// Awaits a snapshot transfer, failing if it stalls or Raft cancels it.
-async fn attended(
+async fn await_unless_stalled(
     call: impl Future<Output = Result<tonic::Response<pb::StreamSnapshotResponse>, Status>>,
     cancel: impl Future<Output = ReplicationClosed>,
     sent: &AtomicU64,
-) -> Result<pb::StreamSnapshotResponse, Refusal> {
+) -> Result<pb::StreamSnapshotResponse, SendError> {
     let (mut call, mut cancel) = (pin!(call), pin!(cancel));
-    let mut seen = (sent.load(Ordering::Relaxed), Instant::now());
+    let mut last_progress = (sent.load(Ordering::Relaxed), Instant::now());
     loop {
         tokio::select! {
             answer = &mut call => {
-                let answer = answer.map_err(|status| gone(AnyError::new(&status)))?;
+                let answer = answer.map_err(|status| snapshot_failure(AnyError::new(&status)))?;
                 return Ok(answer.into_inner());
             }
             closed = &mut cancel => return Err(closed.into()),
-            () = tokio::time::sleep(STALL_LOOK) => {
+            () = tokio::time::sleep(STALL_CHECK_INTERVAL) => {
                 let now = sent.load(Ordering::Relaxed);
-                if seen.0 != now {
-                    seen = (now, Instant::now());
-                } else if seen.1.elapsed() >= STALL_MAX {
-                    return Err(gone(AnyError::error("the snapshot receiver has stalled")));
+                if last_progress.0 != now {
+                    last_progress = (now, Instant::now());
+                } else if last_progress.1.elapsed() >= STALL_TIMEOUT {
+                    return Err(snapshot_failure(AnyError::error("the snapshot receiver has stalled")));
                 }
             }
         }
@@ -240,7 +240,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failure> {
-        if self.silence.is_kept() {
+        if self.silence.is_muted() {
             let reason = AnyError::error(
                 "this leader is stepping down because the other members cannot reach it",
             );
@@ -269,8 +269,8 @@ impl RaftNetwork<TypeConfig> for Connection {
                 let answer = decode_append_answer(&answer.message)
                     .map_err(|error| Status::data_loss(error.to_string()))?;
                 match &answer {
-                    AppendEntriesResponse::HigherVote(vote) => higher_votes.tell(*vote, me).await,
-                    _ => channels.note_answer(target),
+                    AppendEntriesResponse::HigherVote(vote) => higher_votes.notify(*vote, me).await,
+                    _ => channels.record_response(target),
                 }
                 Ok(answer)
             }
@@ -289,7 +289,7 @@ impl RaftNetwork<TypeConfig> for Connection {
         let mut client = self.client()?;
         let answer = catch_decode_panic(client.vote(with_deadline(message, &option))).await;
         let answer = answer.map_err(|status| unreachable(&status))?.into_inner();
-        decode_vote_answer(&answer.message).map_err(garbled)
+        decode_vote_answer(&answer.message).map_err(decode_failure)
     }
 
     async fn full_snapshot(
@@ -298,28 +298,28 @@ impl RaftNetwork<TypeConfig> for Connection {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, Refusal> {
+    ) -> Result<SnapshotResponse<u64>, SendError> {
         let (Some(last), SnapshotData::Own(view)) = (snapshot.meta.last_log_id, *snapshot.snapshot)
         else {
-            return Err(gone(AnyError::error("the snapshot to send is empty")));
+            return Err(snapshot_failure(AnyError::error("the snapshot to send is empty")));
         };
         let Some(mut client) = self.channels.snapshots(self.target) else {
             let reason = format!("member {} is not in the descriptor", self.target);
-            return Err(gone(AnyError::error(reason)));
+            return Err(snapshot_failure(AnyError::error(reason)));
         };
         let membership = snapshot.meta.last_membership.clone();
         let own_vote = vote;
         let header = Header { cluster: self.group.cluster(), vote, last, membership };
-        let (pieces, taken) = mpsc::channel(PIECES_AHEAD);
+        let (pieces, receiver) = mpsc::channel(PIECES_AHEAD);
         let sent = Arc::new(AtomicU64::new(0));
         let progress = Arc::clone(&sent);
         // The reader stops when the call drops the channel.
         let reading = read_ahead(header, view, pieces, progress);
         tracing::info!(member = %self.target, %last, "sending a snapshot");
-        let on_its_way = self.sent.began(self.target, last.index);
-        let call = catch_decode_panic(client.stream_snapshot(ReceiverStream::new(taken)));
-        let answer = attended(call, cancel, &sent).await;
-        drop(on_its_way);
+        let send_guard = self.sent.began(self.target, last.index);
+        let call = catch_decode_panic(client.stream_snapshot(ReceiverStream::new(receiver)));
+        let answer = await_unless_stalled(call, cancel, &sent).await;
+        drop(send_guard);
         // The channel is closed by now, so this returns quickly.
         match reading.await {
             Ok(Ok(())) => {}
@@ -330,17 +330,17 @@ impl RaftNetwork<TypeConfig> for Connection {
                 );
                 return Err(StorageError::from(error).into());
             }
-            Err(error) => return Err(gone(AnyError::new(&error))),
+            Err(error) => return Err(snapshot_failure(AnyError::new(&error))),
         }
-        let vote = decode_vote(&answer?.message).map_err(|error| gone(AnyError::new(&error)))?;
+        let vote = decode_vote(&answer?.message).map_err(|error| snapshot_failure(AnyError::new(&error)))?;
         if vote > own_vote {
-            self.higher_votes.tell(vote, self.group.me).await;
+            self.higher_votes.notify(vote, self.group.me).await;
         }
         tracing::info!(member = %self.target, %last, "the snapshot is taken");
         Ok(SnapshotResponse { vote })
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(UNREACHABLE_PAUSE))
+        Backoff::new(std::iter::repeat(UNREACHABLE_BACKOFF))
     }
 }

@@ -22,19 +22,19 @@ use crate::raft::leadership::Leadership;
 use crate::storage::types::{Proposal, Replies};
 
 /// Maximum queued commands.
-const WAITING_MAX: usize = 1024;
+const QUEUE_LENGTH_MAX: usize = 1024;
 /// Maximum bytes of commands queued or in flight.
-const WAITING_BYTES_MAX: usize = 64 << 20;
+const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum commands per entry, excluding the tick.
 const ENTRY_COMMANDS_MAX: usize = 64;
 /// Maximum bytes per entry, unless a single command is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Maximum entries in flight. One syncs while the next fills; more would only shrink the batches.
-const ENTRIES_MAX: usize = 4;
+const IN_FLIGHT_ENTRIES_MAX: usize = 4;
 /// Grace period for the results of entries applied before a snapshot was installed.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
+const SNAPSHOT_GRACE: Duration = Duration::from_secs(1);
 /// Maximum age of log time under a read-only workload.
-const NUDGE_EVERY: Duration = Duration::from_secs(5);
+const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a proposal failed. The command may still be applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +50,7 @@ pub(crate) enum ProposeError {
 type Answer = Result<Reply, ProposeError>;
 
 /// A queued command, or `None` to request only a tick.
-struct Waiting {
+struct QueuedCommand {
     command: Option<Command>,
     bytes: usize,
     answer: oneshot::Sender<Answer>,
@@ -60,11 +60,11 @@ struct Waiting {
 /// Handle for proposing commands. Clones share the batcher.
 #[derive(Clone, Debug)]
 pub(crate) struct Proposer {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedCommand>,
     bytes: Arc<Semaphore>,
     nudged: Arc<Mutex<Option<Instant>>>,
     closed: Arc<AtomicBool>,
-    given_up: CancellationToken,
+    aborted: CancellationToken,
 }
 
 /// The task that batches commands into entries.
@@ -80,17 +80,17 @@ pub(crate) struct Batcher {
 impl Proposer {
     /// Spawns the batcher, which runs until `shutdown`.
     pub(crate) fn start(batcher: Batcher, shutdown: &Shutdown) -> Self {
-        let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        let part = shutdown.clone();
+        let (queue, waiting) = mpsc::channel(QUEUE_LENGTH_MAX);
+        let task_shutdown = shutdown.clone();
         shutdown.spawn("batcher", async move {
             tokio::select! {
-                () = part.cancelled() => {}
-                () = batcher.run(waiting, &part) => {}
+                () = task_shutdown.cancelled() => {}
+                () = batcher.run(waiting, &task_shutdown) => {}
             }
         });
-        let bytes = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
-        let given_up = CancellationToken::new();
-        Self { queue, bytes, nudged: Arc::default(), closed: Arc::default(), given_up }
+        let bytes = Arc::new(Semaphore::new(QUEUE_BYTES_MAX));
+        let aborted = CancellationToken::new();
+        Self { queue, bytes, nudged: Arc::default(), closed: Arc::default(), aborted }
     }
 
     /// Returns a callback for the queue's length and capacity that does not keep the batcher alive.
@@ -99,8 +99,8 @@ impl Proposer {
     ) -> impl Fn() -> (usize, usize) + Send + std::marker::Sync + 'static {
         let queue = self.queue.downgrade();
         move || {
-            let free = queue.upgrade().map_or(WAITING_MAX, |queue| queue.capacity());
-            (WAITING_MAX.saturating_sub(free), WAITING_MAX)
+            let free = queue.upgrade().map_or(QUEUE_LENGTH_MAX, |queue| queue.capacity());
+            (QUEUE_LENGTH_MAX.saturating_sub(free), QUEUE_LENGTH_MAX)
         }
     }
 
@@ -111,8 +111,8 @@ impl Proposer {
 
     /// Fails all waiting callers. Entries in flight may still be applied; a retry at another member returns the
     /// original result.
-    pub(crate) fn give_up(&self) {
-        self.given_up.cancel();
+    pub(crate) fn abort_pending(&self) {
+        self.aborted.cancel();
     }
 
     /// Proposes a command and waits until it is applied.
@@ -130,11 +130,11 @@ impl Proposer {
         self.wait(None, 0).await.map(|_| ())
     }
 
-    /// Requests a tick without waiting, at most once per `NUDGE_EVERY`. Reads call this so that sessions expire even
+    /// Requests a tick without waiting, at most once per `IDLE_TICK_INTERVAL`. Reads call this so that sessions expire even
     /// without writes.
     pub(crate) fn nudge_tick(&self) {
         let mut nudged = self.nudged.lock();
-        if nudged.is_none_or(|last| last.elapsed() >= NUDGE_EVERY) {
+        if nudged.is_none_or(|last| last.elapsed() >= IDLE_TICK_INTERVAL) {
             *nudged = Some(Instant::now());
             // With a full queue, log time advances anyway.
             let _ = self.enqueue(None, 0);
@@ -145,7 +145,7 @@ impl Proposer {
         let answer = self.enqueue(command, bytes)?;
         tokio::select! {
             answer = answer => answer.unwrap_or(Err(ProposeError::Stopped)),
-            () = self.given_up.cancelled() => Err(ProposeError::Stopped),
+            () = self.aborted.cancelled() => Err(ProposeError::Stopped),
         }
     }
 
@@ -162,7 +162,7 @@ impl Proposer {
             .try_acquire_many_owned(permits)
             .map_err(|_| ProposeError::Busy)?;
         let (answer, receiver) = oneshot::channel();
-        let waiting = Waiting { command, bytes, answer, _bytes_permit: permit };
+        let waiting = QueuedCommand { command, bytes, answer, _bytes_permit: permit };
         match self.queue.try_send(waiting) {
             Ok(()) => Ok(receiver),
             Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Busy),
@@ -172,18 +172,18 @@ impl Proposer {
 }
 
 /// Whether the batch contains the genesis op.
-fn founds(batch: &[Waiting]) -> bool {
+fn has_genesis(batch: &[QueuedCommand]) -> bool {
     let is_genesis =
         |command: &Command| matches!(command, Command::System(SystemOp::Genesis { .. }));
     batch.iter().any(|waiting| waiting.command.as_ref().is_some_and(is_genesis))
 }
 
 impl Batcher {
-    async fn run(self, mut queue: mpsc::Receiver<Waiting>, shutdown: &Shutdown) {
-        let under_way = Arc::new(Semaphore::new(ENTRIES_MAX));
+    async fn run(self, mut queue: mpsc::Receiver<QueuedCommand>, shutdown: &Shutdown) {
+        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_ENTRIES_MAX));
         let mut last_tick: Option<Instant> = None;
         // A dequeued command that did not fit into the previous entry.
-        let mut carried: Option<Waiting> = None;
+        let mut carried: Option<QueuedCommand> = None;
         loop {
             let first = match carried.take() {
                 Some(waiting) => waiting,
@@ -193,15 +193,15 @@ impl Batcher {
                 },
             };
             // The queue fills while waiting for a permit, so slower disks get larger batches.
-            let Ok(place) = Arc::clone(&under_way).acquire_owned().await else { return };
+            let Ok(entry_permit) = Arc::clone(&in_flight).acquire_owned().await else { return };
             let batch = gather(first, &mut queue, &mut carried);
-            if let Some(refusal) = self.refusal() {
-                answer_all(batch, refusal);
+            if let Some(error) = self.not_leader_error() {
+                fail_all(batch, error);
                 continue;
             }
             // Ticks before the genesis op have no effect, so it always needs a new one.
             let due = last_tick.is_none_or(|last| last.elapsed() >= self.tick_every);
-            let tick = if due || founds(&batch) {
+            let tick = if due || has_genesis(&batch) {
                 readings(&self.group, &self.channels).await
             } else {
                 None
@@ -209,13 +209,13 @@ impl Batcher {
             if tick.is_some() {
                 last_tick = Some(Instant::now());
             }
-            self.send(batch, tick.map(|readings| SystemOp::Tick { readings }), place, shutdown)
+            self.send(batch, tick.map(|readings| SystemOp::Tick { readings }), entry_permit, shutdown)
                 .await;
         }
     }
 
     /// The error to return if this member is not the leader.
-    fn refusal(&self) -> Option<ProposeError> {
+    fn not_leader_error(&self) -> Option<ProposeError> {
         let leader = self.leadership.leader();
         (leader != Some(self.group.me)).then_some(ProposeError::NotLeader(leader))
     }
@@ -223,17 +223,17 @@ impl Batcher {
     /// Proposes one entry and spawns a task that delivers its results.
     async fn send(
         &self,
-        batch: Vec<Waiting>,
+        batch: Vec<QueuedCommand>,
         tick: Option<SystemOp>,
-        place: OwnedSemaphorePermit,
+        entry_permit: OwnedSemaphorePermit,
         shutdown: &Shutdown,
     ) {
         // Ticks have no effect before the genesis op, so in that batch the tick goes last.
-        let (first, last) = if founds(&batch) { (None, tick) } else { (tick, None) };
+        let (first, last) = if has_genesis(&batch) { (None, tick) } else { (tick, None) };
         let ticks = usize::from(first.is_some());
         let mut commands: Vec<Command> = first.into_iter().map(Command::System).collect();
         let mut answers = Vec::with_capacity(batch.len());
-        for Waiting { command, answer, _bytes_permit: permit, .. } in batch {
+        for QueuedCommand { command, answer, _bytes_permit: permit, .. } in batch {
             answers.push((answer, command.is_some(), permit));
             commands.extend(command);
         }
@@ -264,8 +264,8 @@ impl Batcher {
                 },
                 Err(_) => Err(ProposeError::Stopped),
             };
-            drop(place);
-            hand_out(answers, ticks, result);
+            drop(entry_permit);
+            deliver_replies(answers, ticks, result);
         });
     }
 }
@@ -281,7 +281,7 @@ async fn unless_superseded<T>(
             // The store is closed, and Raft with it.
             std::future::pending::<()>().await;
         }
-        sleep(ANSWERED_WITHIN).await;
+        sleep(SNAPSHOT_GRACE).await;
     };
     tokio::select! {
         biased;
@@ -292,10 +292,10 @@ async fn unless_superseded<T>(
 
 /// Collects the batch that starts with `first`.
 fn gather(
-    first: Waiting,
-    queue: &mut mpsc::Receiver<Waiting>,
-    carried: &mut Option<Waiting>,
-) -> Vec<Waiting> {
+    first: QueuedCommand,
+    queue: &mut mpsc::Receiver<QueuedCommand>,
+    carried: &mut Option<QueuedCommand>,
+) -> Vec<QueuedCommand> {
     let mut bytes = first.bytes;
     let mut batch = vec![first];
     while batch.len() < ENTRY_COMMANDS_MAX {
@@ -310,14 +310,14 @@ fn gather(
     batch
 }
 
-fn answer_all(batch: Vec<Waiting>, error: ProposeError) {
+fn fail_all(batch: Vec<QueuedCommand>, error: ProposeError) {
     for waiting in batch {
         // The caller may have gone.
         let _ = waiting.answer.send(Err(error));
     }
 }
 
-fn hand_out(
+fn deliver_replies(
     answers: Vec<(oneshot::Sender<Answer>, bool, OwnedSemaphorePermit)>,
     ticks: usize,
     result: Result<Replies, ProposeError>,
@@ -344,12 +344,12 @@ mod tests {
 
     /// A wait that would never end is released by the snapshot; a result within the grace period is kept.
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_an_entry_that_a_state_stands_for_is_told() {
+    async fn snapshot_install_releases_pending_proposal() {
         let (installed, receiver) = watch::channel(0);
         let never = std::future::pending::<u8>;
         let waiting = tokio::spawn(unless_superseded(never(), receiver.clone()));
         let soon = async {
-            sleep(ANSWERED_WITHIN / 2).await;
+            sleep(SNAPSHOT_GRACE / 2).await;
             7
         };
         let answered = tokio::spawn(unless_superseded(soon, receiver.clone()));
@@ -361,7 +361,7 @@ mod tests {
         let mut later = receiver;
         later.mark_unchanged();
         let waiting =
-            tokio::time::timeout(ANSWERED_WITHIN * 100, unless_superseded(never(), later));
+            tokio::time::timeout(SNAPSHOT_GRACE * 100, unless_superseded(never(), later));
         assert!(waiting.await.is_err());
     }
 }

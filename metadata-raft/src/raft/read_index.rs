@@ -16,7 +16,7 @@ use tonic::Code;
 
 use crate::cluster::member_channels::MemberChannels;
 #[cfg(test)]
-use crate::member::simulation::{Flaw, flawed};
+use crate::member::simulation::{Flaw, has_flaw};
 use crate::raft::confirmations::Confirmations;
 use crate::raft::leadership::Leadership;
 use crate::storage::store::{Store, View};
@@ -40,7 +40,7 @@ pub(crate) enum ReadError {
     Stopped,
 }
 
-struct Ask {
+struct ConfirmRequest {
     answer: oneshot::Sender<Result<(), ReadError>>,
     /// Whether a follower is waiting. It learns the commit index from the confirmation message.
     is_for_follower: bool,
@@ -49,9 +49,9 @@ struct Ask {
 /// Source of linearisable views. Clones share confirmations and limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
-    asks: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<ConfirmRequest>,
     admitted: Arc<Semaphore>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     store: Arc<Store>,
 }
 
@@ -59,12 +59,12 @@ pub(crate) struct Reads {
 #[derive(Debug)]
 pub(crate) struct Confirmed {
     pub(crate) view: View,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Confirmed {
     pub(crate) fn into_view(self) -> (View, OwnedSemaphorePermit) {
-        (self.view, self.place)
+        (self.view, self.permit)
     }
 }
 
@@ -77,37 +77,37 @@ impl Reads {
         confirmations: Confirmations,
         shutdown: &Shutdown,
     ) -> Self {
-        let (asks, queue) = mpsc::channel(WAITING_MAX);
-        let part = shutdown.clone();
-        let confirming =
-            Confirming { leadership, channels, store: Arc::clone(&store), confirmations };
+        let (requests, queue) = mpsc::channel(WAITING_MAX);
+        let task_shutdown = shutdown.clone();
+        let confirmer =
+            Confirmer { leadership, channels, store: Arc::clone(&store), confirmations };
         shutdown.spawn("read index", async move {
             tokio::select! {
-                () = part.cancelled() => {}
-                () = confirming.run(queue) => {}
+                () = task_shutdown.cancelled() => {}
+                () = confirmer.run(queue) => {}
             }
         });
-        let (admitted, places) = (Semaphore::new(WAITING_MAX), Semaphore::new(READS_MAX));
-        Self { asks, admitted: Arc::new(admitted), places: Arc::new(places), store }
+        let (admitted, permits) = (Semaphore::new(WAITING_MAX), Semaphore::new(READS_MAX));
+        Self { requests, admitted: Arc::new(admitted), permits: Arc::new(permits), store }
     }
 
     /// A view that includes every write acknowledged before this call.
     pub(crate) async fn view(&self) -> Result<Confirmed, ReadError> {
         let _admitted = self.admitted.try_acquire().map_err(|_| ReadError::Busy)?;
         self.confirm().await?;
-        self.placed().await
+        self.view_with_permit().await
     }
 
     /// A possibly stale view, subject to the same concurrency limits.
     pub(crate) async fn unconfirmed(&self) -> Result<Confirmed, ReadError> {
         let _admitted = self.admitted.try_acquire().map_err(|_| ReadError::Busy)?;
-        self.placed().await
+        self.view_with_permit().await
     }
 
-    async fn placed(&self) -> Result<Confirmed, ReadError> {
-        let place = Arc::clone(&self.places).acquire_owned().await;
-        let place = place.map_err(|_| ReadError::Stopped)?;
-        Ok(Confirmed { view: View::of(&self.store), place })
+    async fn view_with_permit(&self) -> Result<Confirmed, ReadError> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let permit = permit.map_err(|_| ReadError::Stopped)?;
+        Ok(Confirmed { view: View::of(&self.store), permit })
     }
 
     /// Waits until the local state includes every write acknowledged before this call.
@@ -118,7 +118,7 @@ impl Reads {
     /// Like [`Self::confirm`], optionally on behalf of a follower.
     pub(crate) async fn confirm_for(&self, is_for_follower: bool) -> Result<(), ReadError> {
         let (answer, confirmed) = oneshot::channel();
-        self.asks.try_send(Ask { answer, is_for_follower }).map_err(|error| match error {
+        self.requests.try_send(ConfirmRequest { answer, is_for_follower }).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadError::Busy,
             mpsc::error::TrySendError::Closed(_) => ReadError::Stopped,
         })?;
@@ -126,13 +126,13 @@ impl Reads {
     }
 
     /// The semaphore that limits concurrent reads.
-    pub(crate) fn places(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.places)
+    pub(crate) fn permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.permits)
     }
 
     /// Permits in use, and their total.
-    pub(crate) fn usage(places: &Semaphore) -> (usize, usize) {
-        (READS_MAX.saturating_sub(places.available_permits()), READS_MAX)
+    pub(crate) fn usage(permits: &Semaphore) -> (usize, usize) {
+        (READS_MAX.saturating_sub(permits.available_permits()), READS_MAX)
     }
 
     /// The local state, which may be stale.
@@ -141,15 +141,15 @@ impl Reads {
     }
 }
 
-struct Confirming {
+struct Confirmer {
     leadership: Leadership,
     channels: MemberChannels,
     store: Arc<Store>,
     confirmations: Confirmations,
 }
 
-impl Confirming {
-    async fn run(self, mut queue: mpsc::Receiver<Ask>) {
+impl Confirmer {
+    async fn run(self, mut queue: mpsc::Receiver<ConfirmRequest>) {
         let (mut waiting, mut fastest) = (Vec::new(), Vec::new());
         // Requests that arrive during a confirmation wait for the next: this one may predate a write that the caller
         // has already seen.
@@ -157,19 +157,19 @@ impl Confirming {
             let leader = self.leadership.leader();
             let confirmed = async {
                 #[cfg(test)]
-                if flawed(Flaw::ReadsUnconfirmed) {
+                if has_flaw(Flaw::ReadsUnconfirmed) {
                     return Ok(());
                 }
                 match leader {
                     Some(leader) if leader == self.leadership.me => {
-                        let led = self.leadership.raft.ensure_linearizable().await;
-                        led.map(|_| ()).map_err(|error| refusal(&error))
+                        let checked = self.leadership.raft.ensure_linearizable().await;
+                        checked.map(|_| ()).map_err(|error| read_error(&error))
                     }
-                    Some(leader) => self.ask(leader).await,
+                    Some(leader) => self.wait_for_leader_index(leader).await,
                     None => Err(ReadError::NotLeader(None)),
                 }
             };
-            if waiting.iter().any(|ask| ask.is_for_follower) {
+            if waiting.iter().any(|request| request.is_for_follower) {
                 fastest.clear();
             }
             let result;
@@ -179,15 +179,15 @@ impl Confirming {
                 self.leadership.raft.metrics().borrow().membership_config.voter_ids().count() / 2,
             );
             let result = result.unwrap_or(Err(ReadError::Unconfirmed));
-            for ask in waiting.drain(..) {
+            for request in waiting.drain(..) {
                 // The caller may have gone.
-                let _ = ask.answer.send(result);
+                let _ = request.answer.send(result);
             }
         }
     }
 
     /// Gets the leader's read index and waits until it is applied locally.
-    async fn ask(&self, leader: MemberId) -> Result<(), ReadError> {
+    async fn wait_for_leader_index(&self, leader: MemberId) -> Result<(), ReadError> {
         let mut client = self.channels.raft(leader).ok_or(ReadError::NotLeader(Some(leader)))?;
         let answer = catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})).await;
         let index = match answer {
@@ -200,7 +200,7 @@ impl Confirming {
     }
 }
 
-fn refusal(error: &RaftError<u64, CheckIsLeaderError<u64, openraft::EmptyNode>>) -> ReadError {
+fn read_error(error: &RaftError<u64, CheckIsLeaderError<u64, openraft::EmptyNode>>) -> ReadError {
     match error {
         RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)) => {
             ReadError::NotLeader(to.leader_id.map(MemberId::from_u64))

@@ -61,7 +61,7 @@ impl Voting {
     }
 
     /// Waits until this member may vote.
-    pub(crate) async fn begun(&self) {
+    pub(crate) async fn wait_until_voter(&self) {
         loop {
             let changed = self.changed.notified();
             if self.is_voter() {

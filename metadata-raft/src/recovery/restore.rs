@@ -154,11 +154,11 @@ impl Replay {
     /// Applies the next snapshot record.
     pub fn state(&mut self, record: &[u8]) -> Result<(), RestoreError> {
         let Some(receiving) = &mut self.receiving else {
-            let turn = Arc::new(Semaphore::new(1))
+            let permit = Arc::new(Semaphore::new(1))
                 .try_acquire_owned()
                 .expect("a new semaphore has its permit");
             let header = Header::decode(record, &self.cluster)?;
-            self.receiving = Some(Receiving::begin(&self.store, header, record, Arc::new(turn))?);
+            self.receiving = Some(Receiving::begin(&self.store, header, record, Arc::new(permit))?);
             return Ok(());
         };
         if receiving.take(record)?
@@ -287,7 +287,7 @@ impl Restore {
         if was_member(&store, &descriptor, member_id(&identity))? {
             return Err(RestoreError::NotEmpty(config.data_dir));
         }
-        let restored = mark(&store, &cluster, &identity, address)?;
+        let restored = mark_restored(&store, &cluster, &identity, address)?;
         drop(store);
         for (path, bytes) in [(&config.descriptor, descriptor), (&config.layout, layout)] {
             if !path.exists() {
@@ -347,7 +347,7 @@ pub fn restore_volume(
         apply_log(&store, &cluster, committed.map_or(0, |it| it.index + 1))?;
     }
     write(&config.restored_file(), &[])?;
-    let restored = mark(&store, &cluster, &identity, address)?;
+    let restored = mark_restored(&store, &cluster, &identity, address)?;
     // Entries not known to be committed may have been acknowledged, or overwritten on other members. They are applied,
     // but do not count as common history.
     apply_log(&store, &cluster, u64::MAX)?;
@@ -375,7 +375,7 @@ pub(super) fn apply_log(
 }
 
 /// Indexes the log and durably marks the store as awaiting acceptance. An existing mark keeps its recovery.
-fn mark(
+fn mark_restored(
     store: &Arc<Store>,
     cluster: &ClusterId,
     identity: &ProcessIdentity,

@@ -22,7 +22,7 @@ use tower::service_fn;
 
 use super::waiting::Waiter;
 use crate::cluster::group::STORAGE_ROLE;
-use crate::cluster::waiting::Announced;
+use crate::cluster::waiting::Announcement;
 use crate::context::reading;
 use crate::context::status::{busy, invalid, store_failed};
 use crate::rpc::cluster::descriptors;
@@ -81,7 +81,7 @@ async fn route(
 async fn unary<Q, A, F>(
     waiter: Arc<Waiter>,
     request: http::Request<Body>,
-    answer: fn(Arc<Waiter>, Request<Q>) -> F,
+    handler: fn(Arc<Waiter>, Request<Q>) -> F,
 ) -> http::Response<Body>
 where
     Q: prost::Message + Default + Send + 'static,
@@ -90,7 +90,7 @@ where
 {
     use futures_util::TryFutureExt as _;
     let service =
-        service_fn(move |request| answer(Arc::clone(&waiter), request).map_ok(Response::new));
+        service_fn(move |request| handler(Arc::clone(&waiter), request).map_ok(Response::new));
     Grpc::new(ProstCodec::<A, Q>::default()).unary(service, request).await
 }
 
@@ -135,7 +135,7 @@ async fn announce(
     waiter: Arc<Waiter>,
     request: Request<internal::AnnounceRequest>,
 ) -> Result<internal::AnnounceResponse, Status> {
-    let announced = Announced::of(request.get_ref())
+    let announced = Announcement::of(request.get_ref())
         .filter(|it| calling_process(&request).is_some_and(|caller| it.is_of(caller)));
     let announced =
         announced.ok_or_else(|| invalid(Reason::Malformed, "invalid server description"))?;

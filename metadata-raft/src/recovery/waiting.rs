@@ -25,7 +25,7 @@ use rocksdb::WriteBatch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::former::{channels, descriptors_at};
+use super::previous::{channels, descriptors_at};
 use super::restore::{RestoreError, Restored, apply_log};
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::{ROLE, Records, latest_descriptor, member_id};
@@ -37,7 +37,7 @@ use crate::storage::integrity::trust_state;
 use crate::storage::store::{Meta, Store, StoreError, Sync, View};
 
 /// Time within which all running storage nodes report.
-const REPORTS_WITHIN: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A restored member awaiting acceptance.
 pub(crate) struct Waiter {
@@ -132,15 +132,15 @@ impl Waiter {
         let is_done = |node: &StorageNode| {
             reports.get(&node.id).is_some_and(|it| it.descriptor_number <= descriptor.number)
         };
-        descriptor.nodes.iter().all(is_done) || self.started.elapsed() > REPORTS_WITHIN
+        descriptor.nodes.iter().all(is_done) || self.started.elapsed() > REPORT_TIMEOUT
     }
 
     /// Applies a descriptor from an administrator: one that this state lacks, or the recovery.
     pub(super) async fn change_descriptor(self: Arc<Self>, signed: Vec<u8>) -> Result<u64, Status> {
         let current = self.descriptor()?;
-        let is_mine = next_after(&self.records, &current, &signed)?
-            .is_some_and(|next| self.is_mine(&next, &self.recovery.lock()));
-        if is_mine {
+        let is_own_recovery = next_after(&self.records, &current, &signed)?
+            .is_some_and(|next| self.is_own_recovery(&next, &self.recovery.lock()));
+        if is_own_recovery {
             if !self.is_ready(&current) {
                 return Err(status(
                     Code::Unavailable,
@@ -149,30 +149,30 @@ impl Waiter {
                     &[],
                 ));
             }
-            self.refuse_if_others_run(&current).await?;
+            self.ensure_others_stopped(&current).await?;
         }
         reading(move || {
-            self.apply(&signed, is_mine)?;
+            self.apply(&signed, is_own_recovery)?;
             query::revision(&View::of(&self.store)).map_err(store_failed)
         })
         .await
     }
 
-    fn is_mine(&self, next: &Descriptor, recovery: &Recovery) -> bool {
+    fn is_own_recovery(&self, next: &Descriptor, recovery: &Recovery) -> bool {
         next.nonce == recovery.nonce() && next.members == [self.me.clone()]
     }
 
     /// A member that still runs may have newer data, or be part of a majority.
-    async fn refuse_if_others_run(&self, descriptor: &Descriptor) -> Result<(), Status> {
+    async fn ensure_others_stopped(&self, descriptor: &Descriptor) -> Result<(), Status> {
         let others =
             descriptor.members.iter().map(|it| &it.address).filter(|it| **it != self.me.address);
-        let asked = others.map(async |address| {
+        let probes = others.map(async |address| {
             descriptors_at(&self.channels, &self.config.moved, address, descriptor.number)
                 .await
                 .map(|_| address)
         });
         let Some(address) =
-            futures_util::future::join_all(asked).await.into_iter().flatten().next()
+            futures_util::future::join_all(probes).await.into_iter().flatten().next()
         else {
             return Ok(());
         };
@@ -187,9 +187,9 @@ impl Waiter {
         let mut recovery = self.recovery.lock();
         let current = self.descriptor()?;
         let Some(next) = next_after(&self.records, &current, signed)? else { return Ok(()) };
-        let (is_mine, recovered) =
-            (self.is_mine(&next, &recovery), Recovery::between(&current, &next));
-        if self.accepted.is_cancelled() || is_mine && !(may_accept && recovered.is_some()) {
+        let (is_own_recovery, recovered) =
+            (self.is_own_recovery(&next, &recovery), Recovery::between(&current, &next));
+        if self.accepted.is_cancelled() || is_own_recovery && !(may_accept && recovered.is_some()) {
             return Err(status(
                 Code::Aborted,
                 Reason::NotApplied,
@@ -209,7 +209,7 @@ impl Waiter {
             ));
         }
         let (mut batch, mut updated) = (WriteBatch::default(), *recovery);
-        if is_mine {
+        if is_own_recovery {
             recovery::begin_timeline(&mut tables, next.number, updated).map_err(store_failed)?;
         } else if let Some(earlier) = recovered {
             // Clients and nodes that followed an earlier recovery share only that recovery's common prefix with this
@@ -220,11 +220,11 @@ impl Waiter {
             self.store.put_meta(&mut batch, Meta::Restored, &encode(&restored));
         }
         self.store.put_changes(&mut batch, tables.into_changes());
-        let unwritten = |error: &dyn std::error::Error| store_failed(TableError(error.to_string()));
-        if is_mine {
+        let write_error = |error: &dyn std::error::Error| store_failed(TableError(error.to_string()));
+        if is_own_recovery {
             // Administrators have accepted this state, and no other member is left to compare it with.
-            trust_state(&self.config.data_dir).map_err(|error| unwritten(&error))?;
-            self.store.restart_alone(batch, self.me.id).map_err(|error| unwritten(&error))?;
+            trust_state(&self.config.data_dir).map_err(|error| write_error(&error))?;
+            self.store.restart_alone(batch, self.me.id).map_err(|error| write_error(&error))?;
             tracing::warn!(
                 timeline = next.number,
                 revision = updated.common,
@@ -232,7 +232,7 @@ impl Waiter {
             );
             self.accepted.cancel();
         } else {
-            self.store.write(batch, Sync::Now).map_err(|error| unwritten(&error))?;
+            self.store.write(batch, Sync::Now).map_err(|error| write_error(&error))?;
             tracing::info!(number = next.number, "descriptor updated");
         }
         if updated != *recovery {
@@ -323,13 +323,13 @@ fn next_after(
     current: &Descriptor,
     signed: &[u8],
 ) -> Result<Option<Descriptor>, Status> {
-    let refused =
+    let invalid_record =
         |error: &dyn std::error::Error| invalid(Reason::RecordRefused, &error.to_string());
     let signed: SignedDescriptor =
-        decode("signed descriptor", signed).map_err(|error| refused(&error))?;
-    let next: Descriptor = decode("descriptor", &signed.bytes).map_err(|error| refused(&error))?;
+        decode("signed descriptor", signed).map_err(|error| invalid_record(&error))?;
+    let next: Descriptor = decode("descriptor", &signed.bytes).map_err(|error| invalid_record(&error))?;
     if next.number < current.number || next == *current {
         return Ok(None);
     }
-    signed.verify_next(&records.cluster, current).map(Some).map_err(|error| refused(&error))
+    signed.verify_next(&records.cluster, current).map(Some).map_err(|error| invalid_record(&error))
 }

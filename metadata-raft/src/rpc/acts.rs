@@ -16,7 +16,7 @@ use coffer_service::grpc::status::Reason;
 use coffer_service::observe::audit::{AuditedAction, Decision, Grant, Objects};
 
 use crate::audit::kind_name;
-use crate::rpc::directory::questions::Question;
+use crate::rpc::directory::queries::ParsedQuery;
 use crate::rpc::login::LOGIN_UNFINISHED;
 
 /// The audit action for returning content or a read ticket.
@@ -55,7 +55,7 @@ pub(crate) struct ListChange {
 pub(crate) fn list_changes(ops: &[Op], payloads: &Payloads) -> Vec<ListChange> {
     let change = |(at, op): (usize, &Op)| {
         let (Op::Share { vault, .. } | Op::Revoke { vault }) = op else { return None };
-        let members = listed(&vault.leaf.members, payloads);
+        let members = access_list(&vault.leaf.members, payloads);
         Some(ListChange { op: at, previous: vault.expected, owner: vault.leaf.owner, members })
     };
     ops.iter().enumerate().filter_map(change).collect()
@@ -76,18 +76,18 @@ pub(crate) fn add_list_changes(
         };
         let (before, after) = (active(&previous), active(&members));
         // The owner is on every initial list, but already had access.
-        let granted = after.iter().filter(|(who, grant)| {
-            before.get(*who) != Some(*grant) && (**who != owner || !previous.is_empty())
+        let granted = after.iter().filter(|(principal, grant)| {
+            before.get(*principal) != Some(*grant) && (**principal != owner || !previous.is_empty())
         });
-        let grant = |(who, (role, until)): (&PrincipalId, &(Role, Option<LogTime>))| Grant {
-            principal: who.to_string(),
+        let grant = |(principal, (role, until)): (&PrincipalId, &(Role, Option<LogTime>))| Grant {
+            principal: principal.to_string(),
             role: role_name(*role),
             until_ms: until.map(LogTime::unix_ms),
         };
-        let revoked = before.keys().filter(|who| !after.contains_key(*who));
+        let revoked = before.keys().filter(|principal| !after.contains_key(*principal));
         let Some(AuditedAction { objects, .. }) = acts.get_mut(op) else { continue };
         objects.granted = granted.take(PEOPLE_MAX).map(grant).collect();
-        objects.revoked = revoked.take(PEOPLE_MAX).map(|who| *who.as_bytes()).collect();
+        objects.revoked = revoked.take(PEOPLE_MAX).map(|principal| *principal.as_bytes()).collect();
         objects.operation = (!objects.revoked.is_empty()).then_some("unshare");
     }
     Ok(())
@@ -102,7 +102,7 @@ const fn role_name(role: Role) -> &'static str {
 }
 
 /// Decodes an op's access list from the payloads.
-fn listed(list: &Hash, payloads: &Payloads) -> Vec<Member> {
+fn access_list(list: &Hash, payloads: &Payloads) -> Vec<Member> {
     let list = payloads.blobs.iter().find(|blob| payload_hash(blob) == *list);
     list.and_then(|list| decode("members", list).ok()).unwrap_or_default()
 }
@@ -111,7 +111,7 @@ fn listed(list: &Hash, payloads: &Payloads) -> Vec<Member> {
 pub(crate) fn with_outcomes(mut acts: Vec<AuditedAction>, outcomes: &Outcomes) -> Vec<AuditedAction> {
     for (act, outcome) in acts.iter_mut().zip(outcomes) {
         if let Err(rejection) = outcome {
-            let (decision, reason) = refusal(rejection);
+            let (decision, reason) = decision_and_reason(rejection);
             (act.decision, act.reason) = (decision, Some(reason));
         }
     }
@@ -119,36 +119,36 @@ pub(crate) fn with_outcomes(mut acts: Vec<AuditedAction>, outcomes: &Outcomes) -
 }
 
 fn act(op: &Op, payloads: &Payloads) -> AuditedAction {
-    let named = |entry: &Change<EntryKey, EntryLeaf>| Objects {
+    let entry_objects = |entry: &Change<EntryKey, EntryLeaf>| Objects {
         within: Some(*entry.key.directory.as_bytes()),
         ids: vec![*entry.leaf.inode.as_bytes()],
         what: Some(kind_name(entry.leaf.kind)),
         ..Objects::default()
     };
-    let known = |id: &[u8; 16]| Objects { ids: vec![*id], ..Objects::default() };
+    let object_by_id = |id: &[u8; 16]| Objects { ids: vec![*id], ..Objects::default() };
     let objects = match op {
         Op::Create { entry, .. }
         | Op::Remove { entry, .. }
         | Op::Undelete { entry }
-        | Op::Renew { entry, .. } => named(entry),
-        Op::Rename { to, .. } | Op::Move { to, .. } => named(to),
-        Op::Commit { head, .. } => known(head.change.key.as_bytes()),
-        Op::Stage { staged, .. } => known(staged.key.inode.as_bytes()),
-        Op::SetAttrs { attrs } => known(attrs.key.as_bytes()),
-        Op::Require { inode, .. } | Op::CountDownload { inode } => known(inode.as_bytes()),
+        | Op::Renew { entry, .. } => entry_objects(entry),
+        Op::Rename { to, .. } | Op::Move { to, .. } => entry_objects(to),
+        Op::Commit { head, .. } => object_by_id(head.change.key.as_bytes()),
+        Op::Stage { staged, .. } => object_by_id(staged.key.inode.as_bytes()),
+        Op::SetAttrs { attrs } => object_by_id(attrs.key.as_bytes()),
+        Op::Require { inode, .. } | Op::CountDownload { inode } => object_by_id(inode.as_bytes()),
         Op::Share { vault, .. } | Op::Revoke { vault } => {
             let members =
-                listed(&vault.leaf.members, payloads).into_iter().filter(|it| !it.is_revoked());
+                access_list(&vault.leaf.members, payloads).into_iter().filter(|it| !it.is_revoked());
             let people = members.take(PEOPLE_MAX).map(|it| *it.principal.as_bytes()).collect();
-            Objects { people, ..known(vault.key.as_bytes()) }
+            Objects { people, ..object_by_id(vault.key.as_bytes()) }
         }
-        Op::SetRetention { directory, .. } => known(directory.as_bytes()),
+        Op::SetRetention { directory, .. } => object_by_id(directory.as_bytes()),
         Op::RequestPurge { target, .. } | Op::CancelPurge { target } => {
-            known(target.directory.as_bytes())
+            object_by_id(target.directory.as_bytes())
         }
-        Op::Rekey { vault } => known(vault.key.as_bytes()),
-        Op::Register { vault, .. } | Op::RenewUser { vault, .. } => known(vault.key.as_bytes()),
-        Op::CreateGroup { vault, .. } => known(vault.key.as_bytes()),
+        Op::Rekey { vault } => object_by_id(vault.key.as_bytes()),
+        Op::Register { vault, .. } | Op::RenewUser { vault, .. } => object_by_id(vault.key.as_bytes()),
+        Op::CreateGroup { vault, .. } => object_by_id(vault.key.as_bytes()),
         Op::UpdateUser { user } => {
             let has_login =
                 payloads.blobs.iter().any(|blob| payload_hash(blob) == user.leaf.login_record);
@@ -163,7 +163,7 @@ fn act(op: &Op, payloads: &Payloads) -> AuditedAction {
 }
 
 /// Maps an op's rejection to an audit decision and the reason code of the equivalent RPC error.
-const fn refusal(rejection: &Rejection) -> (Decision, &'static str) {
+const fn decision_and_reason(rejection: &Rejection) -> (Decision, &'static str) {
     let reason = match rejection {
         Rejection::Denied | Rejection::Restricted => {
             return (Decision::Denied, Reason::Denied.as_str());
@@ -191,35 +191,35 @@ const fn refusal(rejection: &Rejection) -> (Decision, &'static str) {
 }
 
 /// The act for a query: a read or a listing, and its object.
-pub(crate) fn of_question(question: &Question) -> AuditedAction {
-    let (action, id) = match question {
-        Question::Walk { directory, want, .. } if want.to_slot > 0 => (READ, Some(directory)),
-        Question::Content { inode, .. } => (READ, Some(inode)),
-        Question::Walk { directory, .. } | Question::Trash { directory, .. } => {
+pub(crate) fn of_query(query: &ParsedQuery) -> AuditedAction {
+    let (action, id) = match query {
+        ParsedQuery::Walk { directory, want, .. } if want.to_slot > 0 => (READ, Some(directory)),
+        ParsedQuery::Content { inode, .. } => (READ, Some(inode)),
+        ParsedQuery::Walk { directory, .. } | ParsedQuery::Trash { directory, .. } => {
             (LIST, Some(directory))
         }
-        Question::Holdings { name, .. } => (LIST, Some(&name.directory)),
-        Question::HistorySize { target, .. } => (LIST, Some(&target.directory)),
-        Question::Whereabouts(inode)
-        | Question::Retention { home: inode, .. }
-        | Question::Vaults { inode, .. }
-        | Question::Path(inode)
-        | Question::VaultsBelow(inode)
-        | Question::EarlierKeys { inode, .. }
-        | Question::Object(Object::Attrs(inode) | Object::Head(inode) | Object::Vault(inode)) => {
+        ParsedQuery::Holdings { name, .. } => (LIST, Some(&name.directory)),
+        ParsedQuery::HistorySize { target, .. } => (LIST, Some(&target.directory)),
+        ParsedQuery::Whereabouts(inode)
+        | ParsedQuery::Retention { home: inode, .. }
+        | ParsedQuery::Vaults { inode, .. }
+        | ParsedQuery::Path(inode)
+        | ParsedQuery::VaultsBelow(inode)
+        | ParsedQuery::EarlierKeys { inode, .. }
+        | ParsedQuery::Object(Object::Attrs(inode) | Object::Head(inode) | Object::Vault(inode)) => {
             (LIST, Some(inode))
         }
-        Question::Object(Object::Entry(key)) => (LIST, Some(&key.directory)),
-        Question::Object(_)
-        | Question::Moment(_)
-        | Question::Endings { .. }
-        | Question::Request(_)
-        | Question::Shared { .. }
-        | Question::Record { .. }
-        | Question::Principal { .. } => (LIST, None),
+        ParsedQuery::Object(Object::Entry(key)) => (LIST, Some(&key.directory)),
+        ParsedQuery::Object(_)
+        | ParsedQuery::Moment(_)
+        | ParsedQuery::Endings { .. }
+        | ParsedQuery::Request(_)
+        | ParsedQuery::Shared { .. }
+        | ParsedQuery::Record { .. }
+        | ParsedQuery::Principal { .. } => (LIST, None),
     };
     let mut act = act_on(action, id);
-    act.objects.operation = matches!(question, Question::Path(_)).then_some(marks::FIND_PATH);
+    act.objects.operation = matches!(query, ParsedQuery::Path(_)).then_some(marks::FIND_PATH);
     act
 }
 
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     /// Actions that are not named after an RPC method or an op.
-    const OTHERS: [&str; 11] = [
+    const OTHER_ACTIONS: [&str; 11] = [
         READ,
         LIST,
         LOGIN_UNFINISHED,
@@ -295,22 +295,22 @@ mod tests {
 
     /// `docs/formats/audit.md` must list exactly the actions that exist.
     #[test]
-    fn every_action_stands_in_the_format() {
+    fn every_action_is_documented() {
         let page = include_str!("../../../docs/formats/audit.md");
         let table = page.split("## Actions").nth(1).unwrap().split("\n## ").next().unwrap();
         let rows = table.lines().filter(|line| line.starts_with("| "));
-        let named: BTreeSet<&str> =
+        let documented: BTreeSet<&str> =
             rows.flat_map(|row| row.split('`').skip(1).step_by(2)).collect();
         let metrics = coffer_service::observe::metrics::snake_case;
         let methods: BTreeSet<String> = coffer_proto::methods()
             .iter()
             .map(|(path, _)| metrics(path.rsplit('/').next().unwrap()))
             .collect();
-        let known = methods.iter().map(String::as_str).chain(Op::VERBS).chain(OTHERS);
+        let known = methods.iter().map(String::as_str).chain(Op::VERBS).chain(OTHER_ACTIONS);
         let known: BTreeSet<&str> = known.collect();
-        let missing: Vec<_> = known.difference(&named).collect();
+        let missing: Vec<_> = known.difference(&documented).collect();
         assert!(missing.is_empty(), "not in the tables of docs/formats/audit.md: {missing:?}");
-        let unknown: Vec<_> = named.difference(&known).collect();
+        let unknown: Vec<_> = documented.difference(&known).collect();
         assert!(unknown.is_empty(), "nothing writes these any more: {unknown:?}");
     }
 }

@@ -28,7 +28,7 @@ use coffer_service::observe::audit::{Note, note, note_of};
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::latest_descriptor;
-use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::status::{invalid, query_error_status, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
@@ -53,11 +53,11 @@ fn client(channel: Channel) -> AdminServiceClient<Channel> {
 }
 
 /// The result of validating a change.
-enum Checked {
+enum Validated {
     /// A valid successor of the current record.
     Next,
     /// Already the current record: the call is a retry.
-    InForce,
+    AlreadyApplied,
 }
 
 #[tonic::async_trait]
@@ -74,7 +74,7 @@ impl AdminService for Admin {
         let note = note_of(&request);
         let descriptor = Vec::from(request.into_inner().descriptor);
         let signed: SignedDescriptor =
-            decode("signed descriptor", &descriptor).map_err(|error| refused(&error))?;
+            decode("signed descriptor", &descriptor).map_err(|error| invalid_record(&error))?;
         let (cluster, next) = (self.context.cluster(), signed.clone());
         let voters: Vec<u64> = self
             .context
@@ -86,31 +86,31 @@ impl AdminService for Admin {
             .membership()
             .voter_ids()
             .collect();
-        let checked = self.checked(move |view| {
+        let checked = self.validate(move |view| {
             let former = in_force(view)?;
-            let wanted: Descriptor =
-                decode("descriptor", &next.bytes).map_err(|error| refused(&error))?;
-            if wanted == former {
-                return Ok(Checked::InForce);
+            let proposed: Descriptor =
+                decode("descriptor", &next.bytes).map_err(|error| invalid_record(&error))?;
+            if proposed == former {
+                return Ok(Validated::AlreadyApplied);
             }
-            next.verify_next(&cluster, &former).map_err(|error| refused(&error))?;
-            if Recovery::between(&former, &wanted).is_some() {
+            next.verify_next(&cluster, &former).map_err(|error| invalid_record(&error))?;
+            if Recovery::between(&former, &proposed).is_some() {
                 let text = "this cluster is running; only a restored member accepts a recovery";
                 return Err(status(Code::FailedPrecondition, Reason::NotRestored, text, &[]));
             }
-            has_enough_voters(&voters, &former, &wanted)?;
-            keeps_holders(view, &former, &wanted)?;
-            keeps_layouts(view, &cluster, &wanted)?;
-            if wanted.open_registration && !former.open_registration {
+            check_enough_voters(&voters, &former, &proposed)?;
+            check_holders_remain(view, &former, &proposed)?;
+            check_layout_signers_remain(view, &cluster, &proposed)?;
+            if proposed.open_registration && !former.open_registration {
                 note.add(|subject| subject.detail = Some(marks::REGISTRATION_OPENED.to_owned()));
             }
-            Ok(Checked::Next)
+            Ok(Validated::Next)
         });
         let op = SystemOp::NextDescriptor { descriptor };
         let revision = self.change(checked.await?, op, move |view| {
-            let wanted: Descriptor =
-                decode("descriptor", &signed.bytes).map_err(|error| refused(&error))?;
-            Ok(in_force(view)? == wanted)
+            let proposed: Descriptor =
+                decode("descriptor", &signed.bytes).map_err(|error| invalid_record(&error))?;
+            Ok(in_force(view)? == proposed)
         });
         Ok(Response::new(pb::ChangeDescriptorResponse { revision: revision.await? }))
     }
@@ -126,13 +126,13 @@ impl AdminService for Admin {
         note(&request, |subject| subject.object = Some("layout".to_owned()));
         let layout = Vec::from(request.into_inner().layout);
         let (cluster, signed) = (self.context.cluster(), layout.clone());
-        let checked = self.checked(move |view| {
+        let checked = self.validate(move |view| {
             let descriptor = in_force(view)?;
             let next = Layout::verify(&signed, &cluster, &descriptor.administrators)
-                .map_err(|error| refused(&error))?;
+                .map_err(|error| invalid_record(&error))?;
             let layouts = layouts(view)?;
             if *layouts.in_force() == next {
-                return Ok(Checked::InForce);
+                return Ok(Validated::AlreadyApplied);
             }
             let follows = layouts.in_force().version().checked_add(1) == Some(next.version())
                 && layouts.in_force().partition_bits() == next.partition_bits();
@@ -152,7 +152,7 @@ impl AdminService for Admin {
                 let text = "too many layout changes are still in progress; see `coffer repair status`";
                 return Err(status(Code::FailedPrecondition, Reason::LayoutsPending, text, &[]));
             }
-            Ok(Checked::Next)
+            Ok(Validated::Next)
         });
         let op = SystemOp::NextLayout { layout: layout.clone() };
         let revision = self.change(checked.await?, op, move |view| {
@@ -179,7 +179,7 @@ impl AdminService for Admin {
             ));
         }
         let order = Vec::from(order);
-        let decoded: Order = decode("order", &order).map_err(|error| refused(&error))?;
+        let decoded: Order = decode("order", &order).map_err(|error| invalid_record(&error))?;
         let signatures =
             signatures.iter().map(signature).collect::<Option<Vec<(PublicKey, Signature)>>>();
         let signatures = signatures.ok_or_else(|| {
@@ -188,7 +188,7 @@ impl AdminService for Admin {
         let number = decoded.number;
         let (cluster, bytes, by) = (self.context.cluster(), order.clone(), signatures.clone());
         let what = decoded.what.clone();
-        let checked = self.checked(move |view| {
+        let checked = self.validate(move |view| {
             let text = order_text(view, &what)?;
             note.add(|subject| subject.object = Some(text));
             if !in_force(view)?.approves(Domain::Order, &cluster, &bytes, &by) {
@@ -197,7 +197,7 @@ impl AdminService for Admin {
             }
             if let Decision::Suspend { principal, .. } = what
                 && query::principal(view, &principal)
-                    .map_err(query_refused)?
+                    .map_err(query_error_status)?
                     .is_some_and(|found| found.home.is_some())
             {
                 let text = "a group cannot be suspended; remove it from access lists instead";
@@ -209,7 +209,7 @@ impl AdminService for Admin {
                     "not all metadata members support this order yet; finish the upgrade first";
                 return Err(status(Code::FailedPrecondition, Reason::CoreVersion, text, &[]));
             }
-            let keeps_less = match &what {
+            let shortens_retention = match &what {
                 Decision::Retention { ms } => {
                     *ms < policy.retention_ms && policy.retention_ms != RETENTION_SUSPENDED_MS
                 }
@@ -220,7 +220,7 @@ impl AdminService for Admin {
                     false
                 }
             };
-            if keeps_less {
+            if shortens_retention {
                 note.add(|subject| subject.detail = Some(marks::RETENTION_SHORTENED.to_owned()));
             }
             let last = policy.order_number;
@@ -230,7 +230,7 @@ impl AdminService for Admin {
                 );
                 return Err(status(Code::FailedPrecondition, Reason::NotNext, &text, &[]));
             }
-            Ok(Checked::Next)
+            Ok(Validated::Next)
         });
         let op = SystemOp::Order { order, signatures };
         let revision = self.change(checked.await?, op, move |view| {
@@ -258,9 +258,9 @@ impl AdminService for Admin {
             .map_err(|error: NameError| invalid(Reason::NameInvalid, &error.to_string()))?;
         let has_proof = request.metadata().contains_key(PROOF_HEADER);
         let proof = has_proof.then(|| self.context.proof(&request)).transpose()?;
-        let about = request.extensions().get::<Note>().cloned().unwrap_or_default();
+        let audit_note = request.extensions().get::<Note>().cloned().unwrap_or_default();
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let answer = reading(move || {
             let view = &confirmed.view;
             let text = "there is no user of this name";
@@ -275,7 +275,7 @@ impl AdminService for Admin {
                 ..Default::default()
             };
             let Some(proof) = proof else { return Ok(found) };
-            let caller = authorised(view, &proof, &about)?;
+            let caller = authorised(view, &proof, &audit_note)?;
             if !query::users_of(view, &principal).map_err(store_failed)?.contains(&caller) {
                 return Ok(found);
             }
@@ -296,12 +296,12 @@ impl AdminService for Admin {
         request: Request<pb::ListUsersRequest>,
     ) -> Result<Response<pb::ListUsersResponse>, Status> {
         self.context.here()?;
-        let key = self.asking(request.get_ref())?;
+        let key = self.signing_administrator(request.get_ref())?;
         note(&request, |subject| subject.principal = Some(hex::encode(key.as_bytes())));
         let pb::ListUsersRequest { after, page_size, .. } = request.into_inner();
         let limit = if page_size == 0 { USERS_PER_PAGE } else { page_size.min(USERS_PER_PAGE) };
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let found = reading(move || {
             let limit = usize::try_from(limit).unwrap_or(1);
             query::registrants(&confirmed.view, &after, limit).map_err(store_failed)
@@ -326,7 +326,7 @@ fn registered(found: Registrant) -> pb::RegisteredUser {
 
 impl Admin {
     /// Verifies the request's signature and returns the administrator's key.
-    fn asking(&self, message: &pb::ListUsersRequest) -> Result<PublicKey, Status> {
+    fn signing_administrator(&self, message: &pb::ListUsersRequest) -> Result<PublicKey, Status> {
         let query = UserQuery {
             after: message.after.clone(),
             page_size: message.page_size,
@@ -348,7 +348,7 @@ impl Admin {
         principal: PrincipalId,
     ) -> Result<pb::GiveOrderResponse, Status> {
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         reading(move || {
             let view = &confirmed.view;
             Ok(pb::GiveOrderResponse {
@@ -361,30 +361,30 @@ impl Admin {
         .await
     }
 
-    async fn checked(
+    async fn validate(
         &self,
-        check: impl FnOnce(&View) -> Result<Checked, Status> + Send + 'static,
-    ) -> Result<Checked, Status> {
+        check: impl FnOnce(&View) -> Result<Validated, Status> + Send + 'static,
+    ) -> Result<Validated, Status> {
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         reading(move || check(&confirmed.view)).await
     }
 
     /// Proposes a validated change and returns a revision at which it is applied. Fails if a concurrent change won.
     async fn change(
         &self,
-        checked: Checked,
+        checked: Validated,
         op: SystemOp,
-        is_there: impl FnOnce(&View) -> Result<bool, Status> + Send + 'static,
+        is_applied: impl FnOnce(&View) -> Result<bool, Status> + Send + 'static,
     ) -> Result<u64, Status> {
-        if matches!(checked, Checked::Next) {
+        if matches!(checked, Validated::Next) {
             let proposed = self.proposer.propose(Command::System(op)).await;
-            proposed.map_err(|error| self.context.propose_refused(error))?;
+            proposed.map_err(|error| self.context.propose_error_status(error))?;
         }
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         reading(move || {
-            if !is_there(&confirmed.view)? {
+            if !is_applied(&confirmed.view)? {
                 let text = "the cluster changed concurrently, or some members do not support this change yet; check the \
                     current state and sign again";
                 return Err(status(Code::Aborted, Reason::NotApplied, text, &[]));
@@ -407,7 +407,7 @@ fn in_force(view: &View) -> Result<Descriptor, Status> {
 
 /// A new member follows only a leader that half of the others follow, so two that are added to a group of one would wait for
 /// each other indefinitely.
-fn has_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
+fn check_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
     let voting = next.members.iter().filter(|member| voters.contains(&member.id.as_u64())).count();
     if next.members.len() <= former.members.len() || 2 * voting >= next.members.len() {
         return Ok(());
@@ -418,7 +418,7 @@ fn has_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> 
 }
 
 /// Rejects removing a storage node to which an active layout assigns chunks. A replaced node is already gone.
-fn keeps_holders(view: &View, former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
+fn check_holders_remain(view: &View, former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
     let layouts = layouts(view)?;
     let gone = layouts
         .layouts
@@ -438,10 +438,10 @@ fn keeps_holders(view: &View, former: &Descriptor, next: &Descriptor) -> Result<
 }
 
 /// Layouts are verified against the current descriptor, so their signers must remain administrators.
-fn keeps_layouts(view: &View, cluster: &ClusterId, next: &Descriptor) -> Result<(), Status> {
+fn check_layout_signers_remain(view: &View, cluster: &ClusterId, next: &Descriptor) -> Result<(), Status> {
     let signed = layouts(view)?.signed;
-    let is_theirs = |signed: &Vec<u8>| Layout::is_signed_by(signed, cluster, &next.administrators);
-    if signed.iter().all(is_theirs) {
+    let has_valid_signer = |signed: &Vec<u8>| Layout::is_signed_by(signed, cluster, &next.administrators);
+    if signed.iter().all(has_valid_signer) {
         return Ok(());
     }
     let text = "an active layout is signed by an administrator that this descriptor removes; have a remaining \
@@ -449,7 +449,7 @@ fn keeps_layouts(view: &View, cluster: &ClusterId, next: &Descriptor) -> Result<
     Err(status(Code::FailedPrecondition, Reason::LayoutUnsigned, text, &[]))
 }
 
-fn refused(error: &dyn std::error::Error) -> Status {
+fn invalid_record(error: &dyn std::error::Error) -> Status {
     status(Code::InvalidArgument, Reason::RecordRefused, &error.to_string(), &[])
 }
 
@@ -475,7 +475,7 @@ fn order_text(view: &View, what: &Decision) -> Result<String, Status> {
         Decision::DefaultRule { rule: None } => "order: no default retention rule".to_owned(),
         Decision::Invite { .. } => "order: an invite".to_owned(),
         Decision::Suspend { principal, suspended } => {
-            let found = query::principal(view, principal).map_err(query_refused)?;
+            let found = query::principal(view, principal).map_err(query_error_status)?;
             let name = found.map_or_else(|| principal.to_string(), |found| found.name);
             format!("order: {} {name}", if *suspended { "suspend" } else { "resume" })
         }

@@ -20,17 +20,17 @@ use coffer_service::observe::audit::{AuditLog, Note};
 use tonic::{Code, Request, Response, Status};
 
 use crate::audit::detection::Detection;
-use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::status::{invalid, query_error_status, store_failed};
 use crate::context::{MemberContext, Route};
 use crate::raft::read_index::{Confirmed, Reads};
-use crate::rpc::login::throttle::Guesses;
+use crate::rpc::login::throttle::LoginThrottle;
 use crate::storage::store::View;
 
 #[derive(Clone)]
 pub(crate) struct Audit {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
-    pub(crate) guesses: Arc<Guesses>,
+    pub(crate) throttle: Arc<LoginThrottle>,
     /// The directory of the log.
     pub(crate) folder: PathBuf,
     pub(crate) log: AuditLog,
@@ -106,7 +106,7 @@ impl AuditService for Audit {
 
 impl Audit {
     async fn view(&self) -> Result<Confirmed, Status> {
-        self.reads.view().await.map_err(|error| self.context.read_refused(error))
+        self.reads.view().await.map_err(|error| self.context.read_error_status(error))
     }
 
     /// Checks that an administrator signed the request, and records the key in the audit log.
@@ -154,7 +154,7 @@ impl Audit {
 
 /// A user's name, and the homes that they oversee: their own, and those of the groups that they administer.
 fn overseen_by(view: &View, user: PrincipalId) -> Result<(UserName, Vec<InodeId>), Status> {
-    let found = query::principal(view, &user).map_err(query_refused)?;
+    let found = query::principal(view, &user).map_err(query_error_status)?;
     // Sessions belong to users, whose names were validated at registration.
     let name = found.and_then(|found| found.name.parse::<UserName>().ok());
     let name =

@@ -28,7 +28,7 @@ use crate::storage::types::{LogId, Vote};
 /// Each stream takes a thread and pins a view.
 const STREAMS_MAX: usize = 4;
 /// Maximum clock skew of the caller, and so the validity of its proof.
-const CLOCKS_DIFFER_MS_MAX: u64 = 2 * 60 * 1000;
+const CALLER_SKEW_MS_MAX: u64 = 2 * 60 * 1000;
 /// Validity of a grant: enough to copy one page of chunks, or else it is requested again.
 const GRANT_MS: u64 = 60 * 60 * 1000;
 const CHUNKS_PER_LIST: usize = 4096;
@@ -52,13 +52,13 @@ impl BackupService for Backups {
         request: Request<pb::ReadMetadataRequest>,
     ) -> Result<Response<Self::ReadMetadataStream>, Status> {
         self.caller(&request, request.get_ref().proof.as_ref())?;
-        let after = point_in(&request.get_ref().after)?;
-        let turn = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy())?;
+        let after = parse_point(&request.get_ref().after)?;
+        let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy())?;
         let (view, store, cluster) =
             (self.view().await?, Arc::clone(&self.store), self.context.cluster());
         let (sender, receiver) = mpsc::channel(2);
         tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             let send = |message| sender.blocking_send(Ok(message)).is_ok();
             let send_record = |record: Vec<u8>| {
                 send(pb::ReadMetadataResponse { record: record.into(), ..Default::default() })
@@ -68,7 +68,7 @@ impl BackupService for Backups {
                 let after = match after {
                     Some(after)
                         if contains(&view, &after)?
-                            && continues(&store, &after).map_err(unread)? =>
+                            && has_entries_after(&store, &after).map_err(read_error)? =>
                     {
                         Some(after)
                     }
@@ -85,10 +85,10 @@ impl BackupService for Backups {
                 tracing::info!(revision = point.revision, "sending the whole state to a backup");
                 let membership = view
                     .meta(Meta::Membership, decode_membership)
-                    .map_err(unread)?
+                    .map_err(read_error)?
                     .unwrap_or_default();
                 let header = Header { cluster, vote: Vote::default(), last, membership };
-                snapshot::stream(&header, &view, send_record).map_err(unread)
+                snapshot::stream(&header, &view, send_record).map_err(read_error)
             };
             if let Err(status) = stream() {
                 let _ = sender.blocking_send(Err(status));
@@ -104,7 +104,7 @@ impl BackupService for Backups {
         let caller = self.caller(&request, request.get_ref().proof.as_ref())?;
         let pb::ListChunksRequest { point, after, until, .. } = request.into_inner();
         let (point, view, group) =
-            (point_in(&point)?, self.view().await?, Arc::clone(&self.context.group));
+            (parse_point(&point)?, self.view().await?, Arc::clone(&self.context.group));
         reading(move || {
             if let Some(point) = point
                 && !contains(&view, &point)?
@@ -167,17 +167,17 @@ impl Backups {
         request: &Request<T>,
         proof: Option<&pb::BackupProof>,
     ) -> Result<String, Status> {
-        let refused = |text| status(Code::PermissionDenied, Reason::NotABackup, text, &[]);
+        let denied = |text| status(Code::PermissionDenied, Reason::NotABackup, text, &[]);
         let proven = calling_process(request).map(ToString::to_string).zip(proof).filter(
             |(caller, proof)| {
                 self.secret.verifies(Purpose::Call, &encode(&(caller, proof.clock_ms)), &proof.mac)
             },
         );
         let (caller, proof) = proven.ok_or_else(|| {
-            refused("a backup needs this cluster's login secret (`opaque_setup`)")
+            denied("a backup needs this cluster's login secret (`opaque_setup`)")
         })?;
-        if proof.clock_ms.abs_diff(self.context.group.clock.unix_ms()) > CLOCKS_DIFFER_MS_MAX {
-            return Err(refused("the clock of the backup process is more than two minutes off"));
+        if proof.clock_ms.abs_diff(self.context.group.clock.unix_ms()) > CALLER_SKEW_MS_MAX {
+            return Err(denied("the clock of the backup process is more than two minutes off"));
         }
         Ok(caller)
     }
@@ -189,17 +189,17 @@ impl Backups {
             return Err(status(Code::Unavailable, Reason::NotCompared, text, &[]));
         }
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         Ok(confirmed.into_view().0)
     }
 }
 
-fn point_in(bytes: &[u8]) -> Result<Option<BackupPoint>, Status> {
+fn parse_point(bytes: &[u8]) -> Result<Option<BackupPoint>, Status> {
     let point = (!bytes.is_empty()).then(|| decode("backup point", bytes));
     point.transpose().map_err(|error| invalid(Reason::Malformed, &error.to_string()))
 }
 
-fn unread(error: StoreError) -> Status {
+fn read_error(error: StoreError) -> Status {
     store_failed(coffer_metadata_core::TableError(error.to_string()))
 }
 
@@ -212,13 +212,13 @@ fn contains(view: &View, point: &BackupPoint) -> Result<bool, Status> {
 }
 
 /// Whether the Raft log has the entries that follow this point.
-fn continues(store: &Store, point: &BackupPoint) -> Result<bool, StoreError> {
+fn has_entries_after(store: &Store, point: &BackupPoint) -> Result<bool, StoreError> {
     let entry = store.entries(point.index, point.index.saturating_add(1), 0)?.pop();
     let found = entry.and_then(|entry| decode_entry(entry).ok()).map(|entry| entry.log_id);
-    let is_it = |id: LogId| {
+    let matches_point = |id: LogId| {
         ((id.leader_id.term, id.leader_id.node_id), id.index) == (point.leader, point.index)
     };
-    Ok(found.or(store.meta(Meta::Purged, decode_log_id)?.flatten()).is_some_and(is_it))
+    Ok(found.or(store.meta(Meta::Purged, decode_log_id)?.flatten()).is_some_and(matches_point))
 }
 
 /// Sends the stored entries in `from..to` until `send` returns false.
@@ -229,7 +229,7 @@ fn stream_entries(
     send: impl Fn(Vec<u8>) -> bool,
 ) -> Result<(), Status> {
     while from < to {
-        let entries = store.entries(from, to, PIECE_BYTES).map_err(unread)?;
+        let entries = store.entries(from, to, PIECE_BYTES).map_err(read_error)?;
         let first = entries.first().and_then(|entry| decode_entry(entry.clone()).ok());
         if first.is_none_or(|entry| entry.log_id.index != from) {
             return Err(status(

@@ -20,14 +20,14 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::{GATEWAY_ROLE, Records, latest_descriptor};
-use crate::cluster::liveness::{Seat, process_status};
+use crate::cluster::liveness::{ServerId, process_status};
 use crate::cluster::nodes::Nodes;
 use crate::cluster::waiting::Waiting;
 use crate::context::status::store_failed;
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::read_index::Reads;
 use crate::storage::store::View;
-use crate::tasks::probe::Greeter;
+use crate::tasks::probe::Prober;
 
 #[derive(Clone)]
 pub(crate) struct Cluster {
@@ -35,7 +35,7 @@ pub(crate) struct Cluster {
     pub(crate) reads: Reads,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) waiting: Arc<Waiting>,
-    pub(crate) greeter: Greeter,
+    pub(crate) prober: Prober,
 }
 
 fn client(channel: Channel) -> ClusterServiceClient<Channel> {
@@ -80,7 +80,7 @@ impl ClusterService for Cluster {
             return self.context.forward(leader, request, call).await;
         }
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let (cluster, nodes) = (self.clone(), Arc::clone(&self.nodes));
         let answer = reading(move || {
             let view = &confirmed.view;
@@ -120,7 +120,7 @@ impl ClusterService for Cluster {
                     in_layout: in_layout.as_ref().is_some_and(|all| all.contains(&node.id)),
                     fetched_chunks: condition.fetched_chunks,
                     client_address: condition.client_address,
-                    process: cluster.context.heard.process(Seat::Node(node.id)),
+                    process: cluster.context.liveness.process(ServerId::Node(node.id)),
                     other_log: condition.other_log,
                     lost_chunks: condition.lost_chunks,
                 }
@@ -187,9 +187,9 @@ impl Cluster {
                 behind: if me { 0 } else { last - replicated.unwrap_or(0).min(last) },
                 voter: voters.contains(&member.id.as_u64()),
                 process: if me {
-                    Some(process_status(&self.greeter.process_status(), unix_ms()))
+                    Some(process_status(&self.prober.process_status(), unix_ms()))
                 } else {
-                    self.context.heard.process(Seat::Member(member.id))
+                    self.context.liveness.process(ServerId::Member(member.id))
                 },
             }
         };

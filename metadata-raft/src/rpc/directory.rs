@@ -5,7 +5,7 @@ pub(crate) mod listing;
 mod lookup;
 pub(crate) mod positions;
 pub(crate) mod proofs;
-pub(crate) mod questions;
+pub(crate) mod queries;
 mod signed;
 
 use std::cell::OnceCell;
@@ -29,9 +29,9 @@ use tonic::{Code, Request, Response, Status};
 use self::listing::{Listings, Token};
 use self::lookup::Lookup;
 use self::positions::Positions;
-use self::proofs::TicketOffice;
-use self::questions::inode;
-use crate::context::status::{invalid, query_refused, stopping, store_failed};
+use self::proofs::TicketIssuer;
+use self::queries::inode;
+use crate::context::status::{invalid, query_error_status, stopping, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::{Confirmed, Reads};
@@ -136,24 +136,24 @@ impl DirectoryService for Directory {
         let note = note_of(&request);
         let proof = self.context.proof(&request)?;
         let message = request.into_inner();
-        let below = inode(&message.inode)?;
+        let target = inode(&message.inode)?;
         if message.bytes == 0 || message.bytes > TICKET_BYTES_MAX {
             return Err(invalid(Reason::TicketBytes, "a ticket must cover 1 byte to 1 GiB"));
         }
         // The upload ends in a commit that is checked against log time, so advance it first.
         let ticked = self.proposer.tick().await;
-        ticked.map_err(|error| self.context.propose_refused(error))?;
+        ticked.map_err(|error| self.context.propose_error_status(error))?;
         let confirmed = self.view().await?;
         let group = Arc::clone(&self.context.group);
         let answer = reading(move || {
             let view = &confirmed.view;
             let principal = authorised(view, &proof, &note)?;
-            note.acts(vec![acts::act_on("issue_write_ticket", Some(&below))]);
-            let home = query::write_home(view, principal, &below).map_err(query_refused)?;
-            let office = TicketOffice { group, principal, proof };
+            note.acts(vec![acts::act_on("issue_write_ticket", Some(&target))]);
+            let home = query::write_home(view, principal, &target).map_err(query_error_status)?;
+            let issuer = TicketIssuer { group, principal, proof };
             let grant = Grant::Write { home, bytes_max: message.bytes };
             Ok(pb::IssueWriteTicketResponse {
-                ticket: office.issue(view, &OnceCell::new(), grant)?.into(),
+                ticket: issuer.issue(view, &OnceCell::new(), grant)?.into(),
                 log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
             })
         });
@@ -164,7 +164,7 @@ impl DirectoryService for Directory {
 impl Directory {
     async fn view(&self) -> Result<Confirmed, Status> {
         self.proposer.nudge_tick();
-        self.reads.view().await.map_err(|error| self.context.read_refused(error))
+        self.reads.view().await.map_err(|error| self.context.read_error_status(error))
     }
 
     fn lookup(&self, view: Arc<View>, proof: SessionProof, note: Note) -> Lookup {
@@ -179,10 +179,10 @@ impl Directory {
         note: Note,
         work: impl FnOnce(&Lookup) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let (view, place) = self.view().await?.into_view();
+        let (view, permit) = self.view().await?.into_view();
         let lookup = self.lookup(Arc::new(view), proof, note);
         reading(move || {
-            let _place = place;
+            let _permit = permit;
             work(&lookup)
         })
         .await
@@ -226,21 +226,21 @@ impl Directory {
         list_changes: Vec<ListChange>,
         note: &Note,
     ) -> Result<pb::SubmitResponse, Status> {
-        let refusal = match self.proposer.propose(Command::Submission(submission)).await {
+        let failure = match self.proposer.propose(Command::Submission(submission)).await {
             Ok(Reply::Bundle { outcomes, revision, repeated: _ }) => {
                 let acts = self.with_list_changes(acts, list_changes, &outcomes).await;
                 note.acts(acts::with_outcomes(acts, &outcomes));
                 let outcomes = encode(&outcomes).into();
                 return Ok(pb::SubmitResponse { outcomes, revision, ..Default::default() });
             }
-            Ok(Reply::Refused(rejection)) => bundle_refused(&rejection),
+            Ok(Reply::Refused(rejection)) => bundle_rejected(&rejection),
             Ok(Reply::System) => {
                 status(Code::Internal, Reason::Reply, "unexpected reply type", &[])
             }
-            Err(error) => self.context.propose_refused(error),
+            Err(error) => self.context.propose_error_status(error),
         };
         note.acts(acts::grouped(acts));
-        Err(refusal)
+        Err(failure)
     }
 
     /// Adds who gained or lost access. A rejected op adds nothing: it could name a record that its author may not read.
@@ -272,7 +272,7 @@ impl Directory {
     ) -> Result<(Vec<AuditedAction>, Vec<ListChange>), Status> {
         if submission.len() > SUBMISSION_BYTES_MAX {
             let text = "a submission must be at most 4 MiB".to_owned();
-            return Err(bundle_refused(&BundleRejection::Malformed(text)));
+            return Err(bundle_rejected(&BundleRejection::Malformed(text)));
         }
         let (cluster, bytes) = (self.context.cluster(), submission.to_vec());
         let prepared = if bytes.len() <= CHECKED_INLINE_BYTES_MAX {
@@ -286,26 +286,26 @@ impl Directory {
                 let header = &content.0.header;
                 acts = acts::of_ops(&content.0.ops, &content.1);
                 note.add(|subject| subject.principal = Some(header.principal.to_string()));
-                let refused = || note.acts(acts::grouped(acts.clone()));
+                let audit_rejection = || note.acts(acts::grouped(acts.clone()));
                 if let Author::Session(certificate) = header.author {
                     note.add(|subject| {
                         subject.session = Some(certificate.as_hash().to_string());
                     });
-                    let proof = proof.inspect_err(|_| refused())?;
+                    let proof = proof.inspect_err(|_| audit_rejection())?;
                     if proof.certificate != certificate || proof.key != header.key {
-                        refused();
-                        return Err(bundle_refused(&BundleRejection::Session));
+                        audit_rejection();
+                        return Err(bundle_rejected(&BundleRejection::Session));
                     }
                 }
                 // Signed by the user's identity: record the session that it opens.
                 if let [Op::OpenSession { session }, ..] = content.0.ops.as_slice() {
-                    let begun = session.key.as_hash().to_string();
-                    note.add(|subject| subject.session = Some(begun));
+                    let opened = session.key.as_hash().to_string();
+                    note.add(|subject| subject.session = Some(opened));
                 }
-                self.context.room.check(&content.0.ops).inspect_err(|_| refused())?;
+                self.context.disk_space.check(&content.0.ops).inspect_err(|_| audit_rejection())?;
                 list_changes = acts::list_changes(&content.0.ops, &content.1);
             }
-            Prepared::Refused(rejection) => return Err(bundle_refused(rejection)),
+            Prepared::Refused(rejection) => return Err(bundle_rejected(rejection)),
             Prepared::System(_) => {}
         }
         self.prepared.insert(submission, prepared);
@@ -314,7 +314,7 @@ impl Directory {
 }
 
 /// The status for a rejected bundle, with the encoded reason.
-fn bundle_refused(rejection: &BundleRejection) -> Status {
+fn bundle_rejected(rejection: &BundleRejection) -> Status {
     let code = match rejection {
         BundleRejection::Session | BundleRejection::Signature => Code::Unauthenticated,
         BundleRejection::Malformed(_)

@@ -2,7 +2,7 @@
 //! The new server calls any member; the leader collects a majority's signatures and proposes the descriptor.
 //!
 //! A certificate alone admits no server. Until the join token's signature is verified, a request costs at most a
-//! signature check, and each process is rate limited by [`ASK_EVERY`].
+//! signature check, and each process is rate limited by [`CALL_INTERVAL_MIN`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::{Process, STORAGE_ROLE, latest_descriptor, member_of_process};
-use crate::cluster::liveness::Seat;
-use crate::cluster::waiting::{Announced, Waiting};
+use crate::cluster::liveness::ServerId;
+use crate::cluster::waiting::{Announcement, Waiting};
 use crate::context::status::{busy, invalid, store_failed};
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::proposer::Proposer;
@@ -44,10 +44,10 @@ use crate::storage::store::View;
 /// Generous bound on the size of a descriptor.
 const DESCRIPTOR_BYTES_MAX: usize = 1 << 20;
 /// Minimum interval between identical calls from one process.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const CALL_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// Capacity of the rate limiter.
-const ASKERS_MAX: usize = 1024;
-const AT_ONCE_MAX: usize = 4;
+const RECENT_CALLS_MAX: usize = 1024;
+const CONCURRENT_CALLS_MAX: usize = 4;
 /// Timeout for another member's co-signature.
 const VOUCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper bound on retry hints.
@@ -57,19 +57,19 @@ const CHANGED_RETRY: Duration = Duration::from_millis(200);
 
 /// Validates and co-signs replacements.
 #[derive(Clone)]
-pub(crate) struct Vouching {
+pub(crate) struct Cosigner {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
 }
 
 /// A proposed descriptor with the join token's signature.
 #[derive(Clone)]
-pub(crate) struct Asked {
+pub(crate) struct ReplacementRequest {
     descriptor: Vec<u8>,
     token: (PublicKey, Signature),
 }
 
-impl Asked {
+impl ReplacementRequest {
     pub(crate) fn new(descriptor: &[u8], key: &[u8], signature: &[u8]) -> Result<Self, Status> {
         if descriptor.len() > DESCRIPTOR_BYTES_MAX {
             return Err(invalid(Reason::DescriptorTooLarge, "the descriptor is too large"));
@@ -93,33 +93,33 @@ impl Asked {
 }
 
 /// A replacement that has passed validation.
-struct InOrder {
+struct ValidReplacement {
     replaced: Replaced,
     former: Descriptor,
 }
 
-impl Vouching {
+impl Cosigner {
     /// Co-signs a replacement if the policy allows it and the lost server has been unreachable from this member for
     /// long enough.
-    pub(crate) async fn vouch(&self, asked: &Asked, view: View) -> Result<Signature, Status> {
-        let in_order = self.in_order(asked, view).await?;
-        self.check_silent(&in_order)?;
-        Ok(self.sign(asked))
+    pub(crate) async fn cosign(&self, replacement: &ReplacementRequest, view: View) -> Result<Signature, Status> {
+        let valid = self.validate(replacement, view).await?;
+        self.check_downtime(&valid)?;
+        Ok(self.sign(replacement))
     }
 
-    fn sign(&self, asked: &Asked) -> Signature {
+    fn sign(&self, replacement: &ReplacementRequest) -> Signature {
         let group = &self.context.group;
-        group.identity.sign(Domain::Replacement, &group.cluster(), &asked.descriptor)
+        group.identity.sign(Domain::Replacement, &group.cluster(), &replacement.descriptor)
     }
 
     /// Validates everything except the lost server's downtime.
-    async fn in_order(&self, asked: &Asked, view: View) -> Result<InOrder, Status> {
-        let (asked, cluster) = (asked.clone(), self.context.cluster());
+    async fn validate(&self, replacement: &ReplacementRequest, view: View) -> Result<ValidReplacement, Status> {
+        let (replacement, cluster) = (replacement.clone(), self.context.cluster());
         reading(move || {
             let former = latest_descriptor(&view).map_err(store_failed)?.ok_or_else(busy)?;
-            let next = asked.decode()?;
+            let next = replacement.decode()?;
             policy_of(&former)?;
-            if !former.is_signed_by_join_token(&cluster, &asked.descriptor, &[asked.token]) {
+            if !former.is_signed_by_join_token(&cluster, &replacement.descriptor, &[replacement.token]) {
                 let text = "the join token does not match the cluster's replacement policy";
                 return Err(status(Code::PermissionDenied, Reason::WrongToken, text, &[]));
             }
@@ -131,37 +131,37 @@ impl Vouching {
             let replaced = next
                 .check_replacement(&former)
                 .map_err(|why| status(Code::PermissionDenied, Reason::NotAReplacement, why, &[]))?;
-            check_new(&view, &next, &replaced)?;
-            check_understood(&view)?;
+            check_never_listed(&view, &next, &replaced)?;
+            check_core_version(&view)?;
             if let Replaced::Node { lost, .. } = replaced {
                 check_layouts(&view, lost)?;
             }
-            Ok(InOrder { replaced, former })
+            Ok(ValidReplacement { replaced, former })
         })
         .await
     }
 
-    fn check_silent(&self, in_order: &InOrder) -> Result<(), Status> {
-        let wanted = policy_of(&in_order.former)?.silent_ms_min;
-        let seat = Seat::lost(&in_order.replaced);
-        if seat == Seat::Member(self.context.group.me) {
-            return Err(not_silent(Duration::ZERO, wanted));
+    fn check_downtime(&self, valid: &ValidReplacement) -> Result<(), Status> {
+        let required = policy_of(&valid.former)?.silent_ms_min;
+        let server = ServerId::lost(&valid.replaced);
+        if server == ServerId::Member(self.context.group.me) {
+            return Err(seen_too_recently(Duration::ZERO, required));
         }
-        let silent = self.context.heard.silent_for(seat, Instant::now());
-        if silent >= Duration::from_millis(wanted) {
+        let downtime = self.context.liveness.unreachable_for(server, Instant::now());
+        if downtime >= Duration::from_millis(required) {
             return Ok(());
         }
-        Err(not_silent(silent, wanted))
+        Err(seen_too_recently(downtime, required))
     }
 }
 
 #[derive(Clone)]
 pub(crate) struct Join {
-    vouching: Vouching,
+    cosigner: Cosigner,
     proposer: Proposer,
     /// The time of each process's last call, for rate limiting.
-    askers: Arc<Mutex<HashMap<(ProcessId, Call), Instant>>>,
-    turns: Arc<Semaphore>,
+    recent_calls: Arc<Mutex<HashMap<(ProcessId, Call), Instant>>>,
+    permits: Arc<Semaphore>,
     waiting: Arc<Waiting>,
 }
 
@@ -176,7 +176,7 @@ enum Call {
     Announce,
 }
 
-enum Asker {
+enum Caller {
     /// A server with a certificate that is not a member.
     Newcomer(ProcessId),
     /// A member that forwards a new server's call.
@@ -189,17 +189,17 @@ impl JoinService for Join {
         &self,
         request: Request<pb::AnnounceRequest>,
     ) -> Result<Response<pb::AnnounceResponse>, Status> {
-        let asker = self.asker(&request, Call::Announce)?;
-        let announced = Announced::of(request.get_ref())
+        let caller = self.admit_caller(&request, Call::Announce)?;
+        let announced = Announcement::of(request.get_ref())
             .ok_or_else(|| invalid(Reason::Malformed, "invalid server description"))?;
-        if let Asker::Newcomer(peer) = &asker
+        if let Caller::Newcomer(peer) = &caller
             && !announced.is_of(peer)
         {
-            return Err(not_yours());
+            return Err(caller_mismatch());
         }
-        if let Route::At(leader) = self.vouching.context.to_leader(&request)? {
+        if let Route::At(leader) = self.cosigner.context.to_leader(&request)? {
             let call = |to, request| async move { client(to).announce(request).await };
-            return self.vouching.context.forward(leader, request, call).await;
+            return self.cosigner.context.forward(leader, request, call).await;
         }
         let is_listed = self.waiting.note(announced, Instant::now());
         is_listed.then(|| Response::new(pb::AnnounceResponse {})).ok_or_else(busy)
@@ -209,32 +209,32 @@ impl JoinService for Join {
         &self,
         request: Request<pb::FindSeatRequest>,
     ) -> Result<Response<pb::FindSeatResponse>, Status> {
-        let asker = self.asker(&request, Call::FindSeat)?;
-        let _turn = self.turns.try_acquire().map_err(|_| busy())?;
+        let caller = self.admit_caller(&request, Call::FindSeat)?;
+        let _permit = self.permits.try_acquire().map_err(|_| busy())?;
         let kind = request.get_ref().kind();
-        if let Asker::Newcomer(peer) = &asker
+        if let Caller::Newcomer(peer) = &caller
             && kind_of(peer) != Some(kind)
         {
-            return Err(not_yours());
+            return Err(caller_mismatch());
         }
         note(&request, |subject| {
             let role = if kind == pb::SeatKind::Node { "storage node" } else { "member" };
             subject.object = Some(format!("place of a {role}"));
         });
-        if let Route::At(leader) = self.vouching.context.to_leader(&request)? {
+        if let Route::At(leader) = self.cosigner.context.to_leader(&request)? {
             let call = |to, request| async move { client(to).find_seat(request).await };
-            return self.vouching.context.forward(leader, request, call).await;
+            return self.cosigner.context.forward(leader, request, call).await;
         }
         let view = self.confirmed().await?;
-        let (context, wanted) = (self.vouching.context.clone(), request.into_inner());
+        let (context, message) = (self.cosigner.context.clone(), request.into_inner());
         let lost = reading(move || {
             let descriptor = latest_descriptor(&view).map_err(store_failed)?.ok_or_else(busy)?;
             let policy = policy_of(&descriptor)?;
-            match wanted.kind() {
-                pb::SeatKind::Member => find_member(&descriptor, &wanted),
-                pb::SeatKind::Node => find_node(&context, &view, &descriptor, policy, &wanted),
+            match message.kind() {
+                pb::SeatKind::Member => find_member(&descriptor, &message),
+                pb::SeatKind::Node => find_node(&context, &view, &descriptor, policy, &message),
                 pb::SeatKind::Unspecified => {
-                    Err(no_such_seat("the role to replace is not specified"))
+                    Err(no_such_server("the role to replace is not specified"))
                 }
             }
         });
@@ -245,32 +245,32 @@ impl JoinService for Join {
         &self,
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinResponse>, Status> {
-        let asker = self.asker(&request, Call::Join)?;
-        let _turn = self.turns.try_acquire().map_err(|_| busy())?;
+        let caller = self.admit_caller(&request, Call::Join)?;
+        let _permit = self.permits.try_acquire().map_err(|_| busy())?;
         let message = request.get_ref();
-        let asked = Asked::new(&message.descriptor, &message.token_key, &message.token_signature)?;
-        let next = asked.decode()?;
-        if let Asker::Newcomer(peer) = &asker
-            && !is_named(&next, peer)
+        let replacement = ReplacementRequest::new(&message.descriptor, &message.token_key, &message.token_signature)?;
+        let next = replacement.decode()?;
+        if let Caller::Newcomer(peer) = &caller
+            && !is_listed(&next, peer)
         {
-            return Err(not_yours());
+            return Err(caller_mismatch());
         }
         note(&request, |subject| {
             subject.object = Some(format!("replacement in descriptor {}", next.number));
         });
-        if let Route::At(leader) = self.vouching.context.to_leader(&request)? {
+        if let Route::At(leader) = self.cosigner.context.to_leader(&request)? {
             let call = |to, request| async move { client(to).join(request).await };
-            return self.vouching.context.forward(leader, request, call).await;
+            return self.cosigner.context.forward(leader, request, call).await;
         }
         let view = self.confirmed().await?;
         if let Some(signed) = in_force(&view, &next)? {
             // A retry after a lost response.
             return Ok(Response::new(pb::JoinResponse { descriptor: signed.into() }));
         }
-        let signed = self.collect(&asked, view).await?;
+        let signed = self.collect(&replacement, view).await?;
         let op = SystemOp::NextDescriptor { descriptor: encode(&signed) };
         let proposed = self.proposer.propose(Command::System(op)).await;
-        proposed.map_err(|error| self.vouching.context.propose_refused(error))?;
+        proposed.map_err(|error| self.cosigner.context.propose_error_status(error))?;
         let view = self.confirmed().await?;
         let descriptor = in_force(&view, &next)?.ok_or_else(changed)?;
         tracing::info!(number = next.number, "a lost volume is replaced by the standing policy");
@@ -279,58 +279,58 @@ impl JoinService for Join {
 }
 
 impl Join {
-    pub(crate) fn new(vouching: Vouching, proposer: Proposer, waiting: Arc<Waiting>) -> Self {
-        let turns = Arc::new(Semaphore::new(AT_ONCE_MAX));
-        Self { vouching, proposer, askers: Arc::default(), turns, waiting }
+    pub(crate) fn new(cosigner: Cosigner, proposer: Proposer, waiting: Arc<Waiting>) -> Self {
+        let permits = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
+        Self { cosigner, proposer, recent_calls: Arc::default(), permits, waiting }
     }
 
     /// Identifies the caller and applies the rate limit.
-    fn asker<T>(&self, request: &Request<T>, call: Call) -> Result<Asker, Status> {
-        let Some(peer) = calling_process(request) else { return Err(not_yours()) };
-        if let Some(Process::Member(_)) = self.vouching.context.group.process(peer) {
-            return Ok(Asker::Member);
+    fn admit_caller<T>(&self, request: &Request<T>, call: Call) -> Result<Caller, Status> {
+        let Some(peer) = calling_process(request) else { return Err(caller_mismatch()) };
+        if let Some(Process::Member(_)) = self.cosigner.context.group.process(peer) {
+            return Ok(Caller::Member);
         }
         let now = Instant::now();
-        let mut askers = self.askers.lock();
-        askers.retain(|_, asked| now.saturating_duration_since(*asked) < ASK_EVERY);
-        let asked = (peer.clone(), call);
-        if askers.len() >= ASKERS_MAX || askers.contains_key(&asked) {
+        let mut recent_calls = self.recent_calls.lock();
+        recent_calls.retain(|_, call_key| now.saturating_duration_since(*call_key) < CALL_INTERVAL_MIN);
+        let call_key = (peer.clone(), call);
+        if recent_calls.len() >= RECENT_CALLS_MAX || recent_calls.contains_key(&call_key) {
             let text = "too many join requests; try again shortly";
-            let retry = ASK_EVERY;
+            let retry = CALL_INTERVAL_MIN;
             return Err(status_with_retry(Code::ResourceExhausted, Reason::Busy, text, &[], retry));
         }
-        askers.insert(asked, now);
-        Ok(Asker::Newcomer(peer.clone()))
+        recent_calls.insert(call_key, now);
+        Ok(Caller::Newcomer(peer.clone()))
     }
 
     async fn confirmed(&self) -> Result<View, Status> {
-        let Vouching { context, reads } = &self.vouching;
-        let confirmed = reads.view().await.map_err(|error| context.read_refused(error))?;
+        let Cosigner { context, reads } = &self.cosigner;
+        let confirmed = reads.view().await.map_err(|error| context.read_error_status(error))?;
         Ok(confirmed.into_view().0)
     }
 
     /// Collects the signatures of the join token and a majority of members. The leader checks first, and asks no others
     /// if it can reach the lost server.
-    async fn collect(&self, asked: &Asked, view: View) -> Result<SignedDescriptor, Status> {
-        let context = &self.vouching.context;
-        let in_order = self.vouching.in_order(asked, view).await?;
-        self.vouching.check_silent(&in_order)?;
-        let own = self.vouching.sign(asked);
-        let mut signatures = vec![asked.token, (context.group.identity.public_key(), own)];
-        let mut asking = JoinSet::new();
-        for member in &in_order.former.members {
-            let is_lost = Seat::lost(&in_order.replaced) == Seat::Member(member.id);
+    async fn collect(&self, replacement: &ReplacementRequest, view: View) -> Result<SignedDescriptor, Status> {
+        let context = &self.cosigner.context;
+        let valid = self.cosigner.validate(replacement, view).await?;
+        self.cosigner.check_downtime(&valid)?;
+        let own = self.cosigner.sign(replacement);
+        let mut signatures = vec![replacement.token, (context.group.identity.public_key(), own)];
+        let mut requests = JoinSet::new();
+        for member in &valid.former.members {
+            let is_lost = ServerId::lost(&valid.replaced) == ServerId::Member(member.id);
             if is_lost || member.id == context.group.me {
                 continue;
             }
             let Some(channel) = context.channels.calls(member.id) else { continue };
             let request = pb::VouchReplacementRequest {
-                descriptor: asked.descriptor.clone().into(),
-                token_key: asked.token.0.as_bytes().to_vec().into(),
-                token_signature: asked.token.1.as_bytes().to_vec().into(),
+                descriptor: replacement.descriptor.clone().into(),
+                token_key: replacement.token.0.as_bytes().to_vec().into(),
+                token_signature: replacement.token.1.as_bytes().to_vec().into(),
             };
             let key = member.key;
-            asking.spawn(async move {
+            requests.spawn(async move {
                 let mut client = MemberServiceClient::new(channel);
                 let answer = catch_decode_panic(client.vouch_replacement(request));
                 match timeout(VOUCH_TIMEOUT, answer).await {
@@ -340,17 +340,17 @@ impl Join {
             });
         }
         let cluster = context.cluster();
-        let wanted = in_order.former.members.len() / 2 + 1;
-        let mut refusal = no_majority();
+        let required = valid.former.members.len() / 2 + 1;
+        let mut error = no_majority();
         // The join token's signature does not count towards the majority.
-        while signatures.len() - 1 < wanted {
-            let Some(answer) = asking.join_next().await else { return Err(refusal) };
+        while signatures.len() - 1 < required {
+            let Some(answer) = requests.join_next().await else { return Err(error) };
             match answer {
                 Ok(Ok((key, signature))) => {
                     let signature = <[u8; 64]>::try_from(&signature[..]).map(Signature::from_bytes);
                     let Ok(signature) = signature else { continue };
                     let good =
-                        key.verify(Domain::Replacement, &cluster, &asked.descriptor, &signature);
+                        key.verify(Domain::Replacement, &cluster, &replacement.descriptor, &signature);
                     if good.is_ok() {
                         signatures.push((key, signature));
                     }
@@ -358,13 +358,13 @@ impl Join {
                 // A member that has reached the lost server gives a more useful error than an unreachable member.
                 Ok(Err(status)) if known_reason(&status) == Some(Reason::NotSilent) => {
                     let details = status.details().to_vec().into();
-                    refusal = Status::with_details(status.code(), status.message(), details);
+                    error = Status::with_details(status.code(), status.message(), details);
                 }
                 Ok(Err(status)) => tracing::info!(%status, "a member did not co-sign the replacement"),
                 Err(_) => {}
             }
         }
-        Ok(SignedDescriptor { bytes: asked.descriptor.clone(), signatures })
+        Ok(SignedDescriptor { bytes: replacement.descriptor.clone(), signatures })
     }
 }
 
@@ -386,7 +386,7 @@ fn in_force(view: &View, next: &Descriptor) -> Result<Option<Vec<u8>>, Status> {
 }
 
 /// Checks that no descriptor ever listed the new ID or key, so that a replaced volume cannot return.
-fn check_new(view: &View, next: &Descriptor, replaced: &Replaced) -> Result<(), Status> {
+fn check_never_listed(view: &View, next: &Descriptor, replaced: &Replaced) -> Result<(), Status> {
     let is_known = |signed: &[u8]| {
         let damaged = |error: coffer_model::encoding::Malformed| {
             store_failed(coffer_metadata_core::TableError(error.to_string()))
@@ -421,7 +421,7 @@ fn check_new(view: &View, next: &Descriptor, replaced: &Replaced) -> Result<(), 
     Err(status(Code::PermissionDenied, Reason::Dismissed, text, &[]))
 }
 
-fn check_understood(view: &View) -> Result<(), Status> {
+fn check_core_version(view: &View) -> Result<(), Status> {
     if query::core_version(view).map_err(store_failed)? >= CORE_VERSION_REPLACEMENT {
         return Ok(());
     }
@@ -439,12 +439,12 @@ fn check_layouts(view: &View, lost: NodeId) -> Result<(), Status> {
 }
 
 /// Finds the member to replace, by ID or address.
-fn find_member(descriptor: &Descriptor, wanted: &pb::FindSeatRequest) -> Result<String, Status> {
-    let replaces = &wanted.replaces;
-    let is_it = |id: MemberId, address: &str| id.to_string() == *replaces || address == replaces;
-    let found = descriptor.members.iter().find(|member| is_it(member.id, &member.address));
+fn find_member(descriptor: &Descriptor, request: &pb::FindSeatRequest) -> Result<String, Status> {
+    let replaces = &request.replaces;
+    let is_match = |id: MemberId, address: &str| id.to_string() == *replaces || address == replaces;
+    let found = descriptor.members.iter().find(|member| is_match(member.id, &member.address));
     found.map(|member| member.id.to_string()).ok_or_else(|| {
-        no_such_seat("no member has this ID or address; set `replaces` to the member to replace")
+        no_such_server("no member has this ID or address; set `replaces` to the member to replace")
     })
 }
 
@@ -455,41 +455,41 @@ fn find_node(
     view: &View,
     descriptor: &Descriptor,
     policy: &ReplacementPolicy,
-    wanted: &pb::FindSeatRequest,
+    request: &pb::FindSeatRequest,
 ) -> Result<String, Status> {
     let nodes = || descriptor.nodes.iter();
     let reported = query::nodes(view).map_err(store_failed)?;
     let is_at = |node: NodeId, address: &str| {
         reported.iter().any(|report| report.node == node && report.address == address)
     };
-    let replaces = &wanted.replaces;
+    let replaces = &request.replaces;
     if !replaces.is_empty() {
-        let is_it = |node: NodeId| node.to_string() == *replaces || is_at(node, replaces);
-        let found = nodes().find(|node| is_it(node.id)).map(|node| node.id.to_string());
+        let is_match = |node: NodeId| node.to_string() == *replaces || is_at(node, replaces);
+        let found = nodes().find(|node| is_match(node.id)).map(|node| node.id.to_string());
         return found.ok_or_else(|| {
-            no_such_seat(
+            no_such_server(
                 "no storage node has this ID or address; correct `replaces`, or ask an administrator to add \
                  this node (`coffer node add`)",
             )
         });
     }
-    if let Some(node) = nodes().find(|node| is_at(node.id, &wanted.address)) {
+    if let Some(node) = nodes().find(|node| is_at(node.id, &request.address)) {
         return Ok(node.id.to_string());
     }
-    let silent = |node: NodeId| context.heard.silent_for(Seat::Node(node), Instant::now());
+    let downtime = |node: NodeId| context.liveness.unreachable_for(ServerId::Node(node), Instant::now());
     let in_zone: Vec<NodeId> =
-        nodes().filter(|node| node.zone == wanted.zone).map(|node| node.id).collect();
-    let long = Duration::from_millis(policy.silent_ms_min);
-    let mut lost = in_zone.iter().filter(|node| silent(**node) >= long);
+        nodes().filter(|node| node.zone == request.zone).map(|node| node.id).collect();
+    let downtime_min = Duration::from_millis(policy.silent_ms_min);
+    let mut lost = in_zone.iter().filter(|node| downtime(**node) >= downtime_min);
     match (lost.next(), lost.next()) {
         (Some(node), None) => Ok(node.to_string()),
         (Some(_), Some(_)) => {
             let text = "several storage nodes in this zone are unreachable; set `replaces` to the one to replace";
             Err(status(Code::FailedPrecondition, Reason::AmbiguousSeat, text, &[]))
         }
-        (None, _) => match in_zone.iter().map(|node| silent(*node)).max() {
-            Some(longest) => Err(not_silent(longest, policy.silent_ms_min)),
-            None => Err(no_such_seat("the descriptor has no storage node in this zone")),
+        (None, _) => match in_zone.iter().map(|node| downtime(*node)).max() {
+            Some(longest) => Err(seen_too_recently(longest, policy.silent_ms_min)),
+            None => Err(no_such_server("the descriptor has no storage node in this zone")),
         },
     }
 }
@@ -502,7 +502,7 @@ fn kind_of(peer: &ProcessId) -> Option<pb::SeatKind> {
 }
 
 /// Whether the descriptor lists the holder of this certificate.
-fn is_named(descriptor: &Descriptor, peer: &ProcessId) -> bool {
+fn is_listed(descriptor: &Descriptor, peer: &ProcessId) -> bool {
     match member_of_process(peer) {
         Some(member) => descriptor.member_key(member).is_some(),
         None => {
@@ -512,25 +512,25 @@ fn is_named(descriptor: &Descriptor, peer: &ProcessId) -> bool {
     }
 }
 
-fn not_yours() -> Status {
+fn caller_mismatch() -> Status {
     let text = "a server can request to join only for itself, with its own certificate";
     status(Code::PermissionDenied, Reason::NotYours, text, &[])
 }
 
-fn no_such_seat(text: &str) -> Status {
+fn no_such_server(text: &str) -> Status {
     status(Code::NotFound, Reason::NoSuchSeat, text, &[])
 }
 
-fn not_silent(silent: Duration, wanted_ms: u64) -> Status {
-    let wanted = Duration::from_millis(wanted_ms);
-    let left = wanted.saturating_sub(silent);
+fn seen_too_recently(downtime: Duration, wanted_ms: u64) -> Status {
+    let required = Duration::from_millis(wanted_ms);
+    let left = required.saturating_sub(downtime);
     let text = format!(
         "the old volume was last seen {} s ago; it can be replaced once it has been unreachable for {} s",
-        silent.as_secs(),
-        wanted.as_secs()
+        downtime.as_secs(),
+        required.as_secs()
     );
     let facts =
-        [("silent_ms", silent.as_millis().to_string()), ("left_ms", left.as_millis().to_string())];
+        [("silent_ms", downtime.as_millis().to_string()), ("left_ms", left.as_millis().to_string())];
     let retry = left.min(RETRY_MAX);
     status_with_retry(Code::FailedPrecondition, Reason::NotSilent, &text, &facts, retry)
 }

@@ -36,14 +36,14 @@ use crate::context::status::{invalid, store_failed};
 use crate::context::{MemberContext, Route, note_revoked, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
-use crate::rpc::login::throttle::Guesses;
+use crate::rpc::login::throttle::LoginThrottle;
 
 /// Maximum pending logins, at a few hundred bytes each.
 const ATTEMPTS_MAX: usize = 10_000;
 /// Time allowed between the two steps.
 const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(60);
 /// How often to expire unfinished logins.
-const SWEEP_EVERY: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// The audit action for a login that started but did not finish.
 pub(crate) const LOGIN_UNFINISHED: &str = "login_unfinished";
 
@@ -54,7 +54,7 @@ pub(crate) struct Login {
     pub(crate) proposer: Proposer,
     pub(crate) opaque: Arc<Opaque>,
     pub(crate) attempts: Arc<Attempts>,
-    pub(crate) guesses: Arc<Guesses>,
+    pub(crate) throttle: Arc<LoginThrottle>,
     pub(crate) counters: LoginCounters,
 }
 
@@ -97,12 +97,12 @@ impl LoginService for Login {
         // The client signs its next request relative to log time, so advance it first.
         self.tick().await?;
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
-        let asked = name.clone();
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
+        let user_name_copy = name.clone();
         let found = reading(move || {
             let view = &confirmed.view;
-            let user = query::login_user(view, &asked).map_err(store_failed)?;
-            note_user(&note, &asked, user.as_ref());
+            let user = query::login_user(view, &user_name_copy).map_err(store_failed)?;
+            note_user(&note, &user_name_copy, user.as_ref());
             let has_credential = user.is_some_and(|user| has_credential(&user.login_record));
             let version = query::core_version(view).map_err(store_failed)?;
             let log_time_ms = query::log_time(view).map_err(store_failed)?.unix_ms();
@@ -111,8 +111,8 @@ impl LoginService for Login {
             let is_open = descriptor.is_some_and(|descriptor| descriptor.open_registration);
             Ok((has_credential, version >= CORE_VERSION_CREDENTIALS, log_time_ms, is_open))
         });
-        let (has_credential, may_have, log_time_ms, open_registration) = found.await?;
-        let credential = match request.own_credential && may_have {
+        let (has_credential, supports_credentials, log_time_ms, open_registration) = found.await?;
+        let credential = match request.own_credential && supports_credentials {
             true => Some(CredentialId::generate().map_err(|_| no_randomness())?),
             // Returning to the shared OPRF key would allow previous passwords to be tested again.
             false if has_credential => {
@@ -144,7 +144,7 @@ impl LoginService for Login {
         // fetching.
         self.count(&name, caller, &note)?;
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let answer = reading(move || {
             let view = &confirmed.view;
             let user = query::login_user(view, &name).map_err(store_failed)?;
@@ -175,7 +175,7 @@ impl LoginService for Login {
         let hash = Hash::from_bytes(bytes.map_err(|_| invalid(Reason::HashInvalid, text))?);
         let note = note_of(&request);
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let answer = reading(move || {
             let view = &confirmed.view;
             let session = CertificateHash::from_hash(hash);
@@ -210,19 +210,19 @@ impl LoginService for Login {
         let name = user_name(&request.name)?;
         self.count(&name, from, &note)?;
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
-        let (opaque, asked) = (Arc::clone(&self.opaque), name.clone());
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
+        let (opaque, user_name_copy) = (Arc::clone(&self.opaque), name.clone());
         let (attempt, message, record) = reading(move || {
-            let user = query::login_user(&confirmed.view, &asked).map_err(store_failed)?;
-            note_user(&note, &asked, user.as_ref());
+            let user = query::login_user(&confirmed.view, &user_name_copy).map_err(store_failed)?;
+            note_user(&note, &user_name_copy, user.as_ref());
             let record = user.as_ref().map(|user| user.login_record.as_slice());
             let (attempt, answer) =
-                opaque.login(&asked, record, &request.message).map_err(|_| malformed())?;
+                opaque.login(&user_name_copy, record, &request.message).map_err(|_| malformed())?;
             Ok((attempt, answer, user.map(|user| (user.at, user.principal))))
         })
         .await?;
-        let number = self.attempts.keep(Begun { name, from, attempt, record }, Instant::now())?;
-        let attempt = AttemptName { member: self.context.group.me, number };
+        let number = self.attempts.keep(PendingLogin { name, from, attempt, record }, Instant::now())?;
+        let attempt = AttemptId { member: self.context.group.me, number };
         Ok(Response::new(pb::StartLoginResponse {
             message: message.into(),
             attempt: attempt.to_bytes().into(),
@@ -233,7 +233,7 @@ impl LoginService for Login {
         &self,
         request: Request<pb::FinishLoginRequest>,
     ) -> Result<Response<pb::FinishLoginResponse>, Status> {
-        let name = AttemptName::parse(&request.get_ref().attempt).ok_or_else(attempt_gone)?;
+        let name = AttemptId::parse(&request.get_ref().attempt).ok_or_else(attempt_gone)?;
         // Only the member that began the attempt can finish it. It still needs a confirmed view, to return the user's
         // current record.
         let route = if name.member == self.context.group.me {
@@ -250,16 +250,16 @@ impl LoginService for Login {
         let note = note_of(&request);
         let request = request.into_inner();
         let now = Instant::now();
-        let begun = self.attempts.take(&name.number, now).ok_or_else(attempt_gone)?;
+        let pending = self.attempts.take(&name.number, now).ok_or_else(attempt_gone)?;
         let (opaque, message) = (Arc::clone(&self.opaque), request.message);
-        let Begun { name, from, attempt, record } = begun;
+        let PendingLogin { name, from, attempt, record } = pending;
         note.add(|subject| *subject = self.subject(&name, record));
         let proven = opaque.finish(&name, attempt, &message);
         let Some((record, _)) = record.filter(|_| proven.is_ok()) else {
             let text = "wrong user name or password";
             return Err(status(Code::Unauthenticated, Reason::WrongPassword, text, &[]));
         };
-        self.guesses.forgive(&name, from);
+        self.throttle.refund(&name, from);
         self.counters.finished.inc();
         // The client next opens a session relative to log time.
         if self.tick().await.is_err() {
@@ -289,8 +289,8 @@ impl Login {
     /// Applies the rate limit to a first step.
     fn count(&self, name: &UserName, from: Option<IpAddr>, note: &Note) -> Result<(), Status> {
         // Audit the hashed name until the user is known to exist.
-        note.add(|subject| subject.object = Some(self.guesses.hidden(name)));
-        let counted = self.guesses.count(name, from, self.context.group.clock.unix_ms());
+        note.add(|subject| subject.object = Some(self.throttle.hidden(name)));
+        let counted = self.throttle.count(name, from, self.context.group.clock.unix_ms());
         counted.inspect_err(|_| self.counters.limited.inc())
     }
 
@@ -298,19 +298,19 @@ impl Login {
     fn subject(&self, name: &UserName, record: Option<(OpRef, PrincipalId)>) -> Subject {
         let account = record.map(|(_, user)| user.to_string());
         let object =
-            if account.is_some() { format!("user {name}") } else { self.guesses.hidden(name) };
+            if account.is_some() { format!("user {name}") } else { self.throttle.hidden(name) };
         Subject { object: Some(object), account, ..Subject::default() }
     }
 
     /// Periodically expires and audits unfinished logins.
     pub(crate) async fn watch_attempts(self, audit: AuditLog, stop: CancellationToken) {
-        let mut tick = interval(SWEEP_EVERY);
+        let mut tick = interval(SWEEP_INTERVAL);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {}
             }
-            for Begun { name, from, record, .. } in self.attempts.sweep() {
+            for PendingLogin { name, from, record, .. } in self.attempts.sweep() {
                 self.counters.unfinished.inc();
                 audit.write(Event {
                     from: from.map(|from| from.to_string()),
@@ -323,7 +323,7 @@ impl Login {
     }
 
     async fn tick(&self) -> Result<(), Status> {
-        self.proposer.tick().await.map_err(|error| self.context.propose_refused(error))
+        self.proposer.tick().await.map_err(|error| self.context.propose_error_status(error))
     }
 }
 
@@ -357,12 +357,12 @@ fn attempt_gone() -> Status {
 }
 
 /// Identifies an attempt: the ID of the member that began it, little-endian, and a random number.
-struct AttemptName {
+struct AttemptId {
     member: MemberId,
     number: [u8; 16],
 }
 
-impl AttemptName {
+impl AttemptId {
     fn to_bytes(&self) -> Vec<u8> {
         [self.member.as_u64().to_le_bytes().as_slice(), &self.number].concat()
     }
@@ -375,7 +375,7 @@ impl AttemptName {
 }
 
 /// A login after its first step.
-pub(crate) struct Begun {
+pub(crate) struct PendingLogin {
     name: UserName,
     /// The client's address.
     from: Option<IpAddr>,
@@ -386,10 +386,10 @@ pub(crate) struct Begun {
 
 /// Pending logins; bounded and in memory only.
 #[derive(Default)]
-pub(crate) struct Attempts(Mutex<HashMap<[u8; 16], (Begun, Instant)>>);
+pub(crate) struct Attempts(Mutex<HashMap<[u8; 16], (PendingLogin, Instant)>>);
 
 impl Attempts {
-    fn keep(&self, begun: Begun, now: Instant) -> Result<[u8; 16], Status> {
+    fn keep(&self, pending: PendingLogin, now: Instant) -> Result<[u8; 16], Status> {
         let mut number = [0; 16];
         getrandom::fill(&mut number).map_err(|_| no_randomness())?;
         let mut attempts = self.lock();
@@ -402,26 +402,26 @@ impl Attempts {
             let retry = Duration::from_secs(5);
             return Err(status_with_retry(Code::ResourceExhausted, Reason::Busy, text, &[], retry));
         }
-        attempts.insert(number, (begun, now));
+        attempts.insert(number, (pending, now));
         Ok(number)
     }
 
     /// Removes an attempt, so that it can be used only once.
-    fn take(&self, number: &[u8; 16], now: Instant) -> Option<Begun> {
-        let (begun, since) = self.lock().remove(number)?;
-        (now.saturating_duration_since(since) < ATTEMPT_AGE_MAX).then_some(begun)
+    fn take(&self, number: &[u8; 16], now: Instant) -> Option<PendingLogin> {
+        let (pending, since) = self.lock().remove(number)?;
+        (now.saturating_duration_since(since) < ATTEMPT_AGE_MAX).then_some(pending)
     }
 
     /// Removes and returns the expired attempts.
-    fn sweep(&self) -> Vec<Begun> {
+    fn sweep(&self) -> Vec<PendingLogin> {
         let now = Instant::now();
-        let is_old = |_: &_, (_, since): &mut (Begun, Instant)| {
+        let is_old = |_: &_, (_, since): &mut (PendingLogin, Instant)| {
             now.saturating_duration_since(*since) >= ATTEMPT_AGE_MAX
         };
-        self.lock().extract_if(is_old).map(|(_, (begun, _))| begun).collect()
+        self.lock().extract_if(is_old).map(|(_, (pending, _))| pending).collect()
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<[u8; 16], (Begun, Instant)>> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<[u8; 16], (PendingLogin, Instant)>> {
         self.0.lock()
     }
 }
@@ -432,13 +432,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attempts_name_is_read_strictly() {
-        let name = AttemptName { member: MemberId::from_u64(3), number: [7; 16] };
+    fn attempt_id_is_parsed_strictly() {
+        let name = AttemptId { member: MemberId::from_u64(3), number: [7; 16] };
         let bytes = name.to_bytes();
-        let read = AttemptName::parse(&bytes).unwrap();
+        let read = AttemptId::parse(&bytes).unwrap();
         assert_eq!((read.member, read.number), (name.member, name.number));
-        assert!(AttemptName::parse(&bytes[1..]).is_none());
-        assert!(AttemptName::parse(&[bytes.as_slice(), &[0]].concat()).is_none());
-        assert!(AttemptName::parse(&[]).is_none());
+        assert!(AttemptId::parse(&bytes[1..]).is_none());
+        assert!(AttemptId::parse(&[bytes.as_slice(), &[0]].concat()).is_none());
+        assert!(AttemptId::parse(&[]).is_none());
     }
 }

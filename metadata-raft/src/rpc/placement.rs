@@ -41,7 +41,7 @@ pub(crate) fn feed(
     let (rows, next, more) =
         query::feed(view, &layouts.layouts, node, message.after, limit).map_err(store_failed)?;
     let end = query::feed_position(view).map_err(store_failed)?;
-    let (ended_sessions, void_tickets) = look_up(view, &message.sessions)?;
+    let (ended_sessions, void_tickets) = check_served_sessions(view, &message.sessions)?;
     Ok(pb::ReadFeedResponse {
         rows: rows.iter().map(row).collect(),
         // A position beyond the end of the feed comes from a diverged log.
@@ -54,12 +54,12 @@ pub(crate) fn feed(
 }
 
 /// Returns the indices of the sessions that are not open, and the ticket revocation times of the others.
-pub(crate) fn look_up(
+pub(crate) fn check_served_sessions(
     view: &View,
     sessions: &[pb::ServedSession],
 ) -> Result<(Vec<u32>, Vec<pb::VoidTickets>), Status> {
     let (mut ended, mut void) = (Vec::new(), Vec::new());
-    for (place, session) in (0..).zip(sessions.iter().take(SESSIONS_MAX)) {
+    for (index, session) in (0..).zip(sessions.iter().take(SESSIONS_MAX)) {
         let certificate: Result<[u8; 32], _> = session.certificate.as_ref().try_into();
         let key: Result<[u8; 32], _> = session.key.as_ref().try_into();
         let (Ok(certificate), Ok(key)) = (certificate, key) else {
@@ -71,12 +71,12 @@ pub(crate) fn look_up(
         let certificate = CertificateHash::from_hash(Hash::from_bytes(certificate));
         let open = query::session(view, &certificate, &PublicKey::from_bytes(key));
         let Some(principal) = open.map_err(store_failed)? else {
-            ended.push(place);
+            ended.push(index);
             continue;
         };
         let until_ms = query::void_tickets(view, &principal).map_err(store_failed)?;
         if until_ms > 0 {
-            void.push(pb::VoidTickets { session: place, until_ms });
+            void.push(pb::VoidTickets { session: index, until_ms });
         }
     }
     Ok((ended, void))
@@ -115,9 +115,9 @@ pub(crate) fn release(
     if message.chunk_ids.len() > RELEASE_CHUNKS_MAX {
         return Err(invalid(Reason::TooManyChunks, "at most 4096 chunks are allowed per call"));
     }
-    let asked = message.chunk_ids.iter().map(|id| ChunkId::try_from(id.as_ref()));
-    let asked: Vec<ChunkId> = asked.collect::<Result<_, _>>().map_err(|_| chunk_invalid())?;
-    if !asked.windows(2).all(|pair| pair[0] < pair[1]) {
+    let requested = message.chunk_ids.iter().map(|id| ChunkId::try_from(id.as_ref()));
+    let requested: Vec<ChunkId> = requested.collect::<Result<_, _>>().map_err(|_| chunk_invalid())?;
+    if !requested.windows(2).all(|pair| pair[0] < pair[1]) {
         return Err(invalid(
             Reason::ChunkIdInvalid,
             "chunk IDs must be unique and in ascending order",
@@ -127,7 +127,7 @@ pub(crate) fn release(
     let chunks = match &message.mark {
         _ if is_purging_suspended(view).map_err(store_failed)? => Vec::new(),
         Some(mark) if compare(view, mark).map_err(tree_failed)? != Comparison::Same => Vec::new(),
-        _ => query::releasable(view, &layouts(view)?, node, &asked).map_err(store_failed)?,
+        _ => query::releasable(view, &layouts(view)?, node, &requested).map_err(store_failed)?,
     };
     let time = query::log_time(view).map_err(store_failed)?;
     let release = Release { member: group.me, node, time, chunks };
@@ -139,8 +139,8 @@ pub(crate) fn release(
     })
 }
 
-fn limit(asked: u32) -> usize {
-    let limit = if asked == 0 { ROWS_MAX } else { asked.min(ROWS_MAX) };
+fn limit(requested: u32) -> usize {
+    let limit = if requested == 0 { ROWS_MAX } else { requested.min(ROWS_MAX) };
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 

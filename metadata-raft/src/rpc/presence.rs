@@ -23,34 +23,34 @@ const HEARTBEAT_MIN: Duration = Duration::from_secs(5);
 /// Target heartbeat rate of all peers together.
 const HEARTBEATS_PER_SECOND: u32 = 200;
 /// Missed heartbeats after which a peer is offline.
-const SILENT_HEARTBEATS: u32 = 3;
+const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// Maximum peers per cluster and per user.
 const PEERS_MAX: usize = 10_000;
 const PEERS_PER_USER: usize = 16;
 /// Maximum files tracked across all peers.
 const FILES_MAX: usize = 1_000_000;
 /// A peer counts as fetching a file for this long after asking for it.
-const FETCHING_FOR: Duration = Duration::from_secs(10);
+const FETCH_TTL: Duration = Duration::from_secs(10);
 /// Maximum concurrent fetches tracked per peer.
-const FETCHED_AT_ONCE: usize = 64;
+const FETCHES_PER_PEER: usize = 64;
 /// Rate limit on message notifications per sender. Further messages are delivered without one.
-const MESSAGES_TOLD: u32 = 20;
-const MESSAGES_TOLD_IN: Duration = Duration::from_secs(10);
+const NOTIFICATIONS_MAX: u32 = 20;
+const NOTIFICATION_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum watch streams per user.
 const WATCHERS_PER_USER: usize = 32;
 /// Peers that fetch the same file are grouped into blocks of this size, and learn only of their own block.
-const BLOCK: usize = 32;
+const BLOCK_PEERS: usize = 32;
 /// Maximum complete sources considered per request, before access checks.
-const WHOLE_LOOKED_AT: usize = 64;
+const COMPLETE_SOURCES_SCANNED: usize = 64;
 /// Notifications buffered before a slow watcher lags.
-const MESSAGES_WAITING: usize = 256;
+const NOTIFICATION_BUFFER: usize = 256;
 
 /// One version of a file.
 pub(crate) type FileVersion = (InodeId, u64);
 
 /// A peer's self-description.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct About {
+pub(crate) struct PeerInfo {
     /// The user's name.
     pub(crate) name: String,
     /// The public key of its session.
@@ -70,8 +70,8 @@ pub(crate) struct Peer {
     pub(crate) session: CertificateHash,
     pub(crate) user: PrincipalId,
     pub(crate) since_ms: u64,
-    pub(crate) about: About,
-    heard: Instant,
+    pub(crate) info: PeerInfo,
+    last_heartbeat: Instant,
     /// Whether it has sent its file list.
     knows_files: bool,
 }
@@ -79,7 +79,7 @@ pub(crate) struct Peer {
 impl Peer {
     /// The hash of the peer's certificate.
     pub(crate) fn id(&self) -> Hash {
-        peer_id(&self.about.certificate)
+        peer_id(&self.info.certificate)
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Sources {
 
 /// The peer limit is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct TooMany;
+pub(crate) struct TooManyPeers;
 
 /// The leader's term and the time of a call.
 #[derive(Clone, Copy, Debug)]
@@ -138,12 +138,12 @@ pub(crate) struct Presence {
 }
 
 /// Guard that counts one of a user's watch streams.
-pub(crate) struct Watching {
+pub(crate) struct WatchGuard {
     presence: Arc<Presence>,
     user: PrincipalId,
 }
 
-impl Drop for Watching {
+impl Drop for WatchGuard {
     fn drop(&mut self) {
         let mut watchers = self.presence.watchers.lock();
         if let Some(count) = watchers.get_mut(&self.user) {
@@ -155,7 +155,7 @@ impl Drop for Watching {
 
 impl Default for Presence {
     fn default() -> Self {
-        let messages = broadcast::Sender::new(MESSAGES_WAITING);
+        let messages = broadcast::Sender::new(NOTIFICATION_BUFFER);
         Self {
             state: Mutex::default(),
             changes: watch::Sender::new(0),
@@ -174,8 +174,8 @@ impl Presence {
             *state = State { term: at.term, began: Some(at.now), ..State::default() };
             self.changed();
         }
-        let silent = interval(state.peers.len()) * SILENT_HEARTBEATS;
-        let is_gone = |peer: &&Peer| at.now.saturating_duration_since(peer.heard) >= silent;
+        let timeout = interval(state.peers.len()) * MISSED_HEARTBEATS_MAX;
+        let is_gone = |peer: &&Peer| at.now.saturating_duration_since(peer.last_heartbeat) >= timeout;
         let gone: Vec<CertificateHash> =
             state.peers.values().filter(is_gone).map(|peer| peer.session).collect();
         for session in &gone {
@@ -203,22 +203,22 @@ impl Presence {
         at: Moment,
         now_ms: u64,
         (session, user): (CertificateHash, PrincipalId),
-        about: About,
+        info: PeerInfo,
         files: Option<Vec<FileVersion>>,
-    ) -> Result<(bool, Duration), TooMany> {
+    ) -> Result<(bool, Duration), TooManyPeers> {
         let mut state = self.state(at);
         let known = state.peers.get(&session);
         // A restarted peer has a new certificate.
-        let same = known.filter(|known| known.about.certificate == about.certificate);
+        let same = known.filter(|known| known.info.certificate == info.certificate);
         if known.is_none() {
             let own = state.peers.values().filter(|peer| peer.user == user).count();
             if state.peers.len() >= PEERS_MAX || own >= PEERS_PER_USER {
-                return Err(TooMany);
+                return Err(TooManyPeers);
             }
         }
-        let is_news = known.is_none_or(|known| {
+        let has_changed = known.is_none_or(|known| {
             // Ignore free space, which changes constantly.
-            About { free_bytes: known.about.free_bytes, ..about.clone() } != known.about
+            PeerInfo { free_bytes: known.info.free_bytes, ..info.clone() } != known.info
         });
         let since_ms = same.map_or(now_ms, |same| same.since_ms);
         let knows_files = files.is_some() || same.is_some_and(|same| same.knows_files);
@@ -226,11 +226,11 @@ impl Presence {
             state.forget_files(&session);
             state.add_files(session, files.unwrap_or_default());
         }
-        let peer = Peer { session, user, since_ms, about, heard: at.now, knows_files };
+        let peer = Peer { session, user, since_ms, info, last_heartbeat: at.now, knows_files };
         state.peers.insert(session, peer);
         let next = interval(state.peers.len());
         drop(state);
-        if is_news {
+        if has_changed {
             self.changed();
         }
         Ok((knows_files, next))
@@ -274,22 +274,22 @@ impl Presence {
         let fetching = state.fetching.get(&file).map_or(&[][..], Vec::as_slice);
         let own = fetching.iter().position(|(session, _)| session == caller);
         // A caller without a peer gets the newest block.
-        let place = own.unwrap_or(fetching.len().saturating_sub(1));
-        let block = fetching.chunks(BLOCK).nth(place / BLOCK).unwrap_or_default().iter();
+        let index = own.unwrap_or(fetching.len().saturating_sub(1));
+        let block = fetching.chunks(BLOCK_PEERS).nth(index / BLOCK_PEERS).unwrap_or_default().iter();
         let block = block.filter(|(_, since)| is_recent(*since, at.now));
         let fetching = block.filter_map(|(session, _)| known(session)).collect();
-        let all = (file, FIRST)..=(file, LAST);
+        let all = (file, HASH_MIN)..=(file, HASH_MAX);
         let whole = state.whole.range(all).filter_map(|(_, session)| known(session));
-        Sources { whole: whole.take(WHOLE_LOOKED_AT).collect(), fetching }
+        Sources { whole: whole.take(COMPLETE_SOURCES_SCANNED).collect(), fetching }
     }
 
     /// Applies a sender's notification rate limit.
-    pub(crate) fn may_tell(&self, from: PrincipalId, now: Instant) -> bool {
+    pub(crate) fn may_notify(&self, from: PrincipalId, now: Instant) -> bool {
         let mut senders = self.senders.lock();
-        senders.retain(|_, (since, _)| now.saturating_duration_since(*since) < MESSAGES_TOLD_IN);
+        senders.retain(|_, (since, _)| now.saturating_duration_since(*since) < NOTIFICATION_WINDOW);
         let (_, count) = senders.entry(from).or_insert((now, 0));
         *count += 1;
-        *count <= MESSAGES_TOLD
+        *count <= NOTIFICATIONS_MAX
     }
 
     /// Notifies watchers of a message.
@@ -299,23 +299,23 @@ impl Presence {
     }
 
     /// Registers a watch stream; `None` if the user has too many.
-    pub(crate) fn watching(self: &Arc<Self>, user: PrincipalId) -> Option<Watching> {
+    pub(crate) fn watching(self: &Arc<Self>, user: PrincipalId) -> Option<WatchGuard> {
         let mut watchers = self.watchers.lock();
         let count = watchers.entry(user).or_default();
         if *count >= WATCHERS_PER_USER {
             return None;
         }
         *count += 1;
-        Some(Watching { presence: Arc::clone(self), user })
+        Some(WatchGuard { presence: Arc::clone(self), user })
     }
 }
 
 /// Bounds for range scans.
-const FIRST: CertificateHash = CertificateHash::from_hash(Hash::from_bytes([0; 32]));
-const LAST: CertificateHash = CertificateHash::from_hash(Hash::from_bytes([0xff; 32]));
+const HASH_MIN: CertificateHash = CertificateHash::from_hash(Hash::from_bytes([0; 32]));
+const HASH_MAX: CertificateHash = CertificateHash::from_hash(Hash::from_bytes([0xff; 32]));
 
 fn is_recent(since: Instant, now: Instant) -> bool {
-    now.saturating_duration_since(since) < FETCHING_FOR
+    now.saturating_duration_since(since) < FETCH_TTL
 }
 
 impl State {
@@ -329,8 +329,8 @@ impl State {
     }
 
     fn add_files(&mut self, session: CertificateHash, files: Vec<FileVersion>) {
-        let room = FILES_MAX.saturating_sub(self.files.len()).min(FILES_PER_PEER);
-        for file in files.into_iter().take(room) {
+        let capacity = FILES_MAX.saturating_sub(self.files.len()).min(FILES_PER_PEER);
+        for file in files.into_iter().take(capacity) {
             self.files.insert((session, file));
             self.whole.insert((file, session));
         }
@@ -350,10 +350,10 @@ impl State {
     /// Drops a file's list once no peer is fetching it. Until then positions are kept, so that blocks stay stable.
     fn forget_fetching(&mut self, file: &FileVersion, session: &CertificateHash) {
         let Some(all) = self.fetching.get_mut(file) else { return };
-        let is_last = |who: &CertificateHash| {
-            who == session || !self.fetched.get(who).is_some_and(|files| files.contains(file))
+        let is_last = |peer_session: &CertificateHash| {
+            peer_session == session || !self.fetched.get(peer_session).is_some_and(|files| files.contains(file))
         };
-        if all.iter().all(|(who, _)| is_last(who)) {
+        if all.iter().all(|(peer_session, _)| is_last(peer_session)) {
             self.fetching.remove(file);
         }
     }
@@ -361,25 +361,25 @@ impl State {
     fn note_fetching(&mut self, file: FileVersion, session: &CertificateHash, now: Instant) {
         let fetched = self.fetched.entry(*session).or_default();
         if !fetched.contains(&file) {
-            let over: Vec<FileVersion> = fetched
+            let finished: Vec<FileVersion> = fetched
                 .iter()
                 .filter(|it| {
                     let all = self.fetching.get(*it).map_or(&[][..], Vec::as_slice);
-                    !all.iter().any(|(who, since)| who == session && is_recent(*since, now))
+                    !all.iter().any(|(peer_session, since)| peer_session == session && is_recent(*since, now))
                 })
                 .copied()
                 .collect();
-            fetched.retain(|file| !over.contains(file));
-            if fetched.len() >= FETCHED_AT_ONCE {
+            fetched.retain(|file| !finished.contains(file));
+            if fetched.len() >= FETCHES_PER_PEER {
                 return;
             }
             fetched.insert(file);
-            over.iter().for_each(|file| self.forget_fetching(file, session));
+            finished.iter().for_each(|file| self.forget_fetching(file, session));
         }
         let all = self.fetching.entry(file).or_default();
         let own = all.iter().position(|(known, _)| known == session);
         match own.or_else(|| all.iter().position(|(_, since)| !is_recent(*since, now))) {
-            Some(place) => all[place] = (*session, now),
+            Some(index) => all[index] = (*session, now),
             None => all.push((*session, now)),
         }
     }

@@ -33,7 +33,7 @@ pub(crate) use self::snapshots::Snapshots;
 use crate::audit::Events;
 use crate::cluster::clock::own_reading;
 use crate::cluster::group::{GATEWAY_ROLE, Process, ROLE};
-use crate::cluster::liveness::Seat;
+use crate::cluster::liveness::ServerId;
 use crate::cluster::nodes::{ADDRESS_BYTES_MAX, Condition, FAULT_BYTES_MAX, Nodes, Stale};
 use crate::context::status::{invalid, stopping, store_failed, tree_failed};
 use crate::context::{MemberContext, Route, reading};
@@ -44,9 +44,9 @@ use crate::rpc::acts::LOSE_CHUNK;
 use crate::rpc::admin::Admin;
 use crate::rpc::cluster::Cluster;
 use crate::rpc::directory::Directory;
-use crate::rpc::join::{Asked, Vouching};
+use crate::rpc::join::{ReplacementRequest, Cosigner};
 use crate::rpc::login::Login;
-use crate::rpc::login::throttle::Guesses;
+use crate::rpc::login::throttle::LoginThrottle;
 use crate::rpc::placement;
 use crate::storage::codec::{
     decode_append, decode_vote_request, encode_append_answer, encode_vote_answer,
@@ -69,7 +69,7 @@ pub(crate) struct Internal {
     reads: Reads,
     proposer: Proposer,
     nodes: Arc<Nodes>,
-    guesses: Arc<Guesses>,
+    throttle: Arc<LoginThrottle>,
     events: Arc<Events>,
     candidacy: Candidacy,
     audit: AuditLog,
@@ -81,16 +81,16 @@ impl Internal {
         reads: Reads,
         proposer: Proposer,
         nodes: Arc<Nodes>,
-        guesses: Arc<Guesses>,
+        throttle: Arc<LoginThrottle>,
         events: Arc<Events>,
         audit: AuditLog,
     ) -> Self {
         let context = candidacy.context.clone();
-        Self { context, reads, proposer, nodes, guesses, events, candidacy, audit }
+        Self { context, reads, proposer, nodes, throttle, events, candidacy, audit }
     }
 
     /// Audits the files and owners affected by newly lost chunks.
-    async fn write_lost(&self, ids: &[Bytes]) {
+    async fn audit_lost_chunks(&self, ids: &[Bytes]) {
         let ids = ids.iter().take(LOST_PER_REPORT_MAX);
         let ids = ids.filter_map(|id| ChunkId::try_from(id.as_ref()).ok());
         let lost = self.nodes.newly_lost(ids.collect());
@@ -113,17 +113,17 @@ impl Internal {
     /// Identifies the calling member, which must be admitted to exchange Raft messages.
     async fn raft_peer<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         let member = self.context.member(request)?;
-        self.candidacy.greeter.admit(member).await?;
+        self.candidacy.prober.admit(member).await?;
         Ok(member)
     }
 }
 
 /// A file and its owner's name.
-type Owned = (InodeId, Option<String>);
+type OwnedFile = (InodeId, Option<String>);
 
 /// Groups lost chunk IDs by file.
-fn lost_files(view: &View, lost: &[ChunkId]) -> Result<BTreeMap<Owned, Vec<String>>, TableError> {
-    let mut files = BTreeMap::<Owned, Vec<String>>::new();
+fn lost_files(view: &View, lost: &[ChunkId]) -> Result<BTreeMap<OwnedFile, Vec<String>>, TableError> {
+    let mut files = BTreeMap::<OwnedFile, Vec<String>>::new();
     for chunk in lost {
         for file in query::files_of(view, chunk, FILES_PER_CHUNK_MAX)? {
             files.entry(file).or_default().push(chunk.to_string());
@@ -242,7 +242,7 @@ impl MemberService for Internal {
         }
         let message = request.into_inner();
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let (mark, known) = (message.mark.clone(), message.descriptor_number);
         // Only a confirmed view can show that an entry is absent.
         let (logged, other_log) = reading(move || {
@@ -265,7 +265,7 @@ impl MemberService for Internal {
         }
         let logged = logged.iter().find(|logged| logged.node == report.node);
         if let Some(process) = &message.process {
-            self.context.heard.note_process(Seat::Node(report.node), process);
+            self.context.liveness.note_process(ServerId::Node(report.node), process);
         }
         let fault = &message.fault[..message.fault.floor_char_boundary(FAULT_BYTES_MAX)];
         // Bound the stored address; a longer one is invalid anyway.
@@ -285,26 +285,26 @@ impl MemberService for Internal {
             other_log: message.other_log,
             client_address,
         };
-        let news = self.nodes.report(&report, condition, logged, Instant::now());
-        let news = news.map_err(|Stale(newest)| {
+        let needs_logging = self.nodes.report(&report, condition, logged, Instant::now());
+        let needs_logging = needs_logging.map_err(|Stale(newest)| {
             let text = "a newer report from this storage node exists";
             let facts = [("number", newest.to_string())];
             status(Code::FailedPrecondition, Reason::StaleReport, text, &facts)
         })?;
-        self.write_lost(&message.lost_chunk_ids).await;
+        self.audit_lost_chunks(&message.lost_chunk_ids).await;
         if message.surplus_chunks > 0 {
             // Surplus chunks can be released only as log time advances.
             self.proposer.nudge_tick();
         }
-        if news {
+        if needs_logging {
             tracing::info!(node = %report.node, address = report.address, "a storage node reported");
             let op = SystemOp::NodeReport { report: message.report.to_vec(), signature };
             let reply = self.proposer.propose(Command::System(op)).await;
-            reply.map_err(|error| self.context.propose_refused(error))?;
+            reply.map_err(|error| self.context.propose_error_status(error))?;
         }
         let (view, nodes) = (self.reads.local(), Arc::clone(&self.nodes));
 
-        let answer = reading(move || whereabouts(&view, &nodes, known)).await?;
+        let answer = reading(move || report_response(&view, &nodes, known)).await?;
         Ok(Response::new(pb::ReportNodeResponse { other_log, ..answer }))
     }
 
@@ -312,10 +312,10 @@ impl MemberService for Internal {
         &self,
         request: Request<pb::ReadRowsRequest>,
     ) -> Result<Response<pb::ReadRowsResponse>, Status> {
-        let node = self.asks_for_itself(&request, &request.get_ref().node_id)?;
+        let node = self.authorised_node(&request, &request.get_ref().node_id)?;
         self.context.here()?;
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let message = request.into_inner();
         let answer = reading(move || placement::rows(&confirmed.view, node, &message));
         Ok(Response::new(answer.await?))
@@ -328,7 +328,7 @@ impl MemberService for Internal {
         let caller = self.context.process(&request)?;
         let message = request.get_ref();
         let proof: ShareProof = decode("proof of a share", &message.proof).map_err(malformed)?;
-        speaks_for(caller, proof.node)?;
+        check_acts_for(caller, proof.node)?;
         let signature =
             self.signed(Domain::ShareProof, proof.node, &message.proof, &message.signature)?;
         if let Route::At(leader) = self.context.to_leader(&request)? {
@@ -340,9 +340,9 @@ impl MemberService for Internal {
         });
         let op = SystemOp::ShareProof { proof: message.proof.to_vec(), signature };
         let reply = self.proposer.propose(Command::System(op)).await;
-        reply.map_err(|error| self.context.propose_refused(error))?;
+        reply.map_err(|error| self.context.propose_error_status(error))?;
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         reading(move || {
             let known = query::proofs(&confirmed.view).map_err(store_failed)?;
             if known.contains(&proof) {
@@ -358,7 +358,7 @@ impl MemberService for Internal {
         &self,
         request: Request<pb::ReleaseChunksRequest>,
     ) -> Result<Response<pb::ReleaseChunksResponse>, Status> {
-        let node = self.asks_for_itself(&request, &request.get_ref().node_id)?;
+        let node = self.authorised_node(&request, &request.get_ref().node_id)?;
         note(&request, |subject| {
             subject.object = Some(format!("{} chunks", request.get_ref().chunk_ids.len()));
         });
@@ -383,7 +383,7 @@ impl MemberService for Internal {
         request: Request<pb::GetGuessesRequest>,
     ) -> Result<Response<pb::GetGuessesResponse>, Status> {
         self.context.member(&request)?;
-        Ok(Response::new(self.guesses.told()))
+        Ok(Response::new(self.throttle.export()))
     }
 
     async fn append_events(
@@ -423,13 +423,13 @@ impl MemberService for Internal {
         // Identifying the caller also records its liveness.
         let caller = self.context.process(&request)?;
         let Process::Member(member) = caller else {
-            let leader_id = self.context.leadership.heard_of().map(|leader| leader.as_u64());
+            let leader_id = self.context.leadership.live_leader().map(|leader| leader.as_u64());
             return Ok(Response::new(pb::GreetResponse {
                 leader_id,
                 ..pb::GreetResponse::default()
             }));
         };
-        let answer = self.candidacy.greeter.answer(member, request.into_inner()).await?;
+        let answer = self.candidacy.prober.answer(member, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 
@@ -454,9 +454,9 @@ impl MemberService for Internal {
         self.context.member(&request)?;
         note(&request, |subject| subject.object = Some("replacement".to_owned()));
         let message = request.get_ref();
-        let asked = Asked::new(&message.descriptor, &message.token_key, &message.token_signature)?;
-        let vouching = Vouching { context: self.context.clone(), reads: self.reads.clone() };
-        let signature = vouching.vouch(&asked, self.reads.local()).await?;
+        let replacement = ReplacementRequest::new(&message.descriptor, &message.token_key, &message.token_signature)?;
+        let cosigner = Cosigner { context: self.context.clone(), reads: self.reads.clone() };
+        let signature = cosigner.cosign(&replacement, self.reads.local()).await?;
         let signature = signature.as_bytes().to_vec().into();
         Ok(Response::new(pb::VouchReplacementResponse { signature }))
     }
@@ -472,7 +472,7 @@ impl MemberService for Internal {
         }
         // Follower reads advance log time like local ones.
         self.proposer.nudge_tick();
-        self.reads.confirm_for(true).await.map_err(|error| self.context.read_refused(error))?;
+        self.reads.confirm_for(true).await.map_err(|error| self.context.read_error_status(error))?;
         let applied = self.context.leadership.raft.metrics().borrow().last_applied;
         Ok(Response::new(pb::GetReadIndexResponse {
             applied_index: applied.map_or(0, |applied| applied.index),
@@ -483,10 +483,10 @@ impl MemberService for Internal {
         &self,
         request: Request<pb::ReadFeedRequest>,
     ) -> Result<Response<pb::ReadFeedResponse>, Status> {
-        let node = self.asks_for_itself(&request, &request.get_ref().node_id)?;
+        let node = self.authorised_node(&request, &request.get_ref().node_id)?;
         self.context.here()?;
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let message = request.into_inner();
         let answer = reading(move || placement::feed(&confirmed.view, node, &message));
         Ok(Response::new(answer.await?))
@@ -494,7 +494,7 @@ impl MemberService for Internal {
 }
 
 /// A storage node may act only for itself. Members forward nodes' calls.
-fn speaks_for(caller: Process, node: NodeId) -> Result<(), Status> {
+fn check_acts_for(caller: Process, node: NodeId) -> Result<(), Status> {
     match caller {
         Process::Member(_) => Ok(()),
         Process::Node(caller) if caller == node => Ok(()),
@@ -512,7 +512,7 @@ impl Internal {
             return Err(invalid(Reason::Report, "the report is too large"));
         }
         let report: NodeReport = decode("node report", &message.report).map_err(malformed)?;
-        speaks_for(caller, report.node)?;
+        check_acts_for(caller, report.node)?;
         let signature: [u8; 64] = message.signature[..]
             .try_into()
             .map_err(|_| invalid(Reason::Report, "a signature must be 64 bytes"))?;
@@ -528,11 +528,11 @@ impl Internal {
     }
 
     /// Parses the node ID of a call and checks that the caller may act for it.
-    fn asks_for_itself<M>(&self, request: &Request<M>, node: &[u8]) -> Result<NodeId, Status> {
+    fn authorised_node<M>(&self, request: &Request<M>, node: &[u8]) -> Result<NodeId, Status> {
         let caller = self.context.process(request)?;
         let node = NodeId::try_from(node)
             .map_err(|_| invalid(Reason::Node, "a node ID must be 16 bytes"))?;
-        speaks_for(caller, node)?;
+        check_acts_for(caller, node)?;
         Ok(node)
     }
 
@@ -548,11 +548,11 @@ impl Internal {
             .map_err(|_| invalid(Reason::SignatureInvalid, "a signature must be 64 bytes"))?;
         let signature = Signature::from_bytes(signature);
         let group = &self.context.group;
-        let good = group
+        let is_valid = group
             .descriptor()
             .node_key(node)
             .is_some_and(|key| key.verify(domain, &group.cluster(), bytes, &signature).is_ok());
-        if good {
+        if is_valid {
             Ok(signature)
         } else {
             Err(denied("the message is not signed by the storage node that it describes"))
@@ -561,7 +561,7 @@ impl Internal {
 }
 
 /// The response to a node's report: layouts, node addresses, new descriptors and the log mark.
-fn whereabouts(
+fn report_response(
     view: &View,
     nodes: &Nodes,
     known_descriptor: u64,

@@ -181,11 +181,11 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 
 pub(crate) fn decode_entry(bytes: Vec<u8>) -> Result<Entry, Malformed> {
     let what = "Raft log entry";
-    let wrong = |reason: &str| Malformed { what, reason: reason.to_owned() };
+    let malformed = |reason: &str| Malformed { what, reason: reason.to_owned() };
     after_version(what, &bytes)?;
     let mut bytes = Bytes::from(bytes);
     if bytes.len() < ENTRY_HEAD_BYTES {
-        return Err(wrong("truncated header"));
+        return Err(malformed("truncated header"));
     }
     let payload = bytes.split_off(ENTRY_HEAD_BYTES);
     let log_id: LogIdForm = decode(what, &bytes[1..ENTRY_HEAD_BYTES - 1])?;
@@ -195,7 +195,7 @@ pub(crate) fn decode_entry(bytes: Vec<u8>) -> Result<Entry, Malformed> {
         (KIND_MEMBERSHIP, payload) => {
             EntryPayload::Membership(decode::<MembershipForm>(what, &payload)?.into())
         }
-        _ => return Err(wrong("unknown entry type")),
+        _ => return Err(malformed("unknown entry type")),
     };
     Ok(Entry { log_id: log_id.into(), payload })
 }
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_again() {
+    fn encodings_round_trip() {
         for entry in entries() {
             let read = decode_entry(encode_entry(&entry)).unwrap();
             assert_eq!((read.log_id, &read.payload), (entry.log_id, &entry.payload));
@@ -358,7 +358,7 @@ mod tests {
 
     /// Golden bytes: stored entries must stay readable.
     #[test]
-    fn the_bytes_of_an_entry_do_not_change() {
+    fn entry_encoding_is_stable() {
         let commands = vec![Command::Submission(vec![0xab])];
         let entry =
             Entry { log_id: id(1, 2), payload: EntryPayload::Normal(Proposal::new(&commands)) };
@@ -378,15 +378,15 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_is_refused() {
+    fn malformed_input_is_rejected() {
         let good = encode_entry(&entries()[1]);
-        let mut later = good.clone();
-        later[0] = 2;
-        let mut strange = good.clone();
-        strange[ENTRY_HEAD_BYTES - 1] = 9;
+        let mut unknown_version = good.clone();
+        unknown_version[0] = 2;
+        let mut unknown_kind = good.clone();
+        unknown_kind[ENTRY_HEAD_BYTES - 1] = 9;
         let mut blank = encode_entry(&entries()[0]);
         blank.push(0);
-        for bytes in [vec![], good[..20].to_vec(), later, strange, blank] {
+        for bytes in [vec![], good[..20].to_vec(), unknown_version, unknown_kind, blank] {
             decode_entry(bytes).unwrap_err();
         }
         decode_append(&[1, 2, 3]).unwrap_err();

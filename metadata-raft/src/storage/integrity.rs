@@ -47,15 +47,15 @@ pub(crate) struct Integrity {
     began_alone: bool,
     /// The number of snapshots installed. Held while the state and its mark change.
     installs: Mutex<u64>,
-    known: Mutex<Known>,
+    state: Mutex<IntegrityState>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct IntegrityState {
     unchecked: Option<(MemberId, Instant)>,
     differs_from: BTreeSet<MemberId>,
     compared_ms: u64,
-    of_others: BTreeMap<MemberId, StateStatus>,
+    reported_by_others: BTreeMap<MemberId, StateStatus>,
 }
 
 fn read<T: FromStr>(path: &Path) -> Option<T> {
@@ -67,12 +67,12 @@ impl Integrity {
         let mark = dir.join(UNCHECKED_FILE);
         // A damaged mark still counts.
         let sender = mark.exists().then(|| read(&mark).unwrap_or(MemberId::from_u64(0)));
-        let known = Known {
+        let state = IntegrityState {
             unchecked: sender.map(|sender| (sender, Instant::now())),
             compared_ms: read(&dir.join(COMPARED_FILE)).unwrap_or(0),
-            ..Known::default()
+            ..IntegrityState::default()
         };
-        Self { dir: dir.to_owned(), began_alone, installs: Mutex::new(0), known: Mutex::new(known) }
+        Self { dir: dir.to_owned(), began_alone, installs: Mutex::new(0), state: Mutex::new(state) }
     }
 
     /// Marks the member as unchecked, and then runs `install`. `is_first_of_lone_voter` says that the member has no state
@@ -88,7 +88,7 @@ impl Integrity {
         if !(self.began_alone && is_first_of_lone_voter) {
             let mark = self.dir.join(UNCHECKED_FILE);
             write_atomically(&mark, sender.to_string().as_bytes(), PRIVATE_FILE)?;
-            self.known.lock().unchecked = Some((sender, Instant::now()));
+            self.state.lock().unchecked = Some((sender, Instant::now()));
         }
         Ok(install())
     }
@@ -97,7 +97,7 @@ impl Integrity {
     pub(crate) fn begin_comparison(&self) -> u64 {
         let installs = self.installs.lock();
         if !self.dir.join(UNCHECKED_FILE).exists() {
-            self.known.lock().unchecked = None;
+            self.state.lock().unchecked = None;
         }
         *installs
     }
@@ -117,33 +117,33 @@ impl Integrity {
             remove_mark(&self.dir)?;
             let compared = self.dir.join(COMPARED_FILE);
             write_atomically(&compared, now_ms.to_string().as_bytes(), PRIVATE_FILE)?;
-            let mut known = self.known.lock();
-            (known.unchecked, known.compared_ms) = (None, now_ms);
+            let mut state = self.state.lock();
+            (state.unchecked, state.compared_ms) = (None, now_ms);
         }
-        self.known.lock().differs_from = differs_from;
+        self.state.lock().differs_from = differs_from;
         Ok(())
     }
 
     /// The sender of the snapshot, while this member is unchecked.
     pub(crate) fn unchecked_from(&self) -> Option<MemberId> {
-        self.known.lock().unchecked.map(|(sender, _)| sender)
+        self.state.lock().unchecked.map(|(sender, _)| sender)
     }
 
     pub(crate) fn status(&self) -> StateStatus {
-        let known = self.known.lock();
+        let state = self.state.lock();
         StateStatus {
-            unchecked_seconds: known.unchecked.map(|(_, since)| since.elapsed().as_secs()),
-            differs_from: known.differs_from.iter().map(|member| member.as_u64()).collect(),
-            compared_ms: known.compared_ms,
+            unchecked_seconds: state.unchecked.map(|(_, since)| since.elapsed().as_secs()),
+            differs_from: state.differs_from.iter().map(|member| member.as_u64()).collect(),
+            compared_ms: state.compared_ms,
         }
     }
 
     /// Records the state status reported by another member.
     pub(crate) fn note_status_of(&self, member: MemberId, status: StateStatus) {
-        self.known.lock().of_others.insert(member, status);
+        self.state.lock().reported_by_others.insert(member, status);
     }
 
     pub(crate) fn status_of(&self, member: MemberId) -> StateStatus {
-        self.known.lock().of_others.get(&member).cloned().unwrap_or_default()
+        self.state.lock().reported_by_others.get(&member).cloned().unwrap_or_default()
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 #[cfg(test)]
-use crate::member::simulation::{Flaw, flawed};
+use crate::member::simulation::{Flaw, has_flaw};
 use crate::storage::codec::{
     decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote,
 };
@@ -37,19 +37,19 @@ const RECENT_BYTES_MAX: usize = 8 << 20;
 pub(crate) struct LogStore {
     store: Arc<Store>,
     sizes: Arc<Mutex<LogSizes>>,
-    recent: Arc<Mutex<Recent>>,
+    tail: Arc<Mutex<TailCache>>,
     /// The commit index, persisted with the next append.
     committed: Arc<Mutex<Option<LogId>>>,
 }
 
 /// Cache of the contiguous tail of the log.
 #[derive(Debug, Default)]
-struct Recent {
+struct TailCache {
     entries: VecDeque<(Entry, usize)>,
     bytes: usize,
 }
 
-impl Recent {
+impl TailCache {
     /// Caches written entries with their encoded sizes.
     fn append(&mut self, entries: Vec<(Entry, usize)>) {
         for (entry, bytes) in entries {
@@ -110,13 +110,13 @@ impl LogStore {
             Some(LogExtent { first, last, bytes }) => LogSizes::estimated(first, last, bytes),
             None => LogSizes::default(),
         };
-        let (sizes, recent) = (Arc::new(Mutex::new(sizes)), Arc::default());
-        Ok(Self { store, sizes, recent, committed: Arc::default() })
+        let (sizes, tail) = (Arc::new(Mutex::new(sizes)), Arc::default());
+        Ok(Self { store, sizes, tail, committed: Arc::default() })
     }
 
     /// The last index to purge, if the log exceeds the policy.
-    pub(crate) fn cut(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
-        self.sizes.lock().cut(applied, sent, policy)
+    pub(crate) fn purge_point(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
+        self.sizes.lock().purge_point(applied, sent, policy)
     }
 
     /// A handle for [`Self::bytes`] that does not keep the log open.
@@ -131,7 +131,7 @@ impl LogStore {
 
     /// Purges entries without checking that they are applied.
     pub(crate) async fn remove_upto(&self, log_id: LogId) -> Result<(), StorageError> {
-        self.recent.lock().purge(log_id.index);
+        self.tail.lock().purge(log_id.index);
         self.write(Sync::Now, move |store, batch| {
             store.put_meta(batch, Meta::Purged, &encode_log_id(Some(&log_id)));
             store.remove_entries(batch, 0, log_id.index.saturating_add(1));
@@ -139,7 +139,7 @@ impl LogStore {
         .await?;
         self.sizes.lock().purged(log_id.index);
         let store = Arc::clone(&self.store);
-        blocking(move || store.give_back_entries(log_id.index).map_err(write_error)).await
+        blocking(move || store.reclaim_purged_entries(log_id.index).map_err(write_error)).await
     }
 
     async fn entries(
@@ -148,7 +148,7 @@ impl LogStore {
         to: u64,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
-        let recent = self.recent.lock().read(from, to, bytes_max);
+        let recent = self.tail.lock().read(from, to, bytes_max);
         if let Some(entries) = recent {
             return Ok(entries);
         }
@@ -298,7 +298,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let committed = *self.committed.lock();
         let sync = Sync::Now;
         #[cfg(test)]
-        let sync = if flawed(Flaw::AcknowledgesTooEarly) { Sync::Later } else { sync };
+        let sync = if has_flaw(Flaw::AcknowledgesTooEarly) { Sync::Later } else { sync };
         // The callback reports durability only after the synced write.
         let written = self
             .write(sync, move |store, batch| {
@@ -317,7 +317,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .await;
         match written {
             Ok(entries) => {
-                self.recent.lock().append(entries);
+                self.tail.lock().append(entries);
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }
@@ -338,7 +338,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.store.poison().set_damaged(reason.clone());
             return Err(write_error(StoreError::Damaged(reason)));
         }
-        self.recent.lock().truncate(log_id.index);
+        self.tail.lock().truncate(log_id.index);
         self.write(Sync::Now, move |store, batch| {
             store.remove_entries(batch, log_id.index, u64::MAX);
         })

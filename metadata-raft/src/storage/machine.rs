@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 #[cfg(test)]
-use crate::member::simulation::{self, Flaw, flawed, forget_tombstones};
+use crate::member::simulation::{self, Flaw, has_flaw, forget_tombstones};
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id, encode_membership};
 use crate::storage::integrity::Integrity;
 use crate::storage::log::{blocking, read_error, write_error};
@@ -37,7 +37,7 @@ use crate::storage::types::{
 /// Capacity of the prepared cache, in submission bytes.
 const PREPARED_BYTES_MAX: usize = 64 << 20;
 /// Slack before stale hashes are pruned from the cache's eviction queue.
-const PREPARED_NAMES_SPARE: usize = 1024;
+const PREPARED_QUEUE_SLACK: usize = 1024;
 /// Smaller batches are not worth another thread.
 const PREPARED_PER_THREAD_MIN: usize = 4;
 
@@ -81,7 +81,7 @@ impl PreparedCache {
         let (prepared, bytes) = state.prepared.remove(&hash)?;
         state.bytes -= bytes;
         // Prune the hashes of removed entries before they dominate the queue.
-        if state.order.len() > 2 * state.prepared.len() + PREPARED_NAMES_SPARE {
+        if state.order.len() > 2 * state.prepared.len() + PREPARED_QUEUE_SLACK {
             let CacheState { prepared, order, .. } = &mut *state;
             order.retain(|hash| prepared.contains_key(hash));
         }
@@ -157,8 +157,8 @@ impl CurrentSnapshot {
 }
 
 fn keep_view(store: &Arc<Store>, recent: &Recent) -> Result<(), StorageError> {
-    let unread = |error| StorageIOError::read_state_machine(AnyError::new(&error)).into();
-    recent.keep(store).map_err(unread)
+    let read_failure = |error| StorageIOError::read_state_machine(AnyError::new(&error)).into();
+    recent.keep(store).map_err(read_failure)
 }
 
 /// Applies entries without Raft, for a restore.
@@ -251,7 +251,7 @@ fn apply_entry(
 /// Injects `Flaw::ForgetsRepeats`: deletes all idempotency records.
 #[cfg(test)]
 fn forget_repeats(tables: &mut Overlay<&Store>) {
-    if flawed(Flaw::ForgetsRepeats) {
+    if has_flaw(Flaw::ForgetsRepeats) {
         let rows = tables.scan(Table::Repeats, &[], &[u8::MAX; 33], usize::MAX);
         for (key, _) in rows.expect("the store can be read") {
             tables.delete(Table::Repeats, &key);
@@ -261,7 +261,7 @@ fn forget_repeats(tables: &mut Overlay<&Store>) {
 
 /// Decodes and verifies commands in parallel, which is the costly part of applying.
 fn prepare(cluster: &ClusterId, cache: &PreparedCache, commands: Vec<Command>) -> Vec<Prepared> {
-    let one = |command: Command| match &command {
+    let prepare_one = |command: Command| match &command {
         Command::Submission(bytes) => {
             cache.take(bytes).unwrap_or_else(|| Prepared::new(cluster, command))
         }
@@ -270,23 +270,23 @@ fn prepare(cluster: &ClusterId, cache: &PreparedCache, commands: Vec<Command>) -
     // Cached, because `available_parallelism` reads files.
     static THREADS: LazyLock<usize> =
         LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
-    let share = commands.len().div_ceil(*THREADS).max(PREPARED_PER_THREAD_MIN);
-    if commands.len() <= share {
-        return commands.into_iter().map(one).collect();
+    let batch = commands.len().div_ceil(*THREADS).max(PREPARED_PER_THREAD_MIN);
+    if commands.len() <= batch {
+        return commands.into_iter().map(prepare_one).collect();
     }
-    let mut shares = Vec::new();
+    let mut batches = Vec::new();
     let mut commands = commands.into_iter();
     loop {
-        let next: Vec<Command> = commands.by_ref().take(share).collect();
+        let next: Vec<Command> = commands.by_ref().take(batch).collect();
         if next.is_empty() {
             break;
         }
-        shares.push(next);
+        batches.push(next);
     }
     thread::scope(|scope| {
-        let running: Vec<_> = shares
+        let running: Vec<_> = batches
             .into_iter()
-            .map(|share| scope.spawn(move || share.into_iter().map(one).collect::<Vec<_>>()))
+            .map(|batch| scope.spawn(move || batch.into_iter().map(prepare_one).collect::<Vec<_>>()))
             .collect();
         running
             .into_iter()
@@ -355,14 +355,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let is_first = store.applied_index().is_none()
                 && header.membership.membership().voter_ids().count() == 1;
             let swapped = integrity.install(sender, is_first, || {
-                let turn = received.swap_in();
+                let permit = received.swap_in();
                 recent.clear();
-                keep_view(&store, &recent).map(|()| turn)
+                keep_view(&store, &recent).map(|()| permit)
             });
-            let unmarked = |error| StorageIOError::write_snapshot(None, AnyError::new(&error));
-            Ok(swapped.map_err(unmarked)??.and_then(|_turn| {
+            let mark_failure = |error| StorageIOError::write_snapshot(None, AnyError::new(&error));
+            Ok(swapped.map_err(mark_failure)??.and_then(|_permit| {
                 // Existing views keep the replaced tables alive.
-                store.drop_other_rows()?;
+                store.drop_other_generation()?;
                 current.renew(&store)
             }))
         });

@@ -12,16 +12,16 @@ use tokio::time::Instant;
 use crate::storage::store::{Store, View};
 
 /// Clients check an answer within seconds. Each view pins data against compaction until it expires.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const VIEW_TTL: Duration = Duration::from_secs(60);
 /// About 20 MiB, and more than ten seconds of the busiest log.
 const VIEWS_MAX: usize = 1 << 15;
 
 /// The recent views, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Recent(Mutex<VecDeque<Kept>>);
+pub(crate) struct Recent(Mutex<VecDeque<RetainedView>>);
 
 #[derive(Debug)]
-struct Kept {
+struct RetainedView {
     revision: u64,
     since: Instant,
     view: Arc<View>,
@@ -32,7 +32,7 @@ impl Recent {
     pub(crate) fn keep(&self, store: &Arc<Store>) -> Result<(), TableError> {
         let revision = query::revision(&**store)?;
         if self.0.lock().back().is_none_or(|last| last.revision < revision) {
-            let kept = Kept { revision, since: Instant::now(), view: Arc::new(View::of(store)) };
+            let kept = RetainedView { revision, since: Instant::now(), view: Arc::new(View::of(store)) };
             self.0.lock().push_back(kept);
             self.sweep();
         }
@@ -42,9 +42,9 @@ impl Recent {
     /// Drops the views that were superseded too long ago.
     pub(crate) fn sweep(&self) {
         let mut views = self.0.lock();
-        let expired = views.partition_point(|it| it.since.elapsed() > KEPT_FOR).saturating_sub(1);
+        let expired = views.partition_point(|it| it.since.elapsed() > VIEW_TTL).saturating_sub(1);
         let count = expired.max(views.len().saturating_sub(VIEWS_MAX));
-        let dropped: Vec<Kept> = views.drain(..count).collect();
+        let dropped: Vec<RetainedView> = views.drain(..count).collect();
         // Releasing a view takes the database's lock.
         drop(views);
         drop(dropped);

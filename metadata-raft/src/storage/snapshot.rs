@@ -162,8 +162,8 @@ pub(crate) fn stream(
             }
         }
     }
-    let (hash, wanted) = next(encode_part(&Part::Rows(piece)));
-    if wanted {
+    let (hash, should_continue) = next(encode_part(&Part::Rows(piece)));
+    if should_continue {
         send(encode_part(&Part::End { rows, hash }));
     }
     Ok(())
@@ -190,15 +190,15 @@ fn take_row(bytes: &[u8]) -> Result<Option<(Row<'_>, usize)>, SnapshotError> {
     };
     let length = |bytes| usize::try_from(u32::from_le_bytes(bytes)).unwrap_or(usize::MAX);
     let (key, value) = (length(key), length([a, b, c, d]));
-    let both = key.saturating_add(value);
-    if both > ROW_BYTES_MAX {
+    let row_bytes = key.saturating_add(value);
+    if row_bytes > ROW_BYTES_MAX {
         return Err(SnapshotError::Damaged("a row is too long"));
     }
     let table = Table::ALL.get(usize::from(table)).copied();
     let table = table.ok_or(SnapshotError::Damaged("a row belongs to an unknown table"))?;
-    let Some(row) = rest.get(..both) else { return Ok(None) };
+    let Some(row) = rest.get(..row_bytes) else { return Ok(None) };
     let (key, value) = row.split_at(key);
-    Ok(Some((Row { table, key, value }, ROW_HEAD_BYTES + both)))
+    Ok(Some((Row { table, key, value }, ROW_HEAD_BYTES + row_bytes)))
 }
 
 /// Rejects a snapshot with an unsupported core version.
@@ -227,7 +227,7 @@ pub(crate) struct Receiving {
     last: Option<(Table, Vec<u8>)>,
     ended: bool,
     /// Ensures that only one snapshot is received at a time.
-    turn: Arc<OwnedSemaphorePermit>,
+    permit: Arc<OwnedSemaphorePermit>,
 }
 
 impl Receiving {
@@ -236,7 +236,7 @@ impl Receiving {
         store: &Arc<Store>,
         header: Header,
         message: &[u8],
-        turn: Arc<OwnedSemaphorePermit>,
+        permit: Arc<OwnedSemaphorePermit>,
     ) -> Result<Self, SnapshotError> {
         Ok(Self {
             header,
@@ -246,7 +246,7 @@ impl Receiving {
             rows: 0,
             last: None,
             ended: false,
-            turn,
+            permit,
         })
     }
 
@@ -287,11 +287,11 @@ impl Receiving {
             if row.table == Table::Meta && row.key == meta::CORE_VERSION {
                 check_core_version(row.value)?;
             }
-            let place = (row.table, row.key.to_vec());
-            if self.last.as_ref().is_some_and(|last| *last >= place) {
+            let position = (row.table, row.key.to_vec());
+            if self.last.as_ref().is_some_and(|last| *last >= position) {
                 return Err(SnapshotError::Damaged("rows are out of order"));
             }
-            self.last = Some(place);
+            self.last = Some(position);
             taken += length;
             rows.push(row);
         }
@@ -307,8 +307,8 @@ impl Receiving {
             return Err(SnapshotError::Damaged("truncated"));
         }
         self.staging.flush()?;
-        let Self { header, staging, turn, .. } = self;
-        Ok(Received { header, staging, turn })
+        let Self { header, staging, permit, .. } = self;
+        Ok(Received { header, staging, permit })
     }
 }
 
@@ -317,7 +317,7 @@ impl Receiving {
 pub(crate) struct Received {
     header: Header,
     staging: Staging,
-    turn: Arc<OwnedSemaphorePermit>,
+    permit: Arc<OwnedSemaphorePermit>,
 }
 
 impl Received {
@@ -328,7 +328,7 @@ impl Received {
     /// Installs the snapshot atomically. No other snapshot starts while the caller holds the returned permit.
     pub(crate) fn swap_in(self) -> Result<Arc<OwnedSemaphorePermit>, StoreError> {
         self.staging.swap_in(&self.header.last, &self.header.membership)?;
-        Ok(self.turn)
+        Ok(self.permit)
     }
 }
 

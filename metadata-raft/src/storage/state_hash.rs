@@ -22,7 +22,7 @@ const PAUSE_FACTOR: u32 = 3;
 /// Maximum running or finished jobs; each member requests one at a time.
 const HASHES_MAX: usize = 16;
 /// Long enough for the caller to collect it. A later comparison of the same revision must read the disk again.
-const RESULT_KEPT_FOR: Duration = Duration::from_secs(30);
+const RESULT_TTL: Duration = Duration::from_secs(30);
 
 /// Running and recently finished hash jobs, by revision.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl StateHashes {
         let task = tokio::spawn(async move {
             if let Some(hash) = hash_slowly(view).await {
                 result.get_or_init(|| hash);
-                sleep(RESULT_KEPT_FOR).await;
+                sleep(RESULT_TTL).await;
             }
         });
         jobs.insert(revision, Job { hash, task: AbortOnDropHandle::new(task) });

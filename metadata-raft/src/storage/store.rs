@@ -62,7 +62,7 @@ const FORMAT_VERSION: u16 = 2;
 /// version number.
 const FORMAT_VERSION_MIN: u16 = 1;
 /// A column family's blob files are rewritten once their garbage exceeds the inverse of this.
-const BLOB_GARBAGE_PART: u64 = 2;
+const BLOB_GARBAGE_DIVISOR: u64 = 2;
 /// Smaller blob files are not worth collecting.
 const BLOB_FILES_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// How long to wait for an index to be applied. Raft purges right after handing over a snapshot, whose installation is
@@ -181,7 +181,7 @@ impl Columns {
 }
 
 /// Whether a column family holds a state machine table, in any generation.
-fn is_of_tables(name: &str) -> bool {
+fn is_table_family(name: &str) -> bool {
     generation_of(name).is_some()
 }
 
@@ -225,11 +225,11 @@ impl Store {
         cluster: &ClusterId,
         member: MemberId,
     ) -> Result<Arc<Self>, StoreError> {
-        let opening = |source| StoreError::Open { path: path.to_owned(), source };
+        let open_error = |source| StoreError::Open { path: path.to_owned(), source };
         let (options, cache) = (database_options(), block_cache());
         // RocksDB must be opened with all existing column families. The current generation is recorded in one of them.
         let found = match Self::exists(path) {
-            true => Db::list_cf(&options, path).map_err(opening)?,
+            true => Db::list_cf(&options, path).map_err(open_error)?,
             false => Vec::new(),
         };
         let mut names: BTreeSet<String> = found.into_iter().collect();
@@ -238,9 +238,9 @@ impl Store {
         // Check read-only first: opening a truncated write-ahead log for writing would make the loss permanent.
         let mark = DurableMark::open(&path.join(MARK_FILE))?;
         if let Some(durable) = mark.durable() {
-            let looked =
-                Db::open_cf_for_read_only(&options, path, &names, false).map_err(opening)?;
-            let found = looked.latest_sequence_number();
+            let read_only =
+                Db::open_cf_for_read_only(&options, path, &names, false).map_err(open_error)?;
+            let found = read_only.latest_sequence_number();
             if found < durable {
                 return Err(StoreError::Shortened { path: path.to_owned(), durable, found });
             }
@@ -256,7 +256,7 @@ impl Store {
         let families = names
             .iter()
             .map(|name| ColumnFamilyDescriptor::new(name, column_options(&cache, name)));
-        let db = Db::open_cf_descriptors(&options, path, families).map_err(opening)?;
+        let db = Db::open_cf_descriptors(&options, path, families).map_err(open_error)?;
         let store = Self {
             db,
             mark,
@@ -278,7 +278,7 @@ impl Store {
         store.check_core_version(&columns)?;
         // Rows in the other generation are left over from an interrupted or just installed snapshot.
         let next = columns.next();
-        for name in names.iter().filter(|name| is_of_tables(name)) {
+        for name in names.iter().filter(|name| is_table_family(name)) {
             let is_spare = next.names.contains(name) && !store.has_rows(name)?;
             if !is_spare && !columns.names.contains(name) {
                 store.drop_column(name)?;
@@ -385,14 +385,14 @@ impl Store {
 
     /// Reclaims the space of purged entries by deleting whole files. This ignores RocksDB snapshots, which is safe
     /// because views never read the Raft log.
-    pub(crate) fn give_back_entries(&self, upto: u64) -> Result<(), StoreError> {
-        self.refuse_if_poisoned()?;
+    pub(crate) fn reclaim_purged_entries(&self, upto: u64) -> Result<(), StoreError> {
+        self.check_not_poisoned()?;
         let (from, to) = (0u64.to_be_bytes(), upto.to_be_bytes());
         let log = self.family(LOG);
         self.guarded(|| self.db.delete_file_in_range_cf(&log, from, to).map_err(Failure::from))
     }
 
-    /// Rewrites the blob files of column families with too much garbage ([`BLOB_GARBAGE_PART`]). Takes as long as
+    /// Rewrites the blob files of column families with too much garbage ([`BLOB_GARBAGE_DIVISOR`]). Takes as long as
     /// writing the live data, and occupies one of the two compaction threads.
     ///
     /// RocksDB's automatic blob collection either copies values on every compaction, which defeats key-value
@@ -400,7 +400,7 @@ impl Store {
     ///
     /// Returns false if a rewrite freed nothing, for example for lack of disk space.
     pub(crate) fn collect_garbage(&self) -> Result<bool, StoreError> {
-        let mut is_in_vain = false;
+        let mut was_ineffective = false;
         let names = self.columns.read().names.clone();
         for name in names.iter().filter(|name| has_large_values(name)) {
             let Some(column) = self.db.cf_handle(name) else { continue };
@@ -409,10 +409,10 @@ impl Store {
                 value.map(Option::unwrap_or_default).map_err(|error| damaged("a size", error))
             };
             let (garbage, all) = (bytes(BLOB_GARBAGE_BYTES)?, bytes(BLOB_FILE_BYTES)?);
-            if all < BLOB_FILES_BYTES_MIN || garbage <= all / BLOB_GARBAGE_PART {
+            if all < BLOB_FILES_BYTES_MIN || garbage <= all / BLOB_GARBAGE_DIVISOR {
                 continue;
             }
-            self.refuse_if_poisoned()?;
+            self.check_not_poisoned()?;
             // Setting options fails on a table that a snapshot has replaced meanwhile, which needs no collection.
             let collect = |enabled| {
                 self.db.set_options_cf(&column, &[("enable_blob_garbage_collection", enabled)])
@@ -428,10 +428,10 @@ impl Store {
             if let Err(error) = collect("false") {
                 tracing::debug!(table = name, %error, "cannot disable blob garbage collection");
             }
-            let is_there = self.db.cf_handle(name).is_some();
-            is_in_vain |= is_there && bytes(BLOB_GARBAGE_BYTES)? >= garbage;
+            let still_exists = self.db.cf_handle(name).is_some();
+            was_ineffective |= still_exists && bytes(BLOB_GARBAGE_BYTES)? >= garbage;
         }
-        Ok(!is_in_vain)
+        Ok(!was_ineffective)
     }
 
     /// Cancels flushes and compactions, so that closing does not wait for them.
@@ -470,7 +470,7 @@ impl Store {
             return Ok(entries);
         }
         for row in self.db.iterator_cf_opt(&self.family(LOG), options, mode) {
-            let (_, value) = row.map_err(|error| self.unread("the Raft log", error))?;
+            let (_, value) = row.map_err(|error| self.read_error("the Raft log", error))?;
             bytes = bytes.saturating_add(value.len());
             if bytes > bytes_max && !entries.is_empty() {
                 break;
@@ -485,7 +485,7 @@ impl Store {
         let last = self.db.iterator_cf(&self.family(LOG), IteratorMode::End).next();
         last.transpose()
             .map(|row| row.map(|(_, value)| value.into_vec()))
-            .map_err(|error| self.unread("the Raft log", error))
+            .map_err(|error| self.read_error("the Raft log", error))
     }
 
     /// The extent of the Raft log; `None` if it is empty.
@@ -493,7 +493,7 @@ impl Store {
         let log = self.family(LOG);
         let edge = |mode| -> Result<Option<u64>, StoreError> {
             let row = self.db.iterator_cf(&log, mode).next().transpose();
-            let Some((key, _)) = row.map_err(|error| self.unread("the Raft log", error))? else {
+            let Some((key, _)) = row.map_err(|error| self.read_error("the Raft log", error))? else {
                 return Ok(None);
             };
             let key = <[u8; 8]>::try_from(&key[..]).map_err(|error| damaged("the Raft log", error));
@@ -522,7 +522,7 @@ impl Store {
         let mut applied = self.applied.subscribe();
         let reached = timeout(APPLIED_TIMEOUT, applied.wait_for(|at| *at >= Some(index)));
         let reached = tokio::select! {
-            () = self.poison.poisoned() => return self.refuse_if_poisoned(),
+            () = self.poison.poisoned() => return self.check_not_poisoned(),
             reached = reached => matches!(reached, Ok(Ok(_))),
         };
         if reached { Ok(()) } else { Err(StoreError::NotApplied { index }) }
@@ -530,7 +530,7 @@ impl Store {
 
     /// Prepares the staging tables for a snapshot, removing any leftovers. Only one snapshot may be staged at a time.
     pub(crate) fn begin_staging(self: &Arc<Self>) -> Result<Staging, StoreError> {
-        self.drop_other_rows()?;
+        self.drop_other_generation()?;
         let next = self.next_columns();
         self.create_columns(&next)?;
         Ok(Staging { store: Arc::clone(self), columns: next })
@@ -538,7 +538,7 @@ impl Store {
 
     /// Drops the other generation's rows. Empty tables are kept for the next snapshot, because creating and dropping
     /// column families is slow.
-    pub(crate) fn drop_other_rows(&self) -> Result<(), StoreError> {
+    pub(crate) fn drop_other_generation(&self) -> Result<(), StoreError> {
         // Held so that the generations cannot swap meanwhile.
         let columns = self.columns.read();
         for name in columns.next().names {
@@ -553,16 +553,16 @@ impl Store {
     fn has_rows(&self, name: &str) -> Result<bool, StoreError> {
         let Some(column) = self.db.cf_handle(name) else { return Ok(false) };
         let first = self.db.iterator_cf(&column, IteratorMode::Start).next().transpose();
-        Ok(first.map_err(|error| self.unread("a table", error))?.is_some())
+        Ok(first.map_err(|error| self.read_error("a table", error))?.is_some())
     }
 
     fn drop_column(&self, name: &str) -> Result<(), StoreError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         self.guarded(|| self.db.drop_cf(name).map_err(Failure::from))
     }
 
     fn create_columns(&self, columns: &Columns) -> Result<(), StoreError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         for name in &columns.names {
             if self.db.cf_handle(name).is_none() {
                 let options = column_options(&self.cache, name);
@@ -580,7 +580,7 @@ impl Store {
     /// Writes a batch atomically. With [`Sync::Now`], it and all earlier writes are durable on return. A failure
     /// poisons the store.
     pub(crate) fn write(&self, batch: WriteBatch, sync: Sync) -> Result<(), StoreError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         let mut options = WriteOptions::default();
         options.set_sync(sync == Sync::Now);
         // Each change in the batch gets a sequence number after the latest. An empty batch must not raise the mark: the
@@ -619,23 +619,23 @@ impl Store {
 
     /// Syncs the durability mark, so that it lags the store only slightly after a power failure.
     pub(crate) fn sync_mark(&self) -> Result<(), StoreError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         self.guarded(|| self.mark.sync().map_err(Failure::of_disk))
     }
 
     /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         self.guarded(|| self.db.flush_wal(true).map_err(Failure::from))
     }
 
     /// Flushes the write-ahead log without syncing, so that a simulated crash can keep part of it.
     #[cfg(test)]
-    pub(crate) fn write_out(&self) {
+    pub(crate) fn flush_without_sync(&self) {
         self.db.flush_wal(false).expect("the disk of a test does not fail by itself");
     }
 
-    fn refuse_if_poisoned(&self) -> Result<(), StoreError> {
+    fn check_not_poisoned(&self) -> Result<(), StoreError> {
         match self.poison.reason() {
             Some(reason) => Err(StoreError::Poisoned(reason.to_owned())),
             None => Ok(()),
@@ -669,16 +669,16 @@ impl Store {
         reason
     }
 
-    fn unreadable(&self, error: rocksdb::Error) -> TableError {
+    fn table_error(&self, error: rocksdb::Error) -> TableError {
         TableError(self.read_failed(error))
     }
 
-    fn unread(&self, what: &'static str, error: rocksdb::Error) -> StoreError {
+    fn read_error(&self, what: &'static str, error: rocksdb::Error) -> StoreError {
         StoreError::Read { what, reason: self.read_failed(error) }
     }
 
     fn read(&self, what: &'static str, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db.get_cf(&self.family(META), key).map_err(|error| self.unread(what, error))
+        self.db.get_cf(&self.family(META), key).map_err(|error| self.read_error(what, error))
     }
 
     fn family(&self, name: &str) -> Column<'_> {
@@ -711,7 +711,7 @@ impl Staging {
         &self,
         rows: impl Iterator<Item = (Table, &'a [u8], &'a [u8])>,
     ) -> Result<(), StoreError> {
-        self.store.refuse_if_poisoned()?;
+        self.store.check_not_poisoned()?;
         let mut batch = WriteBatch::default();
         for (table, key, value) in rows {
             batch.put_cf(&self.store.family(self.columns.name(table)), key, value);
@@ -722,7 +722,7 @@ impl Staging {
 
     /// Makes the rows durable.
     pub(crate) fn flush(&self) -> Result<(), StoreError> {
-        self.store.refuse_if_poisoned()?;
+        self.store.check_not_poisoned()?;
         let families: Vec<Column<'_>> =
             self.columns.names.iter().map(|name| self.store.family(name)).collect();
         let families: Vec<&Column<'_>> = families.iter().collect();
@@ -731,7 +731,7 @@ impl Staging {
         self.store.guarded(flush)
     }
 
-    /// Makes the flushed staging tables current, and purges the entries that they cover. [`Store::drop_other_rows`]
+    /// Makes the flushed staging tables current, and purges the entries that they cover. [`Store::drop_other_generation`]
     /// then removes the previous tables, which existing views keep alive.
     pub(crate) fn swap_in(
         self,
@@ -779,14 +779,14 @@ fn damaged(what: &'static str, error: impl fmt::Display) -> StoreError {
 /// Reads the live state. Only the state machine, the sole writer, may do this; all other readers use a [`View`].
 impl Tables for Store {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
-        self.db.get_cf(&self.column(table), key).map_err(|error| self.unreadable(error))
+        self.db.get_cf(&self.column(table), key).map_err(|error| self.table_error(error))
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, TableError> {
         let column = self.column(table);
         let rows = |from: &[u8]| {
             scan(|options, mode| self.db.iterator_cf_opt(&column, options, mode), from, to, limit)
-                .map_err(|error| self.unreadable(error))
+                .map_err(|error| self.table_error(error))
         };
         if !FirstKeys::is_for(table) || limit == 0 {
             return rows(from);
@@ -867,8 +867,8 @@ impl View {
         let what = "a Raft value";
         let pinned = self.0.borrow_dependent();
         let bytes = pinned.snapshot.get_cf(&pinned.meta, meta.key());
-        let unread = |error| self.0.borrow_owner().unread(what, error);
-        let Some(bytes) = bytes.map_err(unread)? else { return Ok(None) };
+        let read_error = |error| self.0.borrow_owner().read_error(what, error);
+        let Some(bytes) = bytes.map_err(read_error)? else { return Ok(None) };
         read(&bytes).map(Some).map_err(|error| damaged(what, error))
     }
 
@@ -886,8 +886,8 @@ impl View {
         let mode = IteratorMode::From(from, Direction::Forward);
         let (mut rows, mut bytes) = (Rows::new(), 0usize);
         for row in pinned.snapshot.iterator_cf_opt(pinned.column(table), options, mode) {
-            let unread = |error| self.0.borrow_owner().unread("a table", error);
-            let (key, value) = row.map_err(unread)?;
+            let read_error = |error| self.0.borrow_owner().read_error("a table", error);
+            let (key, value) = row.map_err(read_error)?;
             bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
             rows.push((key.into_vec(), value.into_vec()));
             if bytes >= bytes_max {
@@ -908,7 +908,7 @@ impl Tables for View {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         let pinned = self.0.borrow_dependent();
         let found = pinned.snapshot.get_cf(pinned.column(table), key);
-        found.map_err(|error| self.0.borrow_owner().unreadable(error))
+        found.map_err(|error| self.0.borrow_owner().table_error(error))
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, TableError> {
@@ -917,7 +917,7 @@ impl Tables for View {
         let rows = |options, mode: IteratorMode<'_>| {
             pinned.snapshot.iterator_cf_opt(column, options, mode)
         };
-        scan(rows, from, to, limit).map_err(|error| self.0.borrow_owner().unreadable(error))
+        scan(rows, from, to, limit).map_err(|error| self.0.borrow_owner().table_error(error))
     }
 }
 

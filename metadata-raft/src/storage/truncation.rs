@@ -19,11 +19,11 @@ use crate::storage::types::Raft;
 
 /// While a snapshot is being sent, the log may grow to this multiple of its limits to keep the entries after it. A busy
 /// group would otherwise have to send one snapshot after another.
-const WHILE_SENDING: u64 = 4;
+const SENDING_GROWTH_FACTOR: u64 = 4;
 /// How long the entries after a sent snapshot are kept for its receiver.
-const CATCH_UP: Duration = Duration::from_secs(60);
+const CATCH_UP_GRACE: Duration = Duration::from_secs(60);
 /// How often the log size is checked. It grows by at most some tens of megabytes in that time.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of a snapshot, which pins everything changed or purged since.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(600);
 /// Building a snapshot takes milliseconds. After this timeout, the next check retries.
@@ -41,7 +41,7 @@ pub(crate) struct LogPolicy {
     pub(crate) bytes_max: u64,
     pub(crate) kept_entries: u64,
     pub(crate) kept_bytes: u64,
-    pub(crate) look_every: Duration,
+    pub(crate) check_interval: Duration,
 }
 
 impl LogPolicy {
@@ -55,7 +55,7 @@ impl LogPolicy {
             bytes_max: limits.bytes_max,
             kept_entries: limits.entries_max / 2,
             kept_bytes: limits.bytes_max / 2,
-            look_every: LOOK_EVERY,
+            check_interval: CHECK_INTERVAL,
         }
     }
 }
@@ -131,7 +131,7 @@ impl LogSizes {
 
     /// The last index to purge, or `None` if the log is within its limits. Never exceeds `applied`, nor `sent`, the
     /// last entry of a snapshot in flight, unless the log is far over its limits.
-    pub(crate) fn cut(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
+    pub(crate) fn purge_point(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
         let first = self.spans.front()?.first;
         let entries = applied.checked_sub(first)?.saturating_add(1);
         let bytes = self.spans.iter().fold(0u64, |sum, span| sum.saturating_add(span.bytes));
@@ -142,7 +142,7 @@ impl LogSizes {
         if is_within(1) {
             return None;
         }
-        let sent = sent.filter(|_| is_within(WHILE_SENDING)).unwrap_or(u64::MAX);
+        let sent = sent.filter(|_| is_within(SENDING_GROWTH_FACTOR)).unwrap_or(u64::MAX);
         let by_entries = applied.checked_sub(policy.kept_entries);
         // Keep as many spans from the end as fit in `kept_bytes`.
         let mut kept = 0u64;
@@ -157,7 +157,7 @@ impl LogSizes {
 
 /// The last index of each snapshot that is in flight or was sent recently. Clones share it.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Sent(Arc<Mutex<BTreeMap<MemberId, Sending>>>);
+pub(crate) struct SentSnapshots(Arc<Mutex<BTreeMap<MemberId, Sending>>>);
 
 #[derive(Debug)]
 struct Sending {
@@ -167,12 +167,12 @@ struct Sending {
 
 /// Marks a snapshot as in flight until dropped.
 #[must_use]
-pub(crate) struct OnItsWay {
-    sent: Sent,
+pub(crate) struct SnapshotSendGuard {
+    sent: SentSnapshots,
     to: MemberId,
 }
 
-impl Drop for OnItsWay {
+impl Drop for SnapshotSendGuard {
     fn drop(&mut self) {
         if let Some(sending) = self.sent.lock().get_mut(&self.to) {
             sending.ended = Some(Instant::now());
@@ -180,16 +180,16 @@ impl Drop for OnItsWay {
     }
 }
 
-impl Sent {
-    pub(crate) fn began(&self, to: MemberId, last: u64) -> OnItsWay {
+impl SentSnapshots {
+    pub(crate) fn began(&self, to: MemberId, last: u64) -> SnapshotSendGuard {
         self.lock().insert(to, Sending { last, ended: None });
-        OnItsWay { sent: self.clone(), to }
+        SnapshotSendGuard { sent: self.clone(), to }
     }
 
     /// The lowest last index of those snapshots.
     fn first(&self) -> Option<u64> {
         let mut all = self.lock();
-        all.retain(|_, sending| sending.ended.is_none_or(|ended| ended.elapsed() < CATCH_UP));
+        all.retain(|_, sending| sending.ended.is_none_or(|ended| ended.elapsed() < CATCH_UP_GRACE));
         all.values().map(|sending| sending.last).min()
     }
 
@@ -200,7 +200,7 @@ impl Sent {
 
 /// The log compaction task.
 pub(crate) struct Truncation {
-    pub(crate) sent: Sent,
+    pub(crate) sent: SentSnapshots,
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
     pub(crate) policy: LogPolicy,
@@ -209,13 +209,13 @@ pub(crate) struct Truncation {
 impl Truncation {
     /// Runs until cancelled or until Raft stops.
     pub(crate) async fn watch(self, stop: CancellationToken) {
-        let mut look = tokio::time::interval(self.policy.look_every);
+        let mut ticker = tokio::time::interval(self.policy.check_interval);
         let mut renewed = Instant::now();
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = look.tick() => {}
+                _ = ticker.tick() => {}
             }
             if self.raft.metrics().borrow().running_state.is_err() {
                 return;
@@ -226,36 +226,36 @@ impl Truncation {
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.look() => {}
+                () = self.truncate_if_needed() => {}
             }
         }
     }
 
     /// Replaces an outdated snapshot.
     async fn renew(&self) {
-        let (applied, made) = {
+        let (applied, snapshot) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             (metrics.last_applied, metrics.snapshot)
         };
-        if made.is_some() && made < applied {
+        if snapshot.is_some() && snapshot < applied {
             // Retried in the next period on failure.
             let _ = self.raft.trigger().snapshot().await;
         }
     }
 
-    async fn look(&self) {
+    async fn truncate_if_needed(&self) {
         let Some(applied) = self.raft.metrics().borrow().last_applied else { return };
-        let Some(upto) = self.log.cut(applied.index, self.sent.first(), &self.policy) else {
+        let Some(upto) = self.log.purge_point(applied.index, self.sent.first(), &self.policy) else {
             return;
         };
         // Raft purges only entries that a snapshot covers.
         if self.raft.trigger().snapshot().await.is_err() {
             return;
         }
-        let made = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
-        let made = made.metrics(|metrics| metrics.snapshot >= Some(applied), "a snapshot");
-        if let Err(error) = made.await {
+        let snapshot = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
+        let snapshot = snapshot.metrics(|metrics| metrics.snapshot >= Some(applied), "a snapshot");
+        if let Err(error) = snapshot.await {
             tracing::warn!(%error, "cannot truncate the Raft log yet");
             return;
         }
@@ -276,7 +276,7 @@ mod tests {
         bytes_max: 100 << 20,
         kept_entries: 300,
         kept_bytes: 10 << 20,
-        look_every: LOOK_EVERY,
+        check_interval: CHECK_INTERVAL,
     };
 
     fn log(entries: std::ops::RangeInclusive<u64>, bytes: u64) -> LogSizes {
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn many_entries_are_cut_and_some_are_kept() {
+    fn truncation_by_count_keeps_tail() {
         for (last, applied, expected) in [
             (999, 999, None),
             (1000, 1000, Some(700)),
@@ -296,35 +296,35 @@ mod tests {
             (5000, 999, None),
             (5000, 2000, Some(1700)),
         ] {
-            assert_eq!(log(0..=last, 10).cut(applied, None, &POLICY), expected, "{last} {applied}");
+            assert_eq!(log(0..=last, 10).purge_point(applied, None, &POLICY), expected, "{last} {applied}");
         }
-        assert_eq!(LogSizes::default().cut(1 << 40, None, &POLICY), None);
+        assert_eq!(LogSizes::default().purge_point(1 << 40, None, &POLICY), None);
         // Nothing to do right after a purge.
         let mut sizes = log(0..=1000, 10);
         sizes.purged(700);
-        assert_eq!(sizes.cut(1000, None, &POLICY), None);
+        assert_eq!(sizes.purge_point(1000, None, &POLICY), None);
         // The log starts after the applied index: a snapshot was installed.
-        assert_eq!(log(5000..=5010, 10).cut(4999, None, &POLICY), None);
+        assert_eq!(log(5000..=5010, 10).purge_point(4999, None, &POLICY), None);
     }
 
     #[test]
-    fn many_bytes_are_cut_and_some_are_kept() {
+    fn truncation_by_size_keeps_tail() {
         let megabytes = |count| log(1..=count, 1 << 20);
-        assert_eq!(megabytes(100).cut(100, None, &POLICY), None);
+        assert_eq!(megabytes(100).purge_point(100, None, &POLICY), None);
         // Ten entries are kept.
-        assert_eq!(megabytes(101).cut(101, None, &POLICY), Some(91));
+        assert_eq!(megabytes(101).purge_point(101, None, &POLICY), Some(91));
         // Unapplied entries are never purged, however large the log.
-        assert_eq!(megabytes(500).cut(50, None, &POLICY), Some(50));
-        assert_eq!(megabytes(500).cut(0, None, &POLICY), None);
+        assert_eq!(megabytes(500).purge_point(50, None, &POLICY), Some(50));
+        assert_eq!(megabytes(500).purge_point(0, None, &POLICY), None);
         // An entry larger than `kept_bytes` is purged once it is applied.
         let mut sizes = megabytes(1);
         sizes.appended(2, 200 << 20);
-        assert_eq!(sizes.cut(1, None, &POLICY), Some(1));
-        assert_eq!(sizes.cut(2, None, &POLICY), Some(2));
+        assert_eq!(sizes.purge_point(1, None, &POLICY), Some(1));
+        assert_eq!(sizes.purge_point(2, None, &POLICY), Some(2));
     }
 
     #[test]
-    fn what_comes_after_a_snapshot_on_its_way_is_kept_for_who_gets_it() {
+    fn entries_after_sent_snapshot_are_kept() {
         for (last, sent, expected) in [
             (1200, 100, Some(100)),
             (1200, 5000, Some(900)),
@@ -334,12 +334,12 @@ mod tests {
             // Beyond four times the limit, the snapshot is not waited for.
             (4000, 100, Some(3700)),
         ] {
-            assert_eq!(log(0..=last, 10).cut(last, Some(sent), &POLICY), expected, "{last} {sent}");
+            assert_eq!(log(0..=last, 10).purge_point(last, Some(sent), &POLICY), expected, "{last} {sent}");
         }
         let mut sizes = log(0..=1200, 10);
         sizes.purged(100);
-        assert_eq!(sizes.cut(1200, Some(100), &POLICY), None);
-        let sent = Sent::default();
+        assert_eq!(sizes.purge_point(1200, Some(100), &POLICY), None);
+        let sent = SentSnapshots::default();
         assert_eq!(sent.first(), None);
         let _first = sent.began(MemberId::from_u64(1), 7);
         drop(sent.began(MemberId::from_u64(2), 5));
@@ -349,19 +349,19 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_there_is_estimated() {
+    fn existing_log_size_is_estimated() {
         let sizes = LogSizes::estimated(100, 100_099, 1 << 30);
         assert_eq!(sizes.spans.front().unwrap().first, 100);
         assert_eq!(sizes.spans.back().unwrap().last, 100_099);
         let upto =
-            sizes.cut(100_099, None, &LogPolicy { kept_entries: 1 << 40, ..POLICY }).unwrap();
+            sizes.purge_point(100_099, None, &LogPolicy { kept_entries: 1 << 40, ..POLICY }).unwrap();
         // A hundredth of the bytes is kept.
         assert!((98_500..100_000).contains(&upto), "{upto}");
         assert_eq!(LogSizes::estimated(5, 5, 7).spans, [Span { first: 5, last: 5, bytes: 7 }]);
     }
 
     #[test]
-    fn spans_follow_what_is_removed() {
+    fn spans_track_purges_and_truncations() {
         let mut sizes = log(0..=999, 1);
         sizes.purged(299);
         sizes.truncated(900);

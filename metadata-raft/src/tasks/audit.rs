@@ -16,11 +16,11 @@ use crate::cluster::clock::unix_ms;
 use crate::context::MemberContext;
 use crate::threads::blocking;
 
-const SEAL_EVERY: Duration = Duration::from_secs(60);
+const SEAL_INTERVAL: Duration = Duration::from_secs(60);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The events were not stored.
-pub(crate) struct NotTaken;
+pub(crate) struct NotDelivered;
 
 /// Delivers this member's audit events to the leader until cancelled.
 pub(crate) async fn deliver(
@@ -34,21 +34,21 @@ pub(crate) async fn deliver(
         async move {
             if context.leadership.is_mine() {
                 let (instance, term) = (events.instance.clone(), context.leadership.term());
-                return keep(&events, batches, Sender { instance, sent_ms: unix_ms(), term }).await;
+                return store_batches(&events, batches, Sender { instance, sent_ms: unix_ms(), term }).await;
             }
             let request = pb::AppendEventsRequest {
                 batches: encode(&batches).into(),
                 clock_ms: unix_ms(),
                 ..pb::AppendEventsRequest::default()
             };
-            let leader = context.other_leader().ok_or(NotTaken)?;
-            let channel = context.channels.calls(leader).ok_or(NotTaken)?;
+            let leader = context.other_leader().ok_or(NotDelivered)?;
+            let channel = context.channels.calls(leader).ok_or(NotDelivered)?;
             let mut client = MemberServiceClient::new(channel);
             let answer = timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request))).await;
             match answer {
                 Ok(Ok(answer)) => Ok(answer.get_ref().clock_ms),
                 // Includes a leader of an older release, which lacks this RPC.
-                _ => Err(NotTaken),
+                _ => Err(NotDelivered),
             }
         }
     };
@@ -56,11 +56,11 @@ pub(crate) async fn deliver(
 }
 
 /// Stores a process's events and returns the local time.
-async fn keep(events: &Arc<Events>, batches: Vec<Batch>, sender: Sender) -> Result<u64, NotTaken> {
+async fn store_batches(events: &Arc<Events>, batches: Vec<Batch>, sender: Sender) -> Result<u64, NotDelivered> {
     let (events, now_ms) = (Arc::clone(events), unix_ms());
-    let kept =
+    let stored =
         blocking(move || batches.iter().for_each(|batch| events.append(batch, &sender, now_ms)));
-    kept.await.map(|()| now_ms).map_err(|_| NotTaken)
+    stored.await.map(|()| now_ms).map_err(|_| NotDelivered)
 }
 
 impl Events {
@@ -69,18 +69,18 @@ impl Events {
         self: &Arc<Self>,
         request: pb::AppendEventsRequest,
         term: u64,
-    ) -> Result<u64, NotTaken> {
-        let batches: Vec<Batch> = decode("audit events", &request.batches).map_err(|_| NotTaken)?;
+    ) -> Result<u64, NotDelivered> {
+        let batches: Vec<Batch> = decode("audit events", &request.batches).map_err(|_| NotDelivered)?;
         if !request.is_for_all {
             let sender = Sender { instance: request.instance, sent_ms: request.clock_ms, term };
-            return keep(self, batches, sender).await;
+            return store_batches(self, batches, sender).await;
         }
         let events = Arc::clone(self);
-        let kept = blocking(move || {
+        let stored = blocking(move || {
             let seals = batches.iter().flat_map(|batch| &batch.lines);
             events.append_seals(seals.map(|line| &**line), unix_ms());
         });
-        kept.await.map(|()| unix_ms()).map_err(|_| NotTaken)
+        stored.await.map(|()| unix_ms()).map_err(|_| NotDelivered)
     }
 }
 
@@ -90,12 +90,12 @@ pub(crate) async fn seal_each_minute(
     context: MemberContext,
     stop: CancellationToken,
 ) {
-    let mut turn = interval(SEAL_EVERY);
-    turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = interval(SEAL_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let is_last = tokio::select! {
             () = stop.cancelled() => true,
-            _ = turn.tick() => false,
+            _ = ticker.tick() => false,
         };
         let sealing = Arc::clone(&events);
         let Ok(lines) = blocking(move || sealing.seal(unix_ms())).await else { return };

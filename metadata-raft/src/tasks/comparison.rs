@@ -21,9 +21,9 @@ use crate::storage::recent::Recent;
 use crate::storage::state_hash::{Hashing, StateHashes};
 use crate::threads::blocking;
 
-const COMPARE_EVERY_MS: u64 = 24 * 60 * 60 * 1000;
+const COMPARE_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// How often to check whether a comparison is due or a hash is ready.
-const POLL_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the first comparison, and after one without responses.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// After a difference, the pause is at least this long, and ten times as long as the comparison took.
@@ -48,11 +48,11 @@ impl Comparisons {
     async fn run(&self) {
         let (mut not_before, mut seen_installs) = (Instant::now() + RETRY_AFTER, 0);
         loop {
-            sleep(POLL_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             let status = self.context.integrity.status();
             let is_due = status.unchecked_seconds.is_some()
                 || !status.differs_from.is_empty()
-                || unix_ms().abs_diff(status.compared_ms) >= COMPARE_EVERY_MS;
+                || unix_ms().abs_diff(status.compared_ms) >= COMPARE_INTERVAL_MS;
             if !is_due || status.unchecked_seconds.is_none() && Instant::now() < not_before {
                 continue;
             }
@@ -85,14 +85,14 @@ impl Comparisons {
         }
         if let Some(sender) = self.context.integrity.unchecked_from().filter(|_| others.len() > 1) {
             // An unchecked sender may only have passed on the state of its own sender.
-            let origin = self.ask(sender, 0).await.and_then(|answer| answer.unchecked_from);
+            let origin = self.request_hash(sender, 0).await.and_then(|answer| answer.unchecked_from);
             others.retain(|member| *member != sender && Some(member.as_u64()) != origin);
         }
         let revision = Some(self.recent.latest()).filter(|revision| *revision > 0)?;
         let (view, began) = (self.recent.at(revision), Instant::now());
         let (mut own, mut theirs) = (None, Vec::new());
         while !(others.is_empty() && own.is_some()) {
-            let answers = join_all(others.iter().map(|member| self.ask(*member, revision))).await;
+            let answers = join_all(others.iter().map(|member| self.request_hash(*member, revision))).await;
             for (member, answer) in std::mem::take(&mut others).into_iter().zip(answers) {
                 match answer.filter(|answer| answer.unchecked_from.is_none()) {
                     Some(answer) if answer.hash.is_empty() => others.push(member),
@@ -111,14 +111,14 @@ impl Comparisons {
                     }
                 }
             }
-            sleep(POLL_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         let (own, _) = own.filter(|_| !theirs.is_empty())?;
         theirs.retain(|(_, hash)| hash[..] != own.as_bytes()[..]);
         Some(theirs.into_iter().map(|(member, _)| member).collect())
     }
 
-    async fn ask(&self, member: MemberId, revision: u64) -> Option<pb::HashStateResponse> {
+    async fn request_hash(&self, member: MemberId, revision: u64) -> Option<pb::HashStateResponse> {
         let mut client = self.context.channels.snapshots(member)?;
         let call = catch_decode_panic(client.hash_state(pb::HashStateRequest { revision }));
         Some(timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner())

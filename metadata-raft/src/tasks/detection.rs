@@ -21,13 +21,13 @@ use crate::context::MemberContext;
 use crate::threads::blocking;
 
 /// How often a member fetches records from the others, and saves its findings.
-const EXCHANGE_EVERY: Duration = Duration::from_secs(5);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(5);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pages that are fetched from one member in one round. A full copy for 100,000 users takes four rounds.
 const PAGES_MAX: usize = 50;
 /// Profiles are saved every five minutes.
 const ROUNDS_PER_PROFILE_SAVE: u64 = 60;
-const ASSESS_EVERY_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+const ASSESS_INTERVAL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Exchanges and saves records until `stop`, then saves them a final time.
 pub(crate) async fn exchange(
@@ -36,11 +36,11 @@ pub(crate) async fn exchange(
     stop: CancellationToken,
 ) {
     let mut positions = HashMap::<MemberId, pb::RecordPosition>::new();
-    let mut turn = interval_at(Instant::now() + EXCHANGE_EVERY, EXCHANGE_EVERY);
-    turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = interval_at(Instant::now() + EXCHANGE_INTERVAL, EXCHANGE_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for round in 1_u64.. {
         let fetched = stop.run_until_cancelled(async {
-            turn.tick().await;
+            ticker.tick().await;
             let others = context.group.others();
             let fetches = others.iter().map(|member| {
                 let position = positions.get(&member.id).copied().unwrap_or_default();
@@ -116,7 +116,7 @@ pub(crate) async fn assess_weekly(
             sleep(detection.config.assess_delay).await;
             let now_ms = unix_ms();
             let last_ms = detection.detector().alerts.assessment().map(|last| last.time_ms);
-            let is_due = last_ms.is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= ASSESS_EVERY_MS);
+            let is_due = last_ms.is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= ASSESS_INTERVAL_MS);
             if is_due && detection.config.enabled && context.leadership.is_mine() {
                 assess_once(&detection, &context, now_ms).await;
             }
@@ -126,7 +126,7 @@ pub(crate) async fn assess_weekly(
 }
 
 async fn assess_once(detection: &Detection, context: &MemberContext, now_ms: u64) {
-    let week = (now_ms / ASSESS_EVERY_MS).to_le_bytes();
+    let week = (now_ms / ASSESS_INTERVAL_MS).to_le_bytes();
     let hash = Hash::of(
         "coffer/v1/member/assessment",
         &[context.cluster().as_bytes().as_slice(), &week].concat(),

@@ -18,24 +18,24 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::MemberContext;
 use crate::storage::types::Vote;
-use crate::tasks::probe::Greeter;
+use crate::tasks::probe::Prober;
 
 /// How long a stopping leader tries to hand over. It then stops heartbeats, and the resulting election takes about as
 /// long.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 10_000 } else { 1500 });
 /// The pause between two attempts to hand over.
-const RETRY_EVERY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Consecutive surveys without a majority before a stopping leader gives up. More than one, because others may be
 /// briefly busy.
 const SURVEYS_WITHOUT_MAJORITY_MAX: u32 = 2;
 /// How often a stopping leader checks for an up-to-date follower.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout for a follower to respond, and then to be elected. It can lose if another entry was appended meanwhile.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 5000 } else { 300 });
 
 /// How often a starting member asks the others for the leader.
-const ASK_EVERY: Duration = Duration::from_millis(100);
-const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a starting member waits for a leader or a majority before it enables elections anyway.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,56 +54,56 @@ pub(crate) enum HandOver {
 ///
 /// Followers reject all candidates while the leader's lease lasts, but the leader does not. In a group of three, the
 /// candidate's and the leader's votes are enough.
-pub(crate) async fn hand_over(greeter: &Greeter) -> HandOver {
-    let context = greeter.context();
-    let trying = async {
+pub(crate) async fn hand_over(prober: &Prober) -> HandOver {
+    let context = prober.context();
+    let attempts = async {
         for attempt in 0.. {
-            let follower = follower_with_all(context, attempt).await;
+            let follower = up_to_date_follower(context, attempt).await;
             match elect(context, follower).await {
                 Ok(()) => return,
                 Err(why) => tracing::info!(%follower, why, "another attempt to hand over"),
             }
-            sleep(RETRY_EVERY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     };
     // When the whole cluster is stopping, do not wait for a successor.
     let no_majority = async {
         let mut failed = 0;
         while failed < SURVEYS_WITHOUT_MAJORITY_MAX {
-            let survey = LeaderSurvey::of(context.group.me, &who_leads(greeter).await);
+            let survey = LeaderSurvey::of(context.group.me, &survey_leaders(prober).await);
             failed = if survey == LeaderSurvey::TooFew { failed + 1 } else { 0 };
-            sleep(RETRY_EVERY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     };
     // A follower that was asked in an earlier attempt may still win.
     tokio::select! {
-        () = trying => HandOver::Done,
+        () = attempts => HandOver::Done,
         () = no_majority => HandOver::NoMajority,
-        is_done = another_leads(context, HAND_OVER_TIMEOUT) => {
+        is_done = wait_for_other_leader(context, HAND_OVER_TIMEOUT) => {
             if is_done { HandOver::Done } else { HandOver::Pending }
         }
     }
 }
 
 /// Waits for another leader. Returns false on timeout.
-async fn another_leads(context: &MemberContext, within: Duration) -> bool {
+async fn wait_for_other_leader(context: &MemberContext, within: Duration) -> bool {
     let me = context.group.me.as_u64();
     let is_another = |leader: &u64| *leader != me;
     let waiting = context.leadership.raft.wait(Some(within));
-    let led = waiting
+    let elected = waiting
         .metrics(|metrics| metrics.current_leader.as_ref().is_some_and(is_another), "hand over");
-    led.await.is_ok()
+    elected.await.is_ok()
 }
 
 /// Waits for a reachable, up-to-date voter, rotating between them by attempt.
-async fn follower_with_all(context: &MemberContext, attempt: usize) -> MemberId {
+async fn up_to_date_follower(context: &MemberContext, attempt: usize) -> MemberId {
     loop {
-        let mut candidates = context.followers_with_all();
+        let mut candidates = context.up_to_date_followers();
         candidates.retain(|member| context.channels.reached(*member));
         if let Some(member) = candidates.iter().cycle().nth(attempt % candidates.len().max(1)) {
             return *member;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(CATCH_UP_POLL_INTERVAL).await;
     }
 }
 
@@ -111,15 +111,15 @@ async fn follower_with_all(context: &MemberContext, attempt: usize) -> MemberId 
 async fn elect(context: &MemberContext, follower: MemberId) -> Result<(), &'static str> {
     let channel = context.channels.calls(follower).ok_or("it has no address")?;
     let mut client = MemberServiceClient::new(channel);
-    let asked = catch_decode_panic(client.take_lead(pb::TakeLeadRequest {}));
-    let answer = timeout(ELECTION_TIMEOUT, asked).await;
+    let request = catch_decode_panic(client.take_lead(pb::TakeLeadRequest {}));
+    let answer = timeout(ELECTION_TIMEOUT, request).await;
     answer.map_err(|_| "it does not answer")?.map_err(|_| "it refuses")?;
-    if another_leads(context, ELECTION_TIMEOUT).await { Ok(()) } else { Err("it is not elected") }
+    if wait_for_other_leader(context, ELECTION_TIMEOUT).await { Ok(()) } else { Err("it is not elected") }
 }
 
 impl MemberContext {
     /// Voters known to have the leader's whole log.
-    fn followers_with_all(&self) -> Vec<MemberId> {
+    fn up_to_date_followers(&self) -> Vec<MemberId> {
         let metrics = self.leadership.raft.metrics();
         let metrics = metrics.borrow();
         let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
@@ -138,9 +138,9 @@ impl MemberContext {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LeaderSurvey {
     /// There is a leader, whose heartbeat will arrive soon.
-    Led,
+    HasLeader,
     /// A majority answered, and knows of no leader.
-    NotLed,
+    NoLeader,
     /// Too few answered to tell.
     TooFew,
 }
@@ -153,9 +153,9 @@ impl LeaderSurvey {
             |answer: &Option<Option<u64>>| answer.flatten().is_some_and(|id| id != me.as_u64());
         let answered = answers.iter().flatten().count();
         if answers.iter().any(leads) {
-            Self::Led
+            Self::HasLeader
         } else if (answered + 1) * 2 > answers.len() + 1 {
-            Self::NotLed
+            Self::NoLeader
         } else {
             Self::TooFew
         }
@@ -165,11 +165,11 @@ impl LeaderSurvey {
 /// Enables elections on a starting member once it has heard from the leader, or from a majority that there is none.
 /// Campaigning earlier would raise the term and disrupt a healthy leader. Afterwards, campaigns whenever it has
 /// rejected a candidate.
-pub(crate) async fn watch(greeter: Greeter, stop: CancellationToken) {
-    let context = greeter.context().clone();
+pub(crate) async fn watch(prober: Prober, stop: CancellationToken) {
+    let context = prober.context().clone();
     let watching = async {
-        context.voting.begun().await;
-        wait_until_electable(&greeter).await;
+        context.voting.wait_until_voter().await;
+        wait_until_electable(&prober).await;
         context.leadership.raft.runtime_config().elect(true);
         let mut rejected = context.leadership.rejected_candidate.subscribe();
         while rejected.changed().await.is_ok() {
@@ -195,14 +195,14 @@ async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) 
     let is_for = |vote: &Vote, member: MemberId| {
         !vote.is_committed() && vote.leader_id().node_id == member.as_u64()
     };
-    let (before, heard) = (vote(), leadership.heartbeats.last());
+    let (before, last_heartbeat) = (vote(), leadership.heartbeats.last());
     // If the candidate wins without our vote, its heartbeat arrives soon. If only the candidate has lost contact, the
     // old leader's heartbeat does.
     let soon = Instant::now() + leadership.heartbeat;
-    sleep_until(heard.map_or(soon, |heard| soon.max(heard + leadership.lease))).await;
+    sleep_until(last_heartbeat.map_or(soon, |last_heartbeat| soon.max(last_heartbeat + leadership.lease))).await;
     let mut now = vote();
     let has_another = now != before && !is_for(&now, me) && !is_for(&now, candidate);
-    if has_another || leadership.heartbeats.last() != heard || leadership.is_mine() {
+    if has_another || leadership.heartbeats.last() != last_heartbeat || leadership.is_mine() {
         return;
     }
     // Retry once, only if the candidate has voted for itself again.
@@ -224,24 +224,24 @@ async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) 
     }
 }
 
-async fn wait_until_electable(greeter: &Greeter) {
-    let context = greeter.context();
+async fn wait_until_electable(prober: &Prober) {
+    let context = prober.context();
     let began = Instant::now();
     while began.elapsed() < SURVEY_TIMEOUT {
         if context.leadership.leader().is_some() {
             return;
         }
-        let survey = LeaderSurvey::of(context.group.me, &who_leads(greeter).await);
-        if survey == LeaderSurvey::NotLed {
+        let survey = LeaderSurvey::of(context.group.me, &survey_leaders(prober).await);
+        if survey == LeaderSurvey::NoLeader {
             return;
         }
-        sleep(ASK_EVERY).await;
+        sleep(SURVEY_INTERVAL).await;
     }
 }
 
 /// The leader according to each other member; `None` for those that do not respond.
-async fn who_leads(greeter: &Greeter) -> Vec<Option<Option<u64>>> {
-    let answers = greeter.greet_all(ASK_TIMEOUT).await;
+async fn survey_leaders(prober: &Prober) -> Vec<Option<Option<u64>>> {
+    let answers = prober.probe_all(PROBE_TIMEOUT).await;
     answers.into_iter().map(|answer| answer.map(|answer| answer.leader_id)).collect()
 }
 
@@ -250,22 +250,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_starts_campaigns_where_a_majority_knows_of_no_leader() {
+    fn survey_needs_majority_to_report_no_leader() {
         let me = MemberId::from_u64(1);
         let none = Some(None);
         for (answers, expected) in [
-            (&[][..], LeaderSurvey::NotLed),
-            (&[none, None], LeaderSurvey::NotLed),
-            (&[none, none], LeaderSurvey::NotLed),
+            (&[][..], LeaderSurvey::NoLeader),
+            (&[none, None], LeaderSurvey::NoLeader),
+            (&[none, none], LeaderSurvey::NoLeader),
             (&[None, None], LeaderSurvey::TooFew),
-            (&[none, Some(Some(2))], LeaderSurvey::Led),
-            (&[None, Some(Some(2))], LeaderSurvey::Led),
+            (&[none, Some(Some(2))], LeaderSurvey::HasLeader),
+            (&[None, Some(Some(2))], LeaderSurvey::HasLeader),
             // This member was the leader before its restart.
-            (&[none, Some(Some(1))], LeaderSurvey::NotLed),
+            (&[none, Some(Some(1))], LeaderSurvey::NoLeader),
             (&[None], LeaderSurvey::TooFew),
-            (&[none], LeaderSurvey::NotLed),
+            (&[none], LeaderSurvey::NoLeader),
             (&[none, None, None, None], LeaderSurvey::TooFew),
-            (&[none, none, None, None], LeaderSurvey::NotLed),
+            (&[none, none, None, None], LeaderSurvey::NoLeader),
         ] {
             assert_eq!(LeaderSurvey::of(me, answers), expected, "{answers:?}");
         }

@@ -23,56 +23,56 @@ use crate::storage::types::Membership;
 use crate::threads::blocking;
 
 /// How often the descriptor is checked. Only manual administration waits for this.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum lag, in entries, at which a learner is promoted.
-const BEHIND_MAX: u64 = 200;
+const LEARNER_LAG_MAX: u64 = 200;
 /// Timeout for one membership change.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long without a leader, a member asks the others for newer descriptors.
-const ALONE_MAX: Duration = Duration::from_secs(3);
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a removed member waits to see its removal from the Raft group. One that was down at the time never sees it.
-const FAREWELL: Duration = Duration::from_secs(8);
+const REMOVAL_GRACE: Duration = Duration::from_secs(8);
 
 /// The task that keeps membership in line with the descriptor.
-pub(crate) struct Following {
+pub(crate) struct MembershipReconciler {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
     /// Cancelled when this member has been removed.
-    pub(crate) dismissed: CancellationToken,
+    pub(crate) removed: CancellationToken,
 }
 
-impl Following {
+impl MembershipReconciler {
     /// Runs until cancelled, until Raft stops, or until this member is removed.
     pub(crate) async fn watch(self, stop: CancellationToken) {
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut looked_at, mut unnamed_since, mut alone_since) = (None, None, None);
+        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut checked_index, mut unlisted_since, mut leaderless_since) = (None, None, None);
         let at_start = self.context.group.descriptor();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = look.tick() => {}
+                _ = ticker.tick() => {}
             }
             let metrics = self.context.leadership.raft.metrics().borrow().clone();
             if metrics.running_state.is_err() {
                 return;
             }
             let mut latest =
-                if looked_at == metrics.last_applied { None } else { self.latest().await };
-            looked_at = metrics.last_applied;
+                if checked_index == metrics.last_applied { None } else { self.latest().await };
+            checked_index = metrics.last_applied;
             // An isolated leader still reports itself as the leader.
-            let is_heard = match metrics.current_leader {
+            let has_leader = match metrics.current_leader {
                 Some(leader) if leader == self.context.group.me.as_u64() => {
                     metrics.millis_since_quorum_ack.is_some() && self.context.leadership.is_mine()
                 }
                 leader => leader.is_some(),
             };
-            if is_heard {
-                alone_since = None;
-            } else if alone_since.get_or_insert_with(Instant::now).elapsed() > ALONE_MAX {
-                alone_since = None;
-                latest = self.ask_around().await.or(latest);
+            if has_leader {
+                leaderless_since = None;
+            } else if leaderless_since.get_or_insert_with(Instant::now).elapsed() > LEADERLESS_TIMEOUT {
+                leaderless_since = None;
+                latest = self.fetch_newer_descriptor().await.or(latest);
             }
             let membership = metrics.membership_config.membership();
             let in_raft: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
@@ -87,12 +87,12 @@ impl Following {
                 tracing::error!(
                     "administrators have recovered the cluster without this volume, which may hold changes that they lack"
                 );
-                return self.dismissed.cancel();
+                return self.removed.cancel();
             }
             if descriptor.member_key(group.me).is_none() {
-                let since = *unnamed_since.get_or_insert_with(Instant::now);
-                if !in_raft.contains(&group.me.as_u64()) || since.elapsed() > FAREWELL {
-                    self.dismissed.cancel();
+                let since = *unlisted_since.get_or_insert_with(Instant::now);
+                if !in_raft.contains(&group.me.as_u64()) || since.elapsed() > REMOVAL_GRACE {
+                    self.removed.cancel();
                     return;
                 }
             }
@@ -109,14 +109,14 @@ impl Following {
     }
 
     /// Asks the other members for a newer descriptor.
-    async fn ask_around(&self) -> Option<Descriptor> {
+    async fn fetch_newer_descriptor(&self) -> Option<Descriptor> {
         let known = self.context.group.descriptor();
         for member in self.context.group.others() {
             let Some(channel) = self.context.channels.calls(member.id) else { continue };
             let request = pb::GetDescriptorRequest { known_number: known.number };
             let mut client = ClusterServiceClient::new(channel);
             let answer = catch_decode_panic(client.get_descriptor(request));
-            let Ok(Ok(answer)) = timeout(ASK_TIMEOUT, answer).await else { continue };
+            let Ok(Ok(answer)) = timeout(CALL_TIMEOUT, answer).await else { continue };
             let latest = Descriptor::clone(&known)
                 .follow(&self.context.cluster(), &answer.into_inner().successors);
             match latest {
@@ -161,11 +161,11 @@ impl Following {
         let raft = &self.context.leadership.raft;
         tracing::info!(?step, "the Raft group is changed");
         let change: ChangeMembers<u64, EmptyNode> = match step {
-            Step::Learn(ids) => {
+            Step::AddLearners(ids) => {
                 ChangeMembers::AddNodes(ids.into_iter().map(|id| (id, EmptyNode {})).collect())
             }
-            Step::Vote(ids) => ChangeMembers::ReplaceAllVoters(ids),
-            Step::Forget(ids) => ChangeMembers::RemoveNodes(ids),
+            Step::SetVoters(ids) => ChangeMembers::ReplaceAllVoters(ids),
+            Step::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
         };
         match timeout(STEP_TIMEOUT, raft.change_membership(change, false)).await {
             Ok(Ok(_)) => {}
@@ -179,11 +179,11 @@ impl Following {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Step {
     /// Add these members as learners.
-    Learn(BTreeSet<u64>),
+    AddLearners(BTreeSet<u64>),
     /// Replace the voters with exactly this set.
-    Vote(BTreeSet<u64>),
+    SetVoters(BTreeSet<u64>),
     /// Remove these learners, which the descriptor does not list.
-    Forget(BTreeSet<u64>),
+    RemoveLearners(BTreeSet<u64>),
 }
 
 /// The next step towards the descriptor's membership. `None` if it is reached, or a learner must catch up first.
@@ -192,23 +192,23 @@ fn step(
     membership: &Membership,
     behind: &BTreeMap<u64, u64>,
 ) -> Option<Step> {
-    let wanted: BTreeSet<u64> = descriptor.members.iter().map(|it| it.id.as_u64()).collect();
+    let target: BTreeSet<u64> = descriptor.members.iter().map(|it| it.id.as_u64()).collect();
     let known: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    let new: BTreeSet<u64> = wanted.difference(&known).copied().collect();
+    let new: BTreeSet<u64> = target.difference(&known).copied().collect();
     if !new.is_empty() {
-        return Some(Step::Learn(new));
+        return Some(Step::AddLearners(new));
     }
-    let is_theirs = membership.get_joint_config().len() == 1 && voters == wanted;
-    if !is_theirs {
+    let voters_match = membership.get_joint_config().len() == 1 && voters == target;
+    if !voters_match {
         // If a new member never arrives, an administrator must remove it with another descriptor.
         let ready = |id: &&u64| {
-            voters.contains(*id) || behind.get(*id).is_some_and(|behind| *behind <= BEHIND_MAX)
+            voters.contains(*id) || behind.get(*id).is_some_and(|behind| *behind <= LEARNER_LAG_MAX)
         };
-        return wanted.iter().all(|id| ready(&id)).then_some(Step::Vote(wanted));
+        return target.iter().all(|id| ready(&id)).then_some(Step::SetVoters(target));
     }
-    let unnamed: BTreeSet<u64> = known.difference(&wanted).copied().collect();
-    (!unnamed.is_empty()).then_some(Step::Forget(unnamed))
+    let unlisted: BTreeSet<u64> = known.difference(&target).copied().collect();
+    (!unlisted.is_empty()).then_some(Step::RemoveLearners(unlisted))
 }
 
 #[cfg(test)]
@@ -250,25 +250,25 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_member_is_replaced_step_by_step() {
-        let wanted = descriptor(&[1, 2, 4]);
+    fn replacement_is_added_as_learner_then_promoted() {
+        let target = descriptor(&[1, 2, 4]);
         let before = raft(&[set([1, 2, 3])], set([]));
-        assert_eq!(step(&wanted, &before, &BTreeMap::new()), Some(Step::Learn(set([4]))));
+        assert_eq!(step(&target, &before, &BTreeMap::new()), Some(Step::AddLearners(set([4]))));
         let learning = raft(&[set([1, 2, 3])], set([4]));
-        assert_eq!(step(&wanted, &learning, &BTreeMap::new()), None, "nothing is known of it");
-        assert_eq!(step(&wanted, &learning, &BTreeMap::from([(4, 5000)])), None, "far behind");
+        assert_eq!(step(&target, &learning, &BTreeMap::new()), None, "nothing is known of it");
+        assert_eq!(step(&target, &learning, &BTreeMap::from([(4, 5000)])), None, "far behind");
         let caught_up = BTreeMap::from([(4, 7)]);
-        assert_eq!(step(&wanted, &learning, &caught_up), Some(Step::Vote(set([1, 2, 4]))));
+        assert_eq!(step(&target, &learning, &caught_up), Some(Step::SetVoters(set([1, 2, 4]))));
         // A leader lost mid-change leaves a joint configuration, which its successor completes.
         let joint = raft(&[set([1, 2, 3]), set([1, 2, 4])], set([]));
-        assert_eq!(step(&wanted, &joint, &caught_up), Some(Step::Vote(set([1, 2, 4]))));
-        assert_eq!(step(&wanted, &raft(&[set([1, 2, 4])], set([])), &caught_up), None);
+        assert_eq!(step(&target, &joint, &caught_up), Some(Step::SetVoters(set([1, 2, 4]))));
+        assert_eq!(step(&target, &raft(&[set([1, 2, 4])], set([])), &caught_up), None);
     }
 
     #[test]
-    fn a_learner_that_is_not_named_any_more_is_forgotten() {
-        let wanted = descriptor(&[1, 2, 3]);
+    fn unlisted_learner_is_removed() {
+        let target = descriptor(&[1, 2, 3]);
         let raft = raft(&[set([1, 2, 3])], set([9]));
-        assert_eq!(step(&wanted, &raft, &BTreeMap::new()), Some(Step::Forget(set([9]))));
+        assert_eq!(step(&target, &raft, &BTreeMap::new()), Some(Step::RemoveLearners(set([9]))));
     }
 }

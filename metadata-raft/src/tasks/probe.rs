@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::cluster::disk_space::Volume;
-use crate::cluster::liveness::Seat;
+use crate::cluster::liveness::ServerId;
 use crate::context::MemberContext;
 use crate::context::status::{stopping, store_failed, tree_failed};
 use crate::raft::divergence::{Comparison, compare, newest};
@@ -26,16 +26,16 @@ use crate::raft::read_index::Reads;
 use crate::storage::store::TreeError;
 use crate::threads::blocking;
 
-const GREET_EVERY: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new group waits for all members to start voting.
-const ALL_VOTE_WITHIN: Duration = Duration::from_secs(5);
+const ALL_VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval during that wait.
-const AGAIN_AFTER: Duration = Duration::from_millis(20);
-const GREET_TIMEOUT: Duration = Duration::from_secs(2);
+const ALL_VOTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends and answers probes. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Greeter {
+pub(crate) struct Prober {
     context: MemberContext,
     reads: Reads,
     process: Arc<StatusMonitor>,
@@ -43,7 +43,7 @@ pub(crate) struct Greeter {
     outnumbered: CancellationToken,
 }
 
-impl Greeter {
+impl Prober {
     pub(crate) fn new(context: MemberContext, reads: Reads, process: Arc<StatusMonitor>) -> Self {
         Self { context, reads, process, outnumbered: CancellationToken::new() }
     }
@@ -59,48 +59,48 @@ impl Greeter {
 
     /// Probes all other members periodically until cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut tick = interval(GREET_EVERY);
+        let mut tick = interval(PROBE_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {}
             }
-            self.context.heard.look(&self.context.group.descriptor(), Instant::now());
+            self.context.liveness.look(&self.context.group.descriptor(), Instant::now());
             tokio::select! {
                 () = stop.cancelled() => return,
-                answers = self.greet_all(GREET_TIMEOUT) => self.fall_silent_if_unreached(&answers),
+                answers = self.probe_all(PROBE_TIMEOUT) => self.mute_if_unreachable(&answers),
             }
-            self.look_at_room();
+            self.update_disk_space();
         }
     }
 
     /// Mutes this leader if the others cannot reach it, so that they elect another.
-    fn fall_silent_if_unreached(&self, answers: &[Option<pb::GreetResponse>]) {
+    fn mute_if_unreachable(&self, answers: &[Option<pb::GreetResponse>]) {
         let leadership = &self.context.leadership;
         // Twice the time needed to detect that there is no leader.
-        if leadership.is_mine() && leadership.silence.heed(answers, leadership.patience * 2) {
+        if leadership.is_mine() && leadership.silence.record_probes(answers, leadership.leader_timeout * 2) {
             tracing::warn!("the other members cannot reach this leader; stepping down");
         }
     }
 
     /// Updates the disk space status from this member's volume and the others' reports.
-    fn look_at_room(&self) {
+    fn update_disk_space(&self) {
         let own = self.process.look();
         let own = Volume { size_bytes: own.volume_size_bytes, free_bytes: own.volume_free_bytes };
         let others = self.context.group.others().into_iter().map(|member| {
-            let told = self.context.heard.process(Seat::Member(member.id)).unwrap_or_default();
-            Volume { size_bytes: told.volume_size_bytes, free_bytes: told.volume_free_bytes }
+            let reported = self.context.liveness.process(ServerId::Member(member.id)).unwrap_or_default();
+            Volume { size_bytes: reported.volume_size_bytes, free_bytes: reported.volume_free_bytes }
         });
         let volumes: Vec<Volume> = others.chain([own]).collect();
-        if self.context.room.note(&volumes) {
-            let is_low = self.context.room.is_low();
+        if self.context.disk_space.note(&volumes) {
+            let is_low = self.context.disk_space.is_low();
             tracing::warn!(is_low, "free space status of the metadata volumes changed");
         }
     }
 
     /// Probes all other members concurrently; `None` for those that do not respond.
-    pub(crate) async fn greet_all(&self, within: Duration) -> Vec<Option<pb::GreetResponse>> {
+    pub(crate) async fn probe_all(&self, within: Duration) -> Vec<Option<pb::GreetResponse>> {
         let others: Vec<MemberId> = self.context.group.others().iter().map(|it| it.id).collect();
         let answers = join_all(others.iter().map(|member| self.greet(*member, within))).await;
         if self.context.histories.is_outnumbered(&others) {
@@ -113,12 +113,12 @@ impl Greeter {
     pub(crate) async fn until_all_vote(&self) {
         let votes = |it: &Option<pb::GreetResponse>| it.as_ref().is_some_and(|it| !it.votes_later);
         let waiting = async {
-            while !self.greet_all(GREET_TIMEOUT).await.iter().all(votes) {
-                sleep(AGAIN_AFTER).await;
+            while !self.probe_all(PROBE_TIMEOUT).await.iter().all(votes) {
+                sleep(ALL_VOTE_POLL_INTERVAL).await;
             }
         };
         // A late member must catch up from the log first.
-        let _ = timeout(ALL_VOTE_WITHIN, waiting).await;
+        let _ = timeout(ALL_VOTE_TIMEOUT, waiting).await;
     }
 
     /// Probes one member and records the result.
@@ -140,16 +140,16 @@ impl Greeter {
             // A member whose release lacks probes is still reachable.
             Ok(Err(status)) if status.code() == Code::Unimplemented => pb::GreetResponse::default(),
             Ok(Err(status)) => {
-                self.context.channels.note_missed(member, &cause_of(&status));
+                self.context.channels.record_probe_failure(member, &cause_of(&status));
                 return None;
             }
             Err(_) => {
-                self.context.channels.note_missed(member, "timed out");
+                self.context.channels.record_probe_failure(member, "timed out");
                 return None;
             }
         };
-        self.context.heard.note(Seat::Member(member), Instant::now());
-        self.context.channels.note_greeted(member, !answer.votes_later);
+        self.context.liveness.note(ServerId::Member(member), Instant::now());
+        self.context.channels.record_probe_success(member, !answer.votes_later);
         self.context.integrity.note_status_of(member, answer.state.clone().unwrap_or_default());
         if let Some(is_same) = self.is_same(mark.as_ref(), &answer).await {
             self.note(member, is_same);
@@ -164,13 +164,13 @@ impl Greeter {
         mut request: pb::GreetRequest,
     ) -> Result<pb::GreetResponse, Status> {
         let mut client = MemberServiceClient::new(channel);
-        let refused = match catch_decode_panic(client.greet(request.clone())).await {
+        let error = match catch_decode_panic(client.greet(request.clone())).await {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) => status,
         };
-        let reason = reason_of(&refused).filter(|reason| reason.code == Reason::NotInDescriptor);
+        let reason = reason_of(&error).filter(|reason| reason.code == Reason::NotInDescriptor);
         let known = reason.and_then(|reason| reason.metadata.get("number")?.parse().ok());
-        let Some(known) = known else { return Err(refused) };
+        let Some(known) = known else { return Err(error) };
         let view = self.reads.local();
         let successors = blocking(move || query::successors(&view, known)).await;
         let successors = successors.map_err(|_| stopping())?.map_err(store_failed)?;
@@ -201,12 +201,12 @@ impl Greeter {
         request: pb::GreetRequest,
     ) -> Result<pb::GreetResponse, Status> {
         if let Some(process) = &request.process {
-            self.context.heard.note_process(Seat::Member(member), process);
+            self.context.liveness.note_process(ServerId::Member(member), process);
         }
         let mut answer = pb::GreetResponse {
-            leader_id: self.context.leadership.heard_of().map(|leader| leader.as_u64()),
+            leader_id: self.context.leadership.live_leader().map(|leader| leader.as_u64()),
             stage: self.context.stage().into(),
-            unreached: self.context.channels.is_unreached(member),
+            unreached: self.context.channels.is_unreachable(member),
             votes_later: !self.context.voting.is_voter(),
             state: Some(self.context.integrity.status()),
             ..pb::GreetResponse::default()
@@ -235,7 +235,7 @@ impl Greeter {
     /// Rejects Raft messages from a member whose log has diverged. Probes it first if the logs have not been compared.
     pub(crate) async fn admit(&self, member: MemberId) -> Result<(), Status> {
         if self.context.histories.is_same(member).is_none() {
-            self.greet(member, GREET_TIMEOUT).await;
+            self.greet(member, PROBE_TIMEOUT).await;
         }
         match self.context.histories.is_same(member) {
             Some(true) => Ok(()),

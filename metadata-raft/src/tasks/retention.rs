@@ -23,11 +23,11 @@ use crate::threads::blocking;
 /// Ops in one round: as many as one Raft entry holds.
 const ROUND_OPS: usize = 64;
 /// Time slice for each kind of work.
-const TURN: Duration = Duration::from_secs(10);
+const TIME_SLICE: Duration = Duration::from_secs(10);
 /// The pause after a scan of the rules, as a multiple of its duration, and its bounds.
-const REST_FACTOR: u32 = 100;
-const REST_MIN: Duration = Duration::from_secs(5);
-const REST_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const SCAN_PAUSE_FACTOR: u32 = 100;
+const SCAN_PAUSE_MIN: Duration = Duration::from_secs(5);
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// How far log time may lag in an idle cluster with rules. A lag of a day would look like a jump of the clock.
 const LAG_MS_MAX: u64 = 60 * 60 * 1000;
 
@@ -80,7 +80,7 @@ impl Retention {
         }
         if let Some(done) = self.rules.take_if(|progress| progress.scan.is_done()) {
             self.next_rules_scan =
-                Instant::now() + (done.took * REST_FACTOR).clamp(REST_MIN, REST_MAX);
+                Instant::now() + (done.took * SCAN_PAUSE_FACTOR).clamp(SCAN_PAUSE_MIN, SCAN_PAUSE_MAX);
         }
     }
 
@@ -113,7 +113,7 @@ impl Retention {
     /// Advances the purges and collections that are due or in progress.
     async fn continue_removals(&self) -> Option<()> {
         let began = Instant::now();
-        while began.elapsed() < TURN {
+        while began.elapsed() < TIME_SLICE {
             let round = Instant::now();
             let ops = self.read(|view| unfinished(view, ROUND_OPS)).await?;
             if ops.is_empty() {
@@ -128,7 +128,7 @@ impl Retention {
     /// Continues a scan for one time slice; `None` if it failed.
     async fn run(&self, mut progress: Progress) -> Option<Progress> {
         let began = Instant::now();
-        while !progress.scan.is_done() && began.elapsed() < TURN {
+        while !progress.scan.is_done() && began.elapsed() < TIME_SLICE {
             let (round, mut scan) = (Instant::now(), progress.scan);
             let ops;
             (ops, progress.scan) =

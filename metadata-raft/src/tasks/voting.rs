@@ -13,15 +13,15 @@ use tonic::{Code, Status};
 
 use crate::context::MemberContext;
 use crate::storage::store::Store;
-use crate::tasks::probe::Greeter;
+use crate::tasks::probe::Prober;
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A member that knows of no others waits this long before starting a log: it may have been bootstrapped alone, and had
 /// its volume reset since others joined. They would probe it every second.
-const ALONE_FOR: Duration = Duration::from_secs(2);
-const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+const LONE_START_DELAY: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often to log that the member is still waiting.
-const SAY_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl MemberContext {
     /// This member's catch-up stage.
@@ -41,33 +41,33 @@ impl MemberContext {
 #[derive(Clone)]
 pub(crate) struct Candidacy {
     pub(crate) context: MemberContext,
-    pub(crate) greeter: Greeter,
+    pub(crate) prober: Prober,
 }
 
 impl Candidacy {
     /// Polls until the member votes, or until cancelled.
     pub(crate) async fn watch(self, stop: CancellationToken) {
-        let mut said = Instant::now();
-        let looking = async {
+        let mut warned_at = Instant::now();
+        let polling = async {
             while !self.context.voting.is_voter() {
-                if !self.look().await && said.elapsed() > SAY_EVERY {
-                    said = Instant::now();
+                if !self.try_enable_voting().await && warned_at.elapsed() > WARN_INTERVAL {
+                    warned_at = Instant::now();
                     tracing::warn!(
                         "this member has a new store and does not vote yet; waiting for a leader or, during \
                          bootstrap, for all members"
                     );
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
             () = stop.cancelled() => {}
-            () = looking => {}
+            () = polling => {}
         }
     }
 
     /// Enables voting if that is now safe. Returns whether the member votes.
-    async fn look(&self) -> bool {
+    async fn try_enable_voting(&self) -> bool {
         if self.is_all_new().await {
             return self.begin("all members are new").await;
         }
@@ -77,7 +77,7 @@ impl Candidacy {
         {
             self.context.voting.state().followed = Some(leader);
         }
-        if self.has_all().await { self.begin("it has all that was committed").await } else { false }
+        if self.has_caught_up().await { self.begin("it has all that was committed").await } else { false }
     }
 
     async fn begin(&self, why: &'static str) -> bool {
@@ -92,19 +92,19 @@ impl Candidacy {
     async fn is_all_new(&self) -> bool {
         let is_alone = self.context.group.others().is_empty();
         if self.context.stage() != MemberStage::New
-            || is_alone && self.context.voting.start.elapsed() < ALONE_FOR
+            || is_alone && self.context.voting.start.elapsed() < LONE_START_DELAY
         {
             return false;
         }
-        let answers = self.greeter.greet_all(ASK_TIMEOUT).await;
+        let answers = self.prober.probe_all(CALL_TIMEOUT).await;
         answers.iter().all(|it| it.as_ref().is_some_and(|it| it.stage() == MemberStage::New))
     }
 
     /// Whether at least half of all members, counting the leader itself, follow `leader`.
     async fn is_followed(&self, leader: MemberId) -> bool {
         let others = self.context.group.others();
-        let asked = others.iter().filter(|member| member.id != leader);
-        let answers = asked.map(|member| self.greeter.greet(member.id, ASK_TIMEOUT));
+        let followers_to_probe = others.iter().filter(|member| member.id != leader);
+        let answers = followers_to_probe.map(|member| self.prober.greet(member.id, CALL_TIMEOUT));
         let answers = join_all(answers).await;
         let follows = |it: &&pb::GreetResponse| it.leader_id == Some(leader.as_u64());
         let followers = answers.iter().flatten().filter(follows).count();
@@ -112,7 +112,7 @@ impl Candidacy {
     }
 
     /// Whether this member has applied a commit index obtained from a leader since startup.
-    async fn has_all(&self) -> bool {
+    async fn has_caught_up(&self) -> bool {
         let voting = &self.context.voting;
         let known = voting.state().goal;
         let goal = match known {
@@ -122,7 +122,7 @@ impl Candidacy {
                 None => return false,
             },
         };
-        timeout(LOOK_EVERY, self.store().applied_upto(goal)).await.is_ok_and(|it| it.is_ok())
+        timeout(POLL_INTERVAL, self.store().applied_upto(goal)).await.is_ok_and(|it| it.is_ok())
     }
 
     /// The leader's commit index, confirmed by a majority.
@@ -130,7 +130,7 @@ impl Candidacy {
         let leader = self.context.leadership.leader()?;
         let mut client = self.context.channels.raft(leader)?;
         let answer =
-            timeout(ASK_TIMEOUT, catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})));
+            timeout(CALL_TIMEOUT, catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})));
         Some(answer.await.ok()?.ok()?.into_inner().applied_index)
     }
 

@@ -11,13 +11,13 @@ use super::*;
 type Answer = Result<u64, Status>;
 
 /// A one-member group and an admin service client.
-struct Office {
+struct AdminFixture {
     group: TestGroup,
     client: AdminServiceClient<coffer_service::grpc::channel::Channel>,
 }
 
-impl Office {
-    async fn opened() -> Self {
+impl AdminFixture {
+    async fn start() -> Self {
         let group = TestGroup::running(1).await;
         group.leader().await;
         super::versions::settled(&group, 0).await;
@@ -43,17 +43,17 @@ impl Office {
         Ok(self.client.clone().change_descriptor(request).await?.into_inner().revision)
     }
 
-    async fn layout_change(&self, layout: &Layout, by: &Key) -> Answer {
-        let request = pb::ChangeLayoutRequest { layout: layout.sign(&self.group.id, by).into() };
+    async fn layout_change(&self, layout: &Layout, signers: &Key) -> Answer {
+        let request = pb::ChangeLayoutRequest { layout: layout.sign(&self.group.id, signers).into() };
         Ok(self.client.clone().change_layout(request).await?.into_inner().revision)
     }
 
-    async fn order(&self, number: u64, by: &[&dyn Signer]) -> Answer {
-        self.give(&Order { number, what: Decision::Retention { ms: 60_000 } }, by).await
+    async fn order(&self, number: u64, signers: &[&dyn Signer]) -> Answer {
+        self.submit_order(&Order { number, what: Decision::Retention { ms: 60_000 } }, signers).await
     }
 
-    async fn give(&self, order: &Order, by: &[&dyn Signer]) -> Answer {
-        let (order, signatures) = order.sign(&self.group.id, by);
+    async fn submit_order(&self, order: &Order, signers: &[&dyn Signer]) -> Answer {
+        let (order, signatures) = order.sign(&self.group.id, signers);
         let signature = |(key, signature): (_, coffer_model::signing::Signature)| {
             let key: coffer_model::signing::PublicKey = key;
             pb::AdministratorSignature {
@@ -74,10 +74,10 @@ impl Office {
     }
 
     /// Asserts the error and that the revision is unchanged.
-    async fn check_refused(&self, before: u64, answer: Answer, code: Code, expected: &str) {
-        let refused = answer.unwrap_err();
-        assert_eq!((refused.code(), reason(&refused).as_str()), (code, expected), "{refused}");
-        assert!(!refused.message().is_empty());
+    async fn assert_rejected(&self, before: u64, answer: Answer, code: Code, expected: &str) {
+        let error = answer.unwrap_err();
+        assert_eq!((error.code(), reason(&error).as_str()), (code, expected), "{error}");
+        assert!(!error.message().is_empty());
         assert_eq!(self.revision().await, before, "{expected} went into the log");
     }
 }
@@ -85,105 +85,105 @@ impl Office {
 /// Rejects removing a node that holds data, removing the layout's signer, and adding more members than there are
 /// voters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_descriptor_that_would_lose_something_is_refused() {
-    let mut office = Office::opened().await;
-    let before = office.revision().await;
-    let answer = office.descriptor(|next| drop(next.nodes.remove(0))).await;
-    office.check_refused(before, answer, Code::FailedPrecondition, "NODE_IN_USE").await;
+async fn unsafe_descriptor_changes_are_rejected() {
+    let mut fixture = AdminFixture::start().await;
+    let before = fixture.revision().await;
+    let answer = fixture.descriptor(|next| drop(next.nodes.remove(0))).await;
+    fixture.assert_rejected(before, answer, Code::FailedPrecondition, "NODE_IN_USE").await;
     let successor = Key::of("another administrator").public_key();
-    let answer = office.descriptor(|next| next.administrators = vec![successor]).await;
-    office.check_refused(before, answer, Code::FailedPrecondition, "LAYOUT_UNSIGNED").await;
-    let mut crowd = Vec::new();
-    for _ in 0..=office.group.latest.members.len() {
-        crowd.push(office.group.new_member().await);
+    let answer = fixture.descriptor(|next| next.administrators = vec![successor]).await;
+    fixture.assert_rejected(before, answer, Code::FailedPrecondition, "LAYOUT_UNSIGNED").await;
+    let mut new_members = Vec::new();
+    for _ in 0..=fixture.group.latest.members.len() {
+        new_members.push(fixture.group.new_member().await);
     }
-    let answer = office.descriptor(|next| next.members.extend(crowd)).await;
-    office.check_refused(before, answer, Code::Aborted, "CATCHING_UP").await;
-    let joined = office.descriptor(|next| next.administrators.push(successor)).await.unwrap();
+    let answer = fixture.descriptor(|next| next.members.extend(new_members)).await;
+    fixture.assert_rejected(before, answer, Code::Aborted, "CATCHING_UP").await;
+    let joined = fixture.descriptor(|next| next.administrators.push(successor)).await.unwrap();
     assert_eq!(joined, before + 1);
-    office.group.stop_all().await;
+    fixture.group.stop_all().await;
 }
 
 /// Rejects a layout that skips a version, lists an unknown node, has an unknown signer or is outdated. Resubmitting the
 /// current one is idempotent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_layout_that_does_not_follow_is_refused() {
-    let mut office = Office::opened().await;
-    let before = office.revision().await;
-    let (admin, first) = (Key::of("admin"), office.layout());
-    let nodes = office.group.descriptor.nodes.clone();
+async fn invalid_successor_layouts_are_rejected() {
+    let mut fixture = AdminFixture::start().await;
+    let before = fixture.revision().await;
+    let (admin, first) = (Key::of("admin"), fixture.layout());
+    let nodes = fixture.group.descriptor.nodes.clone();
     let next = layout::next(&first, &nodes).unwrap();
     let after_next = layout::next(&next, &nodes).unwrap();
-    let answer = office.layout_change(&after_next, &admin).await;
-    office.check_refused(before, answer, Code::FailedPrecondition, "NOT_NEXT").await;
+    let answer = fixture.layout_change(&after_next, &admin).await;
+    fixture.assert_rejected(before, answer, Code::FailedPrecondition, "NOT_NEXT").await;
 
-    let mut strangers = nodes.clone();
-    strangers[0].id = NodeId::from_bytes([9; 16]);
-    let strange = layout::next(&first, &strangers).unwrap();
-    let answer = office.layout_change(&strange, &admin).await;
-    office.check_refused(before, answer, Code::FailedPrecondition, "NOT_IN_DESCRIPTOR").await;
-    let answer = office.layout_change(&next, &Key::of("mallory")).await;
-    office.check_refused(before, answer, Code::InvalidArgument, "RECORD_REFUSED").await;
+    let mut unknown_nodes = nodes.clone();
+    unknown_nodes[0].id = NodeId::from_bytes([9; 16]);
+    let with_unknown_node = layout::next(&first, &unknown_nodes).unwrap();
+    let answer = fixture.layout_change(&with_unknown_node, &admin).await;
+    fixture.assert_rejected(before, answer, Code::FailedPrecondition, "NOT_IN_DESCRIPTOR").await;
+    let answer = fixture.layout_change(&next, &Key::of("mallory")).await;
+    fixture.assert_rejected(before, answer, Code::InvalidArgument, "RECORD_REFUSED").await;
 
-    let taken = office.layout_change(&next, &admin).await.unwrap();
-    assert_eq!(taken, before + 1);
-    assert_eq!(office.layout_change(&next, &admin).await.unwrap(), taken);
-    let answer = office.layout_change(&first, &admin).await;
-    office.check_refused(taken, answer, Code::FailedPrecondition, "NOT_NEXT").await;
-    office.group.stop_all().await;
+    let revision = fixture.layout_change(&next, &admin).await.unwrap();
+    assert_eq!(revision, before + 1);
+    assert_eq!(fixture.layout_change(&next, &admin).await.unwrap(), revision);
+    let answer = fixture.layout_change(&first, &admin).await;
+    fixture.assert_rejected(revision, answer, Code::FailedPrecondition, "NOT_NEXT").await;
+    fixture.group.stop_all().await;
 }
 
 /// An order needs an administrator's signature and the next number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_order_out_of_place_is_refused() {
-    let mut office = Office::opened().await;
-    let before = office.revision().await;
+async fn unsigned_or_misnumbered_orders_are_rejected() {
+    let mut fixture = AdminFixture::start().await;
+    let before = fixture.revision().await;
     let (admin, mallory) = (Key::of("admin"), Key::of("mallory"));
-    for by in [&[] as &[&dyn Signer], &[&mallory]] {
-        let answer = office.order(1, by).await;
-        office.check_refused(before, answer, Code::PermissionDenied, "NOT_AN_ADMINISTRATOR").await;
+    for signers in [&[] as &[&dyn Signer], &[&mallory]] {
+        let answer = fixture.order(1, signers).await;
+        fixture.assert_rejected(before, answer, Code::PermissionDenied, "NOT_AN_ADMINISTRATOR").await;
     }
     for number in [0, 2, u64::MAX] {
-        let answer = office.order(number, &[&admin]).await;
-        office.check_refused(before, answer, Code::FailedPrecondition, "NOT_NEXT").await;
+        let answer = fixture.order(number, &[&admin]).await;
+        fixture.assert_rejected(before, answer, Code::FailedPrecondition, "NOT_NEXT").await;
     }
-    let taken = office.order(1, &[&admin]).await.unwrap();
-    assert_eq!(taken, before + 1);
-    let answer = office.order(1, &[&admin]).await;
-    office.check_refused(taken, answer, Code::FailedPrecondition, "NOT_NEXT").await;
-    office.order(2, &[&mallory, &admin]).await.unwrap();
-    office.group.stop_all().await;
+    let revision = fixture.order(1, &[&admin]).await.unwrap();
+    assert_eq!(revision, before + 1);
+    let answer = fixture.order(1, &[&admin]).await;
+    fixture.assert_rejected(revision, answer, Code::FailedPrecondition, "NOT_NEXT").await;
+    fixture.order(2, &[&mallory, &admin]).await.unwrap();
+    fixture.group.stop_all().await;
 }
 
 /// Other callers can resolve a home's ID, which orders need, but do not see its usage or quota.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_its_user_is_told_what_a_home_uses() {
-    let mut office = Office::opened().await;
-    let channel = office.group.channel(0);
-    let alice = User::registered(&office.group, 0, "alice").await;
-    let bob = User::registered(&office.group, 0, "bob").await;
+async fn home_usage_is_visible_only_to_owner() {
+    let mut fixture = AdminFixture::start().await;
+    let channel = fixture.group.channel(0);
+    let alice = User::registered(&fixture.group, 0, "alice").await;
+    let bob = User::registered(&fixture.group, 0, "bob").await;
     alice.create(&channel, "notes", &[1, 2]).await;
     let quota =
         Order { number: 1, what: Decision::Quota { home: Some(alice.home), bytes: Some(1 << 40) } };
-    office.give(&quota, &[&Key::of("admin")]).await.unwrap();
-    let find = async |request| office.client.clone().find_home(request).await;
+    fixture.submit_order(&quota, &[&Key::of("admin")]).await.unwrap();
+    let find = async |request| fixture.client.clone().find_home(request).await;
     let of_alice = || pb::FindHomeRequest { name: "alice".to_owned() };
 
     let home = alice.home.as_bytes().to_vec().into();
     let principal = alice.principal.as_bytes().to_vec().into();
     // The custody is public, so that a gateway's login page can warn before a password is entered.
-    let nothing_more =
+    let public_fields =
         pb::FindHomeResponse { home, principal, local_custody: true, ..Default::default() };
     for stranger in [Request::new(of_alice()), bob.request(of_alice())] {
-        assert_eq!(find(stranger).await.unwrap().into_inner(), nothing_more);
+        assert_eq!(find(stranger).await.unwrap().into_inner(), public_fields);
     }
-    let told = find(alice.request(of_alice())).await.unwrap().into_inner();
-    assert_eq!(told.home, nothing_more.home);
-    assert_eq!((told.quota_bytes, told.used_rows), (Some(1 << 40), 2));
-    assert!(told.used_bytes > 0 && told.used_inodes == 2, "{told:?}");
+    let response = find(alice.request(of_alice())).await.unwrap().into_inner();
+    assert_eq!(response.home, public_fields.home);
+    assert_eq!((response.quota_bytes, response.used_rows), (Some(1 << 40), 2));
+    assert!(response.used_bytes > 0 && response.used_inodes == 2, "{response:?}");
 
     alice.close(&channel).await;
-    let refused = find(alice.request(of_alice())).await.unwrap_err();
-    assert_eq!(reason(&refused), "SESSION_CLOSED");
-    office.group.stop_all().await;
+    let error = find(alice.request(of_alice())).await.unwrap_err();
+    assert_eq!(reason(&error), "SESSION_CLOSED");
+    fixture.group.stop_all().await;
 }

@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use super::versions::{open_bare, settled};
+use super::versions::{open_raw, settled};
 use super::*;
 use crate::raft::divergence::{Comparison, compare, newest};
 use crate::trust_state;
 
 /// Adds a row to the tables of a stopped member.
-fn doctor(group: &TestGroup, number: usize) {
-    let (db, _) = open_bare(&group.configs[number].store_dir());
+fn tamper_with_store(group: &TestGroup, number: usize) {
+    let (db, _) = open_raw(&group.configs[number].store_dir());
     db.put_cf(&db.cf_handle("core.meta").unwrap(), b"doctored", b"row").unwrap();
 }
 
@@ -25,7 +25,7 @@ impl TestGroup {
 
 /// Proves S79 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn altered_tables_are_found_by_the_other_members() {
+async fn other_members_detect_altered_tables() {
     let mut group = TestGroup::running(3).await;
     for number in 0..3 {
         settled(&group, number).await;
@@ -39,7 +39,7 @@ async fn altered_tables_are_found_by_the_other_members() {
     drop(view);
 
     group.stop_all().await;
-    doctor(&group, 2);
+    tamper_with_store(&group, 2);
     for number in 0..3 {
         // This makes the daily comparison due.
         fs::write(group.configs[number].data_dir.join("compared"), "0").unwrap();
@@ -53,47 +53,47 @@ async fn altered_tables_are_found_by_the_other_members() {
 
 /// Proves S79 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_only_its_sender_vouches_for_leaves_a_member_unchecked() {
-    let mut group = TestGroup::founded(3).await;
+async fn unconfirmed_snapshot_leaves_member_unchecked() {
+    let mut group = TestGroup::prepared(3).await;
     group.policy = SHORT_LOG;
     for number in 0..3 {
         group.start(number).await.unwrap();
     }
     let leader = group.leader().await;
-    let (away, third) = (other_than(leader), other_than(other_than(leader)));
+    let (lagging, third) = (follower_of(leader), follower_of(follower_of(leader)));
     let alice = User::registered(&group, leader, "alice").await;
-    let last = group.running_member(away).raft.metrics().borrow().last_log_index.unwrap();
-    group.crash(away).await;
-    group.fill_until_cut(&alice, leader, last + 10, "one").await;
-    group.fill_until_cut(&alice, third, last + 10, "three").await;
+    let last = group.running_member(lagging).raft.metrics().borrow().last_log_index.unwrap();
+    group.crash(lagging).await;
+    group.fill_until_truncated(&alice, leader, last + 10, "one").await;
+    group.fill_until_truncated(&alice, third, last + 10, "three").await;
     group.stop_all().await;
     // Whichever of the two leads next, the other one has a different state.
-    doctor(&group, leader);
-    for number in [leader, third, away] {
+    tamper_with_store(&group, leader);
+    for number in [leader, third, lagging] {
         group.start(number).await.unwrap();
     }
     let is_refuted = |it: internal_pb::StateStatus| {
         it.unchecked_seconds.is_some() && !it.differs_from.is_empty()
     };
-    until("the difference", || is_refuted(group.state_of(away))).await;
-    group.crash(away).await;
-    group.start(away).await.unwrap();
-    assert!(group.state_of(away).unchecked_seconds.is_some(), "a restart does not clear the mark");
+    until("the difference", || is_refuted(group.state_of(lagging))).await;
+    group.crash(lagging).await;
+    group.start(lagging).await.unwrap();
+    assert!(group.state_of(lagging).unchecked_seconds.is_some(), "a restart does not clear the mark");
 
     // The other follower gets a snapshot from the same sender. Two copies from one source do not confirm each other.
     let sender = group.leader().await;
     let other = leader + third - sender;
     let last = group.running_member(other).raft.metrics().borrow().last_log_index.unwrap();
     group.crash(other).await;
-    group.fill_until_cut(&alice, sender, last + 10, "seventeen").await;
+    group.fill_until_truncated(&alice, sender, last + 10, "seventeen").await;
     group.start(other).await.unwrap();
-    group.assert_same_state(away, other).await;
+    group.assert_same_state(lagging, other).await;
     let has_tried = || group.state_of(other).unchecked_seconds.expect("it is unchecked") >= 4;
     until("a comparison", has_tried).await;
-    assert!(group.state_of(away).unchecked_seconds.is_some());
+    assert!(group.state_of(lagging).unchecked_seconds.is_some());
 
-    assert!(trust_state(&group.configs[away].data_dir).unwrap());
-    for member in [away, other] {
+    assert!(trust_state(&group.configs[lagging].data_dir).unwrap());
+    for member in [lagging, other] {
         until("the mark to go", || group.state_of(member).unchecked_seconds.is_none()).await;
     }
     group.stop_all().await;

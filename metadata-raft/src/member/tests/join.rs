@@ -11,9 +11,9 @@ use super::*;
 use crate::member::tests::kit::{Key, TestGroup, eventually, member_client, node_id};
 
 /// A required downtime that no test reaches.
-const LONG_SILENCE_MS: u64 = 3_600_000;
+const LONG_DOWNTIME_MS: u64 = 3_600_000;
 
-struct Scene {
+struct JoinFixture {
     group: TestGroup,
     token: JoinToken,
 }
@@ -31,16 +31,16 @@ fn new_node(number: u8) -> NewNode {
     NewNode { id, key: Key::of(&format!("new node {number}")), peer }
 }
 
-impl Scene {
+impl JoinFixture {
     /// Three members with audit logs and a replacement policy.
     async fn with_policy(silent_ms_min: u64) -> Self {
-        let mut scene = Self::without_policy().await;
-        scene.set_policy(silent_ms_min).await;
-        scene
+        let mut fixture = Self::without_policy().await;
+        fixture.set_policy(silent_ms_min).await;
+        fixture
     }
 
     async fn without_policy() -> Self {
-        let mut group = TestGroup::founded(3).await;
+        let mut group = TestGroup::prepared(3).await;
         for number in 0..3 {
             let log = group.dir.path().join(format!("audit-{number}"));
             group.configs[number].audit_log = Some(log);
@@ -99,7 +99,7 @@ impl Scene {
         request: &internal_pb::JoinRequest,
     ) -> Result<Vec<u8>, Status> {
         let channel = self.group.channel_as(self.group.any(), peer);
-        settled(async || JoinServiceClient::new(channel.clone()).join(request.clone()).await)
+        retry_until_leader(async || JoinServiceClient::new(channel.clone()).join(request.clone()).await)
             .await
             .map(|answer| answer.descriptor.to_vec())
     }
@@ -110,13 +110,13 @@ impl Scene {
         request: &internal_pb::FindSeatRequest,
     ) -> Result<String, Status> {
         let channel = self.group.channel_as(self.group.any(), peer);
-        settled(async || JoinServiceClient::new(channel.clone()).find_seat(request.clone()).await)
+        retry_until_leader(async || JoinServiceClient::new(channel.clone()).find_seat(request.clone()).await)
             .await
             .map(|answer| answer.lost)
     }
 
     /// Fetches and verifies the descriptor chain, and returns it with the signed layouts.
-    async fn followed(&self) -> (DescriptorChain, Vec<Vec<u8>>) {
+    async fn verified_chain(&self) -> (DescriptorChain, Vec<Vec<u8>>) {
         let channel = self.group.channel(self.group.any());
         let answer = eventually(async || {
             let request = pb::GetDescriptorRequest { known_number: 0 };
@@ -130,7 +130,7 @@ impl Scene {
     }
 
     /// Stops the group and returns the decision and reason of every audit event for `method`.
-    async fn audited(mut self, method: &str) -> BTreeSet<(String, String)> {
+    async fn audit_outcomes(mut self, method: &str) -> BTreeSet<(String, String)> {
         self.group.stop_all().await;
         let text: String = (0..3)
             .map(|number| self.group.dir.path().join(format!("audit-{number}")))
@@ -149,7 +149,7 @@ impl Scene {
 }
 
 /// Retries a call while the group has no leader or is busy.
-async fn settled<T, F>(call: impl Fn() -> F) -> Result<T, Status>
+async fn retry_until_leader<T, F>(call: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<tonic::Response<T>, Status>>,
 {
@@ -167,43 +167,43 @@ where
 /// A replacement needs the token, a permitted change, the new server's own certificate and enough downtime. Every
 /// rejection is audited.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_policy_does_not_allow_is_refused_and_audited() {
-    let mut scene = Scene::without_policy().await;
+async fn policy_violations_are_rejected_and_audited() {
+    let mut fixture = JoinFixture::without_policy().await;
     let new = new_node(0);
-    let request = scene.request(0, &new, &scene.token, |_| {});
-    let refused = |refused: Result<Vec<u8>, Status>| reason(&refused.unwrap_err());
-    assert_eq!(refused(scene.join(&new.peer, &request).await), "NO_POLICY");
+    let request = fixture.request(0, &new, &fixture.token, |_| {});
+    let rejection = |rejection: Result<Vec<u8>, Status>| reason(&rejection.unwrap_err());
+    assert_eq!(rejection(fixture.join(&new.peer, &request).await), "NO_POLICY");
 
-    scene.set_policy(LONG_SILENCE_MS).await;
-    let request = scene.request(0, &new, &scene.token, |_| {});
-    let status = scene.join(&new.peer, &request).await.unwrap_err();
+    fixture.set_policy(LONG_DOWNTIME_MS).await;
+    let request = fixture.request(0, &new, &fixture.token, |_| {});
+    let status = fixture.join(&new.peer, &request).await.unwrap_err();
     assert_eq!(reason(&status), "NOT_SILENT");
     let left: u64 = reason_of(&status).unwrap().metadata["left_ms"].parse().unwrap();
-    assert!((1..=LONG_SILENCE_MS).contains(&left), "{left}");
+    assert!((1..=LONG_DOWNTIME_MS).contains(&left), "{left}");
     assert!(retry_delay(&status).is_some());
 
     let other = JoinToken::random().unwrap();
-    let wrong = scene.request(0, &new, &other, |_| {});
-    assert_eq!(refused(scene.join(&new.peer, &wrong).await), "WRONG_TOKEN");
+    let wrong = fixture.request(0, &new, &other, |_| {});
+    assert_eq!(rejection(fixture.join(&new.peer, &wrong).await), "WRONG_TOKEN");
     // A valid signature over different bytes.
-    let another = scene.request(1, &new, &scene.token, |_| {});
+    let another = fixture.request(1, &new, &fixture.token, |_| {});
     let forged =
         internal_pb::JoinRequest { token_signature: another.token_signature, ..request.clone() };
-    assert_eq!(refused(scene.join(&new.peer, &forged).await), "WRONG_TOKEN");
-    let more = scene.request(0, &new, &scene.token, |next| next.open_registration = false);
-    assert_eq!(refused(scene.join(&new.peer, &more).await), "NOT_A_REPLACEMENT");
-    let moved = scene.request(0, &new, &scene.token, |next| next.nodes[0].zone = "b".to_owned());
-    assert_eq!(refused(scene.join(&new.peer, &moved).await), "NOT_A_REPLACEMENT");
-    let later = scene.request(0, &new, &scene.token, |next| next.number += 1);
-    assert_eq!(refused(scene.join(&new.peer, &later).await), "NOT_NEXT");
+    assert_eq!(rejection(fixture.join(&new.peer, &forged).await), "WRONG_TOKEN");
+    let extra_change = fixture.request(0, &new, &fixture.token, |next| next.open_registration = false);
+    assert_eq!(rejection(fixture.join(&new.peer, &extra_change).await), "NOT_A_REPLACEMENT");
+    let moved = fixture.request(0, &new, &fixture.token, |next| next.nodes[0].zone = "b".to_owned());
+    assert_eq!(rejection(fixture.join(&new.peer, &moved).await), "NOT_A_REPLACEMENT");
+    let later = fixture.request(0, &new, &fixture.token, |next| next.number += 1);
+    assert_eq!(rejection(fixture.join(&new.peer, &later).await), "NOT_NEXT");
     // A server cannot join on behalf of another.
-    assert_eq!(refused(scene.join(&new_node(1).peer, &request).await), "NOT_YOURS");
+    assert_eq!(rejection(fixture.join(&new_node(1).peer, &request).await), "NOT_YOURS");
     let gateway = ProcessId::new("gateway", *new.id.as_bytes()).unwrap();
-    assert_eq!(refused(scene.join(&gateway, &request).await), "NOT_YOURS");
-    let (followed, _) = scene.followed().await;
-    assert_eq!(followed.descriptor, scene.group.latest);
+    assert_eq!(rejection(fixture.join(&gateway, &request).await), "NOT_YOURS");
+    let (followed, _) = fixture.verified_chain().await;
+    assert_eq!(followed.descriptor, fixture.group.latest);
 
-    let audited = scene.audited("JoinService/Join").await;
+    let audited = fixture.audit_outcomes("JoinService/Join").await;
     for (decision, reason) in [
         ("failed", "NO_POLICY"),
         ("failed", "NOT_SILENT"),
@@ -221,30 +221,30 @@ async fn what_the_policy_does_not_allow_is_refused_and_audited() {
 /// The descriptor and layout list the new node, and the old volume cannot rejoin. The test's nodes never report, so
 /// they are all unreachable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_node_is_replaced_and_stays_out() {
-    let mut scene = Scene::with_policy(1).await;
+async fn replaced_node_cannot_rejoin() {
+    let mut fixture = JoinFixture::with_policy(1).await;
     let new = new_node(0);
-    let lost = scene.group.latest.nodes[1].id;
-    let request = scene.request(1, &new, &scene.token, |_| {});
-    let signed = scene.join(&new.peer, &request).await.unwrap();
-    let (followed, layouts) = scene.followed().await;
+    let lost = fixture.group.latest.nodes[1].id;
+    let request = fixture.request(1, &new, &fixture.token, |_| {});
+    let signed = fixture.join(&new.peer, &request).await.unwrap();
+    let (followed, layouts) = fixture.verified_chain().await;
     let next: Descriptor = decode("descriptor", &request.descriptor).unwrap();
     assert_eq!(followed.descriptor, next);
-    let link = next.check_replacement(&scene.group.latest);
+    let link = next.check_replacement(&fixture.group.latest);
     assert_eq!(link, Ok(Replaced::Node { lost, new: new.id }));
-    let layout = followed.verify_layout(&layouts[0], &scene.group.id).unwrap();
+    let layout = followed.verify_layout(&layouts[0], &fixture.group.id).unwrap();
     assert_eq!((layout.version(), layouts.len()), (2, 2));
     assert!(layout.nodes().contains(&new.id) && !layout.nodes().contains(&lost));
     // A retry returns the same descriptor.
-    assert_eq!(scene.join(&new.peer, &request).await.unwrap(), signed);
+    assert_eq!(fixture.join(&new.peer, &request).await.unwrap(), signed);
 
     // The new node is now accepted, and the lost one rejected.
-    scene.group.latest = next;
-    scene.group.nodes[1] = new.key;
-    let number = scene.group.any();
+    fixture.group.latest = next;
+    fixture.group.nodes[1] = new.key;
+    let number = fixture.group.any();
     let old = ProcessId::new("storage", *lost.as_bytes()).unwrap();
     let greet = async |peer: &ProcessId| {
-        let channel = scene.group.channel_as(number, peer);
+        let channel = fixture.group.channel_as(number, peer);
         member_client(channel).greet(internal_pb::GreetRequest::default()).await
     };
     eventually(async || match greet(&new.peer).await {
@@ -255,59 +255,59 @@ async fn a_silent_node_is_replaced_and_stays_out() {
     .await;
     assert_eq!(reason(&greet(&old).await.unwrap_err()), "NOT_IN_DESCRIPTOR");
     // The lost node cannot rejoin with the token, even as a replacement for another.
-    let back = NewNode { id: lost, key: Key::of("node 1"), peer: old };
-    let request = scene.request(0, &back, &scene.token, |_| {});
-    assert_eq!(reason(&scene.join(&back.peer, &request).await.unwrap_err()), "DISMISSED");
-    let audited = scene.audited("JoinService/Join").await;
+    let returning = NewNode { id: lost, key: Key::of("node 1"), peer: old };
+    let request = fixture.request(0, &returning, &fixture.token, |_| {});
+    assert_eq!(reason(&fixture.join(&returning.peer, &request).await.unwrap_err()), "DISMISSED");
+    let audited = fixture.audit_outcomes("JoinService/Join").await;
     assert!(audited.contains(&("allowed".to_owned(), String::new())), "{audited:?}");
     assert!(audited.contains(&("denied".to_owned(), "DISMISSED".to_owned())), "{audited:?}");
 }
 
 /// A member co-signs a replacement only if its own failure detector agrees, whatever the leader claims.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_vouches_by_what_it_has_heard_itself() {
-    let mut scene = Scene::with_policy(LONG_SILENCE_MS).await;
+async fn member_cosigns_only_on_own_evidence() {
+    let mut fixture = JoinFixture::with_policy(LONG_DOWNTIME_MS).await;
     let new = new_node(0);
-    let request = scene.request(0, &new, &scene.token, |_| {});
+    let request = fixture.request(0, &new, &fixture.token, |_| {});
     let vouch = async |peer: &ProcessId, request: &internal_pb::JoinRequest| {
-        let channel = scene.group.channel_as(1, peer);
+        let channel = fixture.group.channel_as(1, peer);
         let request = internal_pb::VouchReplacementRequest {
             descriptor: request.descriptor.clone(),
             token_key: request.token_key.clone(),
             token_signature: request.token_signature.clone(),
         };
         let client = member_client(channel);
-        settled_here(async || client.clone().vouch_replacement(request.clone()).await).await
+        retry_until_caught_up(async || client.clone().vouch_replacement(request.clone()).await).await
     };
-    let leader = scene.group.descriptor.members[0].id;
-    let leader = process_of_member(&scene, leader);
+    let leader = fixture.group.descriptor.members[0].id;
+    let leader = process_of_member(&fixture, leader);
     assert_eq!(reason(&vouch(&leader, &request).await.unwrap_err()), "NOT_SILENT");
     assert_eq!(reason(&vouch(&new.peer, &request).await.unwrap_err()), "NOT_IN_DESCRIPTOR");
     let node = ProcessId::new("storage", *node_id(1).as_bytes()).unwrap();
     assert_eq!(reason(&vouch(&node, &request).await.unwrap_err()), "NOT_A_MEMBER");
 
-    scene.set_policy(1).await;
-    let request = scene.request(0, &new, &scene.token, |_| {});
+    fixture.set_policy(1).await;
+    let request = fixture.request(0, &new, &fixture.token, |_| {});
     let vouch = async || {
-        let channel = scene.group.channel_as(1, &leader);
+        let channel = fixture.group.channel_as(1, &leader);
         let request = internal_pb::VouchReplacementRequest {
             descriptor: request.descriptor.clone(),
             token_key: request.token_key.clone(),
             token_signature: request.token_signature.clone(),
         };
         let client = member_client(channel);
-        settled_here(async || client.clone().vouch_replacement(request.clone()).await).await
+        retry_until_caught_up(async || client.clone().vouch_replacement(request.clone()).await).await
     };
     let signature = vouch().await.unwrap().signature;
     let signature = <[u8; 64]>::try_from(&signature[..]).unwrap();
-    let key: PublicKey = scene.group.descriptor.members[1].key;
+    let key: PublicKey = fixture.group.descriptor.members[1].key;
     let signature = coffer_model::signing::Signature::from_bytes(signature);
-    key.verify(Domain::Replacement, &scene.group.id, &request.descriptor, &signature).unwrap();
-    scene.group.stop_all().await;
+    key.verify(Domain::Replacement, &fixture.group.id, &request.descriptor, &signature).unwrap();
+    fixture.group.stop_all().await;
 }
 
 /// Retries a call while the member's local state is behind.
-async fn settled_here<T, F>(call: impl Fn() -> F) -> Result<T, Status>
+async fn retry_until_caught_up<T, F>(call: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<tonic::Response<T>, Status>>,
 {
@@ -320,16 +320,16 @@ where
     .await
 }
 
-fn process_of_member(scene: &Scene, member: MemberId) -> ProcessId {
-    let config = scene.group.configs.iter().zip(&scene.group.descriptor.members);
+fn process_of_member(fixture: &JoinFixture, member: MemberId) -> ProcessId {
+    let config = fixture.group.configs.iter().zip(&fixture.group.descriptor.members);
     let (config, _) = config.into_iter().find(|(_, listed)| listed.id == member).unwrap();
     process_of_certificate(&read_certificates(&config.tls.certificate).unwrap()).unwrap()
 }
 
 /// The test's nodes send no heartbeats, so all are unreachable; one has reported an address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_place_is_found_by_name_by_address_or_by_silence() {
-    let mut scene = Scene::with_policy(1).await;
+async fn lost_server_is_found_by_id_or_address() {
+    let mut fixture = JoinFixture::with_policy(1).await;
     let new = new_node(0);
     let node = |replaces: &str, zone: &str, address: &str| internal_pb::FindSeatRequest {
         kind: internal_pb::SeatKind::Node.into(),
@@ -338,48 +338,48 @@ async fn a_place_is_found_by_name_by_address_or_by_silence() {
         address: address.to_owned(),
     };
     let named = node_id(2).to_string();
-    assert_eq!(scene.find(&new.peer, &node(&named, "", "")).await.unwrap(), named);
-    let refused = async |request| reason(&scene.find(&new.peer, &request).await.unwrap_err());
-    assert_eq!(refused(node("0000", "", "")).await, "NO_SUCH_SEAT");
-    assert_eq!(refused(node("", "", "")).await, "AMBIGUOUS_SEAT");
-    assert_eq!(refused(node("", "elsewhere", "")).await, "NO_SUCH_SEAT");
+    assert_eq!(fixture.find(&new.peer, &node(&named, "", "")).await.unwrap(), named);
+    let rejection = async |request| reason(&fixture.find(&new.peer, &request).await.unwrap_err());
+    assert_eq!(rejection(node("0000", "", "")).await, "NO_SUCH_SEAT");
+    assert_eq!(rejection(node("", "", "")).await, "AMBIGUOUS_SEAT");
+    assert_eq!(rejection(node("", "elsewhere", "")).await, "NO_SUCH_SEAT");
     let member = internal_pb::FindSeatRequest {
         kind: internal_pb::SeatKind::Member.into(),
-        replaces: scene.group.descriptor.members[1].address.clone(),
+        replaces: fixture.group.descriptor.members[1].address.clone(),
         ..internal_pb::FindSeatRequest::default()
     };
-    assert_eq!(refused(member.clone()).await, "NOT_YOURS");
+    assert_eq!(rejection(member.clone()).await, "NOT_YOURS");
     let peer = ProcessId::new("metadata", [0x44; 16]).unwrap();
-    let found = scene.find(&peer, &member).await.unwrap();
-    assert_eq!(found, scene.group.descriptor.members[1].id.to_string());
+    let found = fixture.find(&peer, &member).await.unwrap();
+    assert_eq!(found, fixture.group.descriptor.members[1].id.to_string());
 
-    let channel = scene.group.node_channel(scene.group.any(), 1);
-    let report = scene.group.report(1, 1, "node-1:7400");
+    let channel = fixture.group.node_channel(fixture.group.any(), 1);
+    let report = fixture.group.report(1, 1, "node-1:7400");
     eventually(async || member_client(channel.clone()).report_node(report.clone()).await).await;
-    let found = scene.find(&new.peer, &node("", "", "node-1:7400")).await.unwrap();
+    let found = fixture.find(&new.peer, &node("", "", "node-1:7400")).await.unwrap();
     assert_eq!(found, node_id(1).to_string());
-    let found = scene.find(&new.peer, &node("node-1:7400", "", "")).await.unwrap();
+    let found = fixture.find(&new.peer, &node("node-1:7400", "", "")).await.unwrap();
     assert_eq!(found, node_id(1).to_string());
     // An unknown address matches nothing, even though other nodes are unreachable.
-    assert_eq!(refused(node("node-9:7400", "", "node-1:7400")).await, "NO_SUCH_SEAT");
-    scene.group.stop_all().await;
+    assert_eq!(rejection(node("node-9:7400", "", "node-1:7400")).await, "NO_SUCH_SEAT");
+    fixture.group.stop_all().await;
 }
 
 /// The bootstrap member loses its volume. Its replacement joins without forming a new group, votes and survives a
 /// restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_a_new_volume_takes_the_old_one_s_place() {
-    let mut scene = Scene::with_policy(500).await;
-    let lost = scene.group.descriptor.members[0].clone();
-    scene.group.crash(0).await;
-    let data = scene.group.configs[0].data_dir.clone();
-    std::fs::rename(&data, scene.group.dir.path().join("lost")).unwrap();
+async fn member_with_new_volume_replaces_old_one() {
+    let mut fixture = JoinFixture::with_policy(500).await;
+    let lost = fixture.group.descriptor.members[0].clone();
+    fixture.group.crash(0).await;
+    let data = fixture.group.configs[0].data_dir.clone();
+    std::fs::rename(&data, fixture.group.dir.path().join("lost")).unwrap();
     let (new, _) = init_member(&data).unwrap();
     let peer = coffer_service::tls::identity::ProcessIdentity::recorded(&data).unwrap();
-    let tls = scene.group.authority.issue_into(&scene.group.dir.path().join("tls-0"), &[], &peer);
-    let token = scene.group.dir.path().join("token");
-    std::fs::write(&token, &*scene.token.to_text()).unwrap();
-    let config = &mut scene.group.configs[0];
+    let tls = fixture.group.authority.issue_into(&fixture.group.dir.path().join("tls-0"), &[], &peer);
+    let token = fixture.group.dir.path().join("token");
+    std::fs::write(&token, &*fixture.token.to_text()).unwrap();
+    let config = &mut fixture.group.configs[0];
     config.tls = tls.unwrap();
     config.join_token_file = Some(token);
     config.replaces = Some(lost.address.clone());
@@ -389,8 +389,8 @@ async fn a_member_with_a_new_volume_takes_the_old_one_s_place() {
     assert!(join_if_new(&config, &Shutdown::new()).await.unwrap());
     // A second start before it has received any log entries.
     assert!(join_if_new(&config, &Shutdown::new()).await.unwrap());
-    scene.group.start(0).await.unwrap();
-    let channel: Channel = scene.group.channel(1);
+    fixture.group.start(0).await.unwrap();
+    let channel: Channel = fixture.group.channel(1);
     eventually(async || {
         let mut client = ClusterServiceClient::new(channel.clone());
         let status = client.get_status(pb::GetStatusRequest {}).await?.into_inner();
@@ -401,17 +401,17 @@ async fn a_member_with_a_new_volume_takes_the_old_one_s_place() {
         }
     })
     .await;
-    scene.group.crash(0).await;
-    scene.group.start(0).await.unwrap();
+    fixture.group.crash(0).await;
+    fixture.group.start(0).await.unwrap();
     // The quorum now needs the new member.
-    scene.group.crash(1).await;
-    scene.group.log_time().await;
-    scene.group.stop_all().await;
+    fixture.group.crash(1).await;
+    fixture.group.log_time().await;
+    fixture.group.stop_all().await;
 }
 
-impl Scene {
+impl JoinFixture {
     /// Asserts that shutdown interrupts waiting to join.
-    async fn stops_waiting(&self, config: &Config) {
+    async fn assert_join_is_cancellable(&self, config: &Config) {
         let shutdown = Shutdown::new();
         let waiting = join_if_new(config, &shutdown);
         let stopping = async {
@@ -424,16 +424,16 @@ impl Scene {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newcomer_that_waits_stops_when_it_is_told() {
-    let mut scene = Scene::with_policy(LONG_SILENCE_MS).await;
-    let token = scene.group.dir.path().join("token");
-    std::fs::write(&token, &*scene.token.to_text()).unwrap();
-    scene.group.new_member().await;
-    let address = scene.group.descriptor.members[2].address.clone();
-    let config = scene.group.configs.last_mut().unwrap();
+async fn shutdown_interrupts_waiting_to_join() {
+    let mut fixture = JoinFixture::with_policy(LONG_DOWNTIME_MS).await;
+    let token = fixture.group.dir.path().join("token");
+    std::fs::write(&token, &*fixture.token.to_text()).unwrap();
+    fixture.group.new_member().await;
+    let address = fixture.group.descriptor.members[2].address.clone();
+    let config = fixture.group.configs.last_mut().unwrap();
     config.join_token_file = Some(token);
     config.replaces = Some(address);
     let config = config.clone();
-    scene.stops_waiting(&config).await;
-    scene.group.stop_all().await;
+    fixture.assert_join_is_cancellable(&config).await;
+    fixture.group.stop_all().await;
 }

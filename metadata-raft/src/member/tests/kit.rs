@@ -60,15 +60,15 @@ use crate::member::{ListenSocket, MemberError, Running};
 use crate::storage::truncation::LogPolicy;
 
 /// A timeout that only a hung test reaches.
-pub(crate) const LONG: Duration = Duration::from_secs(120);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A deterministic test signing key.
 #[derive(Clone)]
 pub(crate) struct Key(SigningKey);
 
 impl Key {
-    pub(crate) fn of(word: &str) -> Self {
-        Self(SigningKey::from_bytes(Hash::of("test key", word.as_bytes()).as_bytes()))
+    pub(crate) fn of(label: &str) -> Self {
+        Self(SigningKey::from_bytes(Hash::of("test key", label.as_bytes()).as_bytes()))
     }
 }
 
@@ -82,16 +82,16 @@ impl Signer for Key {
     }
 }
 
-fn id16(word: &str) -> [u8; 16] {
-    *Hash::of("test id", word.as_bytes()).as_bytes().first_chunk().unwrap()
+fn id16(label: &str) -> [u8; 16] {
+    *Hash::of("test id", label.as_bytes()).as_bytes().first_chunk().unwrap()
 }
 
-pub(crate) fn inode(word: &str) -> InodeId {
-    InodeId::from_bytes(id16(word))
+pub(crate) fn inode(label: &str) -> InodeId {
+    InodeId::from_bytes(id16(label))
 }
 
-pub(crate) fn tag(word: &str) -> NameTag {
-    NameTag::from_bytes(*Hash::of("test tag", word.as_bytes()).as_bytes())
+pub(crate) fn tag(label: &str) -> NameTag {
+    NameTag::from_bytes(*Hash::of("test tag", label.as_bytes()).as_bytes())
 }
 
 pub(crate) fn chunk_id(number: u64) -> ChunkId {
@@ -118,7 +118,7 @@ pub(crate) struct TestGroup {
 
 impl TestGroup {
     /// Creates a group's files without starting any member.
-    pub(crate) async fn founded(members: usize) -> Self {
+    pub(crate) async fn prepared(members: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = BuiltinCa::ephemeral().unwrap();
         let admin = Key::of("admin");
@@ -220,7 +220,7 @@ impl TestGroup {
 
     /// Creates a group and starts all members.
     pub(crate) async fn running(members: usize) -> Self {
-        let mut group = Self::founded(members).await;
+        let mut group = Self::prepared(members).await;
         for number in 0..members {
             group.start(number).await.unwrap();
         }
@@ -279,8 +279,8 @@ impl TestGroup {
         });
         let status = status.await.into_inner();
         let leader = status.members.iter().find(|member| member.leader).unwrap();
-        let place = |config: &Config| config.listen.to_string() == leader.address;
-        self.configs.iter().position(place).unwrap()
+        let has_leader_address = |config: &Config| config.listen.to_string() == leader.address;
+        self.configs.iter().position(has_leader_address).unwrap()
     }
 
     /// The index of any running member.
@@ -354,7 +354,7 @@ async fn bind_again(address: SocketAddr) -> TcpListener {
             }
         }
     };
-    tokio::time::timeout(LONG, bind).await.unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, bind).await.unwrap()
 }
 
 /// Retries a call until it succeeds. Panics on a non-retryable error.
@@ -371,7 +371,7 @@ where
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(LONG, calls).await.unwrap()
+    tokio::time::timeout(TEST_TIMEOUT, calls).await.unwrap()
 }
 
 /// The OPAQUE cipher suite without slow key stretching.

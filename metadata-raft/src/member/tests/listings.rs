@@ -3,17 +3,17 @@
 use super::*;
 
 /// Entries that exist throughout the test: several pages, created in 16 full bundles.
-const STANDING: usize = 16 * 256;
+const INITIAL_ENTRIES: usize = 16 * 256;
 const PAGE: u32 = 250;
 
 /// Two interleaved listings each return every pre-existing entry once, and none created between their pages.
 /// Proves S9 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_directory_is_listed_while_it_changes() {
+async fn listing_is_stable_under_concurrent_creates() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
-    for bundle in 0..STANDING / 256 {
+    for bundle in 0..INITIAL_ENTRIES / 256 {
         let mut draft = Draft::default();
         for number in 0..256 {
             draft = draft.file(alice.home, &format!("{bundle} {number}"), &[], 0);
@@ -28,7 +28,7 @@ async fn a_large_directory_is_listed_while_it_changes() {
     let mut tokens = vec![String::new(); 2];
     let mut seen = vec![BTreeSet::new(); 2];
     let mut revisions = vec![BTreeSet::new(); 2];
-    let mut turn = 0;
+    let mut created = 0;
     while tokens.iter().any(|token| token != "end") {
         for at in 0..tokens.len() {
             if tokens[at] == "end" {
@@ -46,12 +46,12 @@ async fn a_large_directory_is_listed_while_it_changes() {
                 "" => "end".to_owned(),
                 more => more.to_owned(),
             };
-            turn += 1;
-            alice.create(&channel, &format!("later {turn}"), &[]).await;
+            created += 1;
+            alice.create(&channel, &format!("later {created}"), &[]).await;
         }
     }
     // The second listing started after the first extra entry was created.
-    assert_eq!([seen[0].len(), seen[1].len()], [STANDING, STANDING + 1]);
+    assert_eq!([seen[0].len(), seen[1].len()], [INITIAL_ENTRIES, INITIAL_ENTRIES + 1]);
     assert!(seen[0].is_subset(&seen[1]));
     assert!(revisions.iter().all(|of| of.len() == 1), "{revisions:?}");
     group.stop_all().await;
@@ -59,7 +59,7 @@ async fn a_large_directory_is_listed_while_it_changes() {
 
 /// No modification of a valid token gives access beyond the session's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn spoiled_page_tokens_are_refused_with_a_reason() {
+async fn invalid_page_tokens_are_rejected() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -67,18 +67,18 @@ async fn spoiled_page_tokens_are_refused_with_a_reason() {
     for name in ["one", "two", "three"] {
         alice.create(&channel, name, &[]).await;
     }
-    let list = async |by: &User, request: pb::ListRequest| {
-        directory(&channel).list(by.request(request)).await.map(tonic::Response::into_inner)
+    let list = async |user: &User, request: pb::ListRequest| {
+        directory(&channel).list(user.request(request)).await.map(tonic::Response::into_inner)
     };
     let good = list(&alice, alice.list_request(1, "")).await.unwrap().next_page_token;
     let parts: Vec<&str> = good.split('.').collect();
     let [form, member, listing, tag] = parts[..] else { panic!("{good}") };
 
     // Another user's session, with the original directory and with their own.
-    let refused = list(&bob, alice.list_request(1, &good)).await.unwrap_err();
-    assert_eq!((refused.code(), reason(&refused).as_str()), (Code::InvalidArgument, "PAGE_TOKEN"));
-    let refused = list(&bob, bob.list_request(1, &good)).await.unwrap_err();
-    assert_eq!(reason(&refused), "PAGE_TOKEN");
+    let error = list(&bob, alice.list_request(1, &good)).await.unwrap_err();
+    assert_eq!((error.code(), reason(&error).as_str()), (Code::InvalidArgument, "PAGE_TOKEN"));
+    let error = list(&bob, bob.list_request(1, &good)).await.unwrap_err();
+    assert_eq!(reason(&error), "PAGE_TOKEN");
     // A different request.
     let more = pb::ListRequest { want: Some(pb::Want::default()), ..alice.list_request(1, &good) };
     assert_eq!(reason(&list(&alice, more).await.unwrap_err()), "PAGE_TOKEN");
@@ -103,8 +103,8 @@ async fn spoiled_page_tokens_are_refused_with_a_reason() {
         (format!("{form}.{}.{listing}.{tag}", other(member)), "SNAPSHOT_GONE"),
     ];
     for (token, expected) in rows {
-        let refused = list(&alice, alice.list_request(1, &token)).await.unwrap_err();
-        assert_eq!(reason(&refused), expected, "{token}");
+        let error = list(&alice, alice.list_request(1, &token)).await.unwrap_err();
+        assert_eq!(reason(&error), expected, "{token}");
     }
     // The caller may choose any position within their own listing.
     let last = format!("{form}.{member}.{listing}.{}", "f".repeat(tag.len()));
@@ -135,14 +135,14 @@ async fn spoiled_page_tokens_are_refused_with_a_reason() {
         format!("2.{file}.1"),
         "rubbish".to_owned(),
     ] {
-        let refused = versions(token.clone()).await.unwrap_err();
-        assert_eq!(reason(&refused), "PAGE_TOKEN", "{token}");
+        let error = versions(token.clone()).await.unwrap_err();
+        assert_eq!(reason(&error), "PAGE_TOKEN", "{token}");
     }
     group.stop_all().await;
 }
 
 #[tokio::test]
-async fn small_files_share_tickets_where_that_is_asked_for() {
+async fn small_files_share_tickets_on_request() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -163,14 +163,14 @@ async fn small_files_share_tickets_where_that_is_asked_for() {
     let tickets = shared.proofs.unwrap().tickets;
     // 150 chunks exceed one ticket, and a file's chunks are never split across tickets.
     assert_eq!(tickets.len(), 2);
-    let mut named = BTreeSet::new();
+    let mut ticket_numbers = BTreeSet::new();
     for entry in &shared.entries {
         match (entry.pages.len(), entry.shared_ticket) {
             (0, number) => assert!(number == 0 && entry.ticket.is_empty()),
             // A manifest page holds up to 64 slots; larger files add a parent page.
             (1..=3, number) => {
                 assert!(entry.ticket.is_empty());
-                named.insert(number);
+                ticket_numbers.insert(number);
             }
             (_, number) => {
                 assert_eq!(number, 0, "a large file has a ticket of its own");
@@ -178,23 +178,23 @@ async fn small_files_share_tickets_where_that_is_asked_for() {
             }
         }
     }
-    assert!(named.iter().all(|number| (1..=2).contains(number)), "{named:?}");
+    assert!(ticket_numbers.iter().all(|number| (1..=2).contains(number)), "{ticket_numbers:?}");
     let tickets: Vec<Ticket> = tickets.iter().map(|ticket| verified(ticket)).collect();
     for chunk in 1..=150 {
         assert!(tickets.iter().any(|ticket| ticket.allows_read(&chunk_id(chunk)).is_ok()));
     }
     assert!(tickets.iter().all(|ticket| ticket.allows_read(&chunk_id(200)).is_err()));
 
-    let apart = list(false, 1024).await;
-    assert!(apart.proofs.unwrap().tickets.is_empty());
-    assert!(apart.entries.iter().all(|entry| entry.shared_ticket == 0));
-    assert_eq!(apart.entries.iter().filter(|entry| !entry.ticket.is_empty()).count(), 4);
+    let unshared = list(false, 1024).await;
+    assert!(unshared.proofs.unwrap().tickets.is_empty());
+    assert!(unshared.entries.iter().all(|entry| entry.shared_ticket == 0));
+    assert_eq!(unshared.entries.iter().filter(|entry| !entry.ticket.is_empty()).count(), 4);
     group.stop_all().await;
 }
 
 /// A digest listing returns only each entry's tag and leaf hashes.
 #[tokio::test]
-async fn digests_tell_which_leaves_names_have() {
+async fn digest_listing_returns_leaf_hashes() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -221,13 +221,13 @@ async fn digests_tell_which_leaves_names_have() {
     assert!(digests.iter().all(|digest| digest.leaves.len() == 64));
     assert_eq!(list(10, "", true).await.digests, digests);
     // A new listing can resume after a given tag.
-    let behind = async |after: &bytes::Bytes| {
+    let list_after = async |after: &bytes::Bytes| {
         let (after, digests) = (after.clone(), true);
         let request = pb::ListRequest { after, digests, ..alice.list_request(10, "") };
         directory(&channel).list(alice.request(request)).await.map(tonic::Response::into_inner)
     };
-    assert_eq!(behind(&digests[0].tag).await.unwrap().digests, digests[1..]);
-    assert_eq!(reason(&behind(&bytes::Bytes::from_static(b"short")).await.unwrap_err()), "TAGS");
+    assert_eq!(list_after(&digests[0].tag).await.unwrap().digests, digests[1..]);
+    assert_eq!(reason(&list_after(&bytes::Bytes::from_static(b"short")).await.unwrap_err()), "TAGS");
     alice.create(&channel, "d", &[]).await;
     let later = list(10, "", true).await.digests;
     assert!(digests.iter().all(|digest| later.contains(digest)) && later.len() == 4);

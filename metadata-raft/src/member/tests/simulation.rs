@@ -69,12 +69,12 @@ pub(crate) enum Flaw {
 }
 
 /// Maximum violations recorded, as they tend to repeat.
-const WRONG_MAX: usize = 5;
+const VIOLATIONS_MAX: usize = 5;
 /// Simulated start time.
 const BEGIN_UNIX_MS: u64 = 1_700_000_000_000;
 
 /// Entry rows by key and leaf hash.
-type Former = BTreeMap<(Vec<u8>, LeafHash), Vec<u8>>;
+type PreviousRows = BTreeMap<(Vec<u8>, LeafHash), Vec<u8>>;
 
 /// Thread-local state used by the simulation hooks in production code.
 struct Simulation {
@@ -87,17 +87,17 @@ struct Simulation {
     /// Extra disk latency.
     disk_slow_ms: AtomicU64,
     /// Invariant violations observed so far.
-    wrong: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
     /// Earlier entry rows, which `Flaw::ForgetsTombstones` restores.
-    former: Mutex<Former>,
+    former: Mutex<PreviousRows>,
 }
 
 thread_local! {
-    static PRESENT: RefCell<Option<Arc<Simulation>>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<Arc<Simulation>>> = const { RefCell::new(None) };
 }
 
 fn present() -> Option<Arc<Simulation>> {
-    PRESENT.with_borrow(Clone::clone)
+    CURRENT.with_borrow(Clone::clone)
 }
 
 /// Whether a simulation runs on this thread.
@@ -106,7 +106,7 @@ pub(crate) fn is_on() -> bool {
 }
 
 /// Whether this flaw is injected.
-pub(crate) fn flawed(flaw: Flaw) -> bool {
+pub(crate) fn has_flaw(flaw: Flaw) -> bool {
     present().is_some_and(|simulation| simulation.flaw == Some(flaw))
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn applied(tables: &impl Tables) {
     let latest = simulation.clocks.latest_of_majority_ms();
     if time > latest {
         let ahead = time - latest;
-        simulation.note_wrong(format!("log time is {ahead} ms ahead of a majority's clocks"));
+        simulation.record_violation(format!("log time is {ahead} ms ahead of a majority's clocks"));
     }
 }
 
@@ -146,12 +146,12 @@ pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared
     for change in submission.0.ops.iter().flat_map(Op::changes) {
         let Object::Entry(name) = &change.object else { continue };
         let key = entry_key(name);
-        let stands = |table| tables.get(table, &key).expect("the store can be read");
-        let row = stands(Table::Entries).or_else(|| stands(Table::Removed));
+        let read_row = |table| tables.get(table, &key).expect("the store can be read");
+        let row = read_row(Table::Entries).or_else(|| read_row(Table::Removed));
         let Some(bytes) = row else { continue };
-        let standing: Row<EntryLeaf> = decode("entry", &bytes).expect("the entry row decodes");
-        if standing.leaf.state != EntryState::Deleted {
-            former.insert((key, standing.hash), bytes);
+        let current: Row<EntryLeaf> = decode("entry", &bytes).expect("the entry row decodes");
+        if current.leaf.state != EntryState::Deleted {
+            former.insert((key, current.hash), bytes);
         } else if let Some(before) = change.expected
             && let Some(row) = former.get(&(key.clone(), before))
         {
@@ -162,10 +162,10 @@ pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared
 }
 
 impl Simulation {
-    fn note_wrong(&self, text: String) {
-        let mut wrong = self.wrong.lock();
-        if wrong.len() < WRONG_MAX {
-            wrong.push(text);
+    fn record_violation(&self, text: String) {
+        let mut violations = self.violations.lock();
+        if violations.len() < VIOLATIONS_MAX {
+            violations.push(text);
         }
     }
 }
@@ -199,18 +199,18 @@ pub(crate) async fn on_disk<T>(work: impl FnOnce() -> T) -> T {
     let (before, after) = {
         let mut disk = simulation.disk.lock();
         let slow = simulation.disk_slow_ms.load(Ordering::Relaxed);
-        let mut moment = || match disk.below(64) {
+        let mut delay = || match disk.below(64) {
             0 => disk.below(60 + slow),
             1..8 => 1 + disk.below(4 + slow),
             _ => disk.below(1 + slow),
         };
-        (moment(), moment())
+        (delay(), delay())
     };
     drop(simulation);
     pause(before).await;
-    let done = work();
+    let result = work();
     pause(after).await;
-    done
+    result
 }
 
 /// Simulated snapshot reader: sends the messages as the receiver accepts them.
@@ -218,7 +218,7 @@ pub(crate) async fn read_ahead<M>(
     header: Header,
     view: Arc<View>,
     pieces: mpsc::Sender<M>,
-    made: impl Fn(Vec<u8>) -> M,
+    wrap: impl Fn(Vec<u8>) -> M,
 ) -> Result<(), StoreError> {
     let mut messages = Vec::new();
     let read = on_disk(|| {
@@ -230,7 +230,7 @@ pub(crate) async fn read_ahead<M>(
     read.await?;
     drop(view);
     for message in messages {
-        if pieces.send(made(message)).await.is_err() {
+        if pieces.send(wrap(message)).await.is_err() {
             break;
         }
     }
@@ -255,7 +255,7 @@ impl AsyncRuntime for Runtime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Elections;
+    type ThreadLocalRng = ElectionRng;
     type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
     type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
     type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
@@ -294,8 +294,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(join_error)
     }
 
-    fn thread_rng() -> Elections {
-        Elections
+    fn thread_rng() -> ElectionRng {
+        ElectionRng
     }
 
     fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
@@ -304,9 +304,9 @@ impl AsyncRuntime for Runtime {
 }
 
 /// Random source for election timeouts: seeded in a simulation, otherwise the system's.
-pub(crate) struct Elections;
+pub(crate) struct ElectionRng;
 
-impl RngCore for Elections {
+impl RngCore for ElectionRng {
     fn next_u32(&mut self) -> u32 {
         let [a, b, c, d, ..] = self.next_u64().to_le_bytes();
         u32::from_le_bytes([a, b, c, d])

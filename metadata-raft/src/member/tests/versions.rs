@@ -14,19 +14,19 @@ use coffer_model::time::LogTime;
 use super::*;
 
 /// Enough log time for the leader to run several upgrade checks.
-const SOME_LOOKS_MS: u64 = 5000;
+const UPGRADE_CHECKS_MS: u64 = 5000;
 
 /// The raw rows of a closed database.
 type Rows = Vec<(String, Vec<u8>, Vec<u8>)>;
 
-pub(super) fn open_bare(path: &Path) -> (rocksdb::DB, Vec<String>) {
+pub(super) fn open_raw(path: &Path) -> (rocksdb::DB, Vec<String>) {
     let options = rocksdb::Options::default();
     let names = rocksdb::DB::list_cf(&options, path).unwrap();
     (rocksdb::DB::open_cf(&options, path, &names).unwrap(), names)
 }
 
-fn bare_rows(path: &Path) -> Rows {
-    let (db, names) = open_bare(path);
+fn raw_rows(path: &Path) -> Rows {
+    let (db, names) = open_raw(path);
     let mut rows = Rows::new();
     for name in names {
         for row in db.iterator_cf(&db.cf_handle(&name).unwrap(), rocksdb::IteratorMode::Start) {
@@ -39,7 +39,7 @@ fn bare_rows(path: &Path) -> Rows {
 
 /// Overwrites the core version in a stopped member's store.
 fn set_version(group: &TestGroup, number: usize, version: u32) {
-    let (db, _) = open_bare(&group.configs[number].store_dir());
+    let (db, _) = open_raw(&group.configs[number].store_dir());
     db.put_cf(&db.cf_handle("core.meta").unwrap(), meta::CORE_VERSION, encode(&version)).unwrap();
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn settled(group: &TestGroup, number: usize) {
 /// at version 1, then the third.
 /// Proves S47 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_is_raised_when_every_member_has_it() {
+async fn core_version_rises_once_all_support_it() {
     let mut group = TestGroup::running(3).await;
     // A member that applied the upgrade only after its restart would be ahead of the others.
     for number in 0..3 {
@@ -80,7 +80,7 @@ async fn a_version_is_raised_when_every_member_has_it() {
     };
     let alice = User::registered(&group, 0, "alice").await;
     let (began, mut files) = (log_time(), 0u64);
-    while log_time() < began + SOME_LOOKS_MS {
+    while log_time() < began + UPGRADE_CHECKS_MS {
         alice.create(&group.channel(0), &format!("file {files}"), &[files]).await;
         files += 1;
     }
@@ -94,7 +94,7 @@ async fn a_version_is_raised_when_every_member_has_it() {
     }
 
     let leader = group.leader().await;
-    group.running_member(leader).duties.raise(CORE_VERSION_MAX + 1).await;
+    group.running_member(leader).leader_tasks.raise(CORE_VERSION_MAX + 1).await;
     let later = alice.create(&group.channel(leader), "later", &[1000]).await;
     assert!(later > files && everywhere(CORE_VERSION_MAX));
     group.stop_all().await;
@@ -103,7 +103,7 @@ async fn a_version_is_raised_when_every_member_has_it() {
 /// A member refuses to start on a state with a later core version, says what to do and changes nothing.
 /// Proves S47 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_program_refuses_the_state_of_a_newer_one() {
+async fn older_binary_rejects_newer_state() {
     let mut group = TestGroup::running(1).await;
     let alice = User::registered(&group, 0, "alice").await;
     alice.create(&group.channel(0), "before", &[1]).await;
@@ -112,19 +112,19 @@ async fn an_older_program_refuses_the_state_of_a_newer_one() {
     group.stop_all().await;
     set_version(&group, 0, CORE_VERSION_MAX + 1);
     let path = group.configs[0].store_dir();
-    let before = bare_rows(&path);
+    let before = raw_rows(&path);
 
-    let refused = group.start(0).await.unwrap_err();
-    let MemberError::Store(StoreError::LaterState { found }) = &refused else {
-        panic!("{refused}")
+    let error = group.start(0).await.unwrap_err();
+    let MemberError::Store(StoreError::LaterState { found }) = &error else {
+        panic!("{error}")
     };
     assert_eq!(*found, CORE_VERSION_MAX + 1);
-    let text = refused.to_string();
+    let text = error.to_string();
     let version = format!("core version {found},");
     for part in [version.as_str(), "or a newer one", "nothing was changed"] {
         assert!(text.contains(part), "{text}");
     }
-    assert!(before.len() > 20 && bare_rows(&path) == before, "the store was modified");
+    assert!(before.len() > 20 && raw_rows(&path) == before, "the store was modified");
 
     set_version(&group, 0, in_force);
     group.start(0).await.unwrap();
@@ -135,11 +135,11 @@ async fn an_older_program_refuses_the_state_of_a_newer_one() {
 /// A member stops before the log entry that activates an unknown core version, at every start, so its state cannot
 /// diverge.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_stops_before_a_version_it_does_not_have() {
+async fn member_stops_at_unsupported_core_version() {
     let mut group = TestGroup::running(1).await;
     let alice = User::registered(&group, 0, "alice").await;
     alice.create(&group.channel(0), "before", &[1]).await;
-    let proposer = group.running_member(0).duties.proposer.clone();
+    let proposer = group.running_member(0).leader_tasks.proposer.clone();
     // Versions must be activated in order. Repeating one that the leader has activated is harmless.
     for version in CORE_VERSION_FIRST + 1..=CORE_VERSION_MAX {
         let op = SystemOp::CoreVersion { version };
@@ -159,14 +159,14 @@ async fn a_member_stops_before_a_version_it_does_not_have() {
         let ended = match started {
             Ok(()) => {
                 let member = group.members[0].take().unwrap();
-                tokio::time::timeout(LONG, member.until(&Shutdown::new())).await.unwrap()
+                tokio::time::timeout(TEST_TIMEOUT, member.until(&Shutdown::new())).await.unwrap()
             }
-            refused => refused,
+            error => error,
         };
         let Err(MemberError::Raft(reason)) = ended else { panic!("{ended:?}") };
-        let wanted = format!("gone on to version {version} of the state machine");
-        assert!(reason.contains(&wanted) && reason.contains("newer program"), "{reason}");
-        let rows = bare_rows(&path);
+        let expected = format!("gone on to version {version} of the state machine");
+        assert!(reason.contains(&expected) && reason.contains("newer program"), "{reason}");
+        let rows = raw_rows(&path);
         let in_force = rows.iter().find(|row| row.0 == "core.meta" && row.1 == meta::CORE_VERSION);
         assert_eq!(in_force.unwrap().2, encode(&CORE_VERSION_MAX));
     }
@@ -174,7 +174,7 @@ async fn a_member_stops_before_a_version_it_does_not_have() {
 
 /// Validly signed bundles with an unknown suite or op kind are rejected, and the member keeps running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bundles_of_a_later_release_are_refused() {
+async fn bundles_from_later_release_are_rejected() {
     let mut group = TestGroup::running(1).await;
     let channel = group.channel(0);
     let alice = User::registered(&group, 0, "alice").await;
@@ -201,11 +201,11 @@ async fn bundles_of_a_later_release_are_refused() {
         rejection(&directory(&channel).submit(request).await.unwrap_err())
     };
     let unknown_op = vec![250, 1, 2, 3];
-    let refused = submit(submission(SUITE + 1, vec![unknown_op.clone()])).await;
-    assert_eq!(refused, BundleRejection::Cluster);
-    assert!(refused.to_string().contains("suite"), "{refused}");
-    let refused = submit(submission(SUITE, vec![unknown_op])).await;
-    assert!(matches!(&refused, BundleRejection::Malformed(_)), "{refused}");
+    let error = submit(submission(SUITE + 1, vec![unknown_op.clone()])).await;
+    assert_eq!(error, BundleRejection::Cluster);
+    assert!(error.to_string().contains("suite"), "{error}");
+    let error = submit(submission(SUITE, vec![unknown_op])).await;
+    assert!(matches!(&error, BundleRejection::Malformed(_)), "{error}");
     alice.create(&channel, "after", &[1000]).await;
     group.assert_has(&alice, 0, "after").await;
     group.stop_all().await;

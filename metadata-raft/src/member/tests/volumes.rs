@@ -29,7 +29,7 @@ fn term_of(group: &TestGroup, number: usize) -> u64 {
     group.running_member(number).raft.metrics().borrow().current_term
 }
 
-fn is_led(group: &TestGroup, number: usize) -> bool {
+fn has_leader(group: &TestGroup, number: usize) -> bool {
     group.running_member(number).raft.metrics().borrow().current_leader.is_some()
 }
 
@@ -39,7 +39,7 @@ async fn first_user(group: &TestGroup, number: usize) -> User {
     User::registered(group, number, "alice").await
 }
 
-async fn holds(user: &User, channel: &Channel, name: &str) -> bool {
+async fn has_file(user: &User, channel: &Channel, name: &str) -> bool {
     let read = user.walk(channel, name).await;
     let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
     !walk.steps.is_empty()
@@ -49,9 +49,9 @@ async fn holds(user: &User, channel: &Channel, name: &str) -> bool {
 /// majority without the file, so the empty one must not vote.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founding_folder_copied_again_elects_nobody_who_lacks_a_file() {
-    let mut group = TestGroup::founded(3).await;
-    let founding = copy_of_volume(&group, 0, "founding");
+async fn reset_member_cannot_elect_stale_leader() {
+    let mut group = TestGroup::prepared(3).await;
+    let initial_volume = copy_of_volume(&group, 0, "founding");
     for number in 0..3 {
         group.start(number).await.unwrap();
     }
@@ -61,20 +61,20 @@ async fn a_founding_folder_copied_again_elects_nobody_who_lacks_a_file() {
     group.crash(0).await;
     group.crash(1).await;
 
-    replace_volume(&group, 0, &founding);
+    replace_volume(&group, 0, &initial_volume);
     group.start(0).await.unwrap();
     group.start(2).await.unwrap();
     let began = term_of(&group, 2);
-    until("some elections, or a leader", || term_of(&group, 2) > began + 3 || is_led(&group, 2))
+    until("some elections, or a leader", || term_of(&group, 2) > began + 3 || has_leader(&group, 2))
         .await;
-    assert!(!is_led(&group, 2), "the empty member has given its vote to one that lacks a file");
+    assert!(!has_leader(&group, 2), "the empty member has given its vote to one that lacks a file");
 
     // Once the member with the file returns, the group continues and the empty member catches up.
     group.start(1).await.unwrap();
-    assert!(holds(&alice, &group.channel(2), "acknowledged").await);
+    assert!(has_file(&alice, &group.channel(2), "acknowledged").await);
     until("the empty member votes", || group.running_member(0).context.voting.is_voter()).await;
     group.crash(1).await;
-    assert!(holds(&alice, &group.channel(0), "acknowledged").await);
+    assert!(has_file(&alice, &group.channel(0), "acknowledged").await);
     group.stop_all().await;
 }
 
@@ -82,26 +82,26 @@ async fn a_founding_folder_copied_again_elects_nobody_who_lacks_a_file() {
 /// entries.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_emptied_member_is_no_majority_with_a_leader() {
-    let mut group = TestGroup::founded(3).await;
-    let founding: Vec<PathBuf> =
+async fn emptied_member_does_not_form_quorum() {
+    let mut group = TestGroup::prepared(3).await;
+    let initial_volume: Vec<PathBuf> =
         (0..3).map(|number| copy_of_volume(&group, number, "founding")).collect();
     for number in 0..3 {
         group.start(number).await.unwrap();
     }
     let alice = first_user(&group, 0).await;
     let leader = group.leader().await;
-    let (emptied, off) = ((leader + 1) % 3, (leader + 2) % 3);
-    group.crash(off).await;
+    let (emptied, stopped) = ((leader + 1) % 3, (leader + 2) % 3);
+    group.crash(stopped).await;
     group.crash(emptied).await;
-    replace_volume(&group, emptied, &founding[emptied]);
+    replace_volume(&group, emptied, &initial_volume[emptied]);
     group.start(emptied).await.unwrap();
     let submission = alice.submission(Draft::default().file(alice.home, "a", &[], 0));
     let mut request = alice.request(pb::SubmitRequest { submission: submission.into() });
     request.set_timeout(Duration::from_secs(3));
     directory(&group.channel(leader)).submit(request).await.unwrap_err();
 
-    group.start(off).await.unwrap();
+    group.start(stopped).await.unwrap();
     alice.create(&group.channel(emptied), "b", &[]).await;
     group.stop_all().await;
 }
@@ -110,9 +110,9 @@ async fn an_emptied_member_is_no_majority_with_a_leader() {
 /// of starting a new log.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_founded_alone_finds_the_others_again() {
-    let mut group = TestGroup::founded(1).await;
-    let founding = copy_of_volume(&group, 0, "founding");
+async fn reset_bootstrap_member_rejoins_grown_group() {
+    let mut group = TestGroup::prepared(1).await;
+    let initial_volume = copy_of_volume(&group, 0, "founding");
     group.start(0).await.unwrap();
     let alice = first_user(&group, 0).await;
     alice.create(&group.channel(0), "before", &[1]).await;
@@ -140,11 +140,11 @@ async fn a_member_that_was_founded_alone_finds_the_others_again() {
     }
 
     group.crash(0).await;
-    replace_volume(&group, 0, &founding);
+    replace_volume(&group, 0, &initial_volume);
     group.start(0).await.unwrap();
     until("it votes again", || group.running_member(0).context.voting.is_voter()).await;
     group.crash(1).await;
-    assert!(holds(&alice, &group.channel(0), "before").await);
+    assert!(has_file(&alice, &group.channel(0), "before").await);
     group.stop_all().await;
 }
 
@@ -152,9 +152,9 @@ async fn a_member_that_was_founded_alone_finds_the_others_again() {
 /// emptied one.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_fills_a_follower_that_comes_back_empty() {
-    let mut group = TestGroup::founded(3).await;
-    let founding: Vec<PathBuf> =
+async fn leader_refills_emptied_follower() {
+    let mut group = TestGroup::prepared(3).await;
+    let initial_volume: Vec<PathBuf> =
         (0..3).map(|number| copy_of_volume(&group, number, "founding")).collect();
     for number in 0..3 {
         group.start(number).await.unwrap();
@@ -162,20 +162,20 @@ async fn a_leader_fills_a_follower_that_comes_back_empty() {
     let alice = first_user(&group, 0).await;
     let leader = group.leader().await;
     alice.create(&group.channel(leader), "before", &[1]).await;
-    let (emptied, off) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (emptied, stopped) = ((leader + 1) % 3, (leader + 2) % 3);
     group.crash(emptied).await;
-    replace_volume(&group, emptied, &founding[emptied]);
+    replace_volume(&group, emptied, &initial_volume[emptied]);
     group.start(emptied).await.unwrap();
-    until("the emptied member follows", || is_led(&group, emptied)).await;
-    group.crash(off).await;
+    until("the emptied member follows", || has_leader(&group, emptied)).await;
+    group.crash(stopped).await;
 
     alice.create(&group.channel(leader), "after", &[2]).await;
     until("the emptied member votes", || group.running_member(emptied).context.voting.is_voter())
         .await;
     group.crash(leader).await;
-    group.start(off).await.unwrap();
+    group.start(stopped).await.unwrap();
     for name in ["before", "after"] {
-        assert!(holds(&alice, &group.channel(emptied), name).await, "{name}");
+        assert!(has_file(&alice, &group.channel(emptied), name).await, "{name}");
     }
     group.stop_all().await;
 }
@@ -183,7 +183,7 @@ async fn a_leader_fills_a_follower_that_comes_back_empty() {
 /// Two of three members are rolled back and continue. The third, whose log has diverged, must exit.
 /// Proves S55 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_another_log_ends_and_changes_nothing() {
+async fn diverged_member_exits_without_changes() {
     let mut group = TestGroup::running(3).await;
     let alice = first_user(&group, 0).await;
     for number in 0..3 {
@@ -196,7 +196,7 @@ async fn a_member_with_another_log_ends_and_changes_nothing() {
         group.start(number).await.unwrap();
     }
     alice.create(&group.channel(0), "in the first history", &[1]).await;
-    assert!(holds(&alice, &group.channel(0), "in the first history").await);
+    assert!(has_file(&alice, &group.channel(0), "in the first history").await);
     group.stop_all().await;
     let newest_of_first = newest(&View::of(&open_store(&group, 0))).unwrap().unwrap();
 
@@ -207,12 +207,12 @@ async fn a_member_with_another_log_ends_and_changes_nothing() {
     alice.create(&group.channel(1), "in the second history", &[2]).await;
     group.start(0).await.unwrap();
     let member = group.members[0].take().unwrap();
-    let ended = tokio::time::timeout(LONG, member.until(&Shutdown::new())).await.unwrap();
+    let ended = tokio::time::timeout(TEST_TIMEOUT, member.until(&Shutdown::new())).await.unwrap();
     assert!(matches!(ended, Err(MemberError::OtherLog { .. })), "{ended:?}");
 
     // The others are unaffected, and the volume keeps its diverged entries.
-    assert!(holds(&alice, &group.channel(2), "in the second history").await);
-    assert!(!holds(&alice, &group.channel(2), "in the first history").await);
+    assert!(has_file(&alice, &group.channel(2), "in the second history").await);
+    assert!(!has_file(&alice, &group.channel(2), "in the first history").await);
     group.stop_all().await;
     let kept = compare(&View::of(&open_store(&group, 0)), &newest_of_first).unwrap();
     assert_eq!(kept, Comparison::Same, "the volume has lost what only it had");

@@ -15,12 +15,12 @@ use serde::Deserialize;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Audit, overseen_by};
-use crate::audit::search::{Wanted, page};
-use crate::audit::view::{Person, Sight, Viewer};
+use crate::audit::search::{SearchRequest, page};
+use crate::audit::view::{Person, Visibility, Viewer};
 use crate::context::status::{invalid, store_failed};
 use crate::context::{Route, authorised, reading};
-use crate::rpc::directory::questions::inode;
-use crate::rpc::login::throttle::Guesses;
+use crate::rpc::directory::queries::inode;
+use crate::rpc::login::throttle::LoginThrottle;
 use crate::storage::store::View;
 
 /// Default page size.
@@ -28,7 +28,7 @@ const PAGE_SIZE: u32 = 500;
 
 /// The user and group IDs in an event.
 #[derive(Deserialize)]
-struct By {
+struct EventPrincipals {
     #[serde(default)]
     principal: String,
     #[serde(default)]
@@ -49,7 +49,7 @@ impl Audit {
         &self,
         request: Request<pb::ListEventsRequest>,
     ) -> Result<Response<pb::ListEventsResponse>, Status> {
-        if let Some(member) = self.asked(&request.get_ref().member)?
+        if let Some(member) = self.target_member(&request.get_ref().member)?
             && let Route::At(member) = self.context.forward_to(member, &request)?
         {
             let call =
@@ -79,7 +79,7 @@ impl Audit {
             }
             None => Some(self.context.proof(&request)?),
         };
-        let guesses = Arc::clone(&self.guesses);
+        let throttle = Arc::clone(&self.throttle);
         let me = self.context.group.me.to_string();
         if query.page_token.is_empty() {
             self.collect_pending(proof.clone()).await;
@@ -89,7 +89,7 @@ impl Audit {
             let view = &confirmed.view;
             let viewer = match &proof {
                 None => Viewer::Administrator,
-                Some(proof) => user(view, authorised(view, proof, &note)?, &guesses)?,
+                Some(proof) => user(view, authorised(view, proof, &note)?, &throttle)?,
             };
             let person = match name {
                 None => None,
@@ -97,12 +97,12 @@ impl Audit {
                     let found = query::home_of(view, &name).map_err(store_failed)?;
                     // An unregistered name matches the attempts to use it.
                     let principal = found.map(|(principal, _)| principal.to_string());
-                    let objects = objects(&name, &guesses);
+                    let objects = objects(&name, &throttle);
                     let principal = principal.unwrap_or_else(|| objects[0].clone());
                     Some(Person { principal, objects })
                 }
             };
-            let wanted = Wanted {
+            let search = SearchRequest {
                 series: match query.series {
                     1 => vec![Series::Reads],
                     2 => vec![Series::Changes],
@@ -113,8 +113,8 @@ impl Audit {
                 lines_max: lines_max(query.page_size),
                 token: query.page_token.clone(),
             };
-            let sight = Sight { viewer, query, person };
-            let found = page(&folder, &wanted, |line| sight.show(line)).map_err(|error| {
+            let visibility = Visibility { viewer, query, person };
+            let found = page(&folder, &search, |line| visibility.show(line)).map_err(|error| {
                 tracing::error!(%error, "cannot read the cluster audit log");
                 let text = "this metadata member cannot read its audit log";
                 status(Code::Unavailable, Reason::StoreFailed, text, &[])
@@ -127,7 +127,7 @@ impl Audit {
                 ..pb::ListEventsResponse::default()
             };
             for line in &found.lines {
-                let Ok(By { principal, people, revoked, granted }) = serde_json::from_str(line)
+                let Ok(EventPrincipals { principal, people, revoked, granted }) = serde_json::from_str(line)
                 else {
                     continue;
                 };
@@ -152,7 +152,7 @@ impl Audit {
     }
 
     /// The member whose log is requested, unless it is this one.
-    fn asked(&self, member: &str) -> Result<Option<MemberId>, Status> {
+    fn target_member(&self, member: &str) -> Result<Option<MemberId>, Status> {
         let group = &self.context.group;
         if member.is_empty() || group.me.to_string() == member {
             return Ok(None);
@@ -167,22 +167,22 @@ impl Audit {
 }
 
 /// The plain and hashed forms of a user name in the audit log.
-fn objects(name: &UserName, guesses: &Guesses) -> [String; 2] {
-    [format!("user {name}"), guesses.hidden(name)]
+fn objects(name: &UserName, throttle: &LoginThrottle) -> [String; 2] {
+    [format!("user {name}"), throttle.hidden(name)]
 }
 
 /// Builds the viewer for a logged-in user.
-fn user(view: &View, principal: PrincipalId, guesses: &Guesses) -> Result<Viewer, Status> {
+fn user(view: &View, principal: PrincipalId, throttle: &LoginThrottle) -> Result<Viewer, Status> {
     let (name, homes) = overseen_by(view, principal)?;
     Ok(Viewer::User {
         principal: principal.to_string(),
-        objects: objects(&name, guesses),
+        objects: objects(&name, throttle),
         homes: homes.iter().map(ToString::to_string).collect(),
     })
 }
 
-fn lines_max(asked: u32) -> usize {
-    let lines = if asked == 0 { PAGE_SIZE } else { asked.min(EVENTS_PER_PAGE) };
+fn lines_max(requested: u32) -> usize {
+    let lines = if requested == 0 { PAGE_SIZE } else { requested.min(EVENTS_PER_PAGE) };
     usize::try_from(lines).unwrap_or(1)
 }
 

@@ -19,7 +19,7 @@ use crate::cluster::clock::unix_ms;
 use crate::context::status::{invalid, store_failed};
 use crate::context::{authorised, reading};
 use crate::rpc::acts::act_on;
-use crate::rpc::directory::questions::inode;
+use crate::rpc::directory::queries::inode;
 use crate::storage::store::View;
 use crate::tasks::detection::push;
 
@@ -53,14 +53,14 @@ impl Audit {
             };
             let detector = detection.detector();
             let alerts = &detector.alerts;
-            let is_wanted = |finding: &&Finding| {
+            let matches_request = |finding: &&Finding| {
                 finding.last_ms >= message.since_ms
                     && (message.id.is_empty() || message.id == finding.id)
                     && after.as_ref().is_none_or(|after| position(finding) > *after)
             };
-            let visible = alerts.findings().filter(is_wanted).filter_map(|finding| {
+            let visible = alerts.findings().filter(matches_request).filter_map(|finding| {
                 let seen =
-                    reader.as_ref().map_or_else(|| Some(finding.clone()), |it| it.sees(finding))?;
+                    reader.as_ref().map_or_else(|| Some(finding.clone()), |it| it.visible_part(finding))?;
                 Some((seen, alerts.expected_until_ms(finding)))
             });
             let mut findings: Vec<_> = visible.collect();
@@ -247,7 +247,7 @@ impl Reader {
     }
 
     /// The part of a finding that this user may see.
-    fn sees(&self, finding: &Finding) -> Option<Finding> {
+    fn visible_part(&self, finding: &Finding) -> Option<Finding> {
         let is_in_home =
             finding.home.is_some_and(|home| self.homes.contains(&InodeId::from_bytes(home.0)));
         let is_about_files =

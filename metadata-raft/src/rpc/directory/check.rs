@@ -50,7 +50,7 @@ impl Directory {
             None => self.view().await.map(|_| true)?,
             Some(size) => size > self.recent.latest() && self.reads.confirm().await.is_ok(),
         };
-        let (present, place) = self
+        let (present, permit) = self
             .reads
             .unconfirmed()
             .await
@@ -59,7 +59,7 @@ impl Directory {
         let present = Arc::new(present);
         let checker = Checker { directory: self.clone(), present, is_confirmed, proof };
         reading(move || {
-            let _place = place;
+            let _permit = permit;
             let verdicts = claims.into_iter().map(|claim| checker.verdict(claim));
             let answer = encode(&verdicts.collect::<Result<Vec<_>, _>>()?).into();
             let draft = Draft::new(pb::AskResponse { answer, ..Default::default() });
@@ -92,14 +92,14 @@ impl Checker {
         }
         let recent = &self.directory.recent;
         let superseded_ms = recent.superseded_for(size).as_millis().try_into().unwrap_or(u64::MAX);
-        let then = if size == current { Some(Arc::clone(&self.present)) } else { recent.at(size) };
+        let past_view = if size == current { Some(Arc::clone(&self.present)) } else { recent.at(size) };
         // Repeating a read is not audited, so require a signed original that was, or else a session that is still open.
         let key = group.descriptor().member_key(claim.signed.member);
         let is_signed = key.is_some_and(|key| claim.signed.verify(&group.cluster(), &key).is_ok());
         let is_open = |proof| authorised(&*self.present, proof, &Note::default()).is_ok();
-        let then =
-            then.filter(|_| is_signed || key.is_none() && self.proof.as_ref().is_some_and(is_open));
-        let answer = then.and_then(|then| self.repeat(then, &request, message));
+        let past_view =
+            past_view.filter(|_| is_signed || key.is_none() && self.proof.as_ref().is_some_and(is_open));
+        let answer = past_view.and_then(|past_view| self.repeat(past_view, &request, message));
         Ok(Verdict::Read { root: head.root, superseded_ms, answer })
     }
 

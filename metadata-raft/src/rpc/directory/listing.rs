@@ -19,7 +19,7 @@ use crate::storage::store::View;
 /// Maximum cached views. Each pins data that compaction could otherwise drop.
 const LISTINGS_MAX: usize = 32;
 /// Idle timeout of a listing.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum lifetime of a listing.
 const AGE_MAX: Duration = Duration::from_secs(600);
 
@@ -58,17 +58,17 @@ impl Token {
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self, Status> {
-        let refused = || invalid(Reason::PageToken, "invalid page token");
+        let invalid_token = || invalid(Reason::PageToken, "invalid page token");
         let parts: Vec<&str> = text.split('.').collect();
-        let &["1", member, listing, after] = parts.as_slice() else { return Err(refused()) };
-        let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| refused());
+        let &["1", member, listing, after] = parts.as_slice() else { return Err(invalid_token()) };
+        let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| invalid_token());
         let token = Self {
             member: MemberId::from_u64(number(member)?),
             listing: number(listing)?,
-            after: after.parse().map_err(|_| refused())?,
+            after: after.parse().map_err(|_| invalid_token())?,
         };
         // Accept only the canonical encoding.
-        if token.to_string() == text { Ok(token) } else { Err(refused()) }
+        if token.to_string() == text { Ok(token) } else { Err(invalid_token()) }
     }
 }
 
@@ -83,21 +83,21 @@ pub(crate) struct Listings {
 struct State {
     next: u64,
     /// The least recently used first.
-    kept: VecDeque<Kept>,
+    cached: VecDeque<CachedListing>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CachedListing {
     id: u64,
-    begun: Instant,
-    used: Instant,
+    created_at: Instant,
+    used_at: Instant,
     listing: Arc<Listing>,
 }
 
 impl Listings {
     /// `first` is the first listing ID. A random value invalidates tokens from earlier runs.
     pub(crate) fn new(me: MemberId, first: u64) -> Self {
-        Self { me, state: Mutex::new(State { next: first, kept: VecDeque::new() }) }
+        Self { me, state: Mutex::new(State { next: first, cached: VecDeque::new() }) }
     }
 
     /// Caches a listing and returns the token for the page after `after`.
@@ -107,13 +107,13 @@ impl Listings {
 
     fn keep_at(&self, listing: Arc<Listing>, after: NameTag, now: Instant) -> Token {
         let mut state = self.state.lock();
-        state.forget_old(now);
-        if state.kept.len() >= LISTINGS_MAX {
-            state.kept.pop_front();
+        state.evict_expired(now);
+        if state.cached.len() >= LISTINGS_MAX {
+            state.cached.pop_front();
         }
         let id = state.next;
         state.next = id.wrapping_add(1);
-        state.kept.push_back(Kept { id, begun: now, used: now, listing });
+        state.cached.push_back(CachedListing { id, created_at: now, used_at: now, listing });
         Token { member: self.me, listing: id, after }
     }
 
@@ -124,29 +124,29 @@ impl Listings {
 
     fn find_at(&self, token: &Token, now: Instant) -> Result<Arc<Listing>, Status> {
         let mut state = self.state.lock();
-        state.forget_old(now);
-        let place = state.kept.iter().position(|kept| kept.id == token.listing);
-        let found = place.filter(|_| token.member == self.me);
-        let Some(mut kept) = found.and_then(|place| state.kept.remove(place)) else {
+        state.evict_expired(now);
+        let index = state.cached.iter().position(|cached| cached.id == token.listing);
+        let found = index.filter(|_| token.member == self.me);
+        let Some(mut cached) = found.and_then(|index| state.cached.remove(index)) else {
             return Err(snapshot_gone());
         };
-        kept.used = now;
-        let listing = Arc::clone(&kept.listing);
-        state.kept.push_back(kept);
+        cached.used_at = now;
+        let listing = Arc::clone(&cached.listing);
+        state.cached.push_back(cached);
         Ok(listing)
     }
 
     /// Drops expired listings to release their views.
     pub(crate) fn sweep(&self) {
-        self.state.lock().forget_old(Instant::now());
+        self.state.lock().evict_expired(Instant::now());
     }
 }
 
 impl State {
-    fn forget_old(&mut self, now: Instant) {
-        self.kept.retain(|kept| {
-            now.saturating_duration_since(kept.used) < IDLE_MAX
-                && now.saturating_duration_since(kept.begun) < AGE_MAX
+    fn evict_expired(&mut self, now: Instant) {
+        self.cached.retain(|cached| {
+            now.saturating_duration_since(cached.used_at) < IDLE_TIMEOUT
+                && now.saturating_duration_since(cached.created_at) < AGE_MAX
         });
     }
 }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn listings_are_few_and_short_lived() {
+    fn listings_are_evicted_by_count_and_age() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), &ClusterId::from_bytes([1; 32]), ME).unwrap();
         let listings = Listings::new(ME, u64::MAX);
@@ -207,12 +207,12 @@ mod tests {
     }
 
     #[test]
-    fn a_token_has_one_text() {
+    fn only_canonical_tokens_parse() {
         let token = Token { member: ME, listing: 5, after: NameTag::from_bytes([0xab; 32]) };
         let text = token.to_string();
         assert_eq!(Token::parse(&text).unwrap(), token);
         let tag = "ab".repeat(32);
-        for wrong in [
+        for malformed in [
             String::new(),
             text.to_uppercase(),
             text.replacen("1.", "2.", 1),
@@ -220,7 +220,7 @@ mod tests {
             format!("1.7.5.{tag}"),
             format!("1.+000000000000007.0000000000000005.{tag}"),
         ] {
-            assert_eq!(Token::parse(&wrong).unwrap_err().code(), Code::InvalidArgument, "{wrong}");
+            assert_eq!(Token::parse(&malformed).unwrap_err().code(), Code::InvalidArgument, "{malformed}");
         }
     }
 }

@@ -15,11 +15,11 @@ use coffer_service::observe::audit::Note;
 use tonic::{Code, Status};
 
 use super::listing::{Listing, Listings, Token, snapshot_gone};
-use super::proofs::{Answers, TicketOffice};
-use super::questions::{Question, inode, parse_want};
+use super::proofs::{ResponseBuilder, TicketIssuer};
+use super::queries::{ParsedQuery, inode, parse_want};
 use crate::cluster::group::Group;
 use crate::context::authorised;
-use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::status::{invalid, query_error_status, store_failed};
 use crate::rpc::acts;
 use crate::storage::store::View;
 
@@ -46,31 +46,31 @@ pub(super) struct Lookup {
 }
 
 impl Lookup {
-    fn office(&self, principal: PrincipalId) -> TicketOffice {
-        TicketOffice { group: Arc::clone(&self.group), principal, proof: self.proof.clone() }
+    fn ticket_issuer(&self, principal: PrincipalId) -> TicketIssuer {
+        TicketIssuer { group: Arc::clone(&self.group), principal, proof: self.proof.clone() }
     }
 
     pub(super) fn read(&self, message: pb::ReadRequest) -> Result<pb::ReadResponse, Status> {
         let (view, proof, note) = (&*self.view, &self.proof, &self.note);
         let pb::ReadRequest { queries, min_revision } = message;
-        let questions = Question::parse_all(queries)?;
+        let parsed_queries = ParsedQuery::parse_all(queries)?;
         let principal = authorised(view, proof, note)?;
-        let revision = fresh_enough(view, min_revision)?;
-        let office = self.office(principal);
-        let mut answers = Answers::new(view, &office);
-        let mut list = Vec::with_capacity(questions.len());
-        let mut looked_at = Vec::with_capacity(questions.len());
-        for question in questions {
-            let asked = acts::of_question(&question);
-            let answer = question.answer(view, &mut answers);
-            list.push(answer.inspect_err(|_| note.acts(vec![asked.clone()]))?);
-            looked_at.push(answers.take_read().unwrap_or(asked));
+        let revision = check_min_revision(view, min_revision)?;
+        let issuer = self.ticket_issuer(principal);
+        let mut answers = ResponseBuilder::new(view, &issuer);
+        let mut list = Vec::with_capacity(parsed_queries.len());
+        let mut audit_acts = Vec::with_capacity(parsed_queries.len());
+        for parsed in parsed_queries {
+            let act = acts::of_query(&parsed);
+            let answer = parsed.answer(view, &mut answers);
+            list.push(answer.inspect_err(|_| note.acts(vec![act.clone()]))?);
+            audit_acts.push(answers.take_read().unwrap_or(act));
             if answers.bytes() > ANSWER_BYTES_MAX {
                 let text = "the response is too large; send fewer queries per request";
                 return Err(invalid(Reason::AnswerTooLarge, text));
             }
         }
-        note.acts(acts::grouped(looked_at));
+        note.acts(acts::grouped(audit_acts));
         Ok(pb::ReadResponse {
             revision,
             log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
@@ -101,11 +101,11 @@ impl Lookup {
             // The session must be open now, regardless of the listing's snapshot.
             _ => authorised(view, &self.proof, note)?,
         };
-        let revision = fresh_enough(view, message.min_revision)?;
+        let revision = check_min_revision(view, message.min_revision)?;
         note.acts(vec![acts::list(&directory, &[])]);
-        let office = self.office(principal);
+        let issuer = self.ticket_issuer(principal);
         let after = token.map_or(first_after, |token| Some(token.after));
-        let mut later = None;
+        let mut revocations = None;
         let listing = match token.filter(|_| self.repeats_in.is_none()) {
             None => {
                 let (view, deleted, at) = (Arc::clone(&self.view), message.deleted, message.at);
@@ -124,15 +124,15 @@ impl Lookup {
                 }
                 // A caller who has lost access gets no further page.
                 if query::is_denied(view, principal, &directory).map_err(store_failed)? {
-                    return Err(query_refused(QueryError::Denied));
+                    return Err(query_error_status(QueryError::Denied));
                 }
-                later = Later::of(Arc::clone(&self.view), &listing).map_err(store_failed)?;
+                revocations = RevocationCheck::of(Arc::clone(&self.view), &listing).map_err(store_failed)?;
                 listing
             }
         };
-        let mut answers = Answers::new(&*listing.view, &office);
-        if let Some(later) = &later {
-            answers.tickets_after(later.void_until_ms);
+        let mut answers = ResponseBuilder::new(&*listing.view, &issuer);
+        if let Some(revocations) = &revocations {
+            answers.tickets_after(revocations.void_until_ms);
         }
         let (mut entries, mut digests, mut read) = (Vec::new(), Vec::new(), Vec::new());
         let mut purged = 0;
@@ -143,8 +143,8 @@ impl Lookup {
             })?
         } else {
             page(&listing, after, page_size, LIST_STEP, |entry| {
-                if let Some(later) = &later
-                    && later.is_lost(&listing.view, &entry)?
+                if let Some(revocations) = &revocations
+                    && revocations.is_lost(&listing.view, &entry)?
                 {
                     return Err(snapshot_gone());
                 }
@@ -162,7 +162,7 @@ impl Lookup {
         let has_gap = has_gap(&*listing.view, &directory, listing.at).map_err(store_failed)?;
         purged += u32::from(has_gap && after.is_none());
         if purged > 0 && !message.skip_purged {
-            return Err(query_refused(QueryError::Purged));
+            return Err(query_error_status(QueryError::Purged));
         }
         if !read.is_empty() {
             note.acts(vec![match listing.want.to_slot {
@@ -201,14 +201,14 @@ impl Lookup {
         let before = parse_versions_token(&file, &message.page_token)?;
         let principal = authorised(view, proof, note)?;
         note.acts(vec![acts::act_on("list_versions", Some(&file))]);
-        let revision = fresh_enough(view, message.min_revision)?;
-        let office = self.office(principal);
-        let mut answers = Answers::new(view, &office);
+        let revision = check_min_revision(view, message.min_revision)?;
+        let issuer = self.ticket_issuer(principal);
+        let mut answers = ResponseBuilder::new(view, &issuer);
         let (mut versions, mut before) = (Vec::new(), before);
         loop {
             let step = LIST_STEP.min(page_size - versions.len());
             let (found, next) =
-                query::versions(view, principal, &file, before, step).map_err(query_refused)?;
+                query::versions(view, principal, &file, before, step).map_err(query_error_status)?;
             for leaf in found {
                 let log_time_ms = leaf.time.unix_ms();
                 versions.push(pb::Version { head: Some(answers.leaf(leaf)?), log_time_ms });
@@ -232,7 +232,7 @@ impl Lookup {
 
 /// Returns the view's revision, which must be at least `min_revision`. A confirmed view that is older means that an
 /// acknowledged write was lost or never committed, so the read fails.
-fn fresh_enough(
+fn check_min_revision(
     view: &impl coffer_metadata_core::Tables,
     min_revision: u64,
 ) -> Result<u64, Status> {
@@ -247,13 +247,13 @@ fn fresh_enough(
 }
 
 /// The current state, kept if the caller has lost access to anything since the listing began.
-struct Later {
+struct RevocationCheck {
     present: Arc<View>,
     principal: PrincipalId,
     void_until_ms: u64,
 }
 
-impl Later {
+impl RevocationCheck {
     fn of(present: Arc<View>, listing: &Listing) -> Result<Option<Self>, TableError> {
         let (principal, since) = (listing.principal, query::log_time(&*listing.view)?);
         if !query::has_lost_since(&*present, &principal, since)? {
@@ -288,8 +288,8 @@ fn page(
             0 => query::list(view, *principal, directory, after.as_ref(), step, want, *deleted),
             at => query::list_at(view, *principal, directory, after.as_ref(), step, want, *at),
         };
-        let (found, next) = found.map_err(query_refused)?;
-        let is_cut = found.len() < step;
+        let (found, next) = found.map_err(query_error_status)?;
+        let is_short_batch = found.len() < step;
         let mut found = found.into_iter().peekable();
         while let Some(entry) = found.next() {
             let tag = entry.key.tag;
@@ -299,7 +299,7 @@ fn page(
             }
         }
         after = next;
-        if taken >= page_size || is_cut || after.is_none() {
+        if taken >= page_size || is_short_batch || after.is_none() {
             return Ok(after);
         }
     }
@@ -314,10 +314,10 @@ fn digest(found: &FoundEntry) -> pb::Digest {
     pb::Digest { tag: found.key.tag.as_bytes().to_vec().into(), leaves: hashes.into() }
 }
 
-fn page_size(asked: u32) -> Result<usize, Status> {
-    match asked {
+fn page_size(requested: u32) -> Result<usize, Status> {
+    match requested {
         0 => Ok(PAGE_SIZE),
-        1..=PAGE_SIZE_MAX => Ok(usize::try_from(asked).unwrap_or(PAGE_SIZE)),
+        1..=PAGE_SIZE_MAX => Ok(usize::try_from(requested).unwrap_or(PAGE_SIZE)),
         _ => Err(invalid(Reason::PageSize, "the page size must be at most 1000")),
     }
 }
@@ -331,10 +331,10 @@ fn parse_versions_token(file: &InodeId, token: &str) -> Result<Option<u64>, Stat
     if token.is_empty() {
         return Ok(None);
     }
-    let refused = || invalid(Reason::PageToken, "the page token belongs to a different listing");
-    let rest = token.strip_prefix("1.").ok_or_else(refused)?;
-    let (inode, before) = rest.split_once('.').ok_or_else(refused)?;
-    let before: u64 = before.parse().map_err(|_| refused())?;
+    let invalid_token = || invalid(Reason::PageToken, "the page token belongs to a different listing");
+    let rest = token.strip_prefix("1.").ok_or_else(invalid_token)?;
+    let (inode, before) = rest.split_once('.').ok_or_else(invalid_token)?;
+    let before: u64 = before.parse().map_err(|_| invalid_token())?;
     let same = inode.parse() == Ok(*file) && versions_token(file, before) == token;
-    if same { Ok(Some(before)) } else { Err(refused()) }
+    if same { Ok(Some(before)) } else { Err(invalid_token()) }
 }

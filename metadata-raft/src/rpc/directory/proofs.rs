@@ -29,7 +29,7 @@ const SHARED_CHUNKS_MAX: usize = 128;
 
 /// Signs tickets for one caller.
 #[derive(Clone)]
-pub(crate) struct TicketOffice {
+pub(crate) struct TicketIssuer {
     pub(crate) group: Arc<Group>,
     pub(crate) principal: PrincipalId,
     pub(crate) proof: SessionProof,
@@ -38,7 +38,7 @@ pub(crate) struct TicketOffice {
 /// The time up to which the caller's tickets are revoked, looked up once per response.
 type VoidUntil = OnceCell<u64>;
 
-impl TicketOffice {
+impl TicketIssuer {
     /// Signs a ticket. Storage nodes reject tickets issued before their user last lost access, by expiry time, so this
     /// one expires after those.
     pub(crate) fn issue(
@@ -68,9 +68,9 @@ impl TicketOffice {
 }
 
 /// Builder for one response.
-pub(crate) struct Answers<'a, T> {
+pub(crate) struct ResponseBuilder<'a, T> {
     tables: &'a T,
-    office: &'a TicketOffice,
+    issuer: &'a TicketIssuer,
     proofs: pb::Proofs,
     headers: HashMap<u64, u32>,
     ops: HashMap<OpRef, u32>,
@@ -81,11 +81,11 @@ pub(crate) struct Answers<'a, T> {
     read: Option<AuditedAction>,
 }
 
-impl<'a, T: Tables> Answers<'a, T> {
-    pub(crate) fn new(tables: &'a T, office: &'a TicketOffice) -> Self {
+impl<'a, T: Tables> ResponseBuilder<'a, T> {
+    pub(crate) fn new(tables: &'a T, issuer: &'a TicketIssuer) -> Self {
         Self {
             tables,
-            office,
+            issuer,
             proofs: pb::Proofs::default(),
             headers: HashMap::new(),
             ops: HashMap::new(),
@@ -121,7 +121,7 @@ impl<'a, T: Tables> Answers<'a, T> {
     }
 
     pub(crate) const fn principal(&self) -> PrincipalId {
-        self.office.principal
+        self.issuer.principal
     }
 
     pub(crate) fn into_proofs(mut self) -> Result<pb::Proofs, Status> {
@@ -135,7 +135,7 @@ impl<'a, T: Tables> Answers<'a, T> {
     }
 
     /// Adds the proof of an op that sets no leaf.
-    pub(crate) fn op_alone(&mut self, at: OpRef) -> Result<pb::ProvenLeaf, Status> {
+    pub(crate) fn op_without_leaf(&mut self, at: OpRef) -> Result<pb::ProvenLeaf, Status> {
         self.bytes += OVERHEAD_BYTES;
         Ok(pb::ProvenLeaf { op: self.op(at)?, payload: bytes::Bytes::new() })
     }
@@ -231,7 +231,7 @@ impl<'a, T: Tables> Answers<'a, T> {
             let text = "the slot range covers too many chunks for one ticket; request fewer slots, or start at a multiple of 64";
             return Err(invalid(Reason::SlotRange, text));
         }
-        let ticket = self.office.issue(self.tables, &self.void_until, Grant::Read { chunks })?;
+        let ticket = self.issuer.issue(self.tables, &self.void_until, Grant::Read { chunks })?;
         self.bytes += ticket.len();
         Ok(ticket.into())
     }

@@ -43,13 +43,13 @@ impl Draft {
     }
 
     /// Only final errors are signed. The gateway or client retries the others.
-    fn of_refusal(refusal: Status, note: &Note) -> Result<Self, Status> {
-        if is_retryable(&refusal) || refusal.code() == Code::Internal {
-            return Err(refusal);
+    fn of_refusal(error: Status, note: &Note) -> Result<Self, Status> {
+        if is_retryable(&error) || error.code() == Code::Internal {
+            return Err(error);
         }
         let (answer, refusal_text) =
-            (encode(&to_refusal(&refusal)).into(), refusal.message().into());
-        note.refused(refusal);
+            (encode(&to_refusal(&error)).into(), error.message().into());
+        note.refused(error);
         Ok(Self::new(pb::AskResponse { answer, refused: true, refusal_text, ..Default::default() }))
     }
 
@@ -98,8 +98,8 @@ impl Lookup {
             Method::ListVersions => self.versions(&parse(message)?).map(Draft::of_response),
             Method::Submit | Method::Check => return Err(invalid(Reason::Invalid, "not a read")),
         };
-        answered.or_else(|refusal| {
-            Ok(Draft { is_repeatable: !is_later_page, ..Draft::of_refusal(refusal, &self.note)? })
+        answered.or_else(|error| {
+            Ok(Draft { is_repeatable: !is_later_page, ..Draft::of_refusal(error, &self.note)? })
         })
     }
 }
@@ -151,8 +151,8 @@ impl Directory {
                             let revision = response.revision;
                             (Draft::new(reply_with(response)), self.reads.local(), revision)
                         }
-                        Err(refusal) => {
-                            let draft = Draft::of_refusal(refusal, &note)?;
+                        Err(error) => {
+                            let draft = Draft::of_refusal(error, &note)?;
                             (draft, self.view().await?.into_view().0, 0)
                         }
                     };
@@ -178,13 +178,13 @@ impl Directory {
         request: &Request<pb::AskRequest>,
         header: &answer::Request,
     ) -> Result<Result<SessionProof, Status>, Status> {
-        let refused = |text| status(Code::Unauthenticated, Reason::SessionRequired, text, &[]);
+        let unauthenticated = |text| status(Code::Unauthenticated, Reason::SessionRequired, text, &[]);
         let Some(named) = header.session else {
-            return Ok(Err(refused("this call requires a session; log in first")));
+            return Ok(Err(unauthenticated("this call requires a session; log in first")));
         };
         match self.context.proof(request)? {
             proof if proof.certificate == named => Ok(Ok(proof)),
-            _ => Err(refused("the request names a different session than its proof")),
+            _ => Err(unauthenticated("the request names a different session than its proof")),
         }
     }
 
@@ -201,8 +201,8 @@ impl Directory {
         };
         let reply = self.context.forward(to, request, call).await.map(Response::into_inner)?;
         if reply.refused {
-            let refusal = decode("refusal", &reply.answer).map_err(malformed)?;
-            note.refused(of_refusal(refusal, &reply.refusal_text));
+            let error = decode("refusal", &reply.answer).map_err(malformed)?;
+            note.refused(of_refusal(error, &reply.refusal_text));
         } else if method == Method::Submit {
             let response: pb::SubmitResponse = response_of(&reply).map_err(malformed)?;
             note_outcomes(&note, &response.outcomes);

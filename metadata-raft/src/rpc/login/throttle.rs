@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use crate::context::MemberContext;
 
 /// Guesses per minute for one name from one network.
-const SHARE_MAX: u16 = 10;
+const PAIR_MAX: u16 = 10;
 /// Guesses per minute for one name from all networks.
 const NAME_MAX: u16 = 30;
 /// Guesses per minute from one network for all names.
@@ -32,22 +32,22 @@ const NETWORK_MAX: u16 = 100;
 const MINUTE_MS: u64 = 60_000;
 /// Buckets per table. Keys are mapped by a keyed hash, so tables never grow and entries cannot be evicted. A collision
 /// only shares a limit.
-const PLACES: usize = 1 << 16;
+const BUCKETS: usize = 1 << 16;
 /// How often followers poll the leader's counts.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The buckets in which a guess is counted.
-struct Places {
-    share: usize,
+struct Buckets {
+    pair: usize,
     name: usize,
     network: usize,
     /// Non-zero fingerprint that distinguishes collisions in the table of familiar networks.
-    mark: u16,
+    fingerprint: u16,
 }
 
 /// The current minute's guess counts, and the networks from which users have logged in.
-pub(crate) struct Guesses {
+pub(crate) struct LoginThrottle {
     key: Hash,
     counts: Mutex<Counts>,
 }
@@ -62,10 +62,10 @@ struct Counts {
     familiar: Vec<u16>,
 }
 
-impl Guesses {
+impl LoginThrottle {
     /// `key` is a secret shared by all members.
     pub(crate) fn new(key: Hash) -> Self {
-        let table = || vec![0; PLACES];
+        let table = || vec![0; BUCKETS];
         let counts = Counts {
             minute: 0,
             shares: table(),
@@ -83,44 +83,44 @@ impl Guesses {
         from: Option<IpAddr>,
         now_ms: u64,
     ) -> Result<(), Status> {
-        let at = self.places(name, from);
+        let buckets = self.buckets(name, from);
         let mut counts = self.counts.lock();
-        counts.begin(now_ms / MINUTE_MS);
-        let is_familiar = counts.familiar[at.share] == at.mark;
-        let refused = if counts.shares[at.share] >= SHARE_MAX {
+        counts.roll_over(now_ms / MINUTE_MS);
+        let is_familiar = counts.familiar[buckets.pair] == buckets.fingerprint;
+        let rejection = if counts.shares[buckets.pair] >= PAIR_MAX {
             Some("too many attempts for this name; wait a minute")
         } else if is_familiar {
             None
-        } else if counts.names[at.name] >= NAME_MAX {
+        } else if counts.names[buckets.name] >= NAME_MAX {
             Some("too many attempts for this name across all networks; wait a minute")
-        } else if counts.networks[at.network] >= NETWORK_MAX {
+        } else if counts.networks[buckets.network] >= NETWORK_MAX {
             Some("too many attempts from this network; wait a minute")
         } else {
             None
         };
-        if let Some(text) = refused {
+        if let Some(text) = rejection {
             let left = Duration::from_millis(MINUTE_MS - now_ms % MINUTE_MS);
             let (code, reason) = (Code::ResourceExhausted, Reason::TooManyAttempts);
             return Err(status_with_retry(code, reason, text, &[], left));
         }
-        for count in counts.of(&at) {
+        for count in counts.of(&buckets) {
             *count = count.saturating_add(1);
         }
         Ok(())
     }
 
     /// Refunds a guess after a successful login, and marks the network as familiar.
-    pub(crate) fn forgive(&self, name: &UserName, from: Option<IpAddr>) {
-        let at = self.places(name, from);
+    pub(crate) fn refund(&self, name: &UserName, from: Option<IpAddr>) {
+        let buckets = self.buckets(name, from);
         let mut counts = self.counts.lock();
-        for count in counts.of(&at) {
+        for count in counts.of(&buckets) {
             *count = count.saturating_sub(1);
         }
-        counts.familiar[at.share] = at.mark;
+        counts.familiar[buckets.pair] = buckets.fingerprint;
     }
 
     /// Exports the counts for other members.
-    pub(crate) fn told(&self) -> pb::GetGuessesResponse {
+    pub(crate) fn export(&self) -> pb::GetGuessesResponse {
         let counts = self.counts.lock();
         pb::GetGuessesResponse {
             minute: counts.minute,
@@ -132,42 +132,42 @@ impl Guesses {
     }
 
     /// Merges the leader's counts.
-    pub(crate) fn learn(&self, told: &pb::GetGuessesResponse) {
+    pub(crate) fn merge(&self, response: &pb::GetGuessesResponse) {
         let mut counts = self.counts.lock();
-        for (place, mark) in dense(&told.familiar) {
-            counts.familiar[place] = mark;
+        for (bucket, fingerprint) in dense(&response.familiar) {
+            counts.familiar[bucket] = fingerprint;
         }
-        if told.minute < counts.minute {
+        if response.minute < counts.minute {
             return;
         }
-        counts.begin(told.minute);
-        for (place, count) in dense(&told.shares) {
-            counts.shares[place] = counts.shares[place].max(count);
+        counts.roll_over(response.minute);
+        for (bucket, count) in dense(&response.shares) {
+            counts.shares[bucket] = counts.shares[bucket].max(count);
         }
-        for (place, count) in dense(&told.names) {
-            counts.names[place] = counts.names[place].max(count);
+        for (bucket, count) in dense(&response.names) {
+            counts.names[bucket] = counts.names[bucket].max(count);
         }
-        for (place, count) in dense(&told.networks) {
-            counts.networks[place] = counts.networks[place].max(count);
+        for (bucket, count) in dense(&response.networks) {
+            counts.networks[bucket] = counts.networks[bucket].max(count);
         }
     }
 
     /// Polls the leader's counts while this member is a follower.
     pub(crate) async fn follow(&self, context: MemberContext, stop: CancellationToken) {
-        let mut turn = interval(ASK_EVERY);
-        turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = turn.tick() => {}
+                _ = ticker.tick() => {}
             }
             let Some(leader) = context.other_leader() else { continue };
             let Some(channel) = context.channels.calls(leader) else { continue };
             let mut client = MemberServiceClient::new(channel);
             let answer = catch_decode_panic(client.get_guesses(pb::GetGuessesRequest {}));
             // Older releases lack this RPC; a new leader then starts from zero.
-            if let Ok(Ok(told)) = timeout(ASK_TIMEOUT, answer).await {
-                self.learn(told.get_ref());
+            if let Ok(Ok(response)) = timeout(POLL_TIMEOUT, answer).await {
+                self.merge(response.get_ref());
             }
         }
     }
@@ -179,27 +179,27 @@ impl Guesses {
         format!("name {}", &hash[..16])
     }
 
-    fn places(&self, name: &UserName, from: Option<IpAddr>) -> Places {
+    fn buckets(&self, name: &UserName, from: Option<IpAddr>) -> Buckets {
         let network = from.map(|from| Network::around(from).to_string()).unwrap_or_default();
         let hash = |what: &str| {
             let counted = [self.key.as_bytes().as_slice(), what.as_bytes()].concat();
             *Hash::of("coffer/v1/member/guess", &counted).as_bytes()
         };
-        let place = |hash: &[u8; 32]| usize::from(u16::from_le_bytes([hash[0], hash[1]]));
+        let bucket = |hash: &[u8; 32]| usize::from(u16::from_le_bytes([hash[0], hash[1]]));
         // The separator is unambiguous: names and networks contain no spaces.
-        let share = hash(&format!("{name} {network}"));
-        Places {
-            share: place(&share),
-            name: place(&hash(name.as_str())),
-            network: place(&hash(&format!(" {network}"))),
-            mark: u16::from_le_bytes([share[2], share[3]]).max(1),
+        let pair = hash(&format!("{name} {network}"));
+        Buckets {
+            pair: bucket(&pair),
+            name: bucket(&hash(name.as_str())),
+            network: bucket(&hash(&format!(" {network}"))),
+            fingerprint: u16::from_le_bytes([pair[2], pair[3]]).max(1),
         }
     }
 }
 
 impl Counts {
     /// Resets the counts when the minute changes.
-    fn begin(&mut self, minute: u64) {
+    fn roll_over(&mut self, minute: u64) {
         if self.minute != minute {
             self.minute = minute;
             for table in [&mut self.shares, &mut self.names, &mut self.networks] {
@@ -208,22 +208,22 @@ impl Counts {
         }
     }
 
-    fn of(&mut self, at: &Places) -> [&mut u16; 3] {
-        [&mut self.shares[at.share], &mut self.names[at.name], &mut self.networks[at.network]]
+    fn of(&mut self, buckets: &Buckets) -> [&mut u16; 3] {
+        [&mut self.shares[buckets.pair], &mut self.names[buckets.name], &mut self.networks[buckets.network]]
     }
 }
 
 /// Encodes the non-zero buckets as alternating indices and values.
 fn sparse(table: &[u16]) -> Vec<u32> {
     let filled = (0u32..).zip(table).filter(|(_, value)| **value != 0);
-    filled.flat_map(|(place, value)| [place, u32::from(*value)]).collect()
+    filled.flat_map(|(bucket, value)| [bucket, u32::from(*value)]).collect()
 }
 
 /// Decodes the output of [`sparse`], skipping out-of-range pairs.
-fn dense(told: &[u32]) -> impl Iterator<Item = (usize, u16)> {
-    told.chunks_exact(2).filter_map(|pair| {
-        let place = usize::try_from(pair[0]).ok().filter(|place| *place < PLACES)?;
-        Some((place, u16::try_from(pair[1]).ok()?))
+fn dense(response: &[u32]) -> impl Iterator<Item = (usize, u16)> {
+    response.chunks_exact(2).filter_map(|pair| {
+        let bucket = usize::try_from(pair[0]).ok().filter(|bucket| *bucket < BUCKETS)?;
+        Some((bucket, u16::try_from(pair[1]).ok()?))
     })
 }
 
@@ -237,8 +237,8 @@ mod tests {
     /// The start of a minute.
     const NOW: u64 = 1_000 * MINUTE_MS;
 
-    fn guesses() -> Guesses {
-        Guesses::new(Hash::from_bytes([7; 32]))
+    fn throttle() -> LoginThrottle {
+        LoginThrottle::new(Hash::from_bytes([7; 32]))
     }
 
     fn name(text: &str) -> UserName {
@@ -250,72 +250,72 @@ mod tests {
     }
 
     /// How many of `tries` guesses are allowed.
-    fn through(guesses: &Guesses, name: &UserName, from: Option<IpAddr>, tries: usize) -> usize {
-        (0..tries).filter(|_| guesses.count(name, from, NOW).is_ok()).count()
+    fn allowed(throttle: &LoginThrottle, name: &UserName, from: Option<IpAddr>, tries: usize) -> usize {
+        (0..tries).filter(|_| throttle.count(name, from, NOW).is_ok()).count()
     }
 
     #[test]
-    fn guesses_are_bounded_and_a_right_password_is_none() {
-        let (guesses, alice, home) = (guesses(), name("alice"), from("192.0.2.1"));
+    fn only_failed_logins_count_towards_limit() {
+        let (throttle, alice, home) = (throttle(), name("alice"), from("192.0.2.1"));
         for _ in 0..100 {
-            guesses.count(&alice, home, NOW).unwrap();
-            guesses.forgive(&alice, home);
+            throttle.count(&alice, home, NOW).unwrap();
+            throttle.refund(&alice, home);
         }
-        assert_eq!(through(&guesses, &alice, home, 20), usize::from(SHARE_MAX));
-        let refused = guesses.count(&alice, home, NOW + 3_000).unwrap_err();
-        assert_eq!(refused.code(), Code::ResourceExhausted);
-        assert_eq!(retry_delay(&refused), Some(Duration::from_secs(57)));
-        guesses.count(&alice, home, NOW + MINUTE_MS).unwrap();
+        assert_eq!(allowed(&throttle, &alice, home, 20), usize::from(PAIR_MAX));
+        let rejection = throttle.count(&alice, home, NOW + 3_000).unwrap_err();
+        assert_eq!(rejection.code(), Code::ResourceExhausted);
+        assert_eq!(retry_delay(&rejection), Some(Duration::from_secs(57)));
+        throttle.count(&alice, home, NOW + MINUTE_MS).unwrap();
     }
 
     /// Attackers cannot lock a user out by name alone, and together get only a few guesses.
     #[test]
-    fn strangers_lock_nobody_out() {
-        let (guesses, alice) = (guesses(), name("alice"));
-        let (home, away) = (from("192.0.2.1"), from("2001:db8::1"));
-        guesses.count(&alice, home, NOW).unwrap();
-        guesses.forgive(&alice, home);
-        assert_eq!(through(&guesses, &alice, from("198.51.100.1"), 50), usize::from(SHARE_MAX));
+    fn attackers_cannot_lock_out_user() {
+        let (throttle, alice) = (throttle(), name("alice"));
+        let (home, new_network) = (from("192.0.2.1"), from("2001:db8::1"));
+        throttle.count(&alice, home, NOW).unwrap();
+        throttle.refund(&alice, home);
+        assert_eq!(allowed(&throttle, &alice, from("198.51.100.1"), 50), usize::from(PAIR_MAX));
         // A new network still works alongside one attacker, and a familiar one alongside any number.
-        guesses.count(&alice, away, NOW).unwrap();
-        let crowd = (0..100).map(|at| from(&format!("10.0.{at}.1")));
-        let sum: usize = crowd.map(|from| through(&guesses, &alice, from, 20)).sum();
+        throttle.count(&alice, new_network, NOW).unwrap();
+        let attackers = (0..100).map(|index| from(&format!("10.0.{index}.1")));
+        let sum: usize = attackers.map(|from| allowed(&throttle, &alice, from, 20)).sum();
         assert!(sum < usize::from(NAME_MAX), "{sum} guesses");
-        guesses.count(&alice, away, NOW).unwrap_err();
-        guesses.count(&alice, home, NOW).unwrap();
+        throttle.count(&alice, new_network, NOW).unwrap_err();
+        throttle.count(&alice, home, NOW).unwrap();
     }
 
     /// One network cannot collect all users' keyrings.
     #[test]
-    fn one_network_gets_few_names() {
-        let (guesses, bob) = (guesses(), name("bob"));
-        guesses.count(&bob, from("198.51.100.9"), NOW).unwrap();
-        guesses.forgive(&bob, from("198.51.100.9"));
+    fn network_limit_bounds_name_enumeration() {
+        let (throttle, bob) = (throttle(), name("bob"));
+        throttle.count(&bob, from("198.51.100.9"), NOW).unwrap();
+        throttle.refund(&bob, from("198.51.100.9"));
         let tried = (0..10_000).map(|number| name(&format!("user-{number}")));
         let answered =
-            tried.filter(|name| guesses.count(name, from("198.51.100.1"), NOW).is_ok()).count();
+            tried.filter(|name| throttle.count(name, from("198.51.100.1"), NOW).is_ok()).count();
         assert_eq!(answered, usize::from(NETWORK_MAX));
-        guesses.count(&name("carol"), from("192.0.2.1"), NOW).unwrap();
+        throttle.count(&name("carol"), from("192.0.2.1"), NOW).unwrap();
         // A user who has logged in from that network before is unaffected.
-        guesses.count(&bob, from("198.51.100.9"), NOW).unwrap();
+        throttle.count(&bob, from("198.51.100.9"), NOW).unwrap();
     }
 
     #[test]
-    fn the_next_leader_goes_on_counting() {
-        let (leader, next, alice) = (guesses(), guesses(), name("alice"));
-        let (home, stranger) = (from("192.0.2.1"), from("198.51.100.1"));
+    fn counts_survive_leader_change() {
+        let (leader, next, alice) = (throttle(), throttle(), name("alice"));
+        let (home, attacker) = (from("192.0.2.1"), from("198.51.100.1"));
         leader.count(&alice, home, NOW).unwrap();
-        leader.forgive(&alice, home);
-        assert_eq!(through(&leader, &alice, stranger, 20), usize::from(SHARE_MAX));
-        next.learn(&leader.told());
-        assert_eq!(through(&next, &alice, stranger, 20), 0);
-        let crowd = (0..100).map(|at| from(&format!("10.0.{at}.1")));
-        let sum: usize = crowd.map(|from| through(&next, &alice, from, 20)).sum();
-        assert_eq!(sum, usize::from(NAME_MAX - SHARE_MAX));
+        leader.refund(&alice, home);
+        assert_eq!(allowed(&leader, &alice, attacker, 20), usize::from(PAIR_MAX));
+        next.merge(&leader.export());
+        assert_eq!(allowed(&next, &alice, attacker, 20), 0);
+        let attackers = (0..100).map(|index| from(&format!("10.0.{index}.1")));
+        let sum: usize = attackers.map(|from| allowed(&next, &alice, from, 20)).sum();
+        assert_eq!(sum, usize::from(NAME_MAX - PAIR_MAX));
         next.count(&alice, home, NOW).unwrap();
         // Out-of-range values are ignored.
         let wrong = vec![u32::MAX, 1, 3, u32::MAX, 5];
-        next.learn(&pb::GetGuessesResponse {
+        next.merge(&pb::GetGuessesResponse {
             minute: u64::MAX,
             shares: wrong,
             ..Default::default()

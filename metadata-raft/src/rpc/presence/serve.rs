@@ -29,24 +29,24 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::{About, FileVersion, Moment, Peer, Presence};
+use super::{PeerInfo, FileVersion, Moment, Peer, Presence};
 use crate::context::status::{busy, invalid, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::read_index::Reads;
-use crate::rpc::placement::look_up;
+use crate::rpc::placement::check_served_sessions;
 use crate::storage::store::View;
 
 const DEVICE_BYTES_MAX: usize = 64;
 const ADDRESS_BYTES_MAX: usize = 64;
 const CERTIFICATE_BYTES_MAX: usize = 2048;
 /// Maximum peers with a complete copy returned per file.
-const WHOLE_MAX: usize = 4;
+const COMPLETE_SOURCES_MAX: usize = 4;
 /// Minimum interval between updates on a watch stream.
-const TELL_EVERY: Duration = Duration::from_millis(200);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// How often to recheck a watcher even without changes: its session or access may have ended.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for a stream to notice shutdown or loss of leadership.
-const STOP_WITHIN: Duration = Duration::from_millis(500);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum concurrent watch streams.
 const WATCHERS_MAX: usize = 10_000;
 
@@ -69,7 +69,7 @@ fn client(
     PeersServiceClient::new(channel)
 }
 
-fn of_gateways() -> Status {
+fn gateway_only() -> Status {
     let text = "this call is available only through a gateway's files API";
     status(Code::Unimplemented, Reason::Unsupported, text, &[])
 }
@@ -95,7 +95,7 @@ impl PeerCalls {
     /// Authenticates a call against a confirmed view.
     async fn caller(&self, proof: SessionProof, note: Note) -> Result<Caller, Status> {
         let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         reading(move || {
             let principal = authorised(&confirmed.view, &proof, &note)?;
             Ok(Caller { view: confirmed.view, principal })
@@ -104,25 +104,25 @@ impl PeerCalls {
     }
 
     /// The peers visible to a session, by ID, and whether the list may be incomplete.
-    async fn seen_by(
+    async fn visible_peers(
         &self,
         proof: SessionProof,
         note: Note,
     ) -> Result<(BTreeMap<String, pb::Peer>, bool), Status> {
         let caller = self.caller(proof, note).await?;
         let (peers, incomplete) = self.presence.all(self.moment());
-        let seen = reading(move || {
-            let sight = Sight::of(&caller)?;
-            let mut seen = BTreeMap::new();
+        let visible = reading(move || {
+            let visibility = Visibility::of(&caller)?;
+            let mut visible = BTreeMap::new();
             for peer in peers {
-                if sight.sees(&peer) && is_logged_in(&caller.view, &peer)? {
-                    let peer = told(&peer);
-                    seen.insert(peer.id.clone(), peer);
+                if visibility.sees(&peer) && is_logged_in(&caller.view, &peer)? {
+                    let peer = to_proto(&peer);
+                    visible.insert(peer.id.clone(), peer);
                 }
             }
-            Ok(seen)
+            Ok(visible)
         });
-        Ok((seen.await?, incomplete))
+        Ok((visible.await?, incomplete))
     }
 
     /// Streams peer changes and message notifications until the caller disconnects or leadership is lost.
@@ -135,10 +135,10 @@ impl PeerCalls {
         let mut changes = self.presence.changes.subscribe();
         let mut messages = self.presence.messages.subscribe();
         let mut known = BTreeMap::new();
-        let mut looked = None::<Instant>;
+        let mut checked_at = None::<Instant>;
         let own = match self.caller(proof.clone(), note.clone()).await {
             Ok(caller) => caller.principal,
-            Err(refusal) => return drop(to.send(Err(refusal)).await),
+            Err(error) => return drop(to.send(Err(error)).await),
         };
         let Some(_watching) = self.presence.watching(own) else {
             return drop(to.send(Err(busy())).await);
@@ -148,41 +148,41 @@ impl PeerCalls {
             if !leads {
                 return drop(to.send(Err(self.context.not_leader(None))).await);
             }
-            let is_due = looked.is_none_or(|looked| looked.elapsed() >= LOOK_EVERY);
+            let is_due = checked_at.is_none_or(|checked_at| checked_at.elapsed() >= RECHECK_INTERVAL);
             if is_due || !messages_only && changes.has_changed().unwrap_or(false) {
                 changes.mark_unchanged();
-                let seen = if messages_only {
+                let visible = if messages_only {
                     self.caller(proof.clone(), note.clone()).await.map(|_| BTreeMap::new())
                 } else {
-                    self.seen_by(proof.clone(), note.clone()).await.map(|(seen, _)| seen)
+                    self.visible_peers(proof.clone(), note.clone()).await.map(|(visible, _)| visible)
                 };
-                let seen = match seen {
-                    Ok(seen) => seen,
-                    Err(refusal) => return drop(to.send(Err(refusal)).await),
+                let visible = match visible {
+                    Ok(visible) => visible,
+                    Err(error) => return drop(to.send(Err(error)).await),
                 };
-                let mut news = difference(&known, &seen);
-                if looked.is_none() {
+                let mut updates = difference(&known, &visible);
+                if checked_at.is_none() {
                     // An empty event marks the end of the initial list.
-                    news.push(pb::WatchPeersResponse::default());
+                    updates.push(pb::WatchPeersResponse::default());
                 }
-                (known, looked) = (seen, Some(Instant::now()));
-                for event in news {
+                (known, checked_at) = (visible, Some(Instant::now()));
+                for event in updates {
                     if to.send(Ok(event)).await.is_err() {
                         return;
                     }
                 }
-                sleep(TELL_EVERY).await;
+                sleep(UPDATE_INTERVAL).await;
             }
-            let news = tokio::select! {
+            let updates = tokio::select! {
                            () = to.closed() => return,
                            _ = changes.changed(), if !messages_only => {
             // Waiting for the change has marked it as seen.
             changes.mark_changed();
             continue;
             }
-                           news = timeout(STOP_WITHIN, messages.recv()) => news,
+                           updates = timeout(STOP_CHECK_INTERVAL, messages.recv()) => updates,
                        };
-            let from = match news {
+            let from = match updates {
                 Ok(Ok((from, recipient))) if recipient == own => from,
                 // Notifications were dropped: send one, so that the client checks for messages.
                 Ok(Err(RecvError::Lagged(_))) => own,
@@ -204,7 +204,7 @@ impl PeerCalls {
 
 fn difference(
     known: &BTreeMap<String, pb::Peer>,
-    seen: &BTreeMap<String, pb::Peer>,
+    visible: &BTreeMap<String, pb::Peer>,
 ) -> Vec<pb::WatchPeersResponse> {
     use pb::watch_peers_response::Event;
     let event = |event: Event, peer: &pb::Peer| pb::WatchPeersResponse {
@@ -212,26 +212,26 @@ fn difference(
         peer: Some(peer.clone()),
         from: String::new(),
     };
-    let gone = known.iter().filter(|(id, _)| !seen.contains_key(*id));
-    let mut news: Vec<_> = gone.map(|(_, peer)| event(Event::Left, peer)).collect();
-    for (id, peer) in seen {
+    let gone = known.iter().filter(|(id, _)| !visible.contains_key(*id));
+    let mut updates: Vec<_> = gone.map(|(_, peer)| event(Event::Left, peer)).collect();
+    for (id, peer) in visible {
         match known.get(id) {
-            None => news.push(event(Event::Joined, peer)),
-            Some(former) if former != peer => news.push(event(Event::Changed, peer)),
+            None => updates.push(event(Event::Joined, peer)),
+            Some(former) if former != peer => updates.push(event(Event::Changed, peer)),
             Some(_) => {}
         }
     }
-    news
+    updates
 }
 
 /// Decides which peers a user can see.
-struct Sight {
+struct Visibility {
     own: PrincipalId,
     /// Users who share with this user or publish.
     sharers: BTreeSet<PrincipalId>,
 }
 
-impl Sight {
+impl Visibility {
     fn of(caller: &Caller) -> Result<Self, Status> {
         let mut sharers = query::sharers(&caller.view, &caller.principal).map_err(store_failed)?;
         sharers.extend(query::sharers(&caller.view, &EVERYBODY).map_err(store_failed)?);
@@ -239,24 +239,24 @@ impl Sight {
     }
 
     fn sees(&self, peer: &Peer) -> bool {
-        let is_open = || peer.about.visible || self.sharers.contains(&peer.user);
-        peer.user == self.own || !peer.about.hidden && is_open()
+        let is_open = || peer.info.visible || self.sharers.contains(&peer.user);
+        peer.user == self.own || !peer.info.hidden && is_open()
     }
 }
 
 /// A machine whose session was closed cannot announce that it leaves.
 fn is_logged_in(view: &View, peer: &Peer) -> Result<bool, Status> {
-    let key = PublicKey::from_bytes(peer.about.session_key);
+    let key = PublicKey::from_bytes(peer.info.session_key);
     Ok(query::session(view, &peer.session, &key).map_err(store_failed)?.is_some())
 }
 
 fn name_of(view: &View, user: &PrincipalId) -> Result<String, Status> {
-    let found = query::principal(view, user).map_err(crate::context::status::query_refused)?;
+    let found = query::principal(view, user).map_err(crate::context::status::query_error_status)?;
     Ok(found.map(|found| found.name).unwrap_or_default())
 }
 
-fn told(peer: &Peer) -> pb::Peer {
-    let About { name, device, addresses, free_bytes, .. } = peer.about.clone();
+fn to_proto(peer: &Peer) -> pb::Peer {
+    let PeerInfo { name, device, addresses, free_bytes, .. } = peer.info.clone();
     let seconds = i64::try_from(peer.since_ms / 1000).unwrap_or_default();
     let nanos = i32::try_from(peer.since_ms % 1000 * 1_000_000).unwrap_or_default();
     pb::Peer {
@@ -307,9 +307,9 @@ impl PeersService for PeerCalls {
                 time_ms: now_ms,
             }));
         }
-        let (view, who) = (caller.view, caller.principal);
-        let name = reading(move || name_of(&view, &who)).await?;
-        let about = About {
+        let (view, principal) = (caller.view, caller.principal);
+        let name = reading(move || name_of(&view, &principal)).await?;
+        let info = PeerInfo {
             name,
             session_key,
             device: one_line(&message.device).into_owned(),
@@ -320,7 +320,7 @@ impl PeersService for PeerCalls {
             free_bytes: message.free_bytes,
         };
         let files = message.files_changed.then_some(files);
-        let noted = self.presence.heartbeat(at, now_ms, (session, who), about, files);
+        let noted = self.presence.heartbeat(at, now_ms, (session, principal), info, files);
         let (known, next) = noted.map_err(|_| {
             let text = "too many peers online: the limit is 16 per user and 10,000 per cluster";
             status(Code::ResourceExhausted, Reason::TooManyPeers, text, &[])
@@ -339,7 +339,7 @@ impl PeersService for PeerCalls {
         }
         let (proof, note) = (self.context.proof(&request)?, note_of(&request));
         let message = request.into_inner();
-        let (seen, incomplete) = self.seen_by(proof, note).await?;
+        let (visible, incomplete) = self.visible_peers(proof, note).await?;
         let is_id = |id: &str| id.len() == 64 && id.bytes().all(|it| it.is_ascii_hexdigit());
         let token = &message.page_token;
         if !token.is_empty() && !token.rsplit_once('/').is_some_and(|(_, id)| is_id(id)) {
@@ -349,10 +349,10 @@ impl PeersService for PeerCalls {
             ));
         }
         // The order is stable, and the token is the last key returned.
-        let place = |peer: &pb::Peer| format!("{}/{}/{}", peer.user, peer.device, peer.id);
-        let mut peers: Vec<pb::Peer> = seen.into_values().collect();
-        peers.sort_by_cached_key(place);
-        peers.retain(|peer| message.page_token.is_empty() || place(peer) > message.page_token);
+        let key = |peer: &pb::Peer| format!("{}/{}/{}", peer.user, peer.device, peer.id);
+        let mut peers: Vec<pb::Peer> = visible.into_values().collect();
+        peers.sort_by_cached_key(key);
+        peers.retain(|peer| message.page_token.is_empty() || key(peer) > message.page_token);
         let size = if message.page_size == 0 {
             PAGE_SIZE_MAX
         } else {
@@ -361,7 +361,7 @@ impl PeersService for PeerCalls {
         let size = usize::try_from(size).unwrap_or(1);
         let is_last = peers.len() <= size;
         peers.truncate(size);
-        let next_page_token = peers.last().filter(|_| !is_last).map(place).unwrap_or_default();
+        let next_page_token = peers.last().filter(|_| !is_last).map(key).unwrap_or_default();
         Ok(Response::new(pb::ListPeersResponse { peers, next_page_token, incomplete }))
     }
 
@@ -409,18 +409,18 @@ impl PeersService for PeerCalls {
                 own: own.unwrap_or_default().into(),
                 ..Default::default()
             };
-            let mut places = BTreeMap::new();
+            let mut indices = BTreeMap::new();
             for file in files {
-                let (view, who) = (&caller.view, caller.principal);
+                let (view, principal) = (&caller.view, caller.principal);
                 let mut found = pb::SourcesOfFile::default();
-                if query::may_read(view, who, &file.0).map_err(store_failed)?.is_some() {
+                if query::may_read(view, principal, &file.0).map_err(store_failed)?.is_some() {
                     let sources = presence.sources(at, &session, file, message.fetching);
-                    let may_know = |peer: &Peer| serves(view, who, peer, &file.0);
-                    let (fetching, whole) = (sources.fetching, sources.whole);
+                    let may_know = |peer: &Peer| may_disclose_source(view, principal, peer, &file.0);
+                    let (fetching, complete) = (sources.fetching, sources.whole);
                     found.fetching =
-                        named(&mut answer.sources, &mut places, fetching, usize::MAX, may_know)?;
+                        add_sources(&mut answer.sources, &mut indices, fetching, usize::MAX, may_know)?;
                     found.whole =
-                        named(&mut answer.sources, &mut places, whole, WHOLE_MAX, may_know)?;
+                        add_sources(&mut answer.sources, &mut indices, complete, COMPLETE_SOURCES_MAX, may_know)?;
                     found.downloads = query::downloads(view, &file.0).map_err(store_failed)?;
                 }
                 answer.files.push(found);
@@ -446,7 +446,7 @@ impl PeersService for PeerCalls {
             .map(|pb::ServedCaller { certificate, key }| ServedSession { certificate, key })
             .collect();
         let answer = reading(move || {
-            let (ended, void) = look_up(&caller.view, &served)?;
+            let (ended, void) = check_served_sessions(&caller.view, &served)?;
             let void = void.into_iter();
             let void =
                 void.map(|it| pb::EndedTickets { caller: it.session, until_ms: it.until_ms });
@@ -470,11 +470,11 @@ impl PeersService for PeerCalls {
             })?;
         let caller = self.caller(proof, note).await?;
         let from = caller.principal;
-        if !self.presence.may_tell(from, Instant::now()) {
+        if !self.presence.may_notify(from, Instant::now()) {
             return Err(busy());
         }
         // A sender may notify only users with whom they share something.
-        let told = reading(move || {
+        let recipients = reading(move || {
             let home = query::home_of(&caller.view, &name).map_err(store_failed)?;
             let Some((to, _)) = home else { return Ok(Vec::new()) };
             let sharers = query::sharers(&caller.view, &to).map_err(store_failed)?;
@@ -483,7 +483,7 @@ impl PeersService for PeerCalls {
             }
             query::users_of(&caller.view, &to).map_err(store_failed)
         });
-        for to in told.await? {
+        for to in recipients.await? {
             self.presence.tell(from, to);
         }
         Ok(Response::new(pb::NotifyResponse {}))
@@ -493,86 +493,86 @@ impl PeersService for PeerCalls {
         &self,
         _: Request<pb::MarkReadRequest>,
     ) -> Result<Response<pb::MarkReadResponse>, Status> {
-        Err(of_gateways())
+        Err(gateway_only())
     }
 
     async fn publish(
         &self,
         _: Request<pb::PublishRequest>,
     ) -> Result<Response<pb::PublishResponse>, Status> {
-        Err(of_gateways())
+        Err(gateway_only())
     }
 
     async fn unpublish(
         &self,
         _: Request<pb::UnpublishRequest>,
     ) -> Result<Response<pb::UnpublishResponse>, Status> {
-        Err(of_gateways())
+        Err(gateway_only())
     }
 
     async fn search(
         &self,
         _: Request<pb::SearchRequest>,
     ) -> Result<Response<pb::SearchResponse>, Status> {
-        Err(of_gateways())
+        Err(gateway_only())
     }
 
     async fn send_message(
         &self,
         _: Request<pb::SendMessageRequest>,
     ) -> Result<Response<pb::SendMessageResponse>, Status> {
-        Err(of_gateways())
+        Err(gateway_only())
     }
 
     async fn list_messages(
         &self,
         _: Request<pb::ListMessagesRequest>,
     ) -> Result<Response<pb::ListMessagesResponse>, Status> {
-        Err(of_gateways())
+        Err(gateway_only())
     }
 }
 
 /// Whether a peer may be disclosed as a source of a file: its user must be able to read it. If that is only through
 /// public access, the peer must also be marked visible.
-fn serves(view: &View, who: PrincipalId, peer: &Peer, file: &InodeId) -> Result<bool, Status> {
+fn may_disclose_source(view: &View, principal: PrincipalId, peer: &Peer, file: &InodeId) -> Result<bool, Status> {
     if !is_logged_in(view, peer)? {
         return Ok(false);
     }
-    if peer.user == who {
+    if peer.user == principal {
         return Ok(true);
     }
-    if peer.about.hidden {
+    if peer.info.hidden {
         return Ok(false);
     }
     Ok(match query::may_read(view, peer.user, file).map_err(store_failed)? {
         Some(ReadsAs::Member) => true,
-        Some(ReadsAs::Everybody) => peer.about.visible,
+        Some(ReadsAs::Everybody) => peer.info.visible,
         None => false,
     })
 }
 
-/// Adds up to `most` disclosable peers to `sources` and returns their indices.
-fn named(
+/// Adds up to `limit` disclosable peers to `sources` and returns their indices.
+fn add_sources(
     sources: &mut Vec<pb::Source>,
-    places: &mut BTreeMap<coffer_model::session::CertificateHash, u32>,
+    indices: &mut BTreeMap<coffer_model::session::CertificateHash, u32>,
     peers: Vec<Peer>,
-    most: usize,
+    limit: usize,
     may_know: impl Fn(&Peer) -> Result<bool, Status>,
 ) -> Result<Vec<u32>, Status> {
-    let mut named = Vec::new();
+    let mut added = Vec::new();
     for peer in peers {
-        if named.len() >= most {
+        if added.len() >= limit {
             break;
         }
         if !may_know(&peer)? {
             continue;
         }
-        let place = places.entry(peer.session).or_insert_with(|| {
-            let About { certificate, addresses, .. } = peer.about;
+        let key = indices.entry(peer.session).or_insert_with(|| {
+            let PeerInfo { certificate, addresses, .. } = peer.info;
             sources.push(pb::Source { certificate: certificate.into(), addresses });
             u32::try_from(sources.len() - 1).unwrap_or(u32::MAX)
         });
-        named.push(*place);
+        added.push(*key);
     }
-    Ok(named)
+    Ok(added)
 }

@@ -19,7 +19,7 @@ use crate::storage::snapshot::{Header, Received, Receiving, SnapshotData, Snapsh
 use crate::storage::state_hash::{Hashing, StateHashes};
 use crate::storage::store::Store;
 use crate::storage::types::Snapshot;
-use crate::tasks::probe::Greeter;
+use crate::tasks::probe::Prober;
 
 /// Timeout for the next message of a snapshot.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,19 +30,19 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
 type Pieces = Streaming<pb::StreamSnapshotRequest>;
 
-fn cut_off() -> Status {
-    snapshot_refused(&SnapshotError::Damaged("truncated"))
+fn truncated() -> Status {
+    snapshot_error_status(&SnapshotError::Damaged("truncated"))
 }
 
 #[derive(Clone)]
 pub(crate) struct Snapshots {
-    pub(super) greeter: Greeter,
+    pub(super) prober: Prober,
     pub(super) context: MemberContext,
     store: Arc<Store>,
     recent: Arc<Recent>,
     hashes: Arc<StateHashes>,
     /// Limits reception to one snapshot, because there is one staging area.
-    turn: Arc<Semaphore>,
+    receive_slot: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
@@ -73,17 +73,17 @@ impl SnapshotService for Snapshots {
         request: Request<Pieces>,
     ) -> Result<Response<pb::StreamSnapshotResponse>, Status> {
         let member = self.context.member(&request)?;
-        self.greeter.admit(member).await?;
-        let turn = Arc::clone(&self.turn).try_acquire_owned().map_err(|_| {
+        self.prober.admit(member).await?;
+        let permit = Arc::clone(&self.receive_slot).try_acquire_owned().map_err(|_| {
             let text = "another snapshot is being received";
             let retry = SNAPSHOT_RETRY;
             status_with_retry(Code::ResourceExhausted, Reason::SnapshotUnderWay, text, &[], retry)
         })?;
-        let turn = Arc::new(turn);
+        let permit = Arc::new(permit);
         let mut pieces = request.into_inner();
-        let first = next_piece(&mut pieces).await?.ok_or_else(cut_off)?;
+        let first = next_piece(&mut pieces).await?.ok_or_else(truncated)?;
         let cluster = self.context.cluster();
-        let header = Header::decode(&first, &cluster).map_err(|error| snapshot_refused(&error))?;
+        let header = Header::decode(&first, &cluster).map_err(|error| snapshot_error_status(&error))?;
         let leader = header.vote.leader_id.node_id;
         if leader != member.as_u64() || !header.vote.committed {
             return Err(denied("only the leader can send snapshots, under its own ID"));
@@ -95,7 +95,7 @@ impl SnapshotService for Snapshots {
             return Ok(Response::new(pb::StreamSnapshotResponse { message }));
         }
         tracing::info!(%member, last = %header.last, "receiving a snapshot");
-        let received = self.receive(header, &first, &mut pieces, &turn).await;
+        let received = self.receive(header, &first, &mut pieces, &permit).await;
         let answer = match received {
             Ok(received) => self.install(received).await,
             Err(status) => Err(status),
@@ -104,11 +104,11 @@ impl SnapshotService for Snapshots {
             tracing::warn!(%member, %status, "cannot install a snapshot");
         }
         // Remove leftover staged rows before the next snapshot, unless Raft still holds this one and may install it.
-        if let Some(turn) = Arc::into_inner(turn) {
+        if let Some(permit) = Arc::into_inner(permit) {
             let store = Arc::clone(&self.store);
-            storing(move || {
-                let _turn = turn;
-                Ok(store.drop_other_rows()?)
+            run_blocking(move || {
+                let _permit = permit;
+                Ok(store.drop_other_generation()?)
             })
             .await?;
         }
@@ -118,13 +118,13 @@ impl SnapshotService for Snapshots {
 
 impl Snapshots {
     pub(crate) fn new(
-        greeter: Greeter,
+        prober: Prober,
         store: Arc<Store>,
         recent: Arc<Recent>,
         hashes: Arc<StateHashes>,
     ) -> Self {
-        let context = greeter.context().clone();
-        Self { greeter, context, store, recent, hashes, turn: Arc::new(Semaphore::new(1)) }
+        let context = prober.context().clone();
+        Self { prober, context, store, recent, hashes, receive_slot: Arc::new(Semaphore::new(1)) }
     }
 
     async fn receive(
@@ -132,27 +132,27 @@ impl Snapshots {
         header: Header,
         first: &[u8],
         pieces: &mut Pieces,
-        turn: &Arc<OwnedSemaphorePermit>,
+        permit: &Arc<OwnedSemaphorePermit>,
     ) -> Result<Received, Status> {
-        let (store, turn, first) = (Arc::clone(&self.store), Arc::clone(turn), first.to_vec());
-        let begun = storing(move || Receiving::begin(&store, header, &first, turn));
-        let mut receiving = begun.await?;
+        let (store, permit, first) = (Arc::clone(&self.store), Arc::clone(permit), first.to_vec());
+        let started = run_blocking(move || Receiving::begin(&store, header, &first, permit));
+        let mut receiving = started.await?;
         loop {
-            let piece = next_piece(pieces).await?.ok_or_else(cut_off)?;
-            let taken = storing(move || {
+            let piece = next_piece(pieces).await?.ok_or_else(truncated)?;
+            let stored = run_blocking(move || {
                 let ended = receiving.take(&piece)?;
                 Ok((receiving, ended))
             });
             let ended;
-            (receiving, ended) = taken.await?;
+            (receiving, ended) = stored.await?;
             if ended {
                 break;
             }
         }
         if next_piece(pieces).await?.is_some() {
-            return Err(snapshot_refused(&SnapshotError::Damaged("unexpected data after the end")));
+            return Err(snapshot_error_status(&SnapshotError::Damaged("unexpected data after the end")));
         }
-        storing(move || receiving.finish()).await
+        run_blocking(move || receiving.finish()).await
     }
 
     async fn install(
@@ -182,7 +182,7 @@ async fn next_piece(pieces: &mut Pieces) -> Result<Option<bytes::Bytes>, Status>
     }
 }
 
-fn snapshot_refused(error: &SnapshotError) -> Status {
+fn snapshot_error_status(error: &SnapshotError) -> Status {
     let (code, reason) = match error {
         SnapshotError::Version(_) | SnapshotError::LaterState(_) => {
             (Code::Unimplemented, Reason::SnapshotVersion)
@@ -197,8 +197,8 @@ fn snapshot_refused(error: &SnapshotError) -> Status {
 }
 
 /// Runs a step of snapshot reception on a blocking thread.
-async fn storing<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     step: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
 ) -> Result<T, Status> {
-    reading(move || step().map_err(|error| snapshot_refused(&error))).await
+    reading(move || step().map_err(|error| snapshot_error_status(&error))).await
 }

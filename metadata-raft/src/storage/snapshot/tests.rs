@@ -69,7 +69,7 @@ fn messages(store: &Arc<Store>) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_state_of_a_later_version_is_not_taken() {
+fn later_core_version_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = sender(dir.path());
     let mut changes = Changes::new();
@@ -81,8 +81,8 @@ fn a_state_of_a_later_version_is_not_taken() {
 
     changes.insert(row, Some(encode(&(CORE_VERSION_MAX + 1))));
     write(&store, changes, 100);
-    let refused = receiver.receive(&messages(&store)).unwrap_err();
-    assert!(matches!(refused, SnapshotError::LaterState(found) if found == CORE_VERSION_MAX + 1));
+    let rejection = receiver.receive(&messages(&store)).unwrap_err();
+    assert!(matches!(rejection, SnapshotError::LaterState(reopen) if reopen == CORE_VERSION_MAX + 1));
     assert_eq!(all_rows(&View::of(&receiver.store)), receiver.rows);
 }
 
@@ -128,9 +128,9 @@ impl Receiver {
     }
 
     /// Opens a closed store or crash image and returns its contents.
-    fn found(path: &Path) -> Found {
+    fn reopen(path: &Path) -> StoreContents {
         let store = Store::open(path, &CLUSTER, RECEIVER).unwrap();
-        let found = Found::of(&store);
+        let found = StoreContents::of(&store);
         drop(store);
         // No staged or replaced rows remain.
         let options = rocksdb::Options::default();
@@ -145,15 +145,15 @@ impl Receiver {
     }
 
     /// The store's contents after a simulated crash now.
-    fn after_crash(&self) -> Found {
+    fn after_crash(&self) -> StoreContents {
         let image = tempfile::tempdir().unwrap();
         copy_dir(self.dir.path(), image.path());
-        Self::found(image.path())
+        Self::reopen(image.path())
     }
 }
 
 #[derive(PartialEq, Eq, Debug)]
-struct Found {
+struct StoreContents {
     rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
     applied: Option<u64>,
     purged: Option<u64>,
@@ -161,7 +161,7 @@ struct Found {
     membership: bool,
 }
 
-impl Found {
+impl StoreContents {
     fn of(store: &Arc<Store>) -> Self {
         let index = |meta| store.meta(meta, decode_log_id).unwrap().flatten().map(|id| id.index);
         let membership = store.meta(Meta::Membership, decode_membership).unwrap();
@@ -188,7 +188,7 @@ impl Found {
 /// The receiver ends up with the sender's exact state, also after a restart. The sender's later writes are excluded,
 /// and the receiver's earlier views are unaffected.
 #[test]
-fn a_stream_carries_the_whole_state_in_bounded_pieces() {
+fn stream_transfers_state_in_bounded_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let sender = sender(dir.path());
     let (expected, view) = (all_rows(&View::of(&sender)), View::of(&sender));
@@ -213,15 +213,15 @@ fn a_stream_carries_the_whole_state_in_bounded_pieces() {
             assert!(receiving.rest.len() <= ROW_BYTES_MAX + PIECE_BYTES);
         }
         receiving.finish().unwrap().swap_in().unwrap();
-        assert_eq!(Found::of(&receiver.store), Found::new(expected.clone()));
-        receiver.store.drop_other_rows().unwrap();
+        assert_eq!(StoreContents::of(&receiver.store), StoreContents::new(expected.clone()));
+        receiver.store.drop_other_generation().unwrap();
         assert_eq!(before.get(Table::Heads, &[0; 4]).unwrap().unwrap(), b"old");
         assert_eq!(before.scan(Table::Users, &[], &[0xff], 100).unwrap().len(), 10);
         drop(before);
         if round == 1 {
             // Install a second snapshot on top.
             receiver.receive(&sent).unwrap().swap_in().unwrap();
-            assert_eq!(Found::of(&receiver.store), Found::new(expected.clone()));
+            assert_eq!(StoreContents::of(&receiver.store), StoreContents::new(expected.clone()));
         }
         // The new tables accept writes.
         let change = Changes::from([((Table::Heads, b"new".to_vec()), Some(vec![1]))]);
@@ -231,7 +231,7 @@ fn a_stream_carries_the_whole_state_in_bounded_pieces() {
         write(&receiver.store, change, 100);
         let Receiver { dir, store, .. } = receiver;
         drop(store);
-        assert_eq!(Receiver::found(dir.path()), Found::new(expected.clone()));
+        assert_eq!(Receiver::reopen(dir.path()), StoreContents::new(expected.clone()));
     }
     // The stream stops when `send` returns false.
     let mut count = 0;
@@ -244,27 +244,27 @@ fn a_stream_carries_the_whole_state_in_bounded_pieces() {
 }
 
 #[test]
-fn an_empty_state_is_a_state() {
+fn empty_snapshot_installs() {
     let dir = tempfile::tempdir().unwrap();
     let sent = messages(&Store::open(dir.path(), &CLUSTER, SENDER).unwrap());
     let receiver = Receiver::new();
     receiver.receive(&sent).unwrap().swap_in().unwrap();
-    assert_eq!(Found::of(&receiver.store), Found::new(Vec::new()));
+    assert_eq!(StoreContents::of(&receiver.store), StoreContents::new(Vec::new()));
 }
 
 /// Every damaged stream is rejected and leaves the old state intact, also across a crash.
 #[test]
-fn a_stream_that_is_not_right_leaves_the_old_state() {
+fn damaged_stream_leaves_old_state() {
     let dir = tempfile::tempdir().unwrap();
     let good = messages(&sender(dir.path()));
     let receiver = Receiver::new();
-    let refused = |what: &str, messages: &[Vec<u8>]| -> SnapshotError {
+    let rejection = |what: &str, messages: &[Vec<u8>]| -> SnapshotError {
         let error = receiver.receive(messages).expect_err(what);
-        assert_eq!(Found::of(&receiver.store), Found::old(&receiver.rows), "{what}");
+        assert_eq!(StoreContents::of(&receiver.store), StoreContents::old(&receiver.rows), "{what}");
         error
     };
     let damaged = |what: &str, messages: &[Vec<u8>]| {
-        let error = refused(what, messages);
+        let error = rejection(what, messages);
         let expected = matches!(error, SnapshotError::Damaged(_) | SnapshotError::Malformed(_));
         assert!(expected, "{what}: {error}");
     };
@@ -275,15 +275,15 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
     }
     let mut later = good.clone();
     later[2][0] = VERSION + 1;
-    let error = refused("another version", &later);
+    let error = rejection("another version", &later);
     assert!(matches!(error, SnapshotError::Version(2)), "{error}");
     // Flip single bits in the framing, in row headers, keys and values, in a row that spans pieces, and in the trailer.
     let bits = [(0, 1), (0, 12), (0, 40), (1, 1), (1, 3), (1, 6), (1, 20), (1, 700_000), (4, 9)];
-    for (number, place) in bits.into_iter().chain([(end, 1), (end, 2), (end, 30)]) {
+    for (number, offset) in bits.into_iter().chain([(end, 1), (end, 2), (end, 30)]) {
         let mut flipped = good.clone();
-        flipped[number][place] ^= 1;
-        let what = format!("a bit of byte {place} of message {number}");
-        let error = refused(&what, &flipped);
+        flipped[number][offset] ^= 1;
+        let what = format!("a bit of byte {offset} of message {number}");
+        let error = rejection(&what, &flipped);
         let foreign = number == 0 && matches!(error, SnapshotError::Foreign(_));
         let damaged = matches!(error, SnapshotError::Damaged(_) | SnapshotError::Malformed(_));
         assert!(foreign || damaged, "{what}: {error}");
@@ -302,9 +302,9 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
     let mut ended = good.clone();
     ended.push(good[end].clone());
     damaged("it goes on after its end", &ended);
-    let mut headed = good.clone();
-    headed.insert(1, good[0].clone());
-    damaged("it has two headers", &headed);
+    let mut two_headers = good.clone();
+    two_headers.insert(1, good[0].clone());
+    damaged("it has two headers", &two_headers);
     let mut swapped = good.clone();
     swapped.swap(1, 2);
     damaged("two pieces change places", &swapped);
@@ -312,7 +312,7 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
     damaged("an empty message", &[vec![]]);
     let mut foreign = good.clone();
     foreign[0] = Header { cluster: ClusterId::from_bytes([2; 32]), ..header() }.encode();
-    let error = refused("another cluster", &foreign);
+    let error = rejection("another cluster", &foreign);
     assert!(matches!(error, SnapshotError::Foreign(_)), "{error}");
 
     // Complete streams with a valid hash but invalid rows.
@@ -322,7 +322,7 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
         row.extend_from_slice(&value.to_le_bytes());
         [row, key.to_vec(), vec![0; usize::try_from(value.min(10)).unwrap()]].concat()
     };
-    let whole = |rows: &[Vec<u8>], count: u64| {
+    let valid_stream = |rows: &[Vec<u8>], count: u64| {
         let mut messages = vec![header().encode(), encode_part(&Part::Rows(rows.concat()))];
         let zero = Hash::from_bytes([0; 32]);
         let hash = messages.iter().fold(zero, |hash, message| chained(&hash, message));
@@ -330,39 +330,39 @@ fn a_stream_that_is_not_right_leaves_the_old_state() {
         messages
     };
     let (a, b) = (row(4, b"a", 3), row(4, b"b", 3));
-    damaged("one row twice", &whole(&[a.clone(), a.clone()], 2));
-    damaged("rows out of order", &whole(&[b.clone(), a.clone()], 2));
-    damaged("tables out of order", &whole(&[a.clone(), row(3, b"z", 0)], 2));
-    damaged("an unknown table", &whole(&[row(200, b"a", 0)], 1));
-    damaged("a row of 4 GiB", &whole(&[row(4, b"a", u32::MAX)], 1));
-    damaged("a wrong count", &whole(&[a.clone(), b.clone()], 3));
-    damaged("half a row", &whole(&[a.clone(), b[..5].to_vec()], 1));
+    damaged("one row twice", &valid_stream(&[a.clone(), a.clone()], 2));
+    damaged("rows out of order", &valid_stream(&[b.clone(), a.clone()], 2));
+    damaged("tables out of order", &valid_stream(&[a.clone(), row(3, b"z", 0)], 2));
+    damaged("an unknown table", &valid_stream(&[row(200, b"a", 0)], 1));
+    damaged("a row of 4 GiB", &valid_stream(&[row(4, b"a", u32::MAX)], 1));
+    damaged("a wrong count", &valid_stream(&[a.clone(), b.clone()], 3));
+    damaged("half a row", &valid_stream(&[a.clone(), b[..5].to_vec()], 1));
     let large = vec![vec![0; PIECE_BYTES + 1]];
-    damaged("a piece that is too long", &whole(&large, 1));
-    assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));
+    damaged("a piece that is too long", &valid_stream(&large, 1));
+    assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
     // A valid stream is still accepted.
-    receiver.receive(&whole(&[a, b], 2)).unwrap().swap_in().unwrap();
+    receiver.receive(&valid_stream(&[a, b], 2)).unwrap().swap_in().unwrap();
     assert_eq!(receiver.after_crash().rows.len(), 2);
 }
 
 /// After each step, opens a copy of the files as a restart would.
 #[test]
-fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
+fn install_is_atomic_across_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let sender = sender(dir.path());
-    let (good, new) = (messages(&sender), Found::new(all_rows(&View::of(&sender))));
+    let (good, new) = (messages(&sender), StoreContents::new(all_rows(&View::of(&sender))));
     let receiver = Receiver::new();
     let mut receiving = receiver.begin(&good[0]).unwrap();
-    assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));
+    assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
     for message in &good[1..] {
         receiving.take(message).unwrap();
-        assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));
+        assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
     }
     let received = receiving.finish().unwrap();
-    assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));
+    assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
     received.swap_in().unwrap();
     assert_eq!(receiver.after_crash(), new);
-    receiver.store.drop_other_rows().unwrap();
+    receiver.store.drop_other_generation().unwrap();
     assert_eq!(receiver.after_crash(), new);
 
     // The swap fails, before or after reaching the disk.
@@ -375,13 +375,13 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
         // The process keeps the old state, so that it serves nothing that may not be durable.
         assert_eq!(all_rows(&View::of(&receiver.store)), receiver.rows);
         let expected = match fault {
-            WriteFault::NotDone => &Found::old(&receiver.rows),
+            WriteFault::NotDone => &StoreContents::old(&receiver.rows),
             WriteFault::DoneButReported => &new,
         };
         assert_eq!(&receiver.after_crash(), expected, "{fault:?}");
         let Receiver { dir, store, .. } = receiver;
         drop(store);
-        assert_eq!(&Receiver::found(dir.path()), expected, "{fault:?}");
+        assert_eq!(&Receiver::reopen(dir.path()), expected, "{fault:?}");
     }
     // A write fails during staging.
     let receiver = Receiver::new();
@@ -390,16 +390,16 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
     *receiver.store.fault.lock() = Some(WriteFault::DoneButReported);
     let error = receiving.take(&good[2]).unwrap_err();
     assert!(matches!(error, SnapshotError::Store(StoreError::Poisoned(_))), "{error}");
-    assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));
+    assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
 }
 
 #[test]
-fn what_was_removed_is_not_swapped_in() {
+fn dropped_staging_cannot_be_installed() {
     let dir = tempfile::tempdir().unwrap();
     let good = messages(&sender(dir.path()));
     let receiver = Receiver::new();
     let received = receiver.receive(&good).unwrap();
-    receiver.store.drop_other_rows().unwrap();
+    receiver.store.drop_other_generation().unwrap();
     received.swap_in().unwrap_err();
-    assert_eq!(Found::of(&receiver.store), Found::old(&receiver.rows));
+    assert_eq!(StoreContents::of(&receiver.store), StoreContents::old(&receiver.rows));
 }

@@ -6,7 +6,7 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options,
 };
 
-use super::{LOG, is_of_tables};
+use super::{LOG, is_table_family};
 
 /// One cache for all column families, including index and filter blocks. Reduced when memory is short, as is the write
 /// buffer.
@@ -21,7 +21,7 @@ const ARENA_BLOCK_BYTES: usize = 64 << 10;
 /// Partition size of indexes and filters.
 const METADATA_BLOCK_BYTES: usize = 4096;
 /// Share of a memtable used for its Bloom filter, in tables with mostly negative lookups.
-const MEMTABLE_FILTER_PART: f64 = 0.01;
+const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 /// File descriptors RocksDB may hold.
 const OPEN_FILES_MAX: i32 = 512;
 /// Beyond this size, the column families that pin the write-ahead log are flushed. Startup replays it at a few hundred
@@ -35,11 +35,11 @@ const BACKGROUND_JOBS: i32 = 3;
 const BLOB_BYTES_MIN: u64 = 2 << 10;
 /// Sliding window for deletion-triggered compaction. Tombstones would otherwise slow down scans until enough is written
 /// near them.
-const REMOVED_WINDOW: usize = 16_384;
+const DELETION_WINDOW: usize = 16_384;
 /// Tombstones in the window that trigger compaction.
-const REMOVED_ROWS: usize = 8_192;
+const DELETION_TRIGGER: usize = 8_192;
 /// Tombstone ratio of a file that triggers compaction.
-const REMOVED_PART: f64 = 0.5;
+const DELETION_RATIO: f64 = 0.5;
 /// RocksDB's own text log.
 const INFO_LOG_BYTES_MAX: usize = 4 << 20;
 const INFO_LOG_FILES: usize = 2;
@@ -75,7 +75,7 @@ pub(super) fn database_options() -> Options {
 pub(super) fn has_large_values(name: &str) -> bool {
     let large = [Table::Log, Table::LogOps, Table::Pages, Table::Heads, Table::Versions];
     let table = name.rsplit_once('.').map_or(name, |(_, table)| table);
-    name == LOG || (is_of_tables(name) && large.iter().any(|large| large.name() == table))
+    name == LOG || (is_table_family(name) && large.iter().any(|large| large.name() == table))
 }
 
 /// A lock-free cache, because each lookup reads index and filter partitions of several files.
@@ -84,10 +84,10 @@ pub(super) fn block_cache() -> Cache {
 }
 
 /// Whether most lookups in a column family are for absent keys, as when creating objects.
-fn is_searched_in_vain(name: &str) -> bool {
+fn has_mostly_negative_lookups(name: &str) -> bool {
     let searched = [Table::Inodes, Table::Entries, Table::Heads, Table::Repeats, Table::Removed];
     let table = name.rsplit_once('.').map_or(name, |(_, table)| table);
-    is_of_tables(name) && searched.iter().any(|searched| searched.name() == table)
+    is_table_family(name) && searched.iter().any(|searched| searched.name() == table)
 }
 
 pub(super) fn column_options(cache: &Cache, name: &str) -> Options {
@@ -107,10 +107,10 @@ pub(super) fn column_options(cache: &Cache, name: &str) -> Options {
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
-    options.add_compact_on_deletion_collector_factory(REMOVED_WINDOW, REMOVED_ROWS, REMOVED_PART);
-    if is_searched_in_vain(name) {
+    options.add_compact_on_deletion_collector_factory(DELETION_WINDOW, DELETION_TRIGGER, DELETION_RATIO);
+    if has_mostly_negative_lookups(name) {
         options.set_memtable_whole_key_filtering(true);
-        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_PART);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     }
     if has_large_values(name) {
         options.set_enable_blob_files(true);

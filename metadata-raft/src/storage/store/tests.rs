@@ -116,7 +116,7 @@ type Contract = Suite<TypeConfig, ContractLog, Machine, Builder, TempDir>;
 /// Runs the whole suite except `transfer_snapshot`, which assumes that a local snapshot handle can be installed
 /// elsewhere. `snapshot::tests` covers transfers.
 #[tokio::test]
-async fn the_store_keeps_openrafts_contract() {
+async fn store_passes_openraft_suite() {
     macro_rules! check {
         ($($part:ident),* $(,)?) => {
             $({
@@ -174,7 +174,7 @@ fn commands(index: u64, bytes: usize) -> Entry {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_restart() {
+async fn log_vote_and_state_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let vote = Vote::new_committed(1, 7);
     let entries = || vec![entry(0, EntryPayload::Blank), commands(1, 10), commands(2, 100_000)];
@@ -199,7 +199,7 @@ async fn everything_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn what_was_committed_and_not_applied_is_applied_at_the_start() {
+async fn committed_entries_are_replayed_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     let (_store, mut log, mut machine) = stores(&dir);
     let entries: Vec<Entry> = (0..100).map(|index| commands(index, 1)).collect();
@@ -212,7 +212,7 @@ async fn what_was_committed_and_not_applied_is_applied_at_the_start() {
 }
 
 #[tokio::test]
-async fn one_message_takes_what_fits_and_at_least_one_entry() {
+async fn limited_read_returns_at_least_one_entry() {
     let dir = tempfile::tempdir().unwrap();
     let (_store, mut log, _machine) = stores(&dir);
     let entries: Vec<Entry> = (0..6).map(|index| commands(index, 1_500_000)).collect();
@@ -226,8 +226,8 @@ async fn one_message_takes_what_fits_and_at_least_one_entry() {
 /// An unacknowledged entry may or may not survive a restart, but a failed write is never acknowledged or followed by
 /// another.
 #[tokio::test]
-async fn a_failed_write_poisons_the_store() {
-    for (fault, there) in [(WriteFault::NotDone, 1), (WriteFault::DoneButReported, 2)] {
+async fn failed_write_poisons_store() {
+    for (fault, surviving) in [(WriteFault::NotDone, 1), (WriteFault::DoneButReported, 2)] {
         let dir = tempfile::tempdir().unwrap();
         {
             let (store, mut log, mut machine) = stores(&dir);
@@ -243,14 +243,14 @@ async fn a_failed_write_poisons_the_store() {
             assert!(matches!(store.sync(), Err(StoreError::Poisoned(_))));
         }
         let (_store, mut log, mut machine) = stores(&dir);
-        assert_eq!(log.try_get_log_entries(..).await.unwrap().len(), there, "{fault:?}");
+        assert_eq!(log.try_get_log_entries(..).await.unwrap().len(), surviving, "{fault:?}");
         assert_eq!(log.read_vote().await.unwrap(), None);
         assert_eq!(machine.applied_state().await.unwrap().0, None);
     }
 }
 
 /// Writes a row, corrupts its file, and checks that reading it fails and poisons the store.
-fn damage(family: &str, fails: impl Fn(&Arc<Store>, &[u8]) -> bool) {
+fn assert_corruption_poisons(family: &str, fails: impl Fn(&Arc<Store>, &[u8]) -> bool) {
     let key = 0u64.to_be_bytes();
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), &CLUSTER, ME).unwrap();
@@ -271,37 +271,37 @@ fn damage(family: &str, fails: impl Fn(&Arc<Store>, &[u8]) -> bool) {
 
 /// Corruption found by any kind of read is reported as damage, which a restart would not fix.
 #[test]
-fn damage_that_is_read_poisons_the_store() {
+fn corruption_on_read_poisons_store() {
     let columns = Columns::of(0);
     let table = columns.name(Table::Usage);
-    damage(table, |store, key| View::of(store).get(Table::Usage, key).is_err());
-    damage(table, |store, key| View::of(store).scan(Table::Usage, key, &[u8::MAX], 1).is_err());
-    damage(LOG, |store, _| store.entries(0, 1, usize::MAX).is_err());
+    assert_corruption_poisons(table, |store, key| View::of(store).get(Table::Usage, key).is_err());
+    assert_corruption_poisons(table, |store, key| View::of(store).scan(Table::Usage, key, &[u8::MAX], 1).is_err());
+    assert_corruption_poisons(LOG, |store, _| store.entries(0, 1, usize::MAX).is_err());
 }
 
 #[tokio::test]
-async fn an_entry_that_is_not_ours_stops_the_machine() {
+async fn undecodable_entry_stops_state_machine() {
     let dir = tempfile::tempdir().unwrap();
     let (_store, _log, mut machine) = stores(&dir);
-    let strange = Proposal::from_bytes(bytes::Bytes::from_static(&[9, 9]));
-    machine.apply([entry(0, EntryPayload::Normal(strange))]).await.unwrap_err();
+    let undecodable = Proposal::from_bytes(bytes::Bytes::from_static(&[9, 9]));
+    machine.apply([entry(0, EntryPayload::Normal(undecodable))]).await.unwrap_err();
     assert_eq!(machine.applied_state().await.unwrap().0, None);
 }
 
 /// After each append, truncation and purge, compares range reads with those of a freshly opened log.
 #[tokio::test]
-async fn entries_in_memory_are_those_on_the_disk() {
-    async fn same_on_disk(store: &Arc<Store>, log: &mut LogStore, last: u64) {
+async fn tail_cache_matches_disk() {
+    async fn assert_matches_disk(store: &Arc<Store>, log: &mut LogStore, last: u64) {
         let mut disk = LogStore::new(Arc::clone(store)).unwrap();
         assert_eq!(log.get_log_state().await.unwrap(), disk.get_log_state().await.unwrap());
         let edges = (0..=last + 1).step_by(7).chain(last.saturating_sub(3)..=last + 2);
         for from in edges.clone() {
             for to in edges.clone().filter(|to| from <= *to) {
-                let here = log.try_get_log_entries(from..to).await.unwrap();
-                assert!(here == disk.try_get_log_entries(from..to).await.unwrap(), "{from}..{to}");
-                let here = log.limited_get_log_entries(from, to).await.unwrap();
-                let there = disk.limited_get_log_entries(from, to).await.unwrap();
-                assert!(here == there, "{from}..{to}: {} and {} entries", here.len(), there.len());
+                let cached = log.try_get_log_entries(from..to).await.unwrap();
+                assert!(cached == disk.try_get_log_entries(from..to).await.unwrap(), "{from}..{to}");
+                let cached = log.limited_get_log_entries(from, to).await.unwrap();
+                let stored = disk.limited_get_log_entries(from, to).await.unwrap();
+                assert!(cached == stored, "{from}..{to}: {} and {} entries", cached.len(), stored.len());
             }
         }
     }
@@ -309,32 +309,32 @@ async fn entries_in_memory_are_those_on_the_disk() {
     let (store, mut log, _machine) = stores(&dir);
     let log_id = |index| entry(index, EntryPayload::Blank).log_id;
     log.blocking_append((0..40).map(|index| commands(index, 10))).await.unwrap();
-    same_on_disk(&store, &mut log, 39).await;
+    assert_matches_disk(&store, &mut log, 39).await;
     // Entries that exceed the message limit and the cache's byte limit.
     let large = (40..60).map(|index| commands(index, 700 << 10));
     log.blocking_append(large).await.unwrap();
-    same_on_disk(&store, &mut log, 59).await;
+    assert_matches_disk(&store, &mut log, 59).await;
     log.truncate(log_id(55)).await.unwrap();
-    same_on_disk(&store, &mut log, 59).await;
+    assert_matches_disk(&store, &mut log, 59).await;
     let others = (55..70).map(|index| commands(index, 20));
     log.blocking_append(others).await.unwrap();
-    same_on_disk(&store, &mut log, 69).await;
+    assert_matches_disk(&store, &mut log, 69).await;
     log.remove_upto(log_id(57)).await.unwrap();
-    same_on_disk(&store, &mut log, 69).await;
+    assert_matches_disk(&store, &mut log, 69).await;
     log.truncate(log_id(58)).await.unwrap();
-    same_on_disk(&store, &mut log, 69).await;
+    assert_matches_disk(&store, &mut log, 69).await;
     // More entries than the cache holds.
     log.blocking_append((58..400).map(|index| commands(index, 1))).await.unwrap();
-    same_on_disk(&store, &mut log, 399).await;
+    assert_matches_disk(&store, &mut log, 399).await;
     log.remove_upto(log_id(399)).await.unwrap();
-    same_on_disk(&store, &mut log, 399).await;
+    assert_matches_disk(&store, &mut log, 399).await;
     log.blocking_append((400..410).map(|index| commands(index, 1))).await.unwrap();
-    same_on_disk(&store, &mut log, 409).await;
+    assert_matches_disk(&store, &mut log, 409).await;
 }
 
 /// openraft requests a purge before the snapshot is installed; it must wait until the entries are applied.
 #[tokio::test]
-async fn entries_are_removed_once_they_are_applied_and_durable() {
+async fn purge_waits_until_entries_are_applied() {
     let dir = tempfile::tempdir().unwrap();
     let (store, mut log, mut machine) = stores(&dir);
     let entries: Vec<Entry> = (0..10).map(|index| commands(index, 10)).collect();
@@ -368,7 +368,7 @@ async fn entries_are_removed_once_they_are_applied_and_durable() {
 /// A version 1 store opens intact and is upgraded. `testdata/store-v1` is the crash image of a member with one user and
 /// three files.
 #[tokio::test]
-async fn a_store_of_the_first_version_opens() {
+async fn version_1_store_opens() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/store-v1");
     let dir = tempfile::tempdir().unwrap();
     coffer_simulation::copy_dir(&fixture, dir.path());
@@ -401,15 +401,15 @@ async fn a_store_of_the_first_version_opens() {
 }
 
 #[test]
-fn a_store_is_its_members_only() {
+fn foreign_or_newer_store_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     assert!(!Store::exists(dir.path()));
     drop(Store::open(dir.path(), &CLUSTER, ME).unwrap());
     assert!(Store::exists(dir.path()));
     let other = ClusterId::from_bytes([2; 32]);
     for (cluster, member) in [(&other, ME), (&CLUSTER, MemberId::from_u64(8))] {
-        let refused = Store::open(dir.path(), cluster, member).unwrap_err();
-        assert!(matches!(refused, StoreError::Foreign { .. }), "{refused}");
+        let error = Store::open(dir.path(), cluster, member).unwrap_err();
+        assert!(matches!(error, StoreError::Foreign { .. }), "{error}");
     }
     {
         let store = Store::open(dir.path(), &CLUSTER, ME).unwrap();
@@ -417,13 +417,13 @@ fn a_store_is_its_members_only() {
         batch.put_cf(&store.family(META), key::STORE, encode(&(3u16, CLUSTER, ME)));
         store.write(batch, Sync::Now).unwrap();
     }
-    let refused = Store::open(dir.path(), &CLUSTER, ME).unwrap_err();
-    assert!(matches!(refused, StoreError::UnknownVersion { found: 3, .. }), "{refused}");
+    let error = Store::open(dir.path(), &CLUSTER, ME).unwrap_err();
+    assert!(matches!(error, StoreError::UnknownVersion { found: 3, .. }), "{error}");
 }
 
 /// Applies the same changes to the store and to `MemoryTables` and compares reads, also through an earlier view.
 #[test]
-fn tables_and_views_answer_as_tables_in_memory() {
+fn store_and_views_match_memory_tables() {
     use coffer_metadata_core::MemoryTables;
 
     let dir = tempfile::tempdir().unwrap();
@@ -447,8 +447,8 @@ fn tables_and_views_answer_as_tables_in_memory() {
         ((Table::Entries, b"b".to_vec()), None),
         ((Table::Entries, b"c".to_vec()), Some(b"new".to_vec())),
     ]));
-    let looks: [(&dyn Tables, &MemoryTables); 2] = [(&view, &before), (&*store, &after)];
-    for (ours, memory) in looks {
+    let pairs: [(&dyn Tables, &MemoryTables); 2] = [(&view, &before), (&*store, &after)];
+    for (ours, memory) in pairs {
         for table in [Table::Entries, Table::Pages, Table::Meta] {
             for key in [&b""[..], b"a", b"b", b"c", b"zz"] {
                 assert_eq!(ours.get(table, key).unwrap(), memory.get(table, key).unwrap());
@@ -467,7 +467,7 @@ fn tables_and_views_answer_as_tables_in_memory() {
 
 /// Uses a table as a queue and compares scans with `MemoryTables`, also across restarts.
 #[test]
-fn tables_that_lose_their_first_rows_are_scanned_as_any_other() {
+fn first_key_hints_preserve_scan_results() {
     use coffer_metadata_core::MemoryTables;
 
     let dir = tempfile::tempdir().unwrap();
@@ -514,7 +514,7 @@ fn tables_that_lose_their_first_rows_are_scanned_as_any_other() {
 }
 
 #[test]
-fn a_tick_alone_changes_nothing_before_there_is_a_cluster() {
+fn tick_before_genesis_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), &CLUSTER, ME).unwrap();
     let command = Command::System(SystemOp::Tick { readings: vec![] });
@@ -532,11 +532,11 @@ fn newest_log(dir: &Path) -> PathBuf {
 
 /// A torn unsynced record is dropped and synced ones survive. Damage to synced records is rejected.
 #[test]
-fn a_torn_end_of_the_write_ahead_log_is_cut_off() {
+fn torn_wal_tail_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let (whole, cut) = (dir.path().join("whole"), dir.path().join("cut"));
-    let store = Store::open(&whole, &CLUSTER, ME).unwrap();
-    let length = || std::fs::metadata(newest_log(&whole)).unwrap().len();
+    let (intact, cut) = (dir.path().join("whole"), dir.path().join("cut"));
+    let store = Store::open(&intact, &CLUSTER, ME).unwrap();
+    let length = || std::fs::metadata(newest_log(&intact)).unwrap().len();
     let put = |index, sync| {
         let mut batch = WriteBatch::default();
         store.put_entry(&mut batch, index, &[7; 100]);
@@ -550,7 +550,7 @@ fn a_torn_end_of_the_write_ahead_log_is_cut_off() {
     drop(store);
 
     let open = |end: u64, zeros: bool| {
-        coffer_simulation::copy_dir(&whole, &cut);
+        coffer_simulation::copy_dir(&intact, &cut);
         let file = std::fs::OpenOptions::new().write(true).open(newest_log(&cut)).unwrap();
         file.set_len(end).unwrap();
         if zeros {
@@ -573,7 +573,7 @@ fn a_torn_end_of_the_write_ahead_log_is_cut_off() {
 /// A store with a truncated write-ahead log is rejected unchanged, and opens once the log is restored. A damaged mark
 /// is ignored.
 #[test]
-fn a_store_that_has_lost_its_end_is_refused() {
+fn truncated_store_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let put = |store: &Store, number: u64| {
         let mut batch = WriteBatch::default();
@@ -591,14 +591,14 @@ fn a_store_that_has_lost_its_end_is_refused() {
     }
     drop(store);
     let log = logs().into_iter().max_by_key(|it| std::fs::metadata(it).unwrap().len()).unwrap();
-    let whole = std::fs::read(&log).unwrap();
-    for kept in [whole.len() - 10, whole.len() / 2] {
-        std::fs::write(&log, &whole[..kept]).unwrap();
-        let refused = Store::open(dir.path(), &CLUSTER, ME).unwrap_err();
-        assert!(matches!(refused, StoreError::Shortened { .. }), "{refused}");
-        assert!(std::fs::read(&log).unwrap() == whole[..kept], "it was changed");
+    let intact = std::fs::read(&log).unwrap();
+    for kept in [intact.len() - 10, intact.len() / 2] {
+        std::fs::write(&log, &intact[..kept]).unwrap();
+        let error = Store::open(dir.path(), &CLUSTER, ME).unwrap_err();
+        assert!(matches!(error, StoreError::Shortened { .. }), "{error}");
+        assert!(std::fs::read(&log).unwrap() == intact[..kept], "it was changed");
     }
-    std::fs::write(&log, &whole).unwrap();
+    std::fs::write(&log, &intact).unwrap();
     let store = Store::open(dir.path(), &CLUSTER, ME).unwrap();
     assert!(store.last_entry().unwrap().is_some());
     drop(store);
@@ -610,7 +610,7 @@ fn a_store_that_has_lost_its_end_is_refused() {
 
 /// Deletes two thirds of the blobs and checks that their space is reclaimed while the rest survive.
 #[tokio::test]
-async fn values_that_were_removed_give_their_room_back() {
+async fn garbage_collection_reclaims_blob_space() {
     const FILES: u64 = 3000;
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), &CLUSTER, ME).unwrap();

@@ -21,7 +21,7 @@ const STORED_HEIGHT_MIN: u32 = 4;
 /// Indexing runs once this many entries are unindexed.
 pub(crate) const INDEX_STEP: u64 = 1024;
 /// Entries that one call of [`Store::index_log`] reads.
-const INDEXED_AT_ONCE_MAX: u64 = 16 * INDEX_STEP;
+const INDEX_BATCH_MAX: u64 = 16 * INDEX_STEP;
 /// With more entries than this beyond the stored nodes, one proof would take too long.
 const UNINDEXED_MAX: u64 = 64 * INDEX_STEP;
 /// Large enough that proofs between recent sizes need no disk reads.
@@ -56,7 +56,7 @@ impl Store {
     /// Indexes the next batch of entries. Returns the total number indexed.
     pub(crate) fn index_log(&self) -> Result<u64, StoreError> {
         let mut frontier = self.indexed()?;
-        let (from, to) = (frontier.size(), frontier.size() + INDEXED_AT_ONCE_MAX);
+        let (from, to) = (frontier.size(), frontier.size() + INDEX_BATCH_MAX);
         let rows = self.scan(Table::Log, &from.to_be_bytes(), &to.to_be_bytes(), usize::MAX);
         let (mut batch, family) = (WriteBatch::default(), self.family(META));
         for (_, entry) in rows.map_err(|error| damaged("the log", error))? {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_log_has_proofs_once_it_is_indexed() {
+    fn long_log_has_proofs_after_indexing() {
         let (dir, size) = (tempfile::tempdir().unwrap(), UNINDEXED_MAX + 777);
         let (store, mut frontier, mut heads) = (open(&dir), Frontier::default(), Vec::new());
         let mut batch = WriteBatch::default();

@@ -29,9 +29,9 @@ use crate::member::tests::reason;
 
 pub(super) const RETENTION_MS: u64 = 1000;
 /// Timeout per attempt.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between attempts.
-const PAUSE_MS: u64 = 200;
+const RETRY_DELAY_MS: u64 = 200;
 
 /// A membership change.
 #[derive(Clone, Copy, Debug)]
@@ -44,13 +44,13 @@ pub(super) enum Change {
 }
 
 /// A signed administrative request.
-enum Letter {
+enum AdminRequest {
     Descriptor(Vec<u8>),
     Order(Vec<u8>, Vec<pb::AdministratorSignature>),
 }
 
 /// Signs administrative changes, which a background task sends in order.
-pub(super) struct Office {
+pub(super) struct Administrator {
     latest: Descriptor,
     signed: Vec<Vec<u8>>,
     successors: PathBuf,
@@ -59,28 +59,28 @@ pub(super) struct Office {
     next: usize,
     has_lost: bool,
     roster: Roster,
-    letters: mpsc::UnboundedSender<Letter>,
+    requests: mpsc::UnboundedSender<AdminRequest>,
     sending: JoinHandle<Result<(), String>>,
     cluster: coffer_model::id::ClusterId,
 }
 
-impl Office {
+impl Administrator {
     pub(super) fn open(
         files: &Files,
         dir: &Path,
         net: &Arc<Net>,
         roster: &Roster,
-        numbers: Numbers,
+        rng: Numbers,
     ) -> Self {
-        let (letters, received) = mpsc::unbounded_channel();
+        let (requests, received) = mpsc::unbounded_channel();
         let channels = (0..HOSTS).map(|member| {
             let host = Host::Client(ADMINISTRATOR);
             let line = Line::new(net, host, CancellationToken::new(), Host::Member(member));
             let endpoint = Endpoint::from_static("http://member");
             line.channel(endpoint.connect_timeout(Duration::from_secs(1)))
         });
-        let sender = Sender { channels: channels.collect(), roster: roster.clone(), numbers };
-        let office = Self {
+        let sender = Sender { channels: channels.collect(), roster: roster.clone(), numbers: rng };
+        let administrator = Self {
             latest: files.descriptor.clone(),
             signed: Vec::new(),
             successors: dir.join("successors"),
@@ -88,12 +88,12 @@ impl Office {
             next: MEMBERS,
             has_lost: false,
             roster: roster.clone(),
-            letters,
+            requests,
             sending: tokio::spawn(sender.run(received)),
             cluster: files.cluster,
         };
-        office.set_retention();
-        office
+        administrator.set_retention();
+        administrator
     }
 
     fn set_retention(&self) {
@@ -105,12 +105,12 @@ impl Office {
                 signature: signature.as_bytes().to_vec().into(),
             }
         };
-        self.send(Letter::Order(order, signatures.into_iter().map(signature).collect()));
+        self.send(AdminRequest::Order(order, signatures.into_iter().map(signature).collect()));
     }
 
-    fn send(&self, letter: Letter) {
+    fn send(&self, admin_request: AdminRequest) {
         // The sender exits only after a rejection, which `close` reports.
-        let _ = self.letters.send(letter);
+        let _ = self.requests.send(admin_request);
     }
 
     /// Signs and queues a membership change, and starts any new member.
@@ -120,21 +120,21 @@ impl Office {
         files: &Files,
         group: &mut Group,
     ) -> Result<(), String> {
-        let there = self.roster.members();
+        let current = self.roster.members();
         match change {
-            Change::Remove(pick) if there.len() > MEMBERS => {
-                self.decide(|members, listed| {
-                    let gone = &listed[there[pick % there.len()]];
-                    members.retain(|member| member.id != gone.id);
+            Change::Remove(pick) if current.len() > MEMBERS => {
+                self.queue_descriptor(|members, listed| {
+                    let removed = &listed[current[pick % current.len()]];
+                    members.retain(|member| member.id != removed.id);
                 });
-                self.enlist(|members| {
+                self.update_roster(|members| {
                     let _ = members.remove(pick % members.len());
                 });
                 Ok(())
             }
             // Losing a second volume could lose the quorum.
             Change::ReplaceLost(pick) if !self.has_lost => {
-                let lost = there[pick % there.len()];
+                let lost = current[pick % current.len()];
                 self.has_lost = true;
                 group.lose(lost);
                 self.join(Some(lost), files, group).await
@@ -155,13 +155,13 @@ impl Office {
             return Ok(());
         }
         self.next += 1;
-        self.decide(|members, listed| {
+        self.queue_descriptor(|members, listed| {
             if let Some(lost) = lost {
                 members.retain(|member| member.id != listed[lost].id);
             }
             members.push(listed[new].clone());
         });
-        self.enlist(|members| {
+        self.update_roster(|members| {
             members.retain(|member| Some(*member) != lost);
             members.push(new);
         });
@@ -169,11 +169,11 @@ impl Office {
         group.start(new).await
     }
 
-    fn enlist(&self, change: impl FnOnce(&mut Vec<usize>)) {
+    fn update_roster(&self, change: impl FnOnce(&mut Vec<usize>)) {
         self.roster.change(change);
     }
 
-    fn decide(&mut self, change: impl FnOnce(&mut Vec<Member>, &[Member])) {
+    fn queue_descriptor(&mut self, change: impl FnOnce(&mut Vec<Member>, &[Member])) {
         let mut next = self.latest.clone();
         next.number += 1;
         next.former = Some(self.latest.hash());
@@ -182,12 +182,12 @@ impl Office {
         self.latest = next;
         self.signed.push(signed.clone());
         std::fs::write(&self.successors, encode(&self.signed)).unwrap();
-        self.send(Letter::Descriptor(signed));
+        self.send(AdminRequest::Descriptor(signed));
     }
 
     /// Waits until the group has accepted all requests.
     pub(super) async fn close(self) -> Result<(), String> {
-        drop(self.letters);
+        drop(self.requests);
         self.sending.await.map_err(|error| error.to_string())?
     }
 }
@@ -200,12 +200,12 @@ struct Sender {
 }
 
 impl Sender {
-    async fn run(mut self, mut letters: mpsc::UnboundedReceiver<Letter>) -> Result<(), String> {
-        while let Some(letter) = letters.recv().await {
+    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<AdminRequest>) -> Result<(), String> {
+        while let Some(admin_request) = requests.recv().await {
             let mut repeated = false;
             loop {
                 let member = self.roster.any(&mut self.numbers);
-                let sent = timeout(ATTEMPT, deliver(&self.channels[member], &letter)).await;
+                let sent = timeout(ATTEMPT_TIMEOUT, deliver(&self.channels[member], &admin_request)).await;
                 match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("it is late"))) {
                     Ok(()) => break,
                     Err(status) if is_retryable(&status) => {}
@@ -216,26 +216,26 @@ impl Sender {
                     Err(status) => return Err(format!("an administrator was refused: {status:?}")),
                 }
                 repeated = true;
-                pause(PAUSE_MS).await;
+                pause(RETRY_DELAY_MS).await;
             }
         }
         Ok(())
     }
 }
 
-async fn deliver(channel: &Channel, letter: &Letter) -> Result<(), Status> {
+async fn deliver(channel: &Channel, admin_request: &AdminRequest) -> Result<(), Status> {
     let mut client = AdminServiceClient::new(channel.clone());
-    match letter {
-        Letter::Descriptor(descriptor) => {
+    match admin_request {
+        AdminRequest::Descriptor(descriptor) => {
             let descriptor = descriptor.clone().into();
             let mut request = Request::new(pb::ChangeDescriptorRequest { descriptor });
-            request.set_timeout(ATTEMPT);
+            request.set_timeout(ATTEMPT_TIMEOUT);
             client.change_descriptor(request).await.map(drop)
         }
-        Letter::Order(order, signatures) => {
+        AdminRequest::Order(order, signatures) => {
             let (order, signatures) = (order.clone().into(), signatures.clone());
             let mut request = Request::new(pb::GiveOrderRequest { order, signatures });
-            request.set_timeout(ATTEMPT);
+            request.set_timeout(ATTEMPT_TIMEOUT);
             client.give_order(request).await.map(drop)
         }
     }

@@ -34,7 +34,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 
 use super::group::HOSTS;
-use super::play::Length;
+use super::play::RunSize;
 use super::signed::{Attempt, Auditor};
 use super::{pause, present};
 use crate::cluster::clock::unix_ms;
@@ -47,8 +47,8 @@ pub(super) const NAMES: usize = 3;
 /// The administrator's client index.
 pub(super) const ADMINISTRATOR: usize = CLIENTS + 1;
 /// Range of the overall retry timeout. A client that times out never learns the outcome of its write.
-const PATIENCE_MS_MIN: u64 = 500;
-const PATIENCE_MS_MAX: u64 = 10_000;
+const RETRY_TIMEOUT_MS_MIN: u64 = 500;
+const RETRY_TIMEOUT_MS_MAX: u64 = 10_000;
 /// Range of the timeout per attempt.
 const ATTEMPT_MS_MIN: u64 = 300;
 const ATTEMPT_MS_MAX: u64 = 2500;
@@ -70,9 +70,9 @@ impl Roster {
         change(&mut self.0.lock());
     }
 
-    pub(super) fn any(&self, numbers: &mut Numbers) -> usize {
+    pub(super) fn any(&self, rng: &mut Numbers) -> usize {
         let members = self.0.lock();
-        members[usize::try_from(numbers.below(members.len() as u64)).unwrap()]
+        members[usize::try_from(rng.below(members.len() as u64)).unwrap()]
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) type Answer = (Outcomes, u64);
 /// One client read or write. Times are nanoseconds since the start of the run.
 #[derive(Clone, Debug)]
 pub(super) enum Record {
-    Wrote {
+    Write {
         client: usize,
         request: RequestId,
         /// The leaves that the write sets if it succeeds.
@@ -91,17 +91,17 @@ pub(super) enum Record {
         ended: Option<u64>,
         answer: Option<Answer>,
     },
-    Saw {
+    Read {
         client: usize,
         /// The highest revision the client had seen before.
-        least: u64,
+        min_revision: u64,
         revision: u64,
         found: Vec<(Object, Option<LeafHash>)>,
         began: u64,
         ended: u64,
     },
     /// A violation detected by the client.
-    Wrong(String),
+    Violation(String),
 }
 
 impl Record {
@@ -109,7 +109,7 @@ impl Record {
     pub(super) fn tell(&self) -> String {
         let ms = |nanos: u64| nanos / 1_000_000;
         match self {
-            Self::Wrote { client, set, began, ended, answer, .. } => {
+            Self::Write { client, set, began, ended, answer, .. } => {
                 let what: Vec<String> = set.iter().map(|(object, _)| short(object)).collect();
                 let what = what.join(", ");
                 match (answer, ended) {
@@ -125,7 +125,7 @@ impl Record {
                     _ => format!("{:>6} ms  client {client} set {what}: no answer", ms(*began)),
                 }
             }
-            Self::Saw { client, revision, found, began, ended, .. } => {
+            Self::Read { client, revision, found, began, ended, .. } => {
                 let what: Vec<String> = found.iter().map(|(object, _)| short(object)).collect();
                 let took = ms(*ended).saturating_sub(ms(*began));
                 let what = what.join(", ");
@@ -134,7 +134,7 @@ impl Record {
                     ms(*began)
                 )
             }
-            Self::Wrong(text) => format!("          {text}"),
+            Self::Violation(text) => format!("          {text}"),
         }
     }
 }
@@ -157,9 +157,9 @@ pub(super) struct Account {
     sessions: Vec<(Key, Certificate)>,
 }
 
-fn principal(word: &str) -> PrincipalId {
+fn principal(label: &str) -> PrincipalId {
     PrincipalId::from_bytes(
-        *Hash::of("simulation", word.as_bytes()).as_bytes().first_chunk().unwrap(),
+        *Hash::of("simulation", label.as_bytes()).as_bytes().first_chunk().unwrap(),
     )
 }
 
@@ -206,9 +206,9 @@ impl Account {
     /// Registers the user and opens all sessions.
     fn registration(&self) -> (RequestId, Vec<u8>) {
         let mut blobs = Vec::new();
-        let mut blob = |word: &str| {
-            blobs.push(word.as_bytes().to_vec());
-            payload_hash(word.as_bytes())
+        let mut blob = |label: &str| {
+            blobs.push(label.as_bytes().to_vec());
+            payload_hash(label.as_bytes())
         };
         let leaf = UserLeaf {
             principal: self.principal,
@@ -260,7 +260,7 @@ fn request_id(client: usize, number: u64) -> RequestId {
 
 /// The current entry and head under a name.
 #[derive(Clone, Debug)]
-struct Standing {
+struct NameState {
     hash: LeafHash,
     leaf: EntryLeaf,
     head: Option<(LeafHash, HeadLeaf)>,
@@ -269,16 +269,16 @@ struct Standing {
 pub(super) struct Client {
     number: usize,
     /// Index of its host and session.
-    seat: usize,
+    host_index: usize,
     account: Arc<Account>,
     channels: Vec<Channel>,
     roster: Roster,
-    numbers: Numbers,
+    rng: Numbers,
     began: Instant,
     requests: u64,
-    seen: u64,
+    seen_revision: u64,
     /// The last state read for each name.
-    believes: BTreeMap<usize, Option<Standing>>,
+    cache: BTreeMap<usize, Option<NameState>>,
     records: Vec<Record>,
     /// Set if this client requests signed answers.
     auditor: Option<Auditor>,
@@ -290,11 +290,11 @@ impl Client {
         account: &Arc<Account>,
         net: &Arc<Net>,
         roster: &Roster,
-        numbers: Numbers,
+        rng: Numbers,
         began: Instant,
     ) -> Self {
-        let seat = if number > ADMINISTRATOR { number % CLIENTS } else { number };
-        let host = Host::Client(seat);
+        let host_index = if number > ADMINISTRATOR { number % CLIENTS } else { number };
+        let host = Host::Client(host_index);
         let channels = (0..HOSTS).map(|member| {
             let line = Line::new(net, host, CancellationToken::new(), Host::Member(member));
             let endpoint = Endpoint::from_static("http://member");
@@ -302,15 +302,15 @@ impl Client {
         });
         Self {
             number,
-            seat,
+            host_index,
             account: Arc::clone(account),
             channels: channels.collect(),
             roster: roster.clone(),
-            numbers,
+            rng,
             began,
             requests: 0,
-            seen: 0,
-            believes: BTreeMap::new(),
+            seen_revision: 0,
+            cache: BTreeMap::new(),
             records: Vec::new(),
             auditor: None,
         }
@@ -327,28 +327,28 @@ impl Client {
         std::mem::take(&mut self.records)
     }
 
-    /// Runs the workload, skipping the rounds in `left_out`, and returns the history.
-    pub(super) async fn work(mut self, length: Length, left_out: BTreeSet<usize>) -> Vec<Record> {
-        let session = self.account.sessions[self.seat].1.hash();
-        self.auditor = (length.crowd > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
-        let mut all = self.numbers.clone();
+    /// Runs the workload, skipping the rounds in `skipped`, and returns the history.
+    pub(super) async fn work(mut self, length: RunSize, skipped: BTreeSet<usize>) -> Vec<Record> {
+        let session = self.account.sessions[self.host_index].1.hash();
+        self.auditor = (length.extra_clients > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
+        let mut all = self.rng.clone();
         for round in 0..length.rounds {
             // Each round has its own random stream, so skipping one does not affect the others.
-            self.numbers = all.split();
-            pause(self.numbers.below(length.think_ms_max)).await;
-            if left_out.contains(&round) {
+            self.rng = all.split();
+            pause(self.rng.below(length.think_ms_max)).await;
+            if skipped.contains(&round) {
                 continue;
             }
             let (one, other) = (self.any_name(), self.any_name());
             // Sometimes skip the read, so that stale state causes conflicts.
-            if self.numbers.below(4) > 0 || !self.believes.contains_key(&one) {
+            if self.rng.below(4) > 0 || !self.cache.contains_key(&one) {
                 let member = self.any_member();
-                if !self.look(&[one, other], member).await {
+                if !self.read_names(&[one, other], member).await {
                     continue;
                 }
-                pause(self.numbers.below(40)).await;
+                pause(self.rng.below(40)).await;
             }
-            if self.numbers.below(5) > 0 {
+            if self.rng.below(5) > 0 {
                 self.change(one, other).await;
             }
             self.cross_check(false).await;
@@ -358,20 +358,20 @@ impl Client {
     }
 
     /// Reads all names from one member.
-    pub(super) async fn look_at_all(&mut self, member: usize) -> bool {
+    pub(super) async fn read_all(&mut self, member: usize) -> bool {
         let names: Vec<usize> = (0..NAMES).collect();
-        self.look(&names, member).await
+        self.read_names(&names, member).await
     }
 
     /// Performs a final write to check liveness. Returns whether it was answered.
     pub(super) async fn change_once(&mut self) -> bool {
         let before = self.records.len();
         let member = self.any_member();
-        self.look_at_all(member).await;
+        self.read_all(member).await;
         self.change(0, 1).await;
         self.records[before..]
             .iter()
-            .any(|record| matches!(record, Record::Wrote { answer: Some(_), .. }))
+            .any(|record| matches!(record, Record::Write { answer: Some(_), .. }))
     }
 
     pub(super) fn into_records(self) -> Vec<Record> {
@@ -379,15 +379,15 @@ impl Client {
     }
 
     fn any_name(&mut self) -> usize {
-        usize::try_from(self.numbers.below(NAMES as u64)).unwrap()
+        usize::try_from(self.rng.below(NAMES as u64)).unwrap()
     }
 
     fn any_member(&mut self) -> usize {
-        self.roster.any(&mut self.numbers)
+        self.roster.any(&mut self.rng)
     }
 
     fn proof(&self) -> Vec<u8> {
-        let (key, certificate) = &self.account.sessions[self.seat];
+        let (key, certificate) = &self.account.sessions[self.host_index];
         let proof = SessionProof {
             audience: self.account.cluster,
             certificate: certificate.hash(),
@@ -398,14 +398,14 @@ impl Client {
     }
 
     fn attempt_time(&mut self) -> Duration {
-        let more = self.numbers.below(ATTEMPT_MS_MAX - ATTEMPT_MS_MIN);
+        let more = self.rng.below(ATTEMPT_MS_MAX - ATTEMPT_MS_MIN);
         Duration::from_millis(ATTEMPT_MS_MIN + more)
     }
 
     /// The retry deadline, in nanoseconds since the start of the run.
     fn deadline(&mut self) -> u64 {
-        let more = self.numbers.below(PATIENCE_MS_MAX - PATIENCE_MS_MIN);
-        self.now() + (PATIENCE_MS_MIN + more) * 1_000_000
+        let more = self.rng.below(RETRY_TIMEOUT_MS_MAX - RETRY_TIMEOUT_MS_MIN);
+        self.now() + (RETRY_TIMEOUT_MS_MIN + more) * 1_000_000
     }
 
     fn attempt(&mut self, member: usize) -> Attempt {
@@ -447,59 +447,59 @@ impl Client {
             let member = self.any_member();
             auditor.cross_check(&self.attempt(member)).await;
         }
-        self.records.extend(auditor.alarms.drain(..).map(Record::Wrong));
+        self.records.extend(auditor.alarms.drain(..).map(Record::Violation));
         self.auditor = Some(auditor);
     }
 
     /// Backs off after a failure and returns whether to retry.
-    async fn is_to_repeat(&mut self, status: &Status, deadline: u64) -> bool {
+    async fn should_retry(&mut self, status: &Status, deadline: u64) -> bool {
         // A member whose clock was stepped rejects session proofs until it notices.
         let is_clock = status.code() == Code::Unauthenticated
-            && present().is_some_and(|simulation| simulation.clocks.was_set());
+            && present().is_some_and(|simulation| simulation.clocks.was_stepped());
         if !is_retryable(status) && status.code() != Code::Unknown && !is_clock {
             let text = format!("client {}: unexpected error: {status:?}", self.number);
-            self.records.push(Record::Wrong(text));
+            self.records.push(Record::Violation(text));
             return false;
         }
-        pause(20 + self.numbers.below(300)).await;
+        pause(20 + self.rng.below(300)).await;
         self.now() < deadline
     }
 
     /// Reads names with retries. Returns false on timeout.
-    async fn look(&mut self, names: &[usize], mut member: usize) -> bool {
-        let (began, least, deadline) = (self.now(), self.seen, self.deadline());
+    async fn read_names(&mut self, names: &[usize], mut member: usize) -> bool {
+        let (began, min_revision, deadline) = (self.now(), self.seen_revision, self.deadline());
         let answer = loop {
             let plain = |channel, request| async { directory(&{ channel }).read(request).await };
-            match self.call(member, Method::Read, self.question(names), plain).await {
+            match self.call(member, Method::Read, self.read_request(names), plain).await {
                 Ok(answer) => break answer,
-                Err(status) if self.is_to_repeat(&status, deadline).await => {}
+                Err(status) if self.should_retry(&status, deadline).await => {}
                 Err(_) => return false,
             }
             member = self.any_member();
         };
         let ended = self.now();
-        if answer.revision < least {
+        if answer.revision < min_revision {
             let text =
-                format!("client {}: revision {} after {least}", self.number, answer.revision);
-            self.records.push(Record::Wrong(text));
+                format!("client {}: revision {} after {min_revision}", self.number, answer.revision);
+            self.records.push(Record::Violation(text));
         }
         let revision = answer.revision;
-        self.seen = self.seen.max(revision);
+        self.seen_revision = self.seen_revision.max(revision);
         let mut found = Vec::new();
-        for (name, standing) in names.iter().zip(self.parse(names, answer)) {
+        for (name, state) in names.iter().zip(self.parse(names, answer)) {
             let object = Object::Entry(self.account.name(*name));
-            found.push((object, standing.as_ref().map(|standing| standing.hash)));
-            if let Some(Standing { leaf, head: Some((hash, _)), .. }) = &standing {
+            found.push((object, state.as_ref().map(|state| state.hash)));
+            if let Some(NameState { leaf, head: Some((hash, _)), .. }) = &state {
                 found.push((Object::Head(leaf.inode), Some(*hash)));
             }
-            self.believes.insert(*name, standing);
+            self.cache.insert(*name, state);
         }
         let client = self.number;
-        self.records.push(Record::Saw { client, least, revision, found, began, ended });
+        self.records.push(Record::Read { client, min_revision, revision, found, began, ended });
         true
     }
 
-    fn question(&self, names: &[usize]) -> pb::ReadRequest {
+    fn read_request(&self, names: &[usize]) -> pb::ReadRequest {
         let want = pb::Want { head: true, ..pb::Want::default() };
         let query = |name: &usize| {
             let EntryKey { directory, tag } = self.account.name(*name);
@@ -511,18 +511,18 @@ impl Client {
             };
             pb::Query { query: Some(pb::query::Query::Walk(walk)) }
         };
-        pb::ReadRequest { queries: names.iter().map(query).collect(), min_revision: self.seen }
+        pb::ReadRequest { queries: names.iter().map(query).collect(), min_revision: self.seen_revision }
     }
 
     /// Extracts each name's state from the signed ops in a response.
-    fn parse(&self, names: &[usize], answer: pb::ReadResponse) -> Vec<Option<Standing>> {
+    fn parse(&self, names: &[usize], answer: pb::ReadResponse) -> Vec<Option<NameState>> {
         let proofs = answer.proofs.unwrap();
         let leaf = |leaf: &pb::ProvenLeaf, object: &Object| {
             let op: Op = decode("op", &proofs.ops[usize::try_from(leaf.op).unwrap()].op).unwrap();
             let change = op.changes().into_iter().find(|change| change.object == *object).unwrap();
             (change.leaf_hash(&self.account.cluster), change.leaf)
         };
-        let standing = |(name, answer): (&usize, &pb::Answer)| {
+        let state = |(name, answer): (&usize, &pb::Answer)| {
             let Some(pb::answer::Answer::Walk(walk)) = &answer.answer else { panic!() };
             let step = walk.steps.first()?;
             let object = Object::Entry(self.account.name(*name));
@@ -535,32 +535,32 @@ impl Client {
                 };
                 (hash, head)
             });
-            Some(Standing { hash, leaf: entry, head })
+            Some(NameState { hash, leaf: entry, head })
         };
-        names.iter().zip(&answer.answers).map(standing).collect()
+        names.iter().zip(&answer.answers).map(state).collect()
     }
 
     /// Creates, overwrites, renames or removes `name`, based on the cached state.
     async fn change(&mut self, name: usize, other: usize) {
-        let standing = self.believes.get(&name).cloned().flatten();
-        let target = self.believes.get(&other).cloned();
+        let state = self.cache.get(&name).cloned().flatten();
+        let target = self.cache.get(&other).cloned();
         self.requests += 1;
         let request = request_id(self.number, self.requests);
         let mut blobs = Vec::new();
-        let word = format!("{} {}", self.number, self.requests);
+        let label = format!("{} {}", self.number, self.requests);
         let mut blob = |what: &str| {
-            let bytes = format!("{what} {word}").into_bytes();
+            let bytes = format!("{what} {label}").into_bytes();
             let hash = payload_hash(&bytes);
             blobs.push(bytes);
             hash
         };
         let key = self.account.name(name);
-        let dice = self.numbers.below(10);
-        let op = match standing {
-            Some(Standing { hash, leaf, head: Some((head_hash, head)) })
+        let roll = self.rng.below(10);
+        let op = match state {
+            Some(NameState { hash, leaf, head: Some((head_hash, head)) })
                 if leaf.state == EntryState::Live =>
             {
-                match (dice, target) {
+                match (roll, target) {
                     (0..2, _) => {
                         let leaf = EntryLeaf { state: EntryState::Deleted, ..leaf };
                         let entry = Change { key, expected: Some(hash), leaf };
@@ -590,8 +590,8 @@ impl Client {
                 }
             }
             // Create a file, possibly over a tombstone.
-            standing => {
-                let file = inode(&format!("file {word}"));
+            state => {
+                let file = inode(&format!("file {label}"));
                 let leaf = EntryLeaf {
                     inode: file,
                     kind: Kind::File,
@@ -601,7 +601,7 @@ impl Client {
                     generation: 0,
                     adopted_at: 0,
                 };
-                let entry = Change { key, expected: standing.map(|standing| standing.hash), leaf };
+                let entry = Change { key, expected: state.map(|state| state.hash), leaf };
                 let attrs = AttrsLeaf { payload: blob("attributes"), generation: 0 };
                 let head = HeadLeaf {
                     version: 1,
@@ -625,15 +625,15 @@ impl Client {
         let set = op.changes();
         let set = set.into_iter().map(|change| (change.object.clone(), change.leaf_hash(&cluster)));
         let set: Vec<_> = set.filter(|(object, _)| !matches!(object, Object::Attrs(_))).collect();
-        let (session, certificate) = &self.account.sessions[self.seat];
+        let (session, certificate) = &self.account.sessions[self.host_index];
         let header = self.account.header(Author::Session(certificate.hash()), session, request);
         let bundle = header.sign(&[op], session);
         let payloads = Payloads { blobs, slots: Vec::new() };
-        let again = self.numbers.below(6) == 0;
+        let again = self.rng.below(6) == 0;
         self.submit(request, set, encode(&Submission { bundle, payloads }), again).await;
         // The cached state may be stale now, whatever the outcome.
-        if self.numbers.below(2) == 0 {
-            self.believes.remove(&name);
+        if self.rng.below(2) == 0 {
+            self.cache.remove(&name);
         }
     }
 
@@ -647,26 +647,26 @@ impl Client {
         again: bool,
     ) -> Option<Answer> {
         let began = self.now();
-        let answer = self.answer_to(&submission).await;
+        let answer = self.submit_with_retries(&submission).await;
         let ended = answer.is_some().then(|| self.now());
         if let Some((_, revision)) = &answer {
-            self.seen = self.seen.max(*revision);
+            self.seen_revision = self.seen_revision.max(*revision);
         }
         let client = self.number;
-        let record = Record::Wrote { client, request, set, began, ended, answer: answer.clone() };
+        let record = Record::Write { client, request, set, began, ended, answer: answer.clone() };
         self.records.push(record);
         if again && let Some(first) = &answer {
-            pause(self.numbers.below(500)).await;
-            let second = self.answer_to(&submission).await;
+            pause(self.rng.below(500)).await;
+            let second = self.submit_with_retries(&submission).await;
             if second.as_ref().is_some_and(|second| second != first) {
                 let text = format!("client {client}: {first:?}, and repeated: {second:?}");
-                self.records.push(Record::Wrong(text));
+                self.records.push(Record::Violation(text));
             }
         }
         answer
     }
 
-    async fn answer_to(&mut self, submission: &[u8]) -> Option<Answer> {
+    async fn submit_with_retries(&mut self, submission: &[u8]) -> Option<Answer> {
         let deadline = self.deadline();
         loop {
             let message = pb::SubmitRequest { submission: submission.to_vec().into() };
@@ -677,7 +677,7 @@ impl Client {
                     let outcomes = decode("outcomes", &answer.outcomes).unwrap();
                     return Some((outcomes, answer.revision));
                 }
-                Err(status) if self.is_to_repeat(&status, deadline).await => {}
+                Err(status) if self.should_retry(&status, deadline).await => {}
                 Err(_) => return None,
             }
         }

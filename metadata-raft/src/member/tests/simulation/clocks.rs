@@ -23,65 +23,65 @@ struct Clock {
 }
 
 impl Clock {
-    fn unix_ms(&self, passed_ms: u64) -> u64 {
-        let passed = i64::try_from(passed_ms).unwrap();
-        let off = self.offset_ms + passed * self.drift_ppm / 1_000_000;
-        (BEGIN_UNIX_MS + passed_ms).saturating_add_signed(off)
+    fn unix_ms(&self, elapsed_ms: u64) -> u64 {
+        let elapsed = i64::try_from(elapsed_ms).unwrap();
+        let off = self.offset_ms + elapsed * self.drift_ppm / 1_000_000;
+        (BEGIN_UNIX_MS + elapsed_ms).saturating_add_signed(off)
     }
 }
 
 /// All member clocks in a run.
 pub(super) struct Clocks {
     began: Instant,
-    stray: usize,
+    faulty: usize,
     clocks: Mutex<[Clock; HOSTS]>,
     /// When the faulty clock was stepped, in milliseconds since the start of the run.
     set: Mutex<BTreeSet<u64>>,
 }
 
 impl Clocks {
-    pub(super) fn new(began: Instant, mut numbers: Numbers, stray: usize) -> Arc<Self> {
-        let mut either = |most: u64| {
-            let number = i64::try_from(numbers.below(2 * most + 1)).unwrap();
-            number - i64::try_from(most).unwrap()
+    pub(super) fn new(began: Instant, mut rng: Numbers, faulty: usize) -> Arc<Self> {
+        let mut signed_below = |bound: u64| {
+            let number = i64::try_from(rng.below(2 * bound + 1)).unwrap();
+            number - i64::try_from(bound).unwrap()
         };
         let clocks = std::array::from_fn(|_| Clock {
-            offset_ms: either(OFFSET_MS_MAX),
-            drift_ppm: either(DRIFT_PPM_MAX),
+            offset_ms: signed_below(OFFSET_MS_MAX),
+            drift_ppm: signed_below(DRIFT_PPM_MAX),
         });
-        Arc::new(Self { began, stray, clocks: Mutex::new(clocks), set: Mutex::default() })
+        Arc::new(Self { began, faulty, clocks: Mutex::new(clocks), set: Mutex::default() })
     }
 
-    fn passed_ms(&self) -> u64 {
+    fn elapsed_ms(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_millis()).unwrap()
     }
 
     pub(super) fn true_unix_ms(&self) -> u64 {
-        BEGIN_UNIX_MS + self.passed_ms()
+        BEGIN_UNIX_MS + self.elapsed_ms()
     }
 
     fn unix_ms(&self, member: usize) -> u64 {
-        self.clocks.lock()[member].unix_ms(self.passed_ms())
+        self.clocks.lock()[member].unix_ms(self.elapsed_ms())
     }
 
     /// Steps the faulty clock forward or back.
-    pub(super) fn set_stray(&self, by_ms: i64) {
-        self.clocks.lock()[self.stray].offset_ms += by_ms;
-        self.set.lock().insert(self.passed_ms());
+    pub(super) fn step_faulty(&self, by_ms: i64) {
+        self.clocks.lock()[self.faulty].offset_ms += by_ms;
+        self.set.lock().insert(self.elapsed_ms());
     }
 
     /// Whether the faulty clock was ever stepped, which can make its member reject callers for a while.
-    pub(super) fn was_set(&self) -> bool {
+    pub(super) fn was_stepped(&self) -> bool {
         !self.set.lock().is_empty()
     }
 
     /// Upper bound on log time: the latest of the correct clocks. They are monotonic, so it also bounds all earlier
     /// ticks.
     pub(super) fn latest_of_majority_ms(&self) -> u64 {
-        let passed = self.passed_ms();
+        let elapsed = self.elapsed_ms();
         let clocks = self.clocks.lock().into_iter().enumerate();
-        let right = clocks.filter(|(member, _)| *member != self.stray);
-        right.map(|(_, clock)| clock.unix_ms(passed)).max().unwrap_or(0)
+        let correct = clocks.filter(|(member, _)| *member != self.faulty);
+        correct.map(|(_, clock)| clock.unix_ms(elapsed)).max().unwrap_or(0)
     }
 }
 

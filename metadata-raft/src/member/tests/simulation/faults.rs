@@ -8,9 +8,9 @@ use std::time::Duration;
 use coffer_history::Numbers;
 use coffer_simulation::{Host, Net, Weather};
 
-use super::administrator::{Change, Office};
+use super::administrator::{Change, Administrator};
 use super::group::{Files, Group, MEMBERS};
-use super::play::Length;
+use super::play::RunSize;
 use super::present;
 use crate::storage::store::WriteFault;
 
@@ -33,7 +33,7 @@ pub(super) enum Victims {
 
 /// The blocked directions of a partition.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Ways {
+pub(super) enum Direction {
     Out,
     In,
     Both,
@@ -43,9 +43,9 @@ pub(super) enum Ways {
 pub(super) enum Fault {
     Crash(Victims),
     /// Partitions the victim from the other members, but not from clients.
-    Part {
+    Partition {
         victim: Victims,
-        ways: Ways,
+        direction: Direction,
         cut: bool,
     },
     Weather(Weather),
@@ -68,9 +68,9 @@ pub(super) enum Fault {
 
 /// A fault with its start time and duration.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Planned {
+pub(super) struct PlannedFault {
     pub(super) at: Duration,
-    pub(super) lasts: Duration,
+    pub(super) duration: Duration,
     pub(super) fault: Fault,
 }
 
@@ -84,41 +84,41 @@ pub(super) enum Kind {
 }
 
 /// Generates a fault schedule, ordered by start time.
-pub(super) fn plan(kind: Kind, length: &Length, numbers: &mut Numbers) -> Vec<Planned> {
+pub(super) fn plan(kind: Kind, length: &RunSize, rng: &mut Numbers) -> Vec<PlannedFault> {
     match kind {
-        Kind::Mixed => mixed(length, numbers),
-        Kind::Outages => outages(numbers),
+        Kind::Mixed => mixed(length, rng),
+        Kind::Outages => outages(rng),
     }
 }
 
-fn mixed(length: &Length, numbers: &mut Numbers) -> Vec<Planned> {
+fn mixed(length: &RunSize, rng: &mut Numbers) -> Vec<PlannedFault> {
     let ms = Duration::from_millis;
     let mut at = ms(200);
-    let count = length.faults_min + numbers.below(length.faults_max - length.faults_min + 1);
+    let count = length.faults_min + rng.below(length.faults_max - length.faults_min + 1);
     let mut changes = length.changes_max;
     (0..count)
         .map(|_| {
-            at += ms(numbers.below(length.gap_ms_max));
-            let lasts = ms(50 + numbers.below(length.lasts_ms_max));
-            Planned { at, lasts, fault: fault(numbers, &mut changes) }
+            at += ms(rng.below(length.gap_ms_max));
+            let duration = ms(50 + rng.below(length.lasts_ms_max));
+            PlannedFault { at, duration, fault: fault(rng, &mut changes) }
         })
         .collect()
 }
 
-fn outages(numbers: &mut Numbers) -> Vec<Planned> {
+fn outages(rng: &mut Numbers) -> Vec<PlannedFault> {
     let ms = Duration::from_millis;
     (1..=OUTAGES)
-        .map(|count| Planned {
-            at: ms(u64::from(count) * 1500 + numbers.below(1000)),
-            lasts: ms(50 + numbers.below(300)),
+        .map(|count| PlannedFault {
+            at: ms(u64::from(count) * 1500 + rng.below(1000)),
+            duration: ms(50 + rng.below(300)),
             fault: Fault::Crash(Victims::All),
         })
         .collect()
 }
 
-fn fault(numbers: &mut Numbers, changes: &mut u64) -> Fault {
-    let member = usize::try_from(numbers.below(MEMBERS as u64)).unwrap();
-    let victims = match numbers.below(10) {
+fn fault(rng: &mut Numbers, changes: &mut u64) -> Fault {
+    let member = usize::try_from(rng.below(MEMBERS as u64)).unwrap();
+    let victims = match rng.below(10) {
         0..3 => Victims::Leader(member),
         3..7 => Victims::One(member),
         7..9 => Victims::AllBut(member),
@@ -128,53 +128,53 @@ fn fault(numbers: &mut Numbers, changes: &mut u64) -> Fault {
         Victims::Leader(_) | Victims::One(_) => victims,
         Victims::AllBut(_) | Victims::All => Victims::Leader(member),
     };
-    match numbers.below(20) {
+    match rng.below(20) {
         0..6 => Fault::Crash(victims),
         6..11 => {
-            let ways = match numbers.below(4) {
-                0 => Ways::Out,
-                1 => Ways::In,
-                _ => Ways::Both,
+            let direction = match rng.below(4) {
+                0 => Direction::Out,
+                1 => Direction::In,
+                _ => Direction::Both,
             };
-            Fault::Part { victim, ways, cut: numbers.below(2) == 0 }
+            Fault::Partition { victim, direction, cut: rng.below(2) == 0 }
         }
         11..13 => {
-            let by = 1 + numbers.below(CLOCK_MS_MAX);
+            let by = 1 + rng.below(CLOCK_MS_MAX);
             // Half of the steps are small enough to go unnoticed.
-            let by = if numbers.below(2) == 0 { by } else { by % 90_000 };
+            let by = if rng.below(2) == 0 { by } else { by % 90_000 };
             let by_ms = i64::try_from(by).unwrap();
-            Fault::Clock { by_ms: if numbers.below(2) == 0 { by_ms } else { -by_ms } }
+            Fault::Clock { by_ms: if rng.below(2) == 0 { by_ms } else { -by_ms } }
         }
         13..15 => {
-            let how = match numbers.below(2) {
+            let how = match rng.below(2) {
                 0 => WriteFault::NotDone,
                 _ => WriteFault::DoneButReported,
             };
             Fault::Disk { victim: victims, how }
         }
-        15 => Fault::SlowDisks { ms: 1 + numbers.below(DISK_SLOW_MS_MAX) },
+        15 => Fault::SlowDisks { ms: 1 + rng.below(DISK_SLOW_MS_MAX) },
         16..18 if *changes > 0 => {
             *changes -= 1;
-            Fault::Change(match numbers.below(3) {
+            Fault::Change(match rng.below(3) {
                 0 => Change::Add,
                 1 => Change::Remove(member),
                 _ => Change::ReplaceLost(member),
             })
         }
         _ => Fault::Weather(Weather {
-            lost: numbers.below(100),
-            reset: numbers.below(30),
-            doubled: numbers.below(200),
-            slow: numbers.below(300),
-            slow_ms: 1 + numbers.below(1500),
+            lost: rng.below(100),
+            reset: rng.below(30),
+            doubled: rng.below(200),
+            slow: rng.below(300),
+            slow_ms: 1 + rng.below(1500),
         }),
     }
 }
 
 /// An injected fault, with what is needed to undo it.
-pub(super) enum Present {
+pub(super) enum ActiveFault {
     Crashed(Vec<usize>),
-    Parted(Vec<(Host, Host)>),
+    Partitioned(Vec<(Host, Host)>),
     Weather,
     ClockSet(i64),
     DiskFails(Vec<usize>),
@@ -186,7 +186,7 @@ pub(super) enum Present {
 impl Victims {
     fn of(self, group: &Group) -> BTreeSet<usize> {
         match self {
-            Self::Leader(otherwise) => BTreeSet::from([group.leader().unwrap_or(otherwise)]),
+            Self::Leader(fallback) => BTreeSet::from([group.leader().unwrap_or(fallback)]),
             Self::One(member) => BTreeSet::from([member]),
             Self::AllBut(spared) => {
                 group.present().into_iter().filter(|member| *member != spared).collect()
@@ -197,67 +197,67 @@ impl Victims {
 }
 
 impl Fault {
-    pub(super) async fn come(
+    pub(super) async fn inject(
         self,
         files: &Files,
         group: &mut Group,
-        office: &mut Office,
+        administrator: &mut Administrator,
         net: &Net,
-    ) -> Result<Present, String> {
+    ) -> Result<ActiveFault, String> {
         Ok(match self {
             Self::Crash(victims) => {
                 let victims = victims.of(group);
                 for member in &victims {
                     group.crash(*member);
                 }
-                Present::Crashed(victims.into_iter().collect())
+                ActiveFault::Crashed(victims.into_iter().collect())
             }
-            Self::Part { victim, ways, cut } => {
+            Self::Partition { victim, direction, cut } => {
                 let mut blocked = Vec::new();
                 for member in victim.of(group) {
                     for other in group.present().into_iter().filter(|other| *other != member) {
                         let (member, other) = (Host::Member(member), Host::Member(other));
-                        if matches!(ways, Ways::Out | Ways::Both) {
+                        if matches!(direction, Direction::Out | Direction::Both) {
                             blocked.push((member, other));
                         }
-                        if matches!(ways, Ways::In | Ways::Both) {
+                        if matches!(direction, Direction::In | Direction::Both) {
                             blocked.push((other, member));
                         }
                     }
                 }
                 net.block(&blocked, cut);
-                Present::Parted(blocked)
+                ActiveFault::Partitioned(blocked)
             }
             Self::Weather(weather) => {
                 net.set_weather(weather);
-                Present::Weather
+                ActiveFault::Weather
             }
             Self::Clock { by_ms } => {
-                set_stray_clock(by_ms);
-                Present::ClockSet(by_ms)
+                step_faulty_clock(by_ms);
+                ActiveFault::ClockSet(by_ms)
             }
             Self::Disk { victim, how } => {
                 let victims = victim.of(group);
                 for member in &victims {
                     group.fail_writes(*member, Some(how));
                 }
-                Present::DiskFails(victims.into_iter().collect())
+                ActiveFault::DiskFails(victims.into_iter().collect())
             }
             Self::SlowDisks { ms } => {
                 slow_disks(ms);
-                Present::DisksSlow
+                ActiveFault::DisksSlow
             }
             Self::Change(change) => {
-                office.change(change, files, group).await?;
-                Present::Changed
+                administrator.change(change, files, group).await?;
+                ActiveFault::Changed
             }
         })
     }
 }
 
-fn set_stray_clock(by_ms: i64) {
+fn step_faulty_clock(by_ms: i64) {
     if let Some(simulation) = present() {
-        simulation.clocks.set_stray(by_ms);
+        simulation.clocks.step_faulty(by_ms);
     }
 }
 
@@ -267,7 +267,7 @@ pub(super) fn slow_disks(ms: u64) {
     }
 }
 
-impl Present {
+impl ActiveFault {
     pub(super) async fn go(self, group: &mut Group, net: &Net) -> Result<(), String> {
         match self {
             Self::Crashed(members) => {
@@ -275,12 +275,12 @@ impl Present {
                     group.start(member).await?;
                 }
             }
-            Self::Parted(ways) => net.unblock(&ways),
+            Self::Partitioned(direction) => net.unblock(&direction),
             Self::Weather => net.set_weather(Weather::default()),
-            Self::ClockSet(by_ms) => set_stray_clock(-by_ms),
+            Self::ClockSet(by_ms) => step_faulty_clock(-by_ms),
             Self::DiskFails(members) => {
                 for member in members {
-                    group.mend_disk(member).await?;
+                    group.repair_disk(member).await?;
                 }
             }
             Self::DisksSlow => slow_disks(0),

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::clients::{ADMINISTRATOR, Roster};
-use super::{Flaw, flawed, pause};
+use super::{Flaw, has_flaw, pause};
 use crate::config::{Config, Timing};
 use crate::member::tests::kit::TestGroup;
 use crate::member::{Opened, Running};
@@ -37,9 +37,9 @@ pub(super) const MEMBERS: usize = 3;
 /// Total number of hosts, including spare and removed members.
 pub(super) const HOSTS: usize = MEMBERS + 2;
 /// How long a member may take to start, in simulated time.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum delay between a disk failure and the member's exit.
-const DYING_MS_MAX: u64 = 150;
+const EXIT_DELAY_MS_MAX: u64 = 150;
 
 tokio::task_local! {
     /// The host being started, and the token that is cancelled when it crashes.
@@ -63,24 +63,24 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn founded() -> Self {
+    pub(super) fn prepared() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let mut group = runtime.block_on(TestGroup::founded(MEMBERS));
+        let mut group = runtime.block_on(TestGroup::prepared(MEMBERS));
         let mut listed = group.descriptor.members.clone();
         for _ in MEMBERS..HOSTS {
             listed.push(runtime.block_on(group.new_member()));
         }
         group.next_descriptor(|next| next.members = listed.clone());
-        let mut places: Vec<(Listed, Config)> =
+        let mut hosts: Vec<(Listed, Config)> =
             listed.into_iter().zip(group.configs.clone()).collect();
-        for (_, config) in &places {
+        for (_, config) in &hosts {
             // Creating a store's column families is slow, so do it once for all runs.
             drop(Opened::open(config).unwrap());
         }
         // IDs break ties in elections, so order hosts by ID to keep runs deterministic.
-        places[..MEMBERS].sort_by_key(|(member, _)| member.id);
-        places[MEMBERS..].sort_by_key(|(member, _)| member.id);
-        let (listed, mut configs): (Vec<Listed>, Vec<Config>) = places.into_iter().unzip();
+        hosts[..MEMBERS].sort_by_key(|(member, _)| member.id);
+        hosts[MEMBERS..].sort_by_key(|(member, _)| member.id);
+        let (listed, mut configs): (Vec<Listed>, Vec<Config>) = hosts.into_iter().unzip();
         for (number, config) in configs.iter_mut().enumerate() {
             config.bootstrap = number == 0;
             config.successors = None;
@@ -120,17 +120,17 @@ impl Files {
 
 /// Whether a host has a member.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum HostState {
     Free,
-    Taken,
+    Occupied,
     /// The member lost its volume or was removed.
-    Given,
+    Retired,
 }
 
 /// One member, running or not.
 struct Member {
     config: Config,
-    place: Place,
+    state: HostState,
     running: Option<Running>,
     alive: CancellationToken,
     starts: usize,
@@ -146,9 +146,9 @@ enum Tail {
 }
 
 impl Tail {
-    fn draw(numbers: &mut Numbers) -> Self {
-        let (dice, end) = (numbers.below(3), numbers.next_number());
-        match dice {
+    fn draw(rng: &mut Numbers) -> Self {
+        let (roll, end) = (rng.below(3), rng.next_number());
+        match roll {
             0 => Self::Nothing,
             1 => Self::Everything,
             _ => Self::Part(end),
@@ -162,9 +162,9 @@ pub(super) struct Group {
     net: Arc<Net>,
     policy: LogPolicy,
     roster: Roster,
-    numbers: Numbers,
+    rng: Numbers,
     members: Vec<Member>,
-    ending: Vec<JoinHandle<()>>,
+    cleanup_tasks: Vec<JoinHandle<()>>,
     /// Number of crashes that tore the write-ahead log.
     pub(super) torn: u64,
     /// Number of exits caused by disk failures.
@@ -177,17 +177,17 @@ impl Group {
         net: &Arc<Net>,
         policy: LogPolicy,
         roster: &Roster,
-        numbers: Numbers,
+        rng: Numbers,
     ) -> Self {
         let dir = work_dir();
         let members = files.configs.iter().enumerate().map(|(number, config)| {
             let data_dir = volume(dir.path(), number, 0);
-            let place = if number < MEMBERS { Place::Taken } else { Place::Free };
-            if place == Place::Taken {
+            let state = if number < MEMBERS { HostState::Occupied } else { HostState::Free };
+            if state == HostState::Occupied {
                 copy_dir(&config.data_dir, &data_dir);
             }
             let config = Config { data_dir, ..config.clone() };
-            Member { config, place, running: None, alive: CancellationToken::new(), starts: 0 }
+            Member { config, state, running: None, alive: CancellationToken::new(), starts: 0 }
         });
         Self {
             members: members.collect(),
@@ -195,8 +195,8 @@ impl Group {
             net: Arc::clone(net),
             policy,
             roster: roster.clone(),
-            numbers,
-            ending: Vec::new(),
+            rng,
+            cleanup_tasks: Vec::new(),
             torn: 0,
             poisoned: 0,
         }
@@ -210,7 +210,7 @@ impl Group {
     /// The hosts that have a member, running or not.
     pub(super) fn present(&self) -> BTreeSet<usize> {
         let members = self.members.iter().enumerate();
-        members.filter(|(_, it)| it.place == Place::Taken).map(|(number, _)| number).collect()
+        members.filter(|(_, it)| it.state == HostState::Occupied).map(|(number, _)| number).collect()
     }
 
     /// Creates a new member's volume and configures the descriptors that list it.
@@ -218,22 +218,22 @@ impl Group {
         let member = &mut self.members[number];
         copy_dir(&files.configs[number].data_dir, &member.config.data_dir);
         member.config.successors = Some(successors);
-        member.place = Place::Taken;
+        member.state = HostState::Occupied;
     }
 
     /// Crashes a member and destroys its volume.
     pub(super) fn lose(&mut self, number: usize) {
         self.crash(number);
         let member = &mut self.members[number];
-        member.place = Place::Given;
+        member.state = HostState::Retired;
         let _ = std::fs::remove_dir_all(&member.config.data_dir);
     }
 
     /// Starts a member, unless it is running or the host has none.
     pub(super) async fn start(&mut self, number: usize) -> Result<(), String> {
-        let dying_ms = self.numbers.below(DYING_MS_MAX);
+        let exit_delay_ms = self.rng.below(EXIT_DELAY_MS_MAX);
         let member = &mut self.members[number];
-        if member.running.is_some() || member.place != Place::Taken {
+        if member.running.is_some() || member.state != HostState::Occupied {
             return Ok(());
         }
         let (host, alive) = (Host::Member(number), CancellationToken::new());
@@ -251,11 +251,11 @@ impl Group {
             };
             Running::start_with(config, opened, policy, serve).await
         };
-        let started = timeout(START_MAX, STARTING.scope((host, alive.clone()), starting)).await;
+        let started = timeout(START_TIMEOUT, STARTING.scope((host, alive.clone()), starting)).await;
         let started = started.map_err(|_| format!("member {number} does not start"))?;
         match started {
             Ok(running) => {
-                let ends = ends_with_its_disk(Arc::clone(&running.store), alive.clone(), dying_ms);
+                let ends = exit_when_poisoned(Arc::clone(&running.store), alive.clone(), exit_delay_ms);
                 tokio::spawn(ends);
                 member.running = Some(running);
                 member.alive = alive;
@@ -264,7 +264,7 @@ impl Group {
             }
             // The member was removed while it was down.
             Err(_) if !self.roster.members().contains(&number) => {
-                member.place = Place::Given;
+                member.state = HostState::Retired;
                 Ok(())
             }
             Err(error) => {
@@ -276,28 +276,28 @@ impl Group {
 
     /// Crashes a member, if it runs.
     pub(super) fn crash(&mut self, number: usize) {
-        let tail = Tail::draw(&mut self.numbers);
+        let tail = Tail::draw(&mut self.rng);
         // Drop all unsynced data, so that the flaw has an effect.
-        let tail = if flawed(Flaw::AcknowledgesTooEarly) { Tail::Nothing } else { tail };
+        let tail = if has_flaw(Flaw::AcknowledgesTooEarly) { Tail::Nothing } else { tail };
         let member = &mut self.members[number];
         let Some(running) = member.running.take() else { return };
         member.alive.cancel();
         self.net.forget(Host::Member(number));
-        let left = volume(self.dir.path(), number, member.starts);
+        let crash_copy = volume(self.dir.path(), number, member.starts);
         let synced = log_lengths(&member.config);
         let is_poisoned = running.store.poison().reason().is_some();
         self.poisoned += u64::from(is_poisoned);
         if !is_poisoned && !matches!(tail, Tail::Nothing) {
-            running.store.write_out();
+            running.store.flush_without_sync();
         }
-        copy_dir(&member.config.data_dir, &left);
-        let gone = std::mem::replace(&mut member.config.data_dir, left);
+        copy_dir(&member.config.data_dir, &crash_copy);
+        let old_dir = std::mem::replace(&mut member.config.data_dir, crash_copy);
         if let Tail::Part(end) = tail {
             self.torn += u64::from(tear(&member.config, &synced, end));
         }
-        self.ending.push(tokio::spawn(async move {
+        self.cleanup_tasks.push(tokio::spawn(async move {
             running.crash().await;
-            let _ = std::fs::remove_dir_all(gone);
+            let _ = std::fs::remove_dir_all(old_dir);
         }));
     }
 
@@ -309,7 +309,7 @@ impl Group {
     }
 
     /// Clears a member's write fault, and restarts it if it has failed.
-    pub(super) async fn mend_disk(&mut self, number: usize) -> Result<(), String> {
+    pub(super) async fn repair_disk(&mut self, number: usize) -> Result<(), String> {
         self.fail_writes(number, None);
         if self.fault(number).is_some() {
             self.crash(number);
@@ -319,15 +319,15 @@ impl Group {
 
     /// The member that claims leadership in the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
-        self.led().map(|(_, number)| number)
+        self.term_and_leader().map(|(_, number)| number)
     }
 
     /// The highest term that has a leader.
     pub(super) fn term(&self) -> Option<u64> {
-        self.led().map(|(term, _)| term)
+        self.term_and_leader().map(|(term, _)| term)
     }
 
-    fn led(&self) -> Option<(u64, usize)> {
+    fn term_and_leader(&self) -> Option<(u64, usize)> {
         let led = self.members.iter().enumerate().filter_map(|(number, member)| {
             let metrics = member.running.as_ref()?.raft.metrics();
             let metrics = metrics.borrow();
@@ -349,16 +349,16 @@ impl Group {
     }
 
     /// Stops the members that have learnt of their removal. Returns those that have not yet.
-    pub(super) fn see_off(&mut self) -> BTreeSet<usize> {
-        let belong = self.roster.members();
+    pub(super) fn stop_removed(&mut self) -> BTreeSet<usize> {
+        let current = self.roster.members();
         for number in self.present() {
             let running = self.members[number].running.as_ref();
-            if !belong.contains(&number) && running.is_some_and(|it| it.dismissed.is_cancelled()) {
+            if !current.contains(&number) && running.is_some_and(|it| it.removed.is_cancelled()) {
                 self.crash(number);
-                self.members[number].place = Place::Given;
+                self.members[number].state = HostState::Retired;
             }
         }
-        self.present().into_iter().filter(|number| !belong.contains(number)).collect()
+        self.present().into_iter().filter(|number| !current.contains(number)).collect()
     }
 
     pub(super) fn restarts(&self) -> usize {
@@ -370,18 +370,18 @@ impl Group {
         for number in 0..HOSTS {
             self.crash(number);
         }
-        for ending in self.ending {
-            let _ = ending.await;
+        for task in self.cleanup_tasks {
+            let _ = task.await;
         }
     }
 }
 
 /// Simulates the exit of a process shortly after its store is poisoned.
-async fn ends_with_its_disk(store: Arc<Store>, alive: CancellationToken, dying_ms: u64) {
+async fn exit_when_poisoned(store: Arc<Store>, alive: CancellationToken, exit_delay_ms: u64) {
     tokio::select! {
         () = alive.cancelled() => {}
         () = store.poison().poisoned() => {
-            pause(dying_ms).await;
+            pause(exit_delay_ms).await;
             alive.cancel();
         }
     }

@@ -28,7 +28,7 @@ struct Logged {
 
 /// An object's state from one log sequence onwards.
 #[derive(Clone, Debug)]
-struct Stood {
+struct ObjectState {
     sequence: u64,
     /// `None` after a purge.
     hash: Option<LeafHash>,
@@ -40,13 +40,13 @@ struct Stood {
 struct Log {
     requests: BTreeMap<RequestId, Vec<Logged>>,
     /// The successive states of each object.
-    chains: BTreeMap<Object, Vec<Stood>>,
+    chains: BTreeMap<Object, Vec<ObjectState>>,
     /// The log time at which each inode lost its name.
-    nameless: BTreeMap<InodeId, LogTime>,
+    unlinked_at: BTreeMap<InodeId, LogTime>,
     /// Inodes that were replaced or renamed. Only these can be kept as a previous version of another file.
     displaced: BTreeSet<InodeId>,
     /// Log entries that are inconsistent with the preceding state.
-    broken: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl Log {
@@ -54,9 +54,9 @@ impl Log {
         let mut log = Self {
             requests: BTreeMap::new(),
             chains: BTreeMap::new(),
-            nameless: BTreeMap::new(),
+            unlinked_at: BTreeMap::new(),
             displaced: BTreeSet::new(),
-            broken: Vec::new(),
+            violations: Vec::new(),
         };
         let mut ops: BTreeMap<u64, Vec<Op>> = BTreeMap::new();
         for (_, key, value) in rows.iter().filter(|(table, ..)| *table == Table::LogOps) {
@@ -68,7 +68,7 @@ impl Log {
         for (_, _, value) in rows.iter().filter(|(table, ..)| *table == Table::Log) {
             let LogEntry { sequence, body, time } = decode("log entry", value).unwrap();
             if time < last {
-                log.broken.push(format!("log time went back at {sequence}"));
+                log.violations.push(format!("log time went back at {sequence}"));
             }
             last = time;
             let (header, outcomes) = match body {
@@ -77,7 +77,7 @@ impl Log {
                     if purges.get(&inode) == Some(&sequence) {
                         log.purge(sequence, inode, time);
                     } else if !log.displaced.contains(&inode) {
-                        log.broken.push(format!("the purge at {sequence} kept {inode}"));
+                        log.violations.push(format!("the purge at {sequence} kept {inode}"));
                     }
                     continue;
                 }
@@ -101,7 +101,7 @@ impl Log {
         let former = chain.last();
         if former.and_then(|former| former.hash) != change.expected {
             let state = former.and_then(|former| former.entry).map(|(_, state)| state);
-            self.broken.push(match state {
+            self.violations.push(match state {
                 Some(EntryState::Deleted) => {
                     format!("op at {sequence} brought back what was deleted")
                 }
@@ -115,29 +115,29 @@ impl Log {
         let replaced = former.and_then(|former| former.entry);
         match (entry, replaced) {
             // The inode was deleted or replaced.
-            (Some((inode, EntryState::Deleted)), _) => drop(self.nameless.insert(inode, time)),
+            (Some((inode, EntryState::Deleted)), _) => drop(self.unlinked_at.insert(inode, time)),
             (Some((inode, EntryState::Live)), Some((former, EntryState::Live)))
                 if former != inode =>
             {
-                self.nameless.entry(former).or_insert(time);
+                self.unlinked_at.entry(former).or_insert(time);
                 self.displaced.insert(former);
             }
             (Some((inode, EntryState::Moved { .. })), _) => drop(self.displaced.insert(inode)),
             _ => {}
         }
         let hash = Some(change.leaf_hash(cluster));
-        chain.push(Stood { sequence, hash, entry });
+        chain.push(ObjectState { sequence, hash, entry });
     }
 
     /// Applies a purge, which removes an inode's versions and tombstones. The retention period must have passed.
     fn purge(&mut self, sequence: u64, inode: InodeId, time: LogTime) {
-        let since = self.nameless.get(&inode);
+        let since = self.unlinked_at.get(&inode);
         if since.is_none_or(|since| time < since.plus_ms(RETENTION_MS)) {
-            self.broken
+            self.violations
                 .push(format!("{inode} was purged early, at {time:?}, deleted at {since:?}"));
         }
         for (object, chain) in &mut self.chains {
-            let is_its = match object {
+            let belongs_to_inode = match object {
                 Object::Entry(_) => chain
                     .last()
                     .and_then(|last| last.entry)
@@ -145,16 +145,16 @@ impl Log {
                 Object::Head(of) | Object::Attrs(of) => *of == inode,
                 _ => false,
             };
-            if is_its {
-                chain.push(Stood { sequence, hash: None, entry: None });
+            if belongs_to_inode {
+                chain.push(ObjectState { sequence, hash: None, entry: None });
             }
         }
     }
 
     /// An object's state at a revision.
-    fn at(&self, object: &Object, revision: u64) -> Option<&Stood> {
+    fn at(&self, object: &Object, revision: u64) -> Option<&ObjectState> {
         let chain = self.chains.get(object)?;
-        let before = chain.partition_point(|stood| stood.sequence < revision);
+        let before = chain.partition_point(|state| state.sequence < revision);
         before.checked_sub(1).map(|last| &chain[last])
     }
 }
@@ -162,26 +162,26 @@ impl Log {
 /// Returns the violations in the clients' `records`, given the members' final `rows`.
 pub(super) fn judge(records: &[Record], rows: &Rows, cluster: &ClusterId) -> Vec<String> {
     let log = Log::read(rows, cluster);
-    let mut wrong = log.broken.clone();
+    let mut violations = log.violations.clone();
     for (request, logged) in &log.requests {
         if logged.len() > 1 {
             let at: Vec<u64> = logged.iter().map(|logged| logged.sequence).collect();
-            wrong.push(format!("carried out more than once, at {at:?}: request {request:?}"));
+            violations.push(format!("carried out more than once, at {at:?}: request {request:?}"));
         }
     }
     for record in records {
         match record {
-            Record::Wrong(text) => wrong.push(text.clone()),
-            Record::Wrote { client, request, answer: Some((outcomes, revision)), .. } => {
+            Record::Violation(text) => violations.push(text.clone()),
+            Record::Write { client, request, answer: Some((outcomes, revision)), .. } => {
                 let logged = log.requests.get(request).and_then(|logged| logged.first());
                 match logged {
-                    None => wrong.push(format!(
+                    None => violations.push(format!(
                         "client {client} was told {outcomes:?} at {revision}, and the log knows nothing of it"
                     )),
                     Some(logged)
                         if logged.outcomes != *outcomes || logged.sequence + 1 != *revision =>
                     {
-                        wrong.push(format!(
+                        violations.push(format!(
                             "client {client} was told {outcomes:?} at {revision}, and the log says {:?} at {}",
                             logged.outcomes, logged.sequence
                         ));
@@ -189,14 +189,14 @@ pub(super) fn judge(records: &[Record], rows: &Rows, cluster: &ClusterId) -> Vec
                     Some(_) => {}
                 }
             }
-            Record::Wrote { .. } => {}
-            Record::Saw { client, least, revision, found, .. } => {
-                if revision < least {
-                    wrong.push(format!("client {client} saw {revision} after {least}"));
+            Record::Write { .. } => {}
+            Record::Read { client, min_revision, revision, found, .. } => {
+                if revision < min_revision {
+                    violations.push(format!("client {client} saw {revision} after {min_revision}"));
                 }
                 for (object, hash) in found {
-                    if log.at(object, *revision).and_then(|stood| stood.hash) != *hash {
-                        wrong.push(format!(
+                    if log.at(object, *revision).and_then(|state| state.hash) != *hash {
+                        violations.push(format!(
                             "client {client} saw at {revision} a value that never existed: {object:?}"
                         ));
                     }
@@ -205,8 +205,8 @@ pub(super) fn judge(records: &[Record], rows: &Rows, cluster: &ClusterId) -> Vec
         }
     }
     let (operations, last) = history(records, &log);
-    wrong.extend(check(&operations, &last).iter().map(ToString::to_string));
-    wrong
+    violations.extend(check(&operations, &last).iter().map(ToString::to_string));
+    violations
 }
 
 /// The purged inodes, each with the sequence of the entry that removed it.
@@ -240,9 +240,9 @@ fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BT
     let mut registers: BTreeMap<&Object, usize> = BTreeMap::new();
     for record in records {
         let objects: Vec<&Object> = match record {
-            Record::Wrote { set, .. } => set.iter().map(|(object, _)| object).collect(),
-            Record::Saw { found, .. } => found.iter().map(|(object, _)| object).collect(),
-            Record::Wrong(_) => Vec::new(),
+            Record::Write { set, .. } => set.iter().map(|(object, _)| object).collect(),
+            Record::Read { found, .. } => found.iter().map(|(object, _)| object).collect(),
+            Record::Violation(_) => Vec::new(),
         };
         for object in objects {
             let next = registers.len();
@@ -256,24 +256,24 @@ fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BT
         operations.push(Operation { client: 0, register, began: 0, ended: Some(0), action });
         let chain = log.chains.get(*object).into_iter().flatten();
         let mut versions: BTreeMap<u64, u64> = BTreeMap::from([(1, 0)]);
-        for stood in chain {
-            let value = match &stood.hash {
+        for state in chain {
+            let value = match &state.hash {
                 Some(hash) => value(hash),
                 // A purge is modelled as an unacknowledged write.
                 None => {
-                    let action = Action::Write { value: stood.sequence, version: None };
+                    let action = Action::Write { value: state.sequence, version: None };
                     let ended = None;
                     operations.push(Operation { client: 0, register, began: 0, ended, action });
-                    stood.sequence
+                    state.sequence
                 }
             };
-            versions.insert(version(stood.sequence), value);
+            versions.insert(version(state.sequence), value);
         }
         last.insert(register, versions);
     }
     for record in records {
         match record {
-            Record::Wrote { client, request, set, began, ended, answer } => {
+            Record::Write { client, request, set, began, ended, answer } => {
                 let logged = log.requests.get(request).and_then(|logged| logged.first());
                 let done = |outcomes: &Outcomes| outcomes.iter().all(Result::is_ok);
                 let acknowledged = answer.as_ref().filter(|(outcomes, _)| done(outcomes));
@@ -292,17 +292,17 @@ fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BT
                     operations.push(Operation { client, register, began, ended, action });
                 }
             }
-            Record::Saw { client, found, began, ended, revision, .. } => {
+            Record::Read { client, found, began, ended, revision, .. } => {
                 for (object, hash) in found {
                     let (version, value) = match (hash, log.at(object, *revision)) {
                         (None, None) => (1, 0),
-                        (None, Some(stood)) => (version(stood.sequence), stood.sequence),
+                        (None, Some(state)) => (version(state.sequence), state.sequence),
                         (Some(hash), _) => {
                             let chain = log.chains.get(object).into_iter().flatten();
-                            let mut set = chain.filter(|stood| stood.hash == Some(*hash));
+                            let mut set = chain.filter(|state| state.hash == Some(*hash));
                             // Reads of values that never existed were reported above.
-                            let Some(stood) = set.next() else { continue };
-                            (version(stood.sequence), value(hash))
+                            let Some(state) = set.next() else { continue };
+                            (version(state.sequence), value(hash))
                         }
                     };
                     operations.push(Operation {
@@ -314,7 +314,7 @@ fn history(records: &[Record], log: &Log) -> (Vec<Operation>, BTreeMap<usize, BT
                     });
                 }
             }
-            Record::Wrong(_) => {}
+            Record::Violation(_) => {}
         }
     }
     (operations, last)

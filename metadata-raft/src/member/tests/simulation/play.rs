@@ -13,10 +13,10 @@ use coffer_simulation::{Met, Net, seeded_runtime};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::administrator::Office;
+use super::administrator::Administrator;
 use super::clients::{ADMINISTRATOR, Account, CLIENTS, Client, Record, Roster};
 use super::clocks::Clocks;
-use super::faults::{self, Kind, Planned, Present, slow_disks};
+use super::faults::{self, Kind, PlannedFault, ActiveFault, slow_disks};
 use super::group::{Files, Group, HOSTS, MEMBERS};
 use super::oracle::{self, Rows};
 use super::{Flaw, PRESENT, Simulation};
@@ -28,14 +28,14 @@ use crate::storage::types::LogId;
 /// Timeout for runs with an injected flaw, which may hang.
 const FLAWED_RUN_MAX: Duration = Duration::from_secs(30);
 /// Timeout for bootstrap, and for convergence after the last fault.
-const SETTLE_MAX: Duration = Duration::from_secs(60);
-const SETTLE_LOOK: Duration = Duration::from_millis(50);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Short, so that the run continues immediately after bootstrap.
-const FORMED_LOOK: Duration = Duration::from_millis(1);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The size of a run's workload and fault schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Length {
+pub(super) struct RunSize {
     pub(super) name: &'static str,
     /// Rounds per client.
     pub(super) rounds: usize,
@@ -51,10 +51,10 @@ pub(super) struct Length {
     /// The run's timeout, in simulated time.
     pub(super) time_max: Duration,
     /// Further clients, which share the hosts and sessions of the first four. With any, every client cross-checks.
-    pub(super) crowd: usize,
+    pub(super) extra_clients: usize,
 }
 
-impl Length {
+impl RunSize {
     pub(super) const LONG: Self = Self {
         name: "long",
         rounds: 22,
@@ -65,7 +65,7 @@ impl Length {
         gap_ms_max: 2500,
         changes_max: 2,
         time_max: Duration::from_secs(100),
-        crowd: 0,
+        extra_clients: 0,
     };
     /// Thousands of cross-checked operations, with faults throughout.
     pub(super) const BUSY: Self = Self {
@@ -76,7 +76,7 @@ impl Length {
         faults_max: 14,
         gap_ms_max: 5000,
         time_max: Duration::from_secs(400),
-        crowd: 28,
+        extra_clients: 28,
         ..Self::LONG
     };
     /// Short enough to run thousands of seeds.
@@ -95,7 +95,7 @@ impl Length {
 
 /// The faults and client rounds that shrinking has removed from a run.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(super) struct LeftOut {
+pub(super) struct Skipped {
     pub(super) faults: BTreeSet<usize>,
     /// Pairs of client and round.
     pub(super) rounds: BTreeSet<(usize, usize)>,
@@ -105,27 +105,27 @@ pub(super) struct LeftOut {
 #[derive(Clone, Debug)]
 pub(super) struct Script {
     pub(super) seed: u64,
-    pub(super) length: Length,
+    pub(super) length: RunSize,
     pub(super) kind: Kind,
     pub(super) flaw: Option<Flaw>,
-    pub(super) left_out: LeftOut,
+    pub(super) skipped: Skipped,
 }
 
 impl Script {
     /// A run with mixed faults.
-    pub(super) fn of(seed: u64, length: Length) -> Self {
-        Self { seed, length, kind: Kind::Mixed, flaw: None, left_out: LeftOut::default() }
+    pub(super) fn of(seed: u64, length: RunSize) -> Self {
+        Self { seed, length, kind: Kind::Mixed, flaw: None, skipped: Skipped::default() }
     }
 }
 
 /// The result of a run.
 #[derive(Debug)]
 pub(super) struct Verdict {
-    pub(super) wrong: Vec<String>,
+    pub(super) violations: Vec<String>,
     /// Hash of all messages, faults, client records and final rows, for checking determinism.
     pub(super) trace: Hash,
     /// Human-readable event log.
-    pub(super) story: Vec<String>,
+    pub(super) event_log: Vec<String>,
     pub(super) faults: usize,
     pub(super) restarts: usize,
     pub(super) records: usize,
@@ -145,19 +145,19 @@ pub(super) fn in_simulated_time<T>(seed: u64, work: impl Future<Output = T>) -> 
 }
 
 /// Installs the thread-local simulation state. The caller must clear it afterwards.
-pub(super) fn begin(files: &Files, numbers: &mut Numbers, flaw: Option<Flaw>) -> Arc<Simulation> {
-    let net = Net::new(numbers.split(), files.channels());
-    let stray = usize::try_from(numbers.below(MEMBERS as u64)).unwrap();
-    let clocks = Clocks::new(Instant::now(), numbers.split(), stray);
+pub(super) fn begin(files: &Files, rng: &mut Numbers, flaw: Option<Flaw>) -> Arc<Simulation> {
+    let net = Net::new(rng.split(), files.channels());
+    let faulty = usize::try_from(rng.below(MEMBERS as u64)).unwrap();
+    let clocks = Clocks::new(Instant::now(), rng.split(), faulty);
     let simulation = Arc::new(Simulation {
         flaw,
         clocks,
         net,
         hosts: files.hosts(),
-        elections: Mutex::new(numbers.split()),
-        disk: Mutex::new(numbers.split()),
+        elections: Mutex::new(rng.split()),
+        disk: Mutex::new(rng.split()),
         disk_slow_ms: AtomicU64::new(0),
-        wrong: Mutex::default(),
+        violations: Mutex::default(),
         former: Mutex::default(),
     });
     PRESENT.set(Some(Arc::clone(&simulation)));
@@ -168,54 +168,54 @@ pub(super) fn begin(files: &Files, numbers: &mut Numbers, flaw: Option<Flaw>) ->
 pub(super) fn play(files: &Files, script: &Script) -> Verdict {
     in_simulated_time(script.seed, async {
         let Script { seed, flaw, .. } = *script;
-        let mut numbers = Numbers::of(seed);
+        let mut rng = Numbers::of(seed);
         let began = Instant::now();
-        let simulation = begin(files, &mut numbers, flaw);
+        let simulation = begin(files, &mut rng, flaw);
         let net = Arc::clone(&simulation.net);
-        let policy = log_policy(&mut numbers);
+        let policy = log_policy(&mut rng);
         // A member stopped by the flaw would be sent snapshots endlessly, which only slows the run.
         let policy = if flaw.is_some() { LogPolicy::STANDARD } else { policy };
         let roster = Roster::new((0..MEMBERS).collect());
-        let group = Group::new(files, &net, policy, &roster, numbers.split());
+        let group = Group::new(files, &net, policy, &roster, rng.split());
         let mut run = Run {
             group,
             net,
             roster,
             records: Vec::new(),
-            story: Vec::new(),
+            event_log: Vec::new(),
             began,
             faults: 0,
             changes: 0,
             rows: Rows::new(),
         };
         let run_max = if flaw.is_some() { FLAWED_RUN_MAX } else { script.length.time_max };
-        let ended = timeout(run_max, run.go(files, &mut numbers, script)).await;
-        let mut wrong = std::mem::take(&mut *simulation.wrong.lock());
+        let ended = timeout(run_max, run.go(files, &mut rng, script)).await;
+        let mut violations = std::mem::take(&mut *simulation.violations.lock());
         match ended {
             Ok(Ok(())) => {}
-            Ok(Err(text)) => wrong.push(text),
-            Err(_) => wrong.push("the run does not end".to_owned()),
+            Ok(Err(text)) => violations.push(text),
+            Err(_) => violations.push("the run does not end".to_owned()),
         }
-        if wrong.is_empty() || flaw.is_some() {
+        if violations.is_empty() || flaw.is_some() {
             // A flaw must be detected by its effects, not only by a stalled group.
-            if !wrong.is_empty() {
+            if !violations.is_empty() {
                 run.rows = run.latest_rows();
             }
-            wrong.extend(oracle::judge(&run.records, &run.rows, &files.cluster));
+            violations.extend(oracle::judge(&run.records, &run.rows, &files.cluster));
         }
-        run.verdict(wrong).await
+        run.verdict(violations).await
     })
 }
 
 /// Half of the runs truncate the log aggressively, so that lagging members need snapshots.
-fn log_policy(numbers: &mut Numbers) -> LogPolicy {
-    if numbers.below(2) == 0 {
+fn log_policy(rng: &mut Numbers) -> LogPolicy {
+    if rng.below(2) == 0 {
         return LogPolicy::STANDARD;
     }
     LogPolicy {
-        entries_max: 10 + numbers.below(30),
-        kept_entries: numbers.below(10),
-        look_every: Duration::from_millis(300),
+        entries_max: 10 + rng.below(30),
+        kept_entries: rng.below(10),
+        check_interval: Duration::from_millis(300),
         ..LogPolicy::STANDARD
     }
 }
@@ -228,14 +228,14 @@ pub(super) async fn formed(group: &Group) -> Result<(), String> {
     };
     let formed = async {
         while !(0..MEMBERS).any(is_formed) {
-            sleep(FORMED_LOOK).await;
+            sleep(BOOTSTRAP_POLL_INTERVAL).await;
         }
     };
-    timeout(SETTLE_MAX, formed).await.map_err(|_| "the group is not formed".to_owned())
+    timeout(SETTLE_TIMEOUT, formed).await.map_err(|_| "the group is not formed".to_owned())
 }
 
 /// One member's state and log.
-struct Held {
+struct MemberState {
     applied: Option<LogId>,
     rows: Rows,
     entries: BTreeMap<u64, Vec<u8>>,
@@ -246,7 +246,7 @@ struct Run {
     net: Arc<Net>,
     roster: Roster,
     records: Vec<Record>,
-    story: Vec<String>,
+    event_log: Vec<String>,
     began: Instant,
     faults: usize,
     changes: u64,
@@ -257,38 +257,38 @@ impl Run {
     async fn go(
         &mut self,
         files: &Files,
-        numbers: &mut Numbers,
+        rng: &mut Numbers,
         script: &Script,
     ) -> Result<(), String> {
         let account = Arc::new(Account::new(files.cluster));
-        let (mut plan_numbers, mut client_numbers) = (numbers.split(), numbers.split());
+        let (mut plan_rng, mut client_rng) = (rng.split(), rng.split());
         for member in 0..MEMBERS {
             self.group.start(member).await?;
         }
         let (roster, began) = (&self.roster, self.began);
         let mut client =
-            |number, net| Client::new(number, &account, net, roster, client_numbers.split(), began);
+            |number, net| Client::new(number, &account, net, roster, client_rng.split(), began);
         let mut first = client(CLIENTS, &self.net);
-        let crowd = (ADMINISTRATOR + 1..).take(script.length.crowd);
+        let extra_clients = (ADMINISTRATOR + 1..).take(script.length.extra_clients);
         let clients: Vec<Client> =
-            (0..CLIENTS).chain(crowd).map(|number| client(number, &self.net)).collect();
+            (0..CLIENTS).chain(extra_clients).map(|number| client(number, &self.net)).collect();
         formed(&self.group).await?;
         let dir = self.group.dir().to_owned();
-        let mut office = Office::open(files, &dir, &self.net, &self.roster, numbers.split());
+        let mut administrator = Administrator::open(files, &dir, &self.net, &self.roster, rng.split());
         self.records = first.prepare().await;
 
         let working: Vec<_> = clients
             .into_iter()
             .enumerate()
             .map(|(number, client)| {
-                let rounds = script.left_out.rounds.iter();
+                let rounds = script.skipped.rounds.iter();
                 let own = rounds.filter(|(whose, _)| *whose == number).map(|(_, round)| *round);
                 tokio::spawn(client.work(script.length, own.collect()))
             })
             .collect();
-        let plan = faults::plan(script.kind, &script.length, &mut plan_numbers).into_iter();
-        let plan = plan.enumerate().filter(|(number, _)| !script.left_out.faults.contains(number));
-        self.disturb(files, &mut office, plan.collect()).await?;
+        let plan = faults::plan(script.kind, &script.length, &mut plan_rng).into_iter();
+        let plan = plan.enumerate().filter(|(number, _)| !script.skipped.faults.contains(number));
+        self.run_faults(files, &mut administrator, plan.collect()).await?;
         for work in working {
             self.records.extend(work.await.map_err(|error| error.to_string())?);
         }
@@ -304,70 +304,70 @@ impl Run {
         if !first.change_once().await {
             return Err("nothing can be changed once there are no more faults".to_owned());
         }
-        let told = timeout(SETTLE_MAX, office.close()).await;
-        told.map_err(|_| "the group does not take an administrator's change".to_owned())??;
-        self.see_off().await?;
-        self.agree().await?;
+        let delivered = timeout(SETTLE_TIMEOUT, administrator.close()).await;
+        delivered.map_err(|_| "the group does not take an administrator's change".to_owned())??;
+        self.stop_removed().await?;
+        self.wait_for_convergence().await?;
         for member in self.roster.members() {
-            if !first.look_at_all(member).await {
+            if !first.read_all(member).await {
                 return Err(format!("member {member} answers no read once there are no faults"));
             }
         }
         self.records.extend(first.into_records());
-        self.agree().await
+        self.wait_for_convergence().await
     }
 
     /// Waits until all removed members have stopped.
-    async fn see_off(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + SETTLE_MAX;
+    async fn stop_removed(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let left = self.group.see_off();
+            let left = self.group.stop_removed();
             if left.is_empty() {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 return Err(format!("members {left:?} were removed but are still running"));
             }
-            sleep(SETTLE_LOOK).await;
+            sleep(SETTLE_POLL_INTERVAL).await;
         }
     }
 
     fn tell(&mut self, text: String) {
-        self.story.push(format!("{:>6} ms  {text}", self.began.elapsed().as_millis()));
+        self.event_log.push(format!("{:>6} ms  {text}", self.began.elapsed().as_millis()));
     }
 
     /// Injects and clears faults according to the plan.
-    async fn disturb(
+    async fn run_faults(
         &mut self,
         files: &Files,
-        office: &mut Office,
-        plan: Vec<(usize, Planned)>,
+        administrator: &mut Administrator,
+        plan: Vec<(usize, PlannedFault)>,
     ) -> Result<(), String> {
         self.faults = plan.len();
         let began = Instant::now();
         // Active faults by end time; the fault number breaks ties.
-        let mut going: BTreeMap<(Duration, usize), Present> = BTreeMap::new();
-        let mut coming = plan.into_iter().peekable();
+        let mut active: BTreeMap<(Duration, usize), ActiveFault> = BTreeMap::new();
+        let mut pending = plan.into_iter().peekable();
         loop {
-            let next_end = going.first_key_value().map(|((at, _), _)| *at);
-            let next_begin = coming.peek().map(|(_, planned)| planned.at);
+            let next_end = active.first_key_value().map(|((at, _), _)| *at);
+            let next_begin = pending.peek().map(|(_, planned)| planned.at);
             match (next_begin, next_end) {
                 (None, None) => return Ok(()),
                 (Some(at), end) if end.is_none_or(|end| at <= end) => {
                     sleep_until(began + at).await;
-                    let Some((number, planned)) = coming.next() else { return Ok(()) };
-                    let Planned { fault, lasts, .. } = planned;
+                    let Some((number, planned)) = pending.next() else { return Ok(()) };
+                    let PlannedFault { fault, duration, .. } = planned;
                     let leader = self.group.leader();
                     self.tell(format!("fault {number}: {fault:?}, member {leader:?} leads"));
-                    let present = fault.come(files, &mut self.group, office, &self.net).await?;
-                    self.changes += u64::from(matches!(present, Present::Changed));
-                    going.insert((planned.at + lasts, number), present);
+                    let active_fault = fault.inject(files, &mut self.group, administrator, &self.net).await?;
+                    self.changes += u64::from(matches!(active_fault, ActiveFault::Changed));
+                    active.insert((planned.at + duration, number), active_fault);
                 }
                 (_, Some(at)) => {
                     sleep_until(began + at).await;
-                    let Some(((_, number), present)) = going.pop_first() else { return Ok(()) };
+                    let Some(((_, number), active_fault)) = active.pop_first() else { return Ok(()) };
                     self.tell(format!("fault {number} ends"));
-                    present.go(&mut self.group, &self.net).await?;
+                    active_fault.go(&mut self.group, &self.net).await?;
                 }
                 (Some(_), None) => {}
             }
@@ -375,8 +375,8 @@ impl Run {
     }
 
     /// Waits until all members have the same log and the same state.
-    async fn agree(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + SETTLE_MAX;
+    async fn wait_for_convergence(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let differs = match self.compare() {
                 Ok(rows) => {
@@ -388,27 +388,27 @@ impl Run {
             if Instant::now() > deadline {
                 return Err(differs);
             }
-            sleep(SETTLE_LOOK).await;
+            sleep(SETTLE_POLL_INTERVAL).await;
         }
     }
 
     /// The members' rows, if they all agree.
     fn compare(&self) -> Result<Rows, String> {
         let mut members = self.roster.members().into_iter();
-        let first = self.held(members.next().unwrap_or(0))?;
+        let first = self.member_state(members.next().unwrap_or(0))?;
         for member in members {
-            let held = self.held(member)?;
-            if held.applied != first.applied {
+            let state = self.member_state(member)?;
+            if state.applied != first.applied {
                 return Err(format!("member {member} has not applied what others have"));
             }
-            if held.rows != first.rows {
+            if state.rows != first.rows {
                 return Err(format!("member {member} has another state than others"));
             }
             // Members truncate independently, so compare only common entries.
             let differs = |(index, entry): (&u64, &Vec<u8>)| {
-                first.entries.get(index).is_some_and(|there| there != entry)
+                first.entries.get(index).is_some_and(|other| other != entry)
             };
-            if held.entries.iter().any(differs) {
+            if state.entries.iter().any(differs) {
                 return Err(format!("member {member} has another log than others"));
             }
         }
@@ -426,14 +426,14 @@ impl Run {
         latest.map(|(_, view)| all_rows(&view)).unwrap_or_default()
     }
 
-    fn held(&self, member: usize) -> Result<Held, String> {
+    fn member_state(&self, member: usize) -> Result<MemberState, String> {
         if let Some(fault) = self.group.fault(member) {
             return Err(format!("member {member} stopped unexpectedly: {fault}"));
         }
         let store = self.group.store(member).ok_or(format!("member {member} is down"))?;
         let view = View::of(store);
         let entries = store.entries(0, u64::MAX, usize::MAX).unwrap().into_iter();
-        Ok(Held {
+        Ok(MemberState {
             applied: view.meta(Meta::Applied, decode_log_id).unwrap().flatten(),
             rows: all_rows(&view),
             entries: entries
@@ -442,16 +442,16 @@ impl Run {
         })
     }
 
-    async fn verdict(self, wrong: Vec<String>) -> Verdict {
-        let is_unanswered = |record: &&Record| matches!(record, Record::Wrote { answer: None, .. });
-        let mut trace = format!("{:?}{:?}{:?}", self.story, self.records, self.rows);
+    async fn verdict(self, violations: Vec<String>) -> Verdict {
+        let is_unanswered = |record: &&Record| matches!(record, Record::Write { answer: None, .. });
+        let mut trace = format!("{:?}{:?}{:?}", self.event_log, self.records, self.rows);
         trace.push_str(&self.net.trace().to_string());
-        let mut story = self.story;
-        story.extend(self.records.iter().map(Record::tell));
+        let mut event_log = self.event_log;
+        event_log.extend(self.records.iter().map(Record::tell));
         let verdict = Verdict {
-            wrong,
+            violations,
             trace: Hash::of("simulation", trace.as_bytes()),
-            story,
+            event_log,
             torn: self.group.torn,
             poisoned: self.group.poisoned,
             changes: self.changes,

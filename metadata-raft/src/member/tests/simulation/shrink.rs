@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::clients::CLIENTS;
 use super::group::Files;
-use super::play::{LeftOut, Script, Verdict, play};
+use super::play::{Skipped, Script, Verdict, play};
 
 /// Maximum number of replays.
 const TRIES_MAX: usize = 80;
@@ -39,9 +39,9 @@ pub(super) fn shrink(
             tries += 1;
             let end = parts.len().min(at + size);
             let mut script = shortest.0.clone();
-            leave_out(&mut script.left_out, &parts[at..end]);
+            leave_out(&mut script.skipped, &parts[at..end]);
             let verdict = play(files, &script);
-            if verdict.wrong.is_empty() {
+            if verdict.violations.is_empty() {
                 at = end;
             } else {
                 parts.drain(at..end);
@@ -53,8 +53,8 @@ pub(super) fn shrink(
     shortest
 }
 
-fn leave_out(left_out: &mut LeftOut, parts: &[Part]) {
-    let LeftOut { faults, rounds } = left_out;
+fn leave_out(skipped: &mut Skipped, parts: &[Part]) {
+    let Skipped { faults, rounds } = skipped;
     for part in parts {
         match part {
             Part::Fault(number) => insert(faults, *number),

@@ -8,7 +8,7 @@ use coffer_simulation::{Met, is_asked, seeds};
 use super::Flaw;
 use super::faults::Kind;
 use super::group::Files;
-use super::play::{Length, Script, Verdict, play};
+use super::play::{RunSize, Script, Verdict, play};
 use super::shrink::shrink;
 use super::signed::CONFIRMED;
 
@@ -29,10 +29,10 @@ const SHRUNK_MAX: usize = 3;
 
 /// The script for a seed.
 fn script(seed: u64) -> Script {
-    let script = Script::of(seed, Length::SHORT);
+    let script = Script::of(seed, RunSize::SHORT);
     match seed % LONG_EVERY {
-        0 => Script { length: Length::LONG, ..script },
-        1 => Script { length: Length::LONG, kind: Kind::Outages, ..script },
+        0 => Script { length: RunSize::LONG, ..script },
+        1 => Script { length: RunSize::LONG, kind: Kind::Outages, ..script },
         _ => script,
     }
 }
@@ -52,11 +52,11 @@ fn describe(script: &Script, verdict: &Verdict) -> String {
 }
 
 /// Shrinks a failed run and prints both results.
-fn tell(files: &Files, script: &Script, verdict: Verdict) {
-    println!("COFFER_SEED={}: {:#?}", script.seed, verdict.wrong);
+fn report_failure(files: &Files, script: &Script, verdict: Verdict) {
+    println!("COFFER_SEED={}: {:#?}", script.seed, verdict.violations);
     let (shortest, verdict) = shrink(files, script, verdict, |_| false);
-    println!("it still goes wrong without {:?}: {:#?}", shortest.left_out, verdict.wrong);
-    for line in &verdict.story {
+    println!("it still goes wrong without {:?}: {:#?}", shortest.skipped, verdict.violations);
+    for line in &verdict.event_log {
         println!("  {line}");
     }
 }
@@ -69,25 +69,25 @@ fn tell(files: &Files, script: &Script, verdict: Verdict) {
 fn random_faults_keep_all_guarantees() {
     let (count, met) = play_seeds(seeds(QUICK_SEEDS, SEEDS), script, "group");
     // A full set of seeds must cover every kind of event; a single seed need not.
-    let is_mild = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
-    assert!(!is_mild, "something never happened: {met:?}");
+    let lacks_coverage = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
+    assert!(!lacks_coverage, "something never happened: {met:?}");
 }
 
 /// Every client cross-checks every answer under faults, and none may raise a false alarm.
 #[test]
 fn honest_members_never_contradict_each_other() {
     // Seed 1 is part of every test run, and is shorter.
-    let rounds = |seed| if seed == 1 { 30 } else { Length::BUSY.rounds };
-    let script = move |seed| Script::of(seed, Length { rounds: rounds(seed), ..Length::BUSY });
+    let rounds = |seed| if seed == 1 { 30 } else { RunSize::BUSY.rounds };
+    let script = move |seed| Script::of(seed, RunSize { rounds: rounds(seed), ..RunSize::BUSY });
     let (count, _) = play_seeds(seeds(1, 1), script, "answers");
     assert!(CONFIRMED.get() > count * 500, "only {} answers were confirmed", CONFIRMED.get());
 }
 
 /// Fails if a seed does. Returns the number of seeds, and how often each kind of event occurred.
 fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
-    let files = Files::founded();
+    let files = Files::prepared();
     let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
-    let is_watched = is_asked();
+    let is_verbose = is_asked();
     for seed in all.clone() {
         let script = script(seed);
         let verdict = play(&files, &script);
@@ -96,24 +96,24 @@ fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u
         let Verdict { torn, poisoned, changes, .. } = verdict;
         let purged = verdict.purged as u64;
         operations += verdict.records;
-        let here = [
+        let counts = [
             lost, reset, doubled, slow, snapshots, restarts, unanswered, torn, poisoned, changes,
             purged,
         ];
-        for (sum, here) in met.iter_mut().zip(here) {
-            *sum += here;
+        for (sum, counts) in met.iter_mut().zip(counts) {
+            *sum += counts;
         }
-        if is_watched || !verdict.wrong.is_empty() {
+        if is_verbose || !verdict.violations.is_empty() {
             println!("{}", describe(&script, &verdict));
         }
-        if !verdict.wrong.is_empty() {
-            println!("COFFER_SEED={seed}: {:?}", verdict.wrong.first());
+        if !verdict.violations.is_empty() {
+            println!("COFFER_SEED={seed}: {:?}", verdict.violations.first());
             failed.push((script, verdict));
         }
     }
     let seeds: Vec<u64> = failed.iter().map(|(script, _)| script.seed).collect();
     for (script, verdict) in failed.into_iter().take(SHRUNK_MAX) {
-        tell(&files, &script, verdict);
+        report_failure(&files, &script, verdict);
     }
     for seed in &seeds {
         println!("to play it again: COFFER_SEED={seed} scripts/check/soak 1 {soak}");
@@ -130,23 +130,23 @@ fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u
 /// All members repeatedly lose power, and with it the unsynced commit index. A leader that returns before any election
 /// must not serve reads older than what it acknowledged.
 #[test]
-fn a_leader_that_lost_its_power_forgets_nothing_it_acknowledged() {
-    let files = Files::founded();
+fn acknowledged_writes_survive_power_loss() {
+    let files = Files::prepared();
     for seed in 1..=OUTAGE_SEEDS {
-        let script = Script { kind: Kind::Outages, ..Script::of(seed, Length::LONG) };
+        let script = Script { kind: Kind::Outages, ..Script::of(seed, RunSize::LONG) };
         let verdict = play(&files, &script);
         println!("{}", describe(&script, &verdict));
-        assert!(verdict.wrong.is_empty(), "seed {seed}: {:#?}", verdict.wrong);
+        assert!(verdict.violations.is_empty(), "seed {seed}: {:#?}", verdict.violations);
     }
 }
 
 /// Returns the first run in which the flaw causes a violation containing `by`.
-fn noticed(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict) {
+fn detect_flaw(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict) {
     for seed in 1..=FLAW_SEEDS {
-        let script = Script { kind, flaw: Some(flaw), ..Script::of(seed, Length::LONG) };
+        let script = Script { kind, flaw: Some(flaw), ..Script::of(seed, RunSize::LONG) };
         let verdict = play(files, &script);
-        println!("{}: {:?}", describe(&script, &verdict), verdict.wrong.first());
-        if verdict.wrong.iter().any(|wrong| wrong.contains(by)) {
+        println!("{}: {:?}", describe(&script, &verdict), verdict.violations.first());
+        if verdict.violations.iter().any(|violation| violation.contains(by)) {
             return (script, verdict);
         }
     }
@@ -158,15 +158,15 @@ fn noticed(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict)
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_acknowledgement_before_sync_is_detected() {
     let by = "and the log knows nothing of it";
-    noticed(&Files::founded(), Kind::Outages, Flaw::AcknowledgesTooEarly, by);
+    detect_flaw(&Files::prepared(), Kind::Outages, Flaw::AcknowledgesTooEarly, by);
 }
 
 /// Members serve reads from local state without confirmation.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_read_without_read_index_is_detected() {
-    noticed(
-        &Files::founded(),
+    detect_flaw(
+        &Files::prepared(),
         Kind::Mixed,
         Flaw::ReadsUnconfirmed,
         "an older version than was there",
@@ -177,7 +177,7 @@ fn injected_read_without_read_index_is_detected() {
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_duplicate_apply_is_detected() {
-    noticed(&Files::founded(), Kind::Mixed, Flaw::ForgetsRepeats, "carried out more than once");
+    detect_flaw(&Files::prepared(), Kind::Mixed, Flaw::ForgetsRepeats, "carried out more than once");
 }
 
 /// The state machine ignores tombstones. The shrunk run must fail reproducibly.
@@ -185,33 +185,33 @@ fn injected_duplicate_apply_is_detected() {
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_resurrection_is_detected_and_shrunk() {
     const BY: &str = "brought back what was deleted";
-    let files = Files::founded();
-    let (script, verdict) = noticed(&files, Kind::Mixed, Flaw::ForgetsTombstones, BY);
+    let files = Files::prepared();
+    let (script, verdict) = detect_flaw(&files, Kind::Mixed, Flaw::ForgetsTombstones, BY);
     let (faults, records) = (verdict.faults, verdict.records);
     let is_halved = |it: &Verdict| it.faults <= faults / 2 && it.records <= records / 2;
     let (shortest, verdict) = shrink(&files, &script, verdict, is_halved);
-    for line in verdict.wrong.iter().chain(&verdict.story) {
+    for line in verdict.violations.iter().chain(&verdict.event_log) {
         println!("  {line}");
     }
     assert!(verdict.faults <= faults / 2, "{} of {faults} faults are left", verdict.faults);
     assert!(verdict.records <= records / 2, "{} of {records} records are left", verdict.records);
     let again = play(&files, &shortest);
-    assert_eq!((again.trace, &again.wrong), (verdict.trace, &verdict.wrong));
+    assert_eq!((again.trace, &again.violations), (verdict.trace, &verdict.violations));
 }
 
 /// Two runs of a seed from the same files have identical messages, timing, client records and final rows.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn a_seed_repeats_its_run() {
-    let files = Files::founded();
+    let files = Files::prepared();
     let mut differ = Vec::new();
     for seed in seeds(REPEATED_SEEDS, REPEATED_SEEDS) {
-        let script = Script::of(seed, Length::SHORT);
+        let script = Script::of(seed, RunSize::SHORT);
         let (one, other) = (play(&files, &script), play(&files, &script));
         if one.trace != other.trace {
             println!("{}", describe(&script, &one));
             println!("{}", describe(&script, &other));
-            let lines = one.story.iter().zip(&other.story);
+            let lines = one.event_log.iter().zip(&other.event_log);
             for (one, other) in lines.filter(|(one, other)| one != other).take(1) {
                 println!("  {one}\n  {other}");
             }

@@ -26,11 +26,11 @@ use crate::raft::read_index::Reads;
 use crate::storage::store::View;
 use crate::threads::blocking;
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHANNELS_MAX: usize = 32;
 /// Descriptors before the recovery that are also sent, in case an old member was behind.
-const TOLD_BEFORE: u64 = 32;
+const PRECEDING_DESCRIPTORS: u64 = 32;
 
 pub(super) fn channels(tls: &Arc<LiveTls>) -> ChannelPool {
     let options =
@@ -76,27 +76,27 @@ impl FormerMembers {
     pub(crate) async fn watch(self, stop: CancellationToken) {
         let watching = async {
             loop {
-                self.ask().await;
+                self.check_for_recovery().await;
                 if self.context.leadership.is_mine() {
-                    self.tell().await;
+                    self.notify_old_members().await;
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         stop.run_until_cancelled(watching).await;
     }
 
     /// Checks for a recovery at the addresses of members that are unreachable or not voting.
-    async fn ask(&self) {
+    async fn check_for_recovery(&self) {
         let (known, cluster) = (self.context.group.descriptor(), self.context.cluster());
         let mut absent = self.context.group.others();
         absent.retain(|member| {
-            !self.context.channels.votes(member.id) || self.context.channels.is_unreached(member.id)
+            !self.context.channels.votes(member.id) || self.context.channels.is_unreachable(member.id)
         });
-        let asked = absent
+        let requests = absent
             .iter()
             .map(|it| descriptors_at(&self.channels, &self.moved, &it.address, known.number));
-        for successors in join_all(asked).await.into_iter().flatten() {
+        for successors in join_all(requests).await.into_iter().flatten() {
             let latest = Descriptor::clone(&known).follow(&cluster, &successors);
             if latest.is_ok_and(|latest| Recovery::between(&known, &latest).is_some()) {
                 self.context.follow(&successors);
@@ -105,18 +105,18 @@ impl FormerMembers {
     }
 
     /// Sends the recovery to the old group's addresses until administrators resume purging.
-    async fn tell(&self) {
+    async fn notify_old_members(&self) {
         let (view, first) = (self.reads.local(), self.context.group.records.first.clone());
         let Ok(Ok(Some((old, successors)))) = blocking(move || old_group(&view, first)).await
         else {
             return;
         };
         let current = self.context.group.descriptor();
-        let gone = old
+        let removed = old
             .members
             .iter()
             .filter(|old| current.members.iter().all(|it| it.address != old.address));
-        let told = gone.map(async |member| {
+        let notifications = removed.map(async |member| {
             let channel = self
                 .channels
                 .channel(self.moved.present(&member.address), host_of(&member.address))
@@ -125,7 +125,7 @@ impl FormerMembers {
                 GreetRequest { successors: successors.clone(), ..GreetRequest::default() };
             catch_decode_panic(MemberServiceClient::new(channel).greet(request)).await.ok()
         });
-        join_all(told).await;
+        join_all(notifications).await;
     }
 }
 
@@ -138,7 +138,7 @@ fn old_group(
         return Ok(None);
     }
     let timeline = recovery::timeline(view)?;
-    let successors = query::successors(view, timeline.saturating_sub(TOLD_BEFORE))?;
+    let successors = query::successors(view, timeline.saturating_sub(PRECEDING_DESCRIPTORS))?;
     let mut decoded = successors.iter().filter_map(|signed| {
         decode::<Descriptor>(
             "descriptor",

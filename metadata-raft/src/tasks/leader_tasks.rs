@@ -21,33 +21,33 @@ use crate::tasks::retention::Retention;
 use crate::threads::blocking;
 
 /// How often the leader checks for work.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Faster interval until the latest core version is active, so that users of a new cluster do not meet an older one.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Limit on fast checks: a member of an older release may stay for days.
-const FAST_LOOKS_MAX: u32 = 100;
+const FAST_CHECKS_MAX: u32 = 100;
 /// Timeout for a member to report its supported core version.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time slice for migration before other work runs.
-const MIGRATED_FOR: Duration = Duration::from_secs(10);
+const MIGRATION_SLICE: Duration = Duration::from_secs(10);
 
 /// The leader's background work. Runs on every member, but is idle on followers.
 #[derive(Clone)]
-pub(crate) struct Duties {
+pub(crate) struct LeaderTasks {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
     pub(crate) proposer: Proposer,
 }
 
-impl Duties {
+impl LeaderTasks {
     pub(crate) async fn watch(self, stop: CancellationToken) {
-        let mut fast_looks = 0;
+        let mut fast_checks = 0;
         let mut is_latest = false;
         let mut retention =
             Retention::new(self.context.clone(), self.reads.clone(), self.proposer.clone());
         loop {
-            let is_fast = !is_latest && fast_looks < FAST_LOOKS_MAX;
-            let pause = if is_fast { LOOK_AGAIN_AFTER } else { LOOK_EVERY };
+            let is_fast = !is_latest && fast_checks < FAST_CHECKS_MAX;
+            let pause = if is_fast { UPGRADE_CHECK_INTERVAL } else { CHECK_INTERVAL };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = sleep(pause) => {}
@@ -55,11 +55,11 @@ impl Duties {
             if !self.context.leadership.is_mine() {
                 continue;
             }
-            fast_looks += u32::from(is_fast);
+            fast_checks += u32::from(is_fast);
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = async {
-                    is_latest = self.look().await;
+                    is_latest = self.upgrade().await;
                     retention.work().await;
                 } => {}
             }
@@ -67,7 +67,7 @@ impl Duties {
     }
 
     /// Raises the core version and migrates names as needed. Returns whether both are complete.
-    async fn look(&self) -> bool {
+    async fn upgrade(&self) -> bool {
         let view = self.reads.local();
         let found = blocking(move || {
             Ok::<_, coffer_metadata_core::TableError>((
@@ -89,15 +89,15 @@ impl Duties {
             in_force += 1;
         }
         if in_force >= CORE_VERSION_HISTORY && history_since.is_none() {
-            self.take_over().await;
+            self.migrate_names().await;
         }
         version == CORE_VERSION_MAX && history_since.is_some()
     }
 
     /// Migrates names that predate history, pausing after each step for as long as it took.
-    async fn take_over(&self) {
+    async fn migrate_names(&self) {
         let began = Instant::now();
-        while began.elapsed() < MIGRATED_FOR {
+        while began.elapsed() < MIGRATION_SLICE {
             let step = Instant::now();
             if self.proposer.propose(Command::System(SystemOp::TakeOver)).await.is_err() {
                 return;
@@ -119,7 +119,7 @@ impl Duties {
             let Some(channel) = self.context.channels.calls(member.id) else { return false };
             let mut client = MemberServiceClient::new(channel);
             let answer = catch_decode_panic(client.get_core_version(pb::GetCoreVersionRequest {}));
-            match timeout(ASK_TIMEOUT, answer).await {
+            match timeout(VERSION_TIMEOUT, answer).await {
                 Ok(Ok(answer)) if answer.get_ref().version_max >= version => {}
                 _ => return false,
             }

@@ -19,18 +19,18 @@ use coffer_proto::{
 use coffer_service::grpc::status::Reason;
 use tonic::Status;
 
-use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::status::{invalid, query_error_status, store_failed};
 use crate::rpc::directory::lookup::ANSWER_BYTES_MAX;
-use crate::rpc::directory::proofs::Answers;
+use crate::rpc::directory::proofs::ResponseBuilder;
 
 /// Identifies a user or group.
-pub(crate) enum Named {
+pub(crate) enum PrincipalRef {
     Id(PrincipalId),
     Name(String),
 }
 
 /// A parsed query.
-pub(crate) enum Question {
+pub(crate) enum ParsedQuery {
     Walk { directory: InodeId, tags: Vec<NameTag>, want: Want, share: bool, at: u64 },
     Object(Object),
     Content { inode: InodeId, version: u64, from: u64, to: u64 },
@@ -45,13 +45,13 @@ pub(crate) enum Question {
     Path(InodeId),
     VaultsBelow(InodeId),
     EarlierKeys { inode: InodeId, before: u32 },
-    Principal { named: Named, without_keys: bool },
+    Principal { named: PrincipalRef, without_keys: bool },
     Retention { home: InodeId, after: Option<InodeId> },
     HistorySize { target: PurgeTarget, cursor: bytes::Bytes },
     Endings { names: BTreeSet<(InodeId, LeafHash)>, from: u64 },
 }
 
-impl Question {
+impl ParsedQuery {
     pub(crate) fn parse_all(queries: Vec<pb::Query>) -> Result<Vec<Self>, Status> {
         if queries.is_empty() || queries.len() > QUERIES_PER_READ {
             return Err(invalid(Reason::Queries, "a read must have 1 to 64 queries"));
@@ -98,7 +98,7 @@ impl Question {
                 Ok(Self::Holdings {
                     name: EntryKey { directory: inode(&query.directory)?, tag },
                     before: query.before.map(op_place).transpose()?,
-                    limit: past_rows(query.limit),
+                    limit: history_limit(query.limit),
                 })
             }
             Some(pb::query::Query::Trash(query)) => {
@@ -109,7 +109,7 @@ impl Question {
                 Ok(Self::Trash {
                     directory: inode(&query.directory)?,
                     after: after.transpose()?,
-                    limit: past_rows(query.limit),
+                    limit: history_limit(query.limit),
                     replaced: query.replaced,
                 })
             }
@@ -126,7 +126,7 @@ impl Question {
                 let after = (!query.after.is_empty()).then(|| inode(&query.after));
                 let with = (!query.principal.is_empty()).then(|| user(&query.principal));
                 let (with, after) = (with.transpose()?, after.transpose()?);
-                Ok(Self::Shared { with, after, limit: past_rows(query.limit) })
+                Ok(Self::Shared { with, after, limit: history_limit(query.limit) })
             }
             Some(pb::query::Query::Record(query)) => {
                 let earlier = query.earlier.min(EARLIER_RECORDS_MAX);
@@ -142,8 +142,8 @@ impl Question {
             Some(pb::query::Query::User(query)) => Ok(Self::Principal {
                 without_keys: query.without_keys,
                 named: match query.name {
-                    name if query.principal.is_empty() && !name.is_empty() => Named::Name(name),
-                    _ => Named::Id(user(&query.principal)?),
+                    name if query.principal.is_empty() && !name.is_empty() => PrincipalRef::Name(name),
+                    _ => PrincipalRef::Id(user(&query.principal)?),
                 },
             }),
             Some(pb::query::Query::Retention(query)) => {
@@ -173,7 +173,7 @@ impl Question {
     pub(crate) fn answer<T: Tables>(
         self,
         tables: &T,
-        answers: &mut Answers<'_, T>,
+        answers: &mut ResponseBuilder<'_, T>,
     ) -> Result<pb::Answer, Status> {
         let principal = answers.principal();
         let answer = match self {
@@ -182,7 +182,7 @@ impl Question {
                     0 => query::walk(tables, principal, &directory, &tags, &want),
                     at => query::walk_at(tables, principal, &directory, &tags, &want, at),
                 };
-                let steps = steps.map_err(query_refused)?;
+                let steps = steps.map_err(query_error_status)?;
                 // If the walk stops early, its last step is not a file.
                 if let Some(file) =
                     steps.last().filter(|file| want.to_slot > 0 && file.head.is_some())
@@ -195,13 +195,13 @@ impl Question {
                 pb::answer::Answer::Walk(pb::WalkAnswer { steps, at })
             }
             Self::Object(object) => {
-                let found = query::object(tables, principal, &object).map_err(query_refused)?;
+                let found = query::object(tables, principal, &object).map_err(query_error_status)?;
                 let leaf = found.map(|leaf| answers.leaf(leaf)).transpose()?;
                 pb::answer::Answer::Object(pb::ObjectAnswer { leaf })
             }
             Self::Content { inode, version, from, to } => {
                 let found = query::content(tables, principal, &inode, version, from, to)
-                    .map_err(query_refused)?;
+                    .map_err(query_error_status)?;
                 let content = found.map(|content| answers.content(content)).transpose()?;
                 pb::answer::Answer::Content(content.unwrap_or_default())
             }
@@ -213,7 +213,7 @@ impl Question {
             }),
             Self::Holdings { name, before, limit } => {
                 let (found, next) = query::holdings(tables, principal, &name, before, limit)
-                    .map_err(query_refused)?;
+                    .map_err(query_error_status)?;
                 let holdings = found.into_iter().map(|found| holding(name, found, answers));
                 pb::answer::Answer::Holdings(pb::HoldingsAnswer {
                     holdings: holdings.collect::<Result<_, _>>()?,
@@ -224,7 +224,7 @@ impl Question {
                 let want = Want { attrs: true, head: true, ..Want::default() };
                 let found =
                     query::trash(tables, principal, &directory, after, limit, &want, replaced);
-                let (found, next) = found.map_err(query_refused)?;
+                let (found, next) = found.map_err(query_error_status)?;
                 let items = found.into_iter().map(|item| trashed(item, answers));
                 pb::answer::Answer::Trash(pb::TrashAnswer {
                     items: items.collect::<Result<_, _>>()?,
@@ -236,17 +236,17 @@ impl Question {
                 })
             }
             Self::Whereabouts(inode) => {
-                let place = query::whereabouts(tables, principal, &inode).map_err(query_refused)?;
-                let (key, entry) = place.name.unzip();
+                let location = query::whereabouts(tables, principal, &inode).map_err(query_error_status)?;
+                let (key, entry) = location.name.unzip();
                 pb::answer::Answer::Whereabouts(pb::WhereaboutsAnswer {
                     entry: entry.map(|entry| answers.leaf(entry)).transpose()?,
                     tag: key.map_or_else(Vec::new, |key| key.tag.as_bytes().to_vec()).into(),
-                    above: place.above.iter().map(id_bytes).collect(),
-                    is_live: place.is_live,
+                    above: location.above.iter().map(id_bytes).collect(),
+                    is_live: location.is_live,
                 })
             }
             Self::Vaults { inode, without_keys } => {
-                let found = query::vaults(tables, principal, &inode).map_err(query_refused)?;
+                let found = query::vaults(tables, principal, &inode).map_err(query_error_status)?;
                 let vaults = found.into_iter().map(|vault| listed(vault, without_keys, answers));
                 let vaults = vaults.collect::<Result<_, _>>()?;
                 pb::answer::Answer::Vaults(pb::VaultsAnswer { vaults })
@@ -254,7 +254,7 @@ impl Question {
             Self::Shared { with, after, limit } => {
                 let with = with.unwrap_or(principal);
                 let found = query::shared_with(tables, principal, &with, after.as_ref(), limit);
-                let (found, mut next) = found.map_err(query_refused)?;
+                let (found, mut next) = found.map_err(query_error_status)?;
                 let mut shared = Vec::with_capacity(found.len());
                 for found in found {
                     let (since_ms, inode) = (found.access.time.unix_ms(), found.vault.vault);
@@ -273,7 +273,7 @@ impl Question {
                 pb::answer::Answer::Record(records(&hash, earlier, answers)?)
             }
             Self::Path(inode) => {
-                let found = query::path(tables, principal, &inode).map_err(query_refused)?;
+                let found = query::path(tables, principal, &inode).map_err(query_error_status)?;
                 let steps = found.steps.into_iter().map(|step| answers.entry(step, false));
                 pb::answer::Answer::Path(pb::PathAnswer {
                     root: found.root.as_bytes().to_vec().into(),
@@ -284,24 +284,24 @@ impl Question {
             }
             Self::VaultsBelow(directory) => {
                 let found =
-                    query::vaults_below(tables, principal, &directory).map_err(query_refused)?;
+                    query::vaults_below(tables, principal, &directory).map_err(query_error_status)?;
                 let vaults = found.iter().map(id_bytes).collect();
                 pb::answer::Answer::VaultsBelow(pb::VaultsBelowAnswer { vaults })
             }
             Self::EarlierKeys { inode, before } => {
                 let found = query::earlier_keys(tables, principal, &inode, before)
-                    .map_err(query_refused)?;
+                    .map_err(query_error_status)?;
                 pb::answer::Answer::EarlierKeys(pb::EarlierKeysAnswer {
                     keys: answers.former_keys(found),
                 })
             }
             Self::Principal { named, without_keys } => {
                 let found = match named {
-                    Named::Id(id) => query::principal(tables, &id),
-                    Named::Name(name) => query::principal_named(tables, name.as_bytes()),
+                    PrincipalRef::Id(id) => query::principal(tables, &id),
+                    PrincipalRef::Name(name) => query::principal_named(tables, name.as_bytes()),
                 };
                 let mut answer = pb::UserAnswer::default();
-                if let Some(found) = found.map_err(query_refused)? {
+                if let Some(found) = found.map_err(query_error_status)? {
                     answer.name = found.name;
                     answer.user = Some(answers.leaf(found.record)?);
                     answer.home =
@@ -316,7 +316,7 @@ impl Question {
             }
             Self::HistorySize { target, cursor } => {
                 let size = query::history_size(tables, principal, &target, &cursor)
-                    .map_err(query_refused)?;
+                    .map_err(query_error_status)?;
                 pb::answer::Answer::HistorySize(pb::HistorySizeAnswer {
                     version_bytes: size.version_bytes,
                     trash_bytes: size.trash_bytes,
@@ -327,7 +327,7 @@ impl Question {
             }
             Self::Endings { names, from } => {
                 let (found, next) =
-                    query::endings(tables, principal, &names, from).map_err(query_refused)?;
+                    query::endings(tables, principal, &names, from).map_err(query_error_status)?;
                 let (ops, next) = (timed_ops(found, answers)?, next.unwrap_or(0));
                 pb::answer::Answer::Endings(pb::EndingsAnswer { ops, next })
             }
@@ -350,11 +350,11 @@ fn id_bytes(inode: &InodeId) -> bytes::Bytes {
 fn retention<T: Tables>(
     home: &InodeId,
     after: Option<&InodeId>,
-    answers: &mut Answers<'_, T>,
+    answers: &mut ResponseBuilder<'_, T>,
 ) -> Result<pb::RetentionAnswer, Status> {
     let tables = answers.tables();
     let (events, next) =
-        query::retention_ops(tables, answers.principal(), home, after).map_err(query_refused)?;
+        query::retention_ops(tables, answers.principal(), home, after).map_err(query_error_status)?;
     let ops = timed_ops(events, answers)?;
     let hold_ms = query::policy(tables).map_err(store_failed)?.hold_ms;
     Ok(pb::RetentionAnswer { ops, next: next.as_ref().map(id_bytes).unwrap_or_default(), hold_ms })
@@ -362,10 +362,10 @@ fn retention<T: Tables>(
 
 fn timed_ops<T: Tables>(
     events: Vec<Event>,
-    answers: &mut Answers<'_, T>,
+    answers: &mut ResponseBuilder<'_, T>,
 ) -> Result<Vec<pb::RetentionOp>, Status> {
     let timed = |Event { at, time }| {
-        Ok(pb::RetentionOp { op: Some(answers.op_alone(at)?), log_time_ms: time.unix_ms() })
+        Ok(pb::RetentionOp { op: Some(answers.op_without_leaf(at)?), log_time_ms: time.unix_ms() })
     };
     events.into_iter().map(timed).collect()
 }
@@ -374,7 +374,7 @@ fn timed_ops<T: Tables>(
 fn listed<T: Tables>(
     mut vault: query::FoundVault,
     without_keys: bool,
-    answers: &mut Answers<'_, T>,
+    answers: &mut ResponseBuilder<'_, T>,
 ) -> Result<pb::Vault, Status> {
     if !without_keys {
         vault.load_former_keys(answers.tables()).map_err(store_failed)?;
@@ -386,7 +386,7 @@ fn listed<T: Tables>(
 fn records<T: Tables>(
     hash: &LeafHash,
     earlier: u32,
-    answers: &mut Answers<'_, T>,
+    answers: &mut ResponseBuilder<'_, T>,
 ) -> Result<pb::RecordAnswer, Status> {
     let mut next = query::access_record(answers.tables(), hash).map_err(store_failed)?;
     let mut records = Vec::new();
@@ -410,11 +410,11 @@ fn records<T: Tables>(
 fn holding<T: Tables>(
     name: EntryKey,
     held: Holding,
-    answers: &mut Answers<'_, T>,
+    answers: &mut ResponseBuilder<'_, T>,
 ) -> Result<pb::Holding, Status> {
     let began_ms = held.first.as_ref().unwrap_or(&held.began).time.unix_ms();
     let ended_ms = held.ended.as_ref().map_or(0, |ended| ended.time.unix_ms());
-    let entry = held.entry(answers.tables(), name).map_err(query_refused)?;
+    let entry = held.entry(answers.tables(), name).map_err(query_error_status)?;
     Ok(pb::Holding {
         entry: Some(answers.entry(entry, false)?),
         ended: held.ended.map(|ended| answers.leaf(ended)).transpose()?,
@@ -424,7 +424,7 @@ fn holding<T: Tables>(
     })
 }
 
-fn trashed<T: Tables>(item: Trashed, answers: &mut Answers<'_, T>) -> Result<pb::Trashed, Status> {
+fn trashed<T: Tables>(item: Trashed, answers: &mut ResponseBuilder<'_, T>) -> Result<pb::Trashed, Status> {
     let steps = item.steps.into_iter().map(|step| answers.entry(step, false));
     Ok(pb::Trashed {
         steps: steps.collect::<Result<_, _>>()?,
@@ -434,15 +434,15 @@ fn trashed<T: Tables>(item: Trashed, answers: &mut Answers<'_, T>) -> Result<pb:
     })
 }
 
-fn op_place(place: pb::OpPlace) -> Result<OpRef, Status> {
-    let index = u16::try_from(place.index)
+fn op_place(location: pb::OpPlace) -> Result<OpRef, Status> {
+    let index = u16::try_from(location.index)
         .map_err(|_| invalid(Reason::Invalid, "a bundle must have at most 256 ops"))?;
-    Ok(OpRef { sequence: place.sequence, index })
+    Ok(OpRef { sequence: location.sequence, index })
 }
 
-fn past_rows(asked: u32) -> usize {
-    match usize::try_from(asked) {
-        Ok(asked @ 1..=PAST_ROWS_PER_QUERY) => asked,
+fn history_limit(requested: u32) -> usize {
+    match usize::try_from(requested) {
+        Ok(requested @ 1..=PAST_ROWS_PER_QUERY) => requested,
         _ => PAST_ROWS_PER_QUERY,
     }
 }

@@ -7,25 +7,25 @@ use coffer_service::observe::audit::Series;
 use rustix::fs::statvfs;
 
 /// Free space required to log reads.
-const FOR_READS: u64 = 10;
+const READS_FREE_PERCENT_MIN: u64 = 10;
 /// Free space required to log changes.
-const FOR_CHANGES: u64 = 5;
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHANGES_FREE_PERCENT_MIN: u64 = 5;
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) struct DiskRoom {
+pub(super) struct DiskGuard {
     folder: PathBuf,
-    looked: Option<Instant>,
+    checked_at: Option<Instant>,
     free_percent: u64,
 }
 
-impl DiskRoom {
+impl DiskGuard {
     pub(super) fn of(folder: &Path) -> Self {
-        Self { folder: folder.to_owned(), looked: None, free_percent: 100 }
+        Self { folder: folder.to_owned(), checked_at: None, free_percent: 100 }
     }
 
-    pub(super) fn has(&mut self, series: Series) -> bool {
-        if self.looked.is_none_or(|looked| looked.elapsed() > LOOK_EVERY) {
-            self.looked = Some(Instant::now());
+    pub(super) fn has_space_for(&mut self, series: Series) -> bool {
+        if self.checked_at.is_none_or(|checked_at| checked_at.elapsed() > CHECK_INTERVAL) {
+            self.checked_at = Some(Instant::now());
             // If `statvfs` fails, the following write reports the error.
             if let Ok(volume) = statvfs(&self.folder) {
                 self.free_percent = volume.f_bavail.saturating_mul(100) / volume.f_blocks.max(1);
@@ -36,8 +36,8 @@ impl DiskRoom {
 
     const fn is_enough(&self, series: Series) -> bool {
         match series {
-            Series::Reads => self.free_percent >= FOR_READS,
-            Series::Changes => self.free_percent >= FOR_CHANGES,
+            Series::Reads => self.free_percent >= READS_FREE_PERCENT_MIN,
+            Series::Changes => self.free_percent >= CHANGES_FREE_PERCENT_MIN,
         }
     }
 }
@@ -47,13 +47,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_give_way_first() {
+    fn reads_are_dropped_before_changes() {
         for (free_percent, reads, changes) in
             [(10, true, true), (9, false, true), (4, false, false)]
         {
-            let room = DiskRoom { folder: PathBuf::new(), looked: None, free_percent };
-            assert_eq!(room.is_enough(Series::Reads), reads, "{free_percent}");
-            assert_eq!(room.is_enough(Series::Changes), changes, "{free_percent}");
+            let guard = DiskGuard { folder: PathBuf::new(), checked_at: None, free_percent };
+            assert_eq!(guard.is_enough(Series::Reads), reads, "{free_percent}");
+            assert_eq!(guard.is_enough(Series::Changes), changes, "{free_percent}");
         }
     }
 }

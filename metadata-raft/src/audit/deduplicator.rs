@@ -14,15 +14,15 @@ const SETTLE_MS: u64 = 60_000;
 
 /// The next expected event number of each process run.
 #[derive(Default)]
-pub(super) struct Repeats {
+pub(super) struct Deduplicator {
     runs: HashMap<(String, Series, u32), Run>,
     /// Logical clock for LRU eviction.
-    turn: u64,
+    tick: u64,
 }
 
 struct Run {
     next: u64,
-    turn: u64,
+    tick: u64,
     /// The Raft term of its last batch, and when the first batch of that term arrived.
     term: u64,
     since_ms: u64,
@@ -36,15 +36,15 @@ pub(super) struct Continuation {
     pub(super) has_gap: bool,
 }
 
-impl Repeats {
+impl Deduplicator {
     pub(super) fn follow(&mut self, sender: &Sender, batch: &Batch, now_ms: u64) -> Continuation {
-        self.turn += 1;
+        self.tick += 1;
         if self.runs.len() >= RUNS_MAX {
-            let mut turns: Vec<u64> = self.runs.values().map(|run| run.turn).collect();
-            let middle = *turns.select_nth_unstable(RUNS_MAX / 2).1;
-            self.runs.retain(|_, run| run.turn > middle);
+            let mut ticks: Vec<u64> = self.runs.values().map(|run| run.tick).collect();
+            let middle = *ticks.select_nth_unstable(RUNS_MAX / 2).1;
+            self.runs.retain(|_, run| run.tick > middle);
         }
-        let first = Run { next: batch.first, turn: 0, term: sender.term, since_ms: now_ms };
+        let first = Run { next: batch.first, tick: 0, term: sender.term, since_ms: now_ms };
         let run =
             self.runs.entry((sender.instance.clone(), batch.series, batch.run)).or_insert(first);
         if run.term != sender.term {
@@ -53,7 +53,7 @@ impl Repeats {
         let has_gap = batch.first > run.next && now_ms > run.since_ms.saturating_add(SETTLE_MS);
         let repeated = usize::try_from(run.next.saturating_sub(batch.first)).unwrap_or(usize::MAX);
         run.next = run.next.max(batch.first.saturating_add(batch.lines.len() as u64));
-        run.turn = self.turn;
+        run.tick = self.tick;
         Continuation { repeated: repeated.min(batch.lines.len()), has_gap }
     }
 }
