@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn methods_are_named_as_calls_name_them() {
+    fn method_paths_and_reason_lists_are_well_formed() {
         let methods = methods();
         for wanted in ["/coffer.v1.ChunkService/PutChunks", "/coffer.v1.DirectoryService/Read"] {
             assert!(methods.iter().any(|(method, _)| method == wanted), "{methods:?}");

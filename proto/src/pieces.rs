@@ -18,7 +18,7 @@ pub trait InPieces {
 
 #[derive(Default)]
 struct Pieces {
-    whole: Vec<Bytes>,
+    finished: Vec<Bytes>,
     /// Buffered bytes that follow the finished pieces.
     small: BytesMut,
 }
@@ -35,8 +35,8 @@ impl Pieces {
             self.small.put_slice(bytes);
             return;
         }
-        self.whole.push(self.small.split().freeze());
-        self.whole.push(bytes.clone());
+        self.finished.push(self.small.split().freeze());
+        self.finished.push(bytes.clone());
     }
 
     /// Like [`Pieces::bytes`], but omits an empty field.
@@ -48,9 +48,9 @@ impl Pieces {
 
     fn end(mut self) -> Vec<Bytes> {
         if !self.small.is_empty() {
-            self.whole.push(self.small.freeze());
+            self.finished.push(self.small.freeze());
         }
-        self.whole
+        self.finished
     }
 }
 
@@ -109,20 +109,20 @@ mod tests {
     }
 
     #[track_caller]
-    fn is_as_prost_encodes(message: &(impl InPieces + Message)) {
+    fn assert_matches_prost(message: &(impl InPieces + Message)) {
         let pieces = message.in_pieces();
         assert!(pieces.iter().all(|piece| !piece.is_empty()));
         assert!(pieces.concat() == message.encode_to_vec());
     }
 
     #[test]
-    fn the_pieces_together_are_the_message() {
-        is_as_prost_encodes(&PutChunksRequest::default());
-        is_as_prost_encodes(&GetChunksResponse::default());
+    fn concatenated_pieces_match_prost() {
+        assert_matches_prost(&PutChunksRequest::default());
+        assert_matches_prost(&GetChunksResponse::default());
         for ticket in payloads() {
             for layout_version in [0, 1, u64::MAX] {
                 let chunks = payloads();
-                is_as_prost_encodes(&PutChunksRequest {
+                assert_matches_prost(&PutChunksRequest {
                     ticket: ticket.clone(),
                     chunks,
                     layout_version,
@@ -133,8 +133,8 @@ mod tests {
             .into_iter()
             .flat_map(|id| payloads().into_iter().map(move |data| (id.clone(), data)));
         let fetched: Vec<_> = pairs.map(|(chunk_id, data)| Fetched { chunk_id, data }).collect();
-        is_as_prost_encodes(&GetChunksResponse { fetched });
-        is_as_prost_encodes(&PullChunksResponse { chunks: payloads() });
+        assert_matches_prost(&GetChunksResponse { fetched });
+        assert_matches_prost(&PullChunksResponse { chunks: payloads() });
     }
 
     #[test]
