@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 /// Limit on client bytes in flight.
 const IN_FLIGHT_BYTES: usize = 64 << 20;
 /// Limit on response bytes that clients have not read yet.
-const UNTAKEN_BYTES: usize = 128 << 20;
+const UNREAD_BYTES: usize = 128 << 20;
 /// Minimum charge of a call against a limit.
 const CALL_BYTES_MIN: usize = 4 << 10;
 /// Retry hint when the node is overloaded.
@@ -42,7 +42,7 @@ pub(crate) struct Callers {
 #[derive(Clone)]
 struct Bounds {
     in_flight: Arc<Semaphore>,
-    untaken: Arc<Semaphore>,
+    unread: Arc<Semaphore>,
 }
 
 #[derive(Clone)]
@@ -53,7 +53,7 @@ struct Meters {
 }
 
 /// A call's share of a byte limit; `None` for callers without limits.
-pub(crate) type Room = Option<OwnedSemaphorePermit>;
+pub(crate) type Permit = Option<OwnedSemaphorePermit>;
 
 impl Callers {
     /// Returns the instances for gateways and for clients.
@@ -66,7 +66,7 @@ impl Callers {
         let [gateway_served, client_served] =
             counters("coffer_storage_get_bytes_total", "Chunk bytes read, by caller")?;
         let bound = |bytes| Arc::new(Semaphore::new(bytes));
-        let bounds = Bounds { in_flight: bound(IN_FLIGHT_BYTES), untaken: bound(UNTAKEN_BYTES) };
+        let bounds = Bounds { in_flight: bound(IN_FLIGHT_BYTES), unread: bound(UNREAD_BYTES) };
         let meters = |calls, stored, served| Meters { calls, stored, served };
         let gateways =
             Self { bounds: None, meters: meters(gateway_calls, gateway_stored, gateway_served) };
@@ -78,13 +78,13 @@ impl Callers {
     }
 
     /// Reserves `bytes` of the in-flight limit, or fails with a retry hint.
-    pub(crate) fn room(&self, bytes: usize) -> Result<Room, Status> {
-        self.bounds.as_ref().map(|it| room_in(&it.in_flight, bytes)).transpose()
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Permit, Status> {
+        self.bounds.as_ref().map(|it| try_reserve(&it.in_flight, bytes)).transpose()
     }
 
     /// Reserves `bytes` for a response until the client has read it.
-    pub(crate) fn untaken(&self, bytes: usize) -> Result<Room, Status> {
-        self.bounds.as_ref().map(|it| room_in(&it.untaken, bytes)).transpose()
+    pub(crate) fn unread(&self, bytes: usize) -> Result<Permit, Status> {
+        self.bounds.as_ref().map(|it| try_reserve(&it.unread, bytes)).transpose()
     }
 
     pub(crate) fn count_call(&self) {
@@ -101,14 +101,14 @@ impl Callers {
 }
 
 /// Releases the part of a permit that exceeds the response's actual size.
-pub(crate) fn shrink(room: &mut Room, bytes: usize) {
-    if let Some(room) = room {
-        let spare = room.num_permits().saturating_sub(bytes.max(CALL_BYTES_MIN));
-        drop(room.split(spare));
+pub(crate) fn shrink(permit: &mut Permit, bytes: usize) {
+    if let Some(permit) = permit {
+        let spare = permit.num_permits().saturating_sub(bytes.max(CALL_BYTES_MIN));
+        drop(permit.split(spare));
     }
 }
 
-fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+fn try_reserve(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the storage node is overloaded; try again shortly";
@@ -124,21 +124,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_bounded_and_gateways_are_not() {
+    fn only_clients_are_limited() {
         let metrics = Metrics::new("storage", [], []).unwrap();
         let (gateways, clients) = Callers::both(&metrics).unwrap();
-        let held: Vec<Room> = (0..16).map(|_| clients.room(4 << 20).unwrap()).collect();
-        let refused = clients.room(1).unwrap_err();
-        assert_eq!(reason_of(&refused).unwrap().code, "OVERLOADED");
-        assert!(retry_delay(&refused).is_some());
-        gateways.room(usize::MAX).unwrap();
+        let held: Vec<Permit> = (0..16).map(|_| clients.reserve(4 << 20).unwrap()).collect();
+        let error = clients.reserve(1).unwrap_err();
+        assert_eq!(reason_of(&error).unwrap().code, "OVERLOADED");
+        assert!(retry_delay(&error).is_some());
+        gateways.reserve(usize::MAX).unwrap();
         drop(held);
-        clients.room(1).unwrap();
+        clients.reserve(1).unwrap();
         // Capacity that a response did not need is released.
-        let mut answers: Vec<Room> = (0..32).map(|_| clients.untaken(4 << 20).unwrap()).collect();
-        assert!(clients.untaken(1).is_err());
-        answers.iter_mut().for_each(|room| shrink(room, 4096));
-        clients.untaken(100 << 20).unwrap();
+        let mut responses: Vec<Permit> = (0..32).map(|_| clients.unread(4 << 20).unwrap()).collect();
+        assert!(clients.unread(1).is_err());
+        responses.iter_mut().for_each(|permit| shrink(permit, 4096));
+        clients.unread(100 << 20).unwrap();
         clients.count_call();
         clients.count_served(5);
         let text = metrics.text().unwrap();

@@ -22,7 +22,7 @@ impl CaughtUp {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_so(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -31,21 +31,21 @@ impl CaughtUp {
 pub(crate) struct Wait {
     began: Instant,
     /// When a chunk was last fetched.
-    came: Instant,
+    last_progress: Instant,
     fetched: u64,
 }
 
 impl Wait {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { began: now, came: now, fetched: 0 }
+        Self { began: now, last_progress: now, fetched: 0 }
     }
 
     /// Whether to stop waiting. `fetched` is the number of chunks fetched since startup.
     pub(crate) fn is_over(&mut self, fetched: u64, now: Instant) -> bool {
         if fetched > self.fetched {
-            (self.fetched, self.came) = (fetched, now);
+            (self.fetched, self.last_progress) = (fetched, now);
         }
-        now.duration_since(self.came) >= PAUSE_MAX || now.duration_since(self.began) >= WAIT_MAX
+        now.duration_since(self.last_progress) >= PAUSE_MAX || now.duration_since(self.began) >= WAIT_MAX
     }
 }
 
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_waits_for_copies_and_not_for_ever() {
+    fn catch_up_wait_is_bounded() {
         let began = Instant::now();
         let mut wait = Wait::new(began);
         assert!(!wait.is_over(0, began + PAUSE_MAX / 2));

@@ -26,7 +26,7 @@ impl LogClock {
     /// Records a log time from the metadata group. The estimate never goes back.
     pub(crate) fn learn(&self, time: LogTime) {
         let mut known = self.known.lock();
-        if time > LogTime::ZERO && known.is_none_or(|(since, at)| time > moved_on(since, at)) {
+        if time > LogTime::ZERO && known.is_none_or(|(since, at)| time > extrapolate(since, at)) {
             *known = Some((time, Instant::now()));
         }
     }
@@ -34,7 +34,7 @@ impl LogClock {
     /// The estimated log time; `None` until a member has reported one.
     pub(crate) fn now(&self) -> Option<LogTime> {
         let known = *self.known.lock();
-        known.map(|(since, at)| moved_on(since, at))
+        known.map(|(since, at)| extrapolate(since, at))
     }
 
     /// The current time by both the wall clock and log time.
@@ -51,6 +51,6 @@ pub(crate) fn now_unix_ms() -> u64 {
     coffer_service::clock::now_ms()
 }
 
-fn moved_on(since: LogTime, at: Instant) -> LogTime {
+fn extrapolate(since: LogTime, at: Instant) -> LogTime {
     since.plus_ms(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
 }

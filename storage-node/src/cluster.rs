@@ -63,7 +63,7 @@ impl View {
     }
 
     /// Whether any layout that is not retired assigns the chunk to the node.
-    pub(crate) fn gives(&self, node: NodeId, chunk: &ChunkId) -> bool {
+    pub(crate) fn assigns(&self, node: NodeId, chunk: &ChunkId) -> bool {
         self.layouts.iter().any(|layout| layout.nodes_of(chunk).any(|holder| holder == node))
     }
 

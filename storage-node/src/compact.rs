@@ -23,26 +23,26 @@ use tokio::time::{Instant, sleep};
 use crate::clock::LogClock;
 use crate::config::Config;
 use crate::disk::Disk;
-use crate::index::Listed;
+use crate::index::ShardPage;
 use crate::record::RECORD_HEADER_BYTES;
 use crate::scrub::yield_to_callers;
-use crate::store::{Space, Store, StoreError, Taker, Usage, off_the_async_threads};
+use crate::store::{Space, Store, StoreError, WriteOrigin, Usage, run_blocking};
 
 /// Maximum segments per pass. Each pass scans the index three times.
 const SEGMENTS_PER_PASS: usize = 256;
 /// Shards per index scan batch.
-const SHARDS_PER_LOOK: usize = 16_384;
+const SHARDS_PER_SCAN: usize = 16_384;
 /// Target bytes moved per flush.
 const MOVED_BYTES: usize = 1 << 20;
 /// Leases rewritten per flush.
-const PROMISES_PER_FLUSH: usize = 4096;
+const LEASES_PER_FLUSH: usize = 4096;
 /// Upper bound on the dead-space threshold when space is scarce, so that space is reclaimed in batches before writes
 /// are rejected.
 const DEAD_PERCENT_SCARCE: u64 = 20;
 /// Upper bound on the dead-space threshold when the disk is full. Less does not justify rewriting a segment.
 const DEAD_PERCENT_TIGHT: u64 = 5;
 /// Interval of the free-space check, and between passes while the disk is full.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Backoff after a disk or index error, or when there is no space to compact into.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
@@ -75,7 +75,7 @@ pub(crate) struct Meters {
     is_full: IntGauge,
     /// The same count under its conventional name and its legacy alias.
     moved_bytes: [IntCounter; 2],
-    given_back: IntCounter,
+    segments_removed: IntCounter,
 }
 
 impl Meters {
@@ -97,7 +97,7 @@ impl Meters {
                     "Alias of coffer_storage_compacted_bytes_total",
                 )?,
             ],
-            given_back: metrics.counter(
+            segments_removed: metrics.counter(
                 "coffer_storage_segments_given_back_total",
                 "Segments removed since startup",
             )?,
@@ -122,15 +122,15 @@ impl<D: Disk> Compactor<D> {
     pub(crate) async fn run(self, shutdown: Shutdown) {
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = self.go_on() => {}
+            () = self.run_loop() => {}
         }
     }
 
-    async fn go_on(&self) {
+    async fn run_loop(&self) {
         loop {
             match self.pass().await {
                 // More segments may be eligible.
-                Ok(given_back) if given_back > 0 => continue,
+                Ok(removed) if removed > 0 => continue,
                 Ok(_) => {}
                 Err(error) => {
                     tracing::warn!(%error, "compaction failed; will retry");
@@ -145,10 +145,10 @@ impl<D: Disk> Compactor<D> {
     async fn wait(&self) {
         let begin = Instant::now();
         while begin.elapsed() < self.pace.every {
-            sleep(LOOK_EVERY.min(self.pace.every.saturating_sub(begin.elapsed()))).await;
+            sleep(SPACE_CHECK_INTERVAL.min(self.pace.every.saturating_sub(begin.elapsed()))).await;
             // Other processes on the volume may have used space, so the reserve may be due.
-            let kept = self.store.keep_back().await;
-            match kept.and_then(|()| self.space()) {
+            let reserved = self.store.reserve().await;
+            match reserved.and_then(|()| self.space()) {
                 Ok(space) if space.is_tight => return,
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "cannot reserve or measure compaction space"),
@@ -179,9 +179,9 @@ impl<D: Disk> Compactor<D> {
             _ => self.pace.dead_percent,
         };
         let mut chosen = choose(&usage, dead_percent);
-        if chosen.is_empty() && is_end_worth_it(&usage, dead_percent, &space) {
-            self.count_promises(&mut usage).await?;
-            if is_end_worth_it(&usage, dead_percent, &space) {
+        if chosen.is_empty() && should_compact_active(&usage, dead_percent, &space) {
+            self.count_leases(&mut usage).await?;
+            if should_compact_active(&usage, dead_percent, &space) {
                 self.store.seal().await?;
                 usage = self.usage().await?;
                 chosen = choose(&usage, dead_percent);
@@ -189,51 +189,51 @@ impl<D: Disk> Compactor<D> {
         }
         // Remove empty segments first, which needs no space.
         let (empty, left): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|it| it.live_bytes == 0);
-        let mut given_back = self.give_back(&empty).await?;
+        let mut removed = self.reclaim(&empty).await?;
         if !left.is_empty() {
             let fitting = fitting(&left, &self.space()?);
             if fitting.is_empty() {
-                return if given_back > 0 { Ok(given_back) } else { Err(StoreError::Full) };
+                return if removed > 0 { Ok(removed) } else { Err(StoreError::Full) };
             }
-            self.move_out(&fitting).await?;
+            self.relocate_live_shards(&fitting).await?;
             usage = self.usage().await?;
             usage.retain(|it| fitting.contains(&it.segment) && it.live_bytes == 0);
-            given_back += self.give_back(&usage).await?;
+            removed += self.reclaim(&usage).await?;
         }
-        Ok(given_back)
+        Ok(removed)
     }
 
     /// Counts the leases in the active segment as live bytes, since they would be rewritten.
-    async fn count_promises(&self, usage: &mut [Usage]) -> Result<(), StoreError> {
-        if let Some(end) = usage.iter_mut().find(|it| !it.is_sealed) {
-            let promises = self.promises_in(end.segment).await?.len();
-            end.live_bytes += (promises * RECORD_HEADER_BYTES) as u64;
+    async fn count_leases(&self, usage: &mut [Usage]) -> Result<(), StoreError> {
+        if let Some(active) = usage.iter_mut().find(|it| !it.is_sealed) {
+            let leases = self.leases_in(active.segment).await?.len();
+            active.live_bytes += (leases * RECORD_HEADER_BYTES) as u64;
         }
         Ok(())
     }
 
     /// The unexpired leases that are recorded only in this segment.
-    async fn promises_in(&self, segment: u64) -> Result<Vec<ShardKey>, StoreError> {
+    async fn leases_in(&self, segment: u64) -> Result<Vec<ShardKey>, StoreError> {
         // Allow a margin of one hold period, after which a lease has expired on every member.
         let now = self.clock.now().map_or(0, LogTime::unix_ms).saturating_sub(self.clock.hold_ms());
         let store = self.store.clone();
-        let look = move || store.promises_in(segment, LogTime::from_unix_ms(now));
-        off_the_async_threads(look).await?
+        let scan = move || store.leases_in(segment, LogTime::from_unix_ms(now));
+        run_blocking(scan).await?
     }
 
     async fn usage(&self) -> Result<Vec<Usage>, StoreError> {
         let store = self.store.clone();
-        off_the_async_threads(move || store.usage()).await?
+        run_blocking(move || store.usage()).await?
     }
 
     /// Relocates the live shards of `segments`. If that starts to use the reserve and there are several, leaves the
     /// rest to the next pass.
-    async fn move_out(&self, segments: &BTreeSet<u64>) -> Result<(), StoreError> {
+    async fn relocate_live_shards(&self, segments: &BTreeSet<u64>) -> Result<(), StoreError> {
         let mut after = None;
         loop {
             let (store, wanted) = (self.store.clone(), segments.clone());
-            let look = move || store.index().shards_in(&wanted, after.as_ref(), SHARDS_PER_LOOK);
-            let Listed { shards, last } = off_the_async_threads(look).await??;
+            let scan = move || store.index().shards_in(&wanted, after.as_ref(), SHARDS_PER_SCAN);
+            let ShardPage { shards, last } = run_blocking(scan).await??;
             let mut shards = shards.into_iter().peekable();
             while shards.peek().is_some() {
                 yield_to_callers(&self.store).await;
@@ -242,7 +242,7 @@ impl<D: Disk> Compactor<D> {
                 }
                 let begin = Instant::now();
                 let mut bytes = 0;
-                let some: Vec<_> = std::iter::from_fn(|| {
+                let batch: Vec<_> = std::iter::from_fn(|| {
                     let next = shards.next_if(|_| bytes < MOVED_BYTES)?;
                     bytes += usize::try_from(next.1.length).unwrap_or(usize::MAX);
                     Some(next)
@@ -250,14 +250,14 @@ impl<D: Disk> Compactor<D> {
                 .collect();
                 let store = self.store.clone();
                 let read = move || {
-                    let mut good = Vec::with_capacity(some.len());
-                    for (key, location) in some {
-                        good.extend(store.shard_at(&key, &location)?.map(|it| (it, location)));
+                    let mut live = Vec::with_capacity(batch.len());
+                    for (key, location) in batch {
+                        live.extend(store.shard_at(&key, &location)?.map(|it| (it, location)));
                     }
-                    Ok::<_, StoreError>(good)
+                    Ok::<_, StoreError>(live)
                 };
-                let good = off_the_async_threads(read).await??;
-                self.store.relocate(good).await?;
+                let live = run_blocking(read).await??;
+                self.store.relocate(live).await?;
                 self.meters.moved_bytes.iter().for_each(|it| it.inc_by(bytes as u64));
                 let pause = self.pace.time_for(bytes).saturating_sub(begin.elapsed());
                 if !pause.is_zero() {
@@ -272,46 +272,46 @@ impl<D: Disk> Compactor<D> {
     }
 
     /// Removes segments without live shards, after rewriting their leases. Returns how many.
-    async fn give_back(&self, segments: &[Usage]) -> Result<u64, StoreError> {
-        let mut given_back = 0;
+    async fn reclaim(&self, segments: &[Usage]) -> Result<u64, StoreError> {
+        let mut removed = 0;
         for &Usage { segment, .. } in segments {
-            for some in self.promises_in(segment).await?.chunks(PROMISES_PER_FLUSH) {
-                self.store.repeat_promises(some.to_vec(), Taker::Compaction).await?;
+            for batch in self.leases_in(segment).await?.chunks(LEASES_PER_FLUSH) {
+                self.store.rewrite_leases(batch.to_vec(), WriteOrigin::Compaction).await?;
             }
-            self.store.give_back(segment).await?;
-            self.meters.given_back.inc();
-            given_back += 1;
+            self.store.reclaim(segment).await?;
+            self.meters.segments_removed.inc();
+            removed += 1;
             tracing::debug!(segment, "segment removed");
         }
-        Ok(given_back)
+        Ok(removed)
     }
 }
 
 /// Selects sealed segments that are at least `dead_percent` dead, emptiest first.
 fn choose(usage: &[Usage], dead_percent: u64) -> Vec<Usage> {
-    let is_worth_it = |it: &&Usage| {
+    let is_eligible = |it: &&Usage| {
         it.is_sealed
-            && (it.live_bytes == 0 || is_part(it.dead_bytes(), dead_percent, it.used_bytes))
+            && (it.live_bytes == 0 || reaches_percent(it.dead_bytes(), dead_percent, it.used_bytes))
     };
-    let mut chosen: Vec<Usage> = usage.iter().filter(is_worth_it).copied().collect();
+    let mut chosen: Vec<Usage> = usage.iter().filter(is_eligible).copied().collect();
     chosen.sort_unstable_by_key(|it| (it.live_bytes, it.segment));
     chosen.truncate(SEGMENTS_PER_PASS);
     chosen
 }
 
 /// Whether `bytes` is non-zero and at least `percent` of `all`.
-fn is_part(bytes: u64, percent: u64, all: u64) -> bool {
+fn reaches_percent(bytes: u64, percent: u64, all: u64) -> bool {
     bytes > 0 && u128::from(bytes) * 100 >= u128::from(all) * u128::from(percent)
 }
 
 /// Whether to seal and compact the active segment: the disk is full, and its dead bytes justify giving up its unused
 /// remainder.
-fn is_end_worth_it(usage: &[Usage], dead_percent: u64, space: &Space) -> bool {
-    let end = usage.iter().find(|it| !it.is_sealed);
+fn should_compact_active(usage: &[Usage], dead_percent: u64, space: &Space) -> bool {
+    let active = usage.iter().find(|it| !it.is_sealed);
     space.is_tight
-        && end.is_some_and(|end| {
-            is_part(end.dead_bytes(), dead_percent, space.segment_bytes)
-                && end.live_bytes < space.for_compaction
+        && active.is_some_and(|active| {
+            reaches_percent(active.dead_bytes(), dead_percent, space.segment_bytes)
+                && active.live_bytes < space.for_compaction
         })
 }
 
@@ -320,12 +320,12 @@ fn is_end_worth_it(usage: &[Usage], dead_percent: u64, space: &Space) -> bool {
 /// into the reserve.
 fn fitting(chosen: &[Usage], space: &Space) -> BTreeSet<u64> {
     let mut left_bytes = if space.is_lent { 0 } else { space.for_chunks };
-    let find_room = chosen.iter().take_while(|it| {
+    let that_fit = chosen.iter().take_while(|it| {
         let rest = left_bytes.checked_sub(it.live_bytes);
         left_bytes = rest.unwrap_or(left_bytes);
         rest.is_some()
     });
-    let mut fitting: BTreeSet<u64> = find_room.map(|it| it.segment).collect();
+    let mut fitting: BTreeSet<u64> = that_fit.map(|it| it.segment).collect();
     if fitting.is_empty() {
         let one = chosen.first().filter(|it| it.live_bytes < space.for_compaction);
         fitting.extend(one.map(|it| it.segment));

@@ -156,7 +156,7 @@ key = "key"
     }
 
     #[test]
-    fn clients_are_let_in_only_where_the_configuration_says_so() {
+    fn client_port_is_opt_in() {
         assert_eq!(read("").unwrap().clients, None);
         let table = |text: &str| {
             let dir = tempfile::tempdir().unwrap();
@@ -168,18 +168,18 @@ key = "key"
         let clients = config.clients.unwrap();
         assert_eq!(clients.listen, "0.0.0.0:7426".parse().unwrap());
         assert_eq!(clients.advertise, "node-0:7426");
-        for refused in ["", "listen = \"0.0.0.0:7426\"\n", "listen = 1\nadvertise = \"a:1\"\n"] {
-            assert!(table(refused).is_err(), "{refused}");
+        for invalid in ["", "listen = \"0.0.0.0:7426\"\n", "listen = 1\nadvertise = \"a:1\"\n"] {
+            assert!(table(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn comparing_has_a_default_and_bounds() {
+    fn reconcile_interval_has_default_and_bounds() {
         assert_eq!(read("").unwrap().compare_every, Duration::from_secs(6 * 60 * 60));
         let config = read("compare_every = \"2h\"\n").unwrap();
         assert_eq!(config.compare_every, Duration::from_secs(2 * 60 * 60));
-        for refused in ["compare_every = 0\n", "compare_every = \"31d\"\n"] {
-            assert!(read(refused).is_err(), "{refused}");
+        for invalid in ["compare_every = 0\n", "compare_every = \"31d\"\n"] {
+            assert!(read(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -194,13 +194,13 @@ key = "key"
         .unwrap();
         assert_eq!(config.compact_every, Duration::from_secs(600));
         assert_eq!((config.compact_dead_percent, config.compact_bytes_per_second), (80, 1 << 20));
-        for refused in [
+        for invalid in [
             "compact_every = 0\n",
             "compact_dead_percent = 0\n",
             "compact_dead_percent = 101\n",
             "compact_bytes_per_second = 1\n",
         ] {
-            assert!(read(refused).is_err(), "{refused}");
+            assert!(read(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -212,8 +212,8 @@ key = "key"
         let config = read("scrub_every = \"30d\"\nscrub_bytes_per_second = \"5MiB\"\n").unwrap();
         assert_eq!(config.scrub_every, Duration::from_secs(30 * 24 * 60 * 60));
         assert_eq!(config.scrub_bytes_per_second, 5 << 20);
-        for refused in ["scrub_every = 0\n", "scrub_bytes_per_second = 0\n", "scrub = true\n"] {
-            assert!(read(refused).is_err(), "{refused}");
+        for invalid in ["scrub_every = 0\n", "scrub_bytes_per_second = 0\n", "scrub = true\n"] {
+            assert!(read(invalid).is_err(), "{invalid}");
         }
     }
 }

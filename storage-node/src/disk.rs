@@ -7,12 +7,12 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 mod folder;
-mod room;
+mod space;
 
-pub(crate) use folder::Folder;
-pub(crate) use room::Room;
+pub(crate) use folder::SegmentDir;
+pub(crate) use space::DiskSpace;
 #[cfg(test)]
-pub(crate) use room::SPARE_BYTES;
+pub(crate) use space::SPARE_BYTES;
 
 /// Each cache of open files may use 1/n of the descriptor limit. The rest is for connections and other uses.
 const FILES_PART: usize = 4;
@@ -27,14 +27,14 @@ pub(crate) trait Disk: Send + Sync + 'static {
     /// Durably creates a zero-filled segment of `bytes` bytes that starts with `header`. If space or file descriptors
     /// run out, the segment does not exist.
     fn create(&self, number: u64, bytes: u64, header: &[u8]) -> io::Result<Self::Segment>;
-    fn room(&self) -> io::Result<Room>;
+    fn space(&self) -> io::Result<DiskSpace>;
     /// Sets the compaction reserve to `bytes`, allocated so that other processes cannot use it.
-    fn keep_back(&self, bytes: u64) -> io::Result<()>;
+    fn reserve(&self, bytes: u64) -> io::Result<()>;
     /// Hands the reserve to the next segment created. It counts as lent until it is reserved again, even across
     /// restarts.
-    fn lend(&self) -> io::Result<()>;
+    fn lend_reserve(&self) -> io::Result<()>;
     /// Fails if the process or the system is nearly out of file descriptors.
-    fn spare_files(&self) -> io::Result<()>;
+    fn check_spare_files(&self) -> io::Result<()>;
     /// How many segments may be kept open.
     fn open_max(&self) -> usize;
     fn open(&self, number: u64) -> io::Result<Self::Segment>;
@@ -78,7 +78,7 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shortage {
     /// Free space on the volume.
-    Room,
+    DiskSpace,
     /// File descriptors, in the process or the system.
     Files,
 }
@@ -89,13 +89,13 @@ impl Shortage {
         match error.raw_os_error().map(Errno::from_raw_os_error) {
             Some(Errno::MFILE | Errno::NFILE) => Some(Self::Files),
             _ => matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-                .then_some(Self::Room),
+                .then_some(Self::DiskSpace),
         }
     }
 }
 
 /// Caps `wanted` open files at one cache's share of the descriptor limit.
-pub(crate) fn share_of_files(wanted: usize) -> usize {
+pub(crate) fn open_file_budget(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let part = usize::try_from(limit).unwrap_or(usize::MAX) / FILES_PART;
     wanted.min(part).max(FILES_MIN)

@@ -6,13 +6,13 @@ use bytes::Bytes;
 const OWN_PIECE_BYTES_MIN: usize = 4 << 10;
 
 #[derive(Default)]
-pub(crate) struct Gathered {
+pub(crate) struct WriteBuffer {
     pieces: Vec<Bytes>,
     /// Buffered bytes that follow the pieces.
     small: Vec<u8>,
 }
 
-impl Gathered {
+impl WriteBuffer {
     pub(crate) fn is_empty(&self) -> bool {
         self.pieces.is_empty() && self.small.is_empty()
     }
@@ -21,7 +21,7 @@ impl Gathered {
         self.small.extend_from_slice(bytes);
     }
 
-    /// Like [`Gathered::add`], but references large payloads instead of copying them.
+    /// Like [`WriteBuffer::add`], but references large payloads instead of copying them.
     pub(crate) fn add_shared(&mut self, bytes: &Bytes) {
         if bytes.len() < OWN_PIECE_BYTES_MIN {
             self.add(bytes);
@@ -49,21 +49,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_is_there_in_order_and_large_payloads_are_not_copied() {
+    fn pieces_keep_order_without_copying_large_payloads() {
         let large = Bytes::from(vec![1; OWN_PIECE_BYTES_MIN]);
         let small = Bytes::from_static(b"small");
-        let mut gathered = Gathered::default();
-        assert!(gathered.is_empty());
+        let mut buffer = WriteBuffer::default();
+        assert!(buffer.is_empty());
         let mut expected = Vec::new();
         for payload in [&large, &small, &Bytes::new(), &large, &large] {
-            gathered.add(b"header");
-            gathered.add_shared(payload);
-            gathered.add(&[]);
+            buffer.add(b"header");
+            buffer.add_shared(payload);
+            buffer.add(&[]);
             expected.extend_from_slice(b"header");
             expected.extend_from_slice(payload);
         }
-        assert!(!gathered.is_empty());
-        let pieces = gathered.into_pieces();
+        assert!(!buffer.is_empty());
+        let pieces = buffer.into_pieces();
         assert!(pieces.concat() == expected);
         assert!(pieces.iter().all(|piece| !piece.is_empty()));
         assert_eq!(pieces.iter().filter(|piece| piece.as_ptr() == large.as_ptr()).count(), 3);

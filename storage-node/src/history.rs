@@ -8,7 +8,7 @@
 //! any growth of the other log. Only a response that confirms it, or a recovery signed by administrators, replaces it.
 //! Responses from releases without marks change nothing.
 //!
-//! [`said`] is the pure function that interprets a response.
+//! [`check_mark`] is the pure function that interprets a response.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::disk::Disk;
 use crate::index::{Index, IndexError, Proven};
-use crate::store::{Store, StoreError, off_the_async_threads};
+use crate::store::{Store, StoreError, run_blocking};
 
 /// A lagging member looks like one that was rolled back. Garbage collection stops at once, but the alert waits this
 /// long.
@@ -49,7 +49,7 @@ impl From<Mark> for wire::LogMark {
 
 /// A member's verdict on the node's mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Said {
+enum MarkStatus {
     /// No reliable information.
     Nothing,
     /// The log contains the mark and extends to this entry.
@@ -61,17 +61,17 @@ enum Said {
 }
 
 /// Interprets a response for the mark `own`, given the member's newest entry and whether it reported a different log.
-fn said(own: Option<Mark>, newest: Option<Mark>, other_log: bool) -> Said {
-    let Some(own) = own else { return newest.map_or(Said::Nothing, Said::Confirms) };
+fn check_mark(own: Option<Mark>, newest: Option<Mark>, other_log: bool) -> MarkStatus {
+    let Some(own) = own else { return newest.map_or(MarkStatus::Nothing, MarkStatus::Confirms) };
     match newest {
-        None if other_log => Said::IsShorter,
-        None => Said::Nothing,
-        Some(newest) if newest.sequence < own.sequence && other_log => Said::IsShorter,
-        Some(newest) if newest.sequence < own.sequence => Said::Nothing,
+        None if other_log => MarkStatus::IsShorter,
+        None => MarkStatus::Nothing,
+        Some(newest) if newest.sequence < own.sequence && other_log => MarkStatus::IsShorter,
+        Some(newest) if newest.sequence < own.sequence => MarkStatus::Nothing,
         Some(newest) if other_log || newest.sequence == own.sequence && newest != own => {
-            Said::Denies
+            MarkStatus::Denies
         }
-        Some(newest) => Said::Confirms(newest),
+        Some(newest) => MarkStatus::Confirms(newest),
     }
 }
 
@@ -81,13 +81,13 @@ pub(crate) struct History(Mutex<State>);
 struct State {
     mark: Option<Mark>,
     /// Set while the members do not confirm the mark.
-    doubt: Option<Doubt>,
+    mismatch: Option<Mismatch>,
     /// Incremented when reconciliation must restart.
-    turn: u64,
+    epoch: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Doubt {
+struct Mismatch {
     since: Instant,
     /// The log has diverged; the member is not merely lagging.
     is_certain: bool,
@@ -97,7 +97,7 @@ impl History {
     /// Loads the mark from the index.
     pub(crate) fn open(index: &Index) -> Result<Self, IndexError> {
         let mark = index.mark()?;
-        Ok(Self(Mutex::new(State { mark, doubt: None, turn: 0 })))
+        Ok(Self(Mutex::new(State { mark, mismatch: None, epoch: 0 })))
     }
 
     /// The mark in wire format.
@@ -106,94 +106,94 @@ impl History {
     }
 
     /// Whether garbage collection is allowed.
-    pub(crate) fn may_forget(&self) -> bool {
-        self.0.lock().doubt.is_none()
+    pub(crate) fn may_delete(&self) -> bool {
+        self.0.lock().mismatch.is_none()
     }
 
     /// Whether the members' log has certainly diverged.
-    pub(crate) fn is_other(&self) -> bool {
-        self.0.lock().doubt.is_some_and(|doubt| doubt.is_certain)
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.0.lock().mismatch.is_some_and(|mismatch| mismatch.is_certain)
     }
 
     /// A counter that changes when reconciliation must restart.
-    pub(crate) fn turn(&self) -> u64 {
-        self.0.lock().turn
+    pub(crate) fn epoch(&self) -> u64 {
+        self.0.lock().epoch
     }
 
     /// Applies a member's response to a report that carried the mark.
     pub(crate) async fn learn<D: Disk>(
         &self,
-        answer: &wire::ReportNodeResponse,
+        response: &wire::ReportNodeResponse,
         store: &Store<D>,
     ) -> Result<(), StoreError> {
         let own = self.0.lock().mark;
-        let newest = answer.mark.as_ref().and_then(Mark::parse);
-        match (said(own, newest, answer.other_log), newest) {
-            (Said::Nothing, _) => Ok(()),
-            (Said::Confirms(newest), _) => self.confirm(newest, store).await,
+        let newest = response.mark.as_ref().and_then(Mark::parse);
+        match (check_mark(own, newest, response.other_log), newest) {
+            (MarkStatus::Nothing, _) => Ok(()),
+            (MarkStatus::Confirms(newest), _) => self.confirm(newest, store).await,
             // An empty store has nothing to lose.
-            (Said::Denies | Said::IsShorter, Some(newest)) if is_empty(store) => {
+            (MarkStatus::Denies | MarkStatus::IsShorter, Some(newest)) if is_empty(store) => {
                 self.confirm(newest, store).await
             }
-            (said, _) => self.doubt(said == Said::Denies, store),
+            (status, _) => self.mismatch(status == MarkStatus::Denies, store),
         }
     }
 
     async fn confirm<D: Disk>(&self, newest: Mark, store: &Store<D>) -> Result<(), StoreError> {
         if self.0.lock().mark != Some(newest) {
             let store = store.clone();
-            off_the_async_threads(move || store.set_mark(&newest)).await??;
+            run_blocking(move || store.set_mark(&newest)).await??;
             self.0.lock().mark = Some(newest);
         }
-        let Some(doubt) = self.0.lock().doubt else { return Ok(()) };
+        let Some(mismatch) = self.0.lock().mismatch else { return Ok(()) };
         // Results from the meantime refer to another log. Discard them before garbage collection resumes.
-        self.begin_anew(store)?;
-        self.0.lock().doubt = None;
-        if doubt.is_certain {
+        self.restart_reconciliation(store)?;
+        self.0.lock().mismatch = None;
+        if mismatch.is_certain {
             tracing::info!("the members have the log again that this node has followed");
         }
         Ok(())
     }
 
-    fn doubt<D: Disk>(&self, is_certain: bool, store: &Store<D>) -> Result<(), StoreError> {
+    fn mismatch<D: Disk>(&self, is_certain: bool, store: &Store<D>) -> Result<(), StoreError> {
         let now = Instant::now();
-        let before = self.0.lock().doubt;
-        let since = before.map_or(now, |doubt| doubt.since);
-        let was_certain = before.is_some_and(|doubt| doubt.is_certain);
+        let before = self.0.lock().mismatch;
+        let since = before.map_or(now, |mismatch| mismatch.since);
+        let was_certain = before.is_some_and(|mismatch| mismatch.is_certain);
         let is_certain = was_certain || is_certain || now.duration_since(since) >= BEHIND_MAX;
-        self.0.lock().doubt = Some(Doubt { since, is_certain });
+        self.0.lock().mismatch = Some(Mismatch { since, is_certain });
         if is_certain && !was_certain {
             tracing::error!(
                 "the metadata log differs from the one this node followed: the members were rolled back or \
                  bootstrapped again; garbage collection is suspended until they are started with their newest \
                  volumes"
             );
-            self.begin_anew(store)?;
+            self.restart_reconciliation(store)?;
         }
         Ok(())
     }
 
     /// Handles a rollback in which the feed ends at `end`, before the cursor: resets the cursor and restarts
     /// reconciliation.
-    pub(crate) fn go_back<D: Disk>(&self, end: u64, store: &Store<D>) -> Result<(), StoreError> {
+    pub(crate) fn handle_rollback<D: Disk>(&self, end: u64, store: &Store<D>) -> Result<(), StoreError> {
         tracing::warn!(position = end, "the metadata members were rolled back to an older state");
-        store.take_up(&[], &[], 0, Some(end))?;
-        self.begin_anew(store)
+        store.record_expected(&[], &[], 0, Some(end))?;
+        self.restart_reconciliation(store)
     }
 
     /// Administrators have accepted a recovery: the mark is dropped, and everything is compared with the restored state.
     pub(crate) fn follow_recovery<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
         store.index().remove_mark()?;
-        self.begin_anew(store)?;
+        self.restart_reconciliation(store)?;
         let mut state = self.0.lock();
-        (state.mark, state.doubt) = (None, None);
+        (state.mark, state.mismatch) = (None, None);
         Ok(())
     }
 
-    fn begin_anew<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
+    fn restart_reconciliation<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
         // The members may have lost the last proof.
         store.index().set_proven(&Proven { layout: 0, position: 0 })?;
-        self.0.lock().turn += 1;
+        self.0.lock().epoch += 1;
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use rocksdb::{
     ReadOptions, WriteBatch,
 };
 
-use crate::disk::share_of_files;
+use crate::disk::open_file_budget;
 use crate::history::Mark;
 use crate::record::{RECORD_ALIGNMENT, RECORD_HEADER_BYTES};
 
@@ -30,9 +30,9 @@ const SURPLUS: &str = "surplus";
 const CURSOR: &[u8] = b"cursor";
 const MARK: &[u8] = b"mark";
 /// A copy of the mark in the index directory. It survives RocksDB corruption, but not removal of the index.
-const KEPT_MARK: &str = "coffer-mark";
+const MARK_FILE: &str = "coffer-mark";
 /// Maximum age of the mark in that file. The members do not release chunks younger than this.
-const KEPT_MARK_AGE_MAX: Duration = Duration::from_secs(60);
+const MARK_FILE_AGE_MAX: Duration = Duration::from_secs(60);
 const TOTALS: &[u8] = b"totals";
 const OWNER: &[u8] = b"owner";
 /// Not `scrub`: keys that start with `s` belong to segments.
@@ -71,7 +71,7 @@ impl Location {
 
 /// The progress of a scrub pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(crate) struct Pass {
+pub(crate) struct ScrubPass {
     /// Start time, in ms since the Unix epoch.
     pub(crate) began_unix_ms: u64,
     /// The last shard scrubbed; `None` at the start.
@@ -121,11 +121,11 @@ pub(crate) struct Index {
     fault: OnceLock<&'static str>,
     path: PathBuf,
     /// When the mark was last written to its file.
-    mark_kept: Mutex<Option<Instant>>,
+    mark_saved_at: Mutex<Option<Instant>>,
 }
 
 /// A page of shards from the index, in key order.
-pub(crate) struct Listed {
+pub(crate) struct ShardPage {
     pub(crate) shards: Vec<(ShardKey, Location)>,
     /// The last shard scanned; `None` at the end of the index.
     pub(crate) last: Option<ShardKey>,
@@ -133,7 +133,7 @@ pub(crate) struct Listed {
 
 /// Updates to the missing and surplus lists and the feed cursor.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Notes<'a> {
+pub(crate) struct ChunkUpdates<'a> {
     /// Assigned to this node but absent.
     pub(crate) missing: &'a [ChunkId],
     pub(crate) noticed_unix_ms: u64,
@@ -151,9 +151,9 @@ pub(crate) struct IndexBatch {
     /// Locations to write. Quarantined ones are also marked as missing.
     pub(crate) shards: Vec<(ShardKey, Location)>,
     /// Chunks that have a good copy again and leave the missing list.
-    pub(crate) mended: Vec<ChunkId>,
+    pub(crate) repaired: Vec<ChunkId>,
     /// Shards to remove, including from the missing and surplus lists.
-    pub(crate) forgotten: Vec<ShardKey>,
+    pub(crate) deleted: Vec<ShardKey>,
     pub(crate) totals: Option<Totals>,
     /// Segment and the offset up to which it is indexed.
     pub(crate) indexed: Vec<(u64, u64)>,
@@ -167,53 +167,53 @@ fn is_damage(error: &rocksdb::Error) -> bool {
 }
 
 /// Reads the mark from its backup file.
-fn kept_mark(path: &Path) -> Option<Mark> {
-    let bytes = std::fs::read(path.join(KEPT_MARK)).ok()?;
+fn read_mark_file(path: &Path) -> Option<Mark> {
+    let bytes = std::fs::read(path.join(MARK_FILE)).ok()?;
     decode("mark", &bytes).ok()
 }
 
 impl Index {
     /// Opens the index. A corrupt one is moved aside and replaced by an empty one, to be rebuilt from the segments.
     pub(crate) fn open(path: &Path) -> Result<Self, IndexError> {
-        let index = Self::open_or_remake(path)?;
+        let index = Self::open_or_rebuild(path)?;
         // RocksDB silently drops a corrupt tail of its write-ahead log, which may have held the mark.
-        if let Some(kept) = kept_mark(path)
-            && index.mark()?.is_none_or(|mark| mark.sequence < kept.sequence)
+        if let Some(saved) = read_mark_file(path)
+            && index.mark()?.is_none_or(|mark| mark.sequence < saved.sequence)
         {
-            index.set_mark(&kept)?;
+            index.set_mark(&saved)?;
         }
         Ok(index)
     }
 
-    fn open_or_remake(path: &Path) -> Result<Self, IndexError> {
-        let found = Self::open_there(path).and_then(|index| index.verify().map(|()| index));
+    fn open_or_rebuild(path: &Path) -> Result<Self, IndexError> {
+        let found = Self::open_db(path).and_then(|index| index.verify().map(|()| index));
         let why = match found {
-            Err(error) if is_there(path) => error,
+            Err(error) if index_exists(path) => error,
             other => return other,
         };
         // Create the replacement first, to rule out a failure of the whole disk.
-        let beside = path.with_extension("anew");
+        let staging = path.with_extension("anew");
         let aside = path.with_extension(ASIDE);
         let io = |error: std::io::Error| damaged(format!("{why}, and cannot be rebuilt: {error}"));
-        remove_if_there(&beside).map_err(io)?;
-        let anew = Self::open_there(&beside)?;
-        if let Some(mark) = kept_mark(path) {
-            anew.set_mark(&mark)?;
+        remove_if_exists(&staging).map_err(io)?;
+        let fresh = Self::open_db(&staging)?;
+        if let Some(mark) = read_mark_file(path) {
+            fresh.set_mark(&mark)?;
         }
-        drop(anew);
-        remove_if_there(&aside).map_err(io)?;
+        drop(fresh);
+        remove_if_exists(&aside).map_err(io)?;
         std::fs::rename(path, &aside).map_err(io)?;
-        std::fs::rename(&beside, path).map_err(io)?;
+        std::fs::rename(&staging, path).map_err(io)?;
         let folder = path.parent().unwrap_or(path);
         sync_directory(folder).map_err(io)?;
         tracing::error!(
-            why = told(&why),
+            why = describe_error(&why),
             "the index is damaged; moving it aside and rebuilding it from the segments"
         );
-        Self::open_there(path)
+        Self::open_db(path)
     }
 
-    fn open_there(path: &Path) -> Result<Self, IndexError> {
+    fn open_db(path: &Path) -> Result<Self, IndexError> {
         let cache = Cache::new_lru_cache(cache_bytes(24 << 20));
         let mut block = BlockBasedOptions::default();
         block.set_block_cache(&cache);
@@ -226,7 +226,7 @@ impl Index {
         options.set_write_buffer_size(8 << 20);
         options.set_max_write_buffer_number(2);
         options.set_db_write_buffer_size(cache_bytes(24 << 20));
-        let open_files = share_of_files(OPEN_FILES_MAX);
+        let open_files = open_file_budget(OPEN_FILES_MAX);
         options.set_max_open_files(i32::try_from(open_files).unwrap_or(i32::MAX));
         // More threads would be spawned at every start, for only a few files.
         options.set_max_file_opening_threads(1);
@@ -235,8 +235,8 @@ impl Index {
         let families = [SHARDS, META, MISSING, SURPLUS]
             .map(|name| ColumnFamilyDescriptor::new(name, options.clone()));
         let db = DB::open_cf_descriptors(&options, path, families)?;
-        let (path, mark_kept) = (path.to_owned(), Mutex::default());
-        Ok(Self { db, fault: OnceLock::new(), path, mark_kept })
+        let (path, mark_saved_at) = (path.to_owned(), Mutex::default());
+        Ok(Self { db, fault: OnceLock::new(), path, mark_saved_at })
     }
 
     /// Reads the whole index, so that corruption is found at startup rather than while serving.
@@ -313,7 +313,7 @@ impl Index {
 
     /// Handles a segment truncated at `end`: quarantines the shards beyond it, marks them as missing and clears the
     /// indexed offset. Returns their number.
-    pub(crate) fn lose(&self, segment: u64, end: u64) -> Result<u64, IndexError> {
+    pub(crate) fn mark_lost(&self, segment: u64, end: u64) -> Result<u64, IndexError> {
         let mut lost = 0;
         let mut rows = WriteBatch::default();
         for row in self.db.iterator_cf(self.family(SHARDS), IteratorMode::Start) {
@@ -361,20 +361,20 @@ impl Index {
         Ok(live)
     }
 
-    /// Scans up to `looked_at` shards after `after`, and returns the live ones in `segments`.
+    /// Scans up to `scan_limit` shards after `after`, and returns the live ones in `segments`.
     pub(crate) fn shards_in(
         &self,
         segments: &BTreeSet<u64>,
         after: Option<&ShardKey>,
-        looked_at: usize,
-    ) -> Result<Listed, IndexError> {
+        scan_limit: usize,
+    ) -> Result<ShardPage, IndexError> {
         let start = after.map(encode).unwrap_or_default();
         let mode = IteratorMode::From(&start, rocksdb::Direction::Forward);
         let (mut shards, mut last) = (Vec::new(), None);
         // The first row is usually `after` itself.
         for (count, row) in (0..).zip(self.db.iterator_cf(self.family(SHARDS), mode)) {
-            if count > looked_at {
-                return Ok(Listed { shards, last });
+            if count > scan_limit {
+                return Ok(ShardPage { shards, last });
             }
             let (key, value) = row.map_err(|it| self.read_failed(it))?;
             let key: ShardKey = decode("shard key", &key).map_err(damaged)?;
@@ -385,7 +385,7 @@ impl Index {
             }
             last = Some(key);
         }
-        Ok(Listed { shards, last: None })
+        Ok(ShardPage { shards, last: None })
     }
 
     /// The ID of the node that owns the index; `None` before the first start.
@@ -405,10 +405,10 @@ impl Index {
                 rows.put_cf(self.family(MISSING), key.chunk.as_bytes(), encode(&QUARANTINED));
             }
         }
-        for chunk in &batch.mended {
+        for chunk in &batch.repaired {
             rows.delete_cf(self.family(MISSING), chunk.as_bytes());
         }
-        for key in &batch.forgotten {
+        for key in &batch.deleted {
             rows.delete_cf(self.family(SHARDS), encode(key));
             rows.delete_cf(self.family(MISSING), key.chunk.as_bytes());
             rows.delete_cf(self.family(SURPLUS), key.chunk.as_bytes());
@@ -438,10 +438,10 @@ impl Index {
             .put_cf(self.family(META), MARK, encode(mark))
             .map_err(|it| self.write_failed(it))?;
         self.sync()?;
-        let mut kept = self.mark_kept.lock();
-        if kept.is_none_or(|kept| kept.elapsed() >= KEPT_MARK_AGE_MAX) {
-            match write_atomically(&self.path.join(KEPT_MARK), &encode(mark), PRIVATE_FILE) {
-                Ok(()) => *kept = Some(Instant::now()),
+        let mut saved = self.mark_saved_at.lock();
+        if saved.is_none_or(|saved| saved.elapsed() >= MARK_FILE_AGE_MAX) {
+            match write_atomically(&self.path.join(MARK_FILE), &encode(mark), PRIVATE_FILE) {
+                Ok(()) => *saved = Some(Instant::now()),
                 Err(error) => tracing::warn!(%error, "the mark was saved only in the index"),
             }
         }
@@ -450,13 +450,13 @@ impl Index {
 
     /// Durably removes the mark, from its file too.
     pub(crate) fn remove_mark(&self) -> Result<(), IndexError> {
-        let mut kept = self.mark_kept.lock();
-        match std::fs::remove_file(self.path.join(KEPT_MARK)) {
+        let mut saved = self.mark_saved_at.lock();
+        match std::fs::remove_file(self.path.join(MARK_FILE)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| sync_directory(&self.path)),
         }
         .map_err(|error| damaged(format!("cannot remove the mark: {error}")))?;
-        *kept = None;
+        *saved = None;
         self.db.delete_cf(self.family(META), MARK).map_err(|it| self.write_failed(it))?;
         self.sync()
     }
@@ -484,35 +484,35 @@ impl Index {
     }
 
     /// The saved scrub progress.
-    pub(crate) fn pass(&self) -> Result<Option<Pass>, IndexError> {
+    pub(crate) fn pass(&self) -> Result<Option<ScrubPass>, IndexError> {
         self.load(META, PASS)
     }
 
-    pub(crate) fn set_pass(&self, pass: &Pass) -> Result<(), IndexError> {
+    pub(crate) fn set_pass(&self, pass: &ScrubPass) -> Result<(), IndexError> {
         self.db.put_cf(self.family(META), PASS, encode(pass)).map_err(|it| self.write_failed(it))
     }
 
-    /// Applies `notes` atomically. Chunks already marked as missing or surplus keep their timestamp.
-    pub(crate) fn note(&self, notes: &Notes<'_>) -> Result<(), IndexError> {
+    /// Applies `updates` atomically. Chunks already marked as missing or surplus keep their timestamp.
+    pub(crate) fn note(&self, updates: &ChunkUpdates<'_>) -> Result<(), IndexError> {
         let mut rows = WriteBatch::default();
-        for chunk in notes.missing {
+        for chunk in updates.missing {
             if !self.is_missing(chunk)? {
-                let noticed = encode(&notes.noticed_unix_ms);
+                let noticed = encode(&updates.noticed_unix_ms);
                 rows.put_cf(self.family(MISSING), chunk.as_bytes(), noticed);
             }
         }
-        for chunk in notes.expected {
+        for chunk in updates.expected {
             // Usually there is no such row, and an unconditional delete would leave a tombstone.
             if self.is_surplus(chunk)? {
                 rows.delete_cf(self.family(SURPLUS), chunk.as_bytes());
             }
         }
-        for chunk in notes.surplus {
+        for chunk in updates.surplus {
             if self.surplus_since(chunk)?.is_none() {
-                rows.put_cf(self.family(SURPLUS), chunk.as_bytes(), encode(&notes.noticed_unix_ms));
+                rows.put_cf(self.family(SURPLUS), chunk.as_bytes(), encode(&updates.noticed_unix_ms));
             }
         }
-        if let Some(cursor) = notes.cursor {
+        if let Some(cursor) = updates.cursor {
             rows.put_cf(self.family(META), CURSOR, encode(&cursor));
         }
         self.db.write(rows).map_err(|it| self.write_failed(it))
@@ -544,7 +544,7 @@ impl Index {
     }
 
     /// Removes chunks from the missing list.
-    pub(crate) fn forget_missing(&self, chunks: &[ChunkId]) -> Result<(), IndexError> {
+    pub(crate) fn clear_missing(&self, chunks: &[ChunkId]) -> Result<(), IndexError> {
         let mut rows = WriteBatch::default();
         for chunk in chunks {
             rows.delete_cf(self.family(MISSING), chunk.as_bytes());
@@ -658,12 +658,12 @@ impl Index {
 }
 
 /// Whether an index was ever created at `path`.
-fn is_there(path: &Path) -> bool {
+fn index_exists(path: &Path) -> bool {
     // RocksDB creates these first, and at least one should survive any damage.
     ["CURRENT", "IDENTITY", "LOG"].iter().any(|file| path.join(file).exists())
 }
 
-fn remove_if_there(folder: &Path) -> std::io::Result<()> {
+fn remove_if_exists(folder: &Path) -> std::io::Result<()> {
     match std::fs::remove_dir_all(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -671,7 +671,7 @@ fn remove_if_there(folder: &Path) -> std::io::Result<()> {
 }
 
 /// Formats an error with its source.
-fn told(error: &IndexError) -> String {
+fn describe_error(error: &IndexError) -> String {
     match error {
         IndexError::Rocks(source) => format!("{error}: {source}"),
         IndexError::Damaged(_) => error.to_string(),

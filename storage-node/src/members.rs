@@ -19,7 +19,7 @@ use crate::store::StoreError;
 /// Timeout of a call to a member or another node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a heartbeat.
-const GREET_TIMEOUT: Duration = Duration::from_secs(2);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size of the channel pool.
 const CHANNELS_MAX: usize = 1024;
 
@@ -103,32 +103,32 @@ impl Members {
         F: Future<Output = Result<T, Status>>,
     {
         let members = self.cluster.member_addresses();
-        let mut refusal = Status::unavailable("the cluster has no members");
-        for turn in 0..members.len() {
-            let at = (self.last + turn) % members.len();
+        let mut last_error = Status::unavailable("the cluster has no members");
+        for attempt in 0..members.len() {
+            let at = (self.last + attempt) % members.len();
             match self.ask_one(&members[at], &call).await {
-                Ok(answer) => {
+                Ok(response) => {
                     self.last = at;
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Err(error) => refusal = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(refusal)
+        Err(last_error)
     }
 
     /// Sends a heartbeat to all members concurrently, with a short timeout.
     pub(crate) async fn greet(&self) {
-        let mut greetings = JoinSet::new();
+        let mut heartbeats = JoinSet::new();
         for member in &self.cluster.view().descriptor.members {
             let Ok(channel) = self.channel(&member.address) else { continue };
-            greetings.spawn(timeout(GREET_TIMEOUT, async move {
+            heartbeats.spawn(timeout(HEARTBEAT_TIMEOUT, async move {
                 let request = wire::GreetRequest::default();
                 catch_decode_panic(MemberServiceClient::new(channel).greet(request)).await
             }));
         }
         // Failures are ignored.
-        while greetings.join_next().await.is_some() {}
+        while heartbeats.join_next().await.is_some() {}
     }
 
     /// The channel to the member that the descriptor lists at `address`.

@@ -87,8 +87,8 @@ impl Header {
         if *header == segment_header(number, node) {
             return Self::Ours;
         }
-        let is_whole = header[..8] == *SEGMENT_MAGIC && header[48..] == checksum(&[&header[..48]]);
-        if is_whole { Self::Foreign } else { Self::Damaged }
+        let is_intact = header[..8] == *SEGMENT_MAGIC && header[48..] == checksum(&[&header[..48]]);
+        if is_intact { Self::Foreign } else { Self::Damaged }
     }
 }
 

@@ -15,10 +15,10 @@ use crate::members::Members;
 use coffer_tickets::Sessions;
 
 /// The polling interval, and so the revocation delay on a healthy network.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout before failing over to another member.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The background task that polls for revocations.
 pub(crate) struct Revocations {
@@ -36,15 +36,15 @@ impl Revocations {
             tokio::select! {
                 () = node.cancelled() => return,
                 () = self.sessions.wanted() => {}
-                () = sleep(ASK_EVERY) => {}
+                () = sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
     /// Checks one batch of sessions, and returns whether more remain.
     async fn ask(&mut self) -> bool {
-        let (question, has_more) = self.sessions.next_query(Instant::now());
-        let sessions = question.sessions();
+        let (query, has_more) = self.sessions.next_query(Instant::now());
+        let sessions = query.sessions();
         if sessions.is_empty() {
             return false;
         }
@@ -55,18 +55,18 @@ impl Revocations {
             limit: 1,
             sessions,
         };
-        let answer = self.members.ask(|mut member| {
+        let response = self.members.ask(|mut member| {
             let request = request.clone();
             async move {
                 // Another member may respond faster.
-                let answer = timeout(ANSWER_WITHIN, member.read_feed(request)).await;
-                let late = |_| Status::deadline_exceeded("the member timed out");
-                Ok(answer.map_err(late)??.into_inner())
+                let response = timeout(CALL_TIMEOUT, member.read_feed(request)).await;
+                let timed_out = |_| Status::deadline_exceeded("the member timed out");
+                Ok(response.map_err(timed_out)??.into_inner())
             }
         });
-        match answer.await {
+        match response.await {
             Ok(wire::ReadFeedResponse { ended_sessions, void_tickets, .. }) => {
-                self.sessions.learn(&question, &ended_sessions, &void_tickets, Instant::now());
+                self.sessions.learn(&query, &ended_sessions, &void_tickets, Instant::now());
                 has_more
             }
             Err(error) => {

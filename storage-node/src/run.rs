@@ -36,16 +36,16 @@ use crate::catch_up::CaughtUp;
 use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::{self, Cluster};
 use crate::compact::{self, Compactor};
-use crate::compare::{self, Comparer, Schedule};
-use crate::complete::{self, Completer, Gauges, as_ms};
+use crate::reconcile::{self, Reconciler, Schedule};
+use crate::repair::{self, RepairWorker, Gauges, as_ms};
 use crate::config::Config;
-use crate::disk::Folder;
+use crate::disk::SegmentDir;
 use crate::history::History;
 use crate::index::Index;
 use crate::members::Members;
 use crate::revocations::Revocations;
 use crate::scrub::{Meters, Pace, Scrubber};
-use crate::serve::{Served, Service};
+use crate::serve::{ServiceState, Service};
 use crate::store::{Owner, Sizes, Store, StoreError};
 use coffer_tickets::Sessions;
 
@@ -103,7 +103,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     if !join_if_new(&config, &shutdown).await? {
         return Ok(());
     }
-    let Some(node) = open_alive(config, &shutdown).await? else { return Ok(()) };
+    let Some(node) = open_with_liveness(config, &shutdown).await? else { return Ok(()) };
     match Listeners::bind(&node.config).await {
         Ok(listeners) => node.serve(listeners, &shutdown).await,
         Err(error) => {
@@ -114,7 +114,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
 }
 
 /// Opens the node while the health port reports liveness. Returns `None` if shutdown came first.
-async fn open_alive(config: Config, shutdown: &Shutdown) -> Result<Option<Node>, Error> {
+async fn open_with_liveness(config: Config, shutdown: &Shutdown) -> Result<Option<Node>, Error> {
     let (health_listen, listen) = (config.health_listen, config.listen);
     let stop = shutdown.token();
     let opening = tokio::task::spawn_blocking(move || Node::open(config, || stop.is_cancelled()));
@@ -160,10 +160,10 @@ struct Node {
     process: StatusMonitor,
     callers: (Callers, Callers),
     gauges: Gauges,
-    scrubber: Scrubber<Folder>,
+    scrubber: Scrubber<SegmentDir>,
     compaction: compact::Meters,
     history: Arc<History>,
-    store: Store<Folder>,
+    store: Store<SegmentDir>,
     writer: JoinHandle<()>,
 }
 
@@ -197,7 +197,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
         return Ok(true);
     }
     let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required).map_err(Error::Tls)?;
-    let asking = JoinParams {
+    let params = JoinParams {
         cluster,
         tls: &tls,
         newcomer: Newcomer::Node {
@@ -216,7 +216,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
             .chain(config.restored_member.clone())
             .collect(),
     };
-    let joining = coffer_join::join(asking, first, shutdown);
+    let joining = coffer_join::join(params, first, shutdown);
     let joined = alive_while(config.health_listen, joining).await.map_err(|source| {
         Error::Listen { address: config.health_listen.unwrap_or(config.listen), source }
     })?;
@@ -231,7 +231,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
 
 impl Node {
     /// Opens the volume. Returns `None` if shutdown came first.
-    fn open(config: Config, is_to_stop: impl Fn() -> bool) -> Result<Option<Self>, Error> {
+    fn open(config: Config, should_stop: impl Fn() -> bool) -> Result<Option<Self>, Error> {
         let (cluster, first) = first_descriptor(&config)?;
         let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, Some(&cluster))
             .map_err(Error::Identity)?;
@@ -262,7 +262,7 @@ impl Node {
         let meters = Meters::new(&watch.metrics()).map_err(ObserverError::from)?;
         let compaction = compact::Meters::new(&watch.metrics()).map_err(ObserverError::from)?;
 
-        let disk = Folder::open(&config.data_dir.join("segments"))
+        let disk = SegmentDir::open(&config.data_dir.join("segments"))
             .map_err(|error| Error::Store(error.to_string()))?;
         let index = Index::open(&config.data_dir.join("index"))
             .map_err(|error| Error::Store(error.to_string()))?;
@@ -274,7 +274,7 @@ impl Node {
         };
         let owner = Owner { cluster: *cluster.id(), node: id, signer };
         let history = History::open(&index).map_err(|error| Error::Store(error.to_string()))?;
-        let (store, writer) = match Store::open_unless(disk, index, owner, sizes, is_to_stop) {
+        let (store, writer) = match Store::open_cancellable(disk, index, owner, sizes, should_stop) {
             Ok(opened) => opened,
             Err(StoreError::Stopping) => return Ok(None),
             Err(StoreError::Damaged(why)) => return Err(Error::Damaged(why.to_string())),
@@ -329,7 +329,7 @@ impl Node {
             writer,
         } = self;
         // A child token, so that a server failure can stop the node's tasks.
-        let part = shutdown.child();
+        let tasks = shutdown.child();
         let clock = Arc::new(LogClock::new(as_ms(config.hold)));
         let sessions = Arc::new(Sessions::default());
         let caught_up = Arc::new(CaughtUp::default());
@@ -337,11 +337,11 @@ impl Node {
         let (listen, health_listen, totals) = (config.listen, config.health_listen, store.totals());
         let schedule = Schedule {
             compare_every: config.compare_every,
-            look_every: config.poll_every,
+            poll_every: config.poll_every,
             keep_purged: config.keep_purged,
         };
-        let comparer = Comparer::new(
-            compare::Parts {
+        let reconciler = Reconciler::new(
+            reconcile::Parts {
                 cluster: Arc::clone(&cluster),
                 node: id,
                 identity: Arc::clone(&identity),
@@ -356,8 +356,8 @@ impl Node {
         let report_every = config.report_every;
         let pace = compact::Pace::of(&config);
         let compactor = Compactor::new(store.clone(), Arc::clone(&clock), pace, compaction);
-        let completer = Completer::new(
-            complete::Parts {
+        let repair_worker = RepairWorker::new(
+            repair::Parts {
                 cluster: Arc::clone(&cluster),
                 node: id,
                 identity,
@@ -373,37 +373,37 @@ impl Node {
             &tls,
         );
         if let Some(address) = health_listen {
-            let served = health.spawn_plain(address, &part).await;
+            let served = health.spawn_plain(address, &tasks).await;
             served.map_err(|source| Error::Listen { address, source })?;
         }
-        let greeter = Members::new(Arc::clone(&cluster), &tls);
-        part.spawn("greet the members", greet(greeter, report_every, part.clone()));
+        let heartbeat_members = Members::new(Arc::clone(&cluster), &tls);
+        tasks.spawn("greet the members", greet(heartbeat_members, report_every, tasks.clone()));
         let revocations = Revocations {
             node: id,
             sessions: Arc::clone(&sessions),
             members: Members::new(Arc::clone(&cluster), &tls),
         };
-        part.spawn("ask for revocations", revocations.run(part.clone()));
+        tasks.spawn("ask for revocations", revocations.run(tasks.clone()));
         let members = Members::new(Arc::clone(&cluster), &tls);
-        part.spawn("audit events", deliver_events(watch.outbox(), members, part.clone()));
+        tasks.spawn("audit events", deliver_events(watch.outbox(), members, tasks.clone()));
         // Maintenance runs on background threads, which yield to requests.
         let background = Background::start("background")
             .map_err(|error| Error::Store(format!("cannot start threads: {error}")))?;
-        let later = background.handle();
-        part.spawn_on(later, "complete the store", completer.run(health.clone(), part.clone()));
-        part.spawn_on(later, "compare the store", comparer.run(part.clone()));
-        part.spawn_on(later, "compact the store", compactor.run(part.clone()));
-        part.spawn_on(later, "scrub the store", scrubber.run(Arc::clone(&clock), part.clone()));
+        let runtime = background.handle();
+        tasks.spawn_on(runtime, "complete the store", repair_worker.run(health.clone(), tasks.clone()));
+        tasks.spawn_on(runtime, "compare the store", reconciler.run(tasks.clone()));
+        tasks.spawn_on(runtime, "compact the store", compactor.run(tasks.clone()));
+        tasks.spawn_on(runtime, "scrub the store", scrubber.run(Arc::clone(&clock), tasks.clone()));
         for tls in [&tls, &client_tls] {
-            let watched = Arc::clone(tls).watch(TLS_RELOAD_EVERY, part.token());
-            part.spawn("reload certificates", watched);
+            let watched = Arc::clone(tls).watch(TLS_RELOAD_EVERY, tasks.token());
+            tasks.spawn("reload certificates", watched);
         }
 
-        let served = Arc::new(Served::new(store, clock, Arc::clone(&cluster), sessions, id));
+        let served = Arc::new(ServiceState::new(store, clock, Arc::clone(&cluster), sessions, id));
         let (gateways, clients) = callers;
         let service = Service(Arc::clone(&served), gateways);
         let for_clients = Service(served, clients);
-        let chunk_service = |service: &Service<Folder>| {
+        let chunk_service = |service: &Service<SegmentDir>| {
             InPieces::new(
                 ChunkServiceServer::new(service.clone())
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -425,22 +425,22 @@ impl Node {
         let Listeners { processes, clients } = listeners;
         let serve_processes = GrpcServer::new(tls, drained(ServerLimits::standard()))
             .with_stats(Arc::clone(&stats))
-            .serve(processes, watch.layer(routes), part.token());
+            .serve(processes, watch.layer(routes), tasks.token());
         let serve_clients = async {
             let Some(listener) = clients else { return Ok(()) };
             tracing::info!(address = ?listener.local_addr().ok(), "clients are served directly");
             GrpcServer::new(client_tls, drained(client_limits()))
                 .with_stats(stats)
-                .serve(listener, watch.layer(client_routes), part.token())
+                .serve(listener, watch.layer(client_routes), tasks.token())
                 .await
         };
         // If one server fails, stop the other too.
         let (served, served_clients) =
-            tokio::join!(async { serve_processes.await.inspect_err(|_| part.cancel()) }, async {
-                serve_clients.await.inspect_err(|_| part.cancel())
+            tokio::join!(async { serve_processes.await.inspect_err(|_| tasks.cancel()) }, async {
+                serve_clients.await.inspect_err(|_| tasks.cancel())
             },);
-        part.cancel();
-        let drained = part.drain(DRAIN_TIMEOUT).await;
+        tasks.cancel();
+        let drained = tasks.drain(DRAIN_TIMEOUT).await;
         drop(background);
         if let Err(error) = drained {
             tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
@@ -453,7 +453,7 @@ impl Node {
 }
 
 /// Delivers this node's audit events (rejected requests) to the members until shutdown.
-async fn deliver_events(outbox: Outbox, members: Members, part: Shutdown) {
+async fn deliver_events(outbox: Outbox, members: Members, tasks: Shutdown) {
     let members = Mutex::new(members);
     let send = |batches: Vec<Batch>| {
         let request = AppendEventsRequest {
@@ -464,26 +464,26 @@ async fn deliver_events(outbox: Outbox, members: Members, part: Shutdown) {
         let members = &members;
         async move {
             let mut members = members.lock().await;
-            let answer = members.ask(|mut client| {
+            let response = members.ask(|mut client| {
                 let request = request.clone();
                 async move { client.append_events(request).await }
             });
-            answer.await.map(|answer| answer.get_ref().clock_ms)
+            response.await.map(|response| response.get_ref().clock_ms)
         }
     };
-    outbox.deliver(part.token(), send).await;
+    outbox.deliver(tasks.token(), send).await;
 }
 
 /// Sends periodic heartbeats to every member. A report reaches only one member and the leader, but each must judge
 /// reachability independently.
-async fn greet(members: Members, every: Duration, part: Shutdown) {
+async fn greet(members: Members, every: Duration, tasks: Shutdown) {
     loop {
         tokio::select! {
-            () = part.cancelled() => return,
+            () = tasks.cancelled() => return,
             () = members.greet() => {}
         }
         tokio::select! {
-            () = part.cancelled() => return,
+            () = tasks.cancelled() => return,
             () = tokio::time::sleep(every) => {}
         }
     }

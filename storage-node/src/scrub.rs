@@ -23,13 +23,13 @@ use tokio::time::{Instant, sleep};
 use crate::clock::{LogClock, now_unix_ms};
 use crate::config::Config;
 use crate::disk::Disk;
-use crate::index::Pass;
-use crate::store::{ExtendedShards, Store, StoreError, Taker, off_the_async_threads};
+use crate::index::ScrubPass;
+use crate::store::{ExtendedShards, Store, StoreError, WriteOrigin, run_blocking};
 
 /// Shards per batch. A crash repeats at most this many.
 const SHARDS_PER_STEP: usize = 64;
 /// Leases checked per batch and rewritten per flush.
-const PROMISES_PER_STEP: usize = 1024;
+const LEASES_PER_STEP: usize = 1024;
 /// Maximum remembered gaps, so that each is reported and repaired once. Further ones are repaired in every pass, which
 /// is harmless.
 const GAPS_KNOWN_MAX: usize = 4096;
@@ -58,7 +58,7 @@ impl Pace {
     /// The delay before scrubbing `next`, `elapsed` into the pass, if the last read of `read` bytes started `since`
     /// ago.
     fn pause(&self, next: &ShardKey, elapsed: Duration, read: u64, since: Duration) -> Duration {
-        let due = part_of(self.pass, share(next));
+        let due = part_of(self.pass, id_position(next));
         due.saturating_sub(elapsed).max(self.time_for(read).saturating_sub(since))
     }
 
@@ -70,13 +70,13 @@ impl Pace {
 }
 
 /// The shard's position in the ID space, as a fraction of 2^32.
-fn share(key: &ShardKey) -> u64 {
+fn id_position(key: &ShardKey) -> u64 {
     let [a, b, c, d, ..] = *key.chunk.as_bytes();
     u64::from(u32::from_be_bytes([a, b, c, d]))
 }
 
-fn part_of(whole: Duration, share: u64) -> Duration {
-    let nanos = (whole.as_nanos() * u128::from(share)) >> 32;
+fn part_of(total: Duration, position: u64) -> Duration {
+    let nanos = (total.as_nanos() * u128::from(position)) >> 32;
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
@@ -129,10 +129,10 @@ pub(crate) struct Scrubber<D: Disk> {
     store: Store<D>,
     pace: Pace,
     meters: Meters,
-    pass: Pass,
+    pass: ScrubPass,
     last: LastRead,
     /// Whether this pass has walked the segments' records.
-    is_chained: bool,
+    records_checked: bool,
     /// The segment and offset of gaps that were already reported and repaired.
     known_gaps: BTreeSet<(u64, u64)>,
 }
@@ -141,11 +141,11 @@ impl<D: Disk> Scrubber<D> {
     /// Resumes the saved pass.
     pub(crate) fn new(store: Store<D>, pace: Pace, meters: Meters) -> Result<Self, StoreError> {
         let pass = store.index().pass()?;
-        let pass = pass.unwrap_or(Pass { began_unix_ms: now_unix_ms(), after: None });
+        let pass = pass.unwrap_or(ScrubPass { began_unix_ms: now_unix_ms(), after: None });
         let last = LastRead { bytes: 0, at: Instant::now() };
-        let (is_chained, known_gaps) = (false, BTreeSet::new());
-        let scrubber = Self { store, pace, meters, pass, last, is_chained, known_gaps };
-        scrubber.show();
+        let (records_checked, known_gaps) = (false, BTreeSet::new());
+        let scrubber = Self { store, pace, meters, pass, last, records_checked, known_gaps };
+        scrubber.update_position_gauge();
         scrubber.set_completed(scrubber.pass.began_unix_ms);
         Ok(scrubber)
     }
@@ -153,12 +153,12 @@ impl<D: Disk> Scrubber<D> {
     pub(crate) async fn run(mut self, clock: Arc<LogClock>, shutdown: Shutdown) {
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = self.go_on(&clock) => {}
+            () = self.run_loop(&clock) => {}
         }
         self.save();
     }
 
-    async fn go_on(&mut self, clock: &LogClock) {
+    async fn run_loop(&mut self, clock: &LogClock) {
         loop {
             if let Err(error) = self.step(clock).await {
                 tracing::warn!(%error, "scrubbing failed; will retry");
@@ -171,21 +171,21 @@ impl<D: Disk> Scrubber<D> {
     async fn step(&mut self, clock: &LogClock) -> Result<(), StoreError> {
         let (store, after) = (self.store.clone(), self.pass.after);
         let list = move || store.index().shards_after(after.as_ref(), SHARDS_PER_STEP);
-        let shards = off_the_async_threads(list).await??;
+        let shards = run_blocking(list).await??;
         if shards.is_empty() {
             self.meters.position_percent.set(100);
-            if !self.is_chained {
+            if !self.records_checked {
                 self.check_chains(clock).await?;
-                self.is_chained = true;
+                self.records_checked = true;
                 self.set_completed(now_unix_ms());
             }
             let left = self.pace.pass.saturating_sub(self.elapsed());
             sleep(left.min(PAUSE_MAX)).await;
             if self.elapsed() >= self.pace.pass {
-                self.pass = Pass { began_unix_ms: now_unix_ms(), after: None };
-                self.is_chained = false;
+                self.pass = ScrubPass { began_unix_ms: now_unix_ms(), after: None };
+                self.records_checked = false;
                 self.save();
-                self.show();
+                self.update_position_gauge();
                 // Avoid a busy loop on an empty store, whose pass ends at once.
                 sleep(YIELD_PAUSE).await;
             }
@@ -202,13 +202,13 @@ impl<D: Disk> Scrubber<D> {
             yield_to_callers(&self.store).await;
             let at = Instant::now();
             let store = self.store.clone();
-            let read = off_the_async_threads(move || store.scrub(&shard)).await?;
+            let read = run_blocking(move || store.scrub(&shard)).await?;
             // Advance even if the read failed.
             self.pass.after = Some(shard);
             let bytes = read?;
             self.last = LastRead { bytes, at };
             self.meters.read.iter().for_each(|it| it.inc_by(bytes));
-            self.show();
+            self.update_position_gauge();
         }
         self.save();
         Ok(())
@@ -221,7 +221,7 @@ impl<D: Disk> Scrubber<D> {
             yield_to_callers(&self.store).await;
             let begin = Instant::now();
             let store = self.store.clone();
-            let chain = off_the_async_threads(move || store.chain(segment)).await??;
+            let chain = run_blocking(move || store.chain(segment)).await??;
             let gaps = chain.gaps.into_iter().map(|offset| (segment, offset));
             found.extend(gaps.filter(|gap| !self.known_gaps.contains(gap)));
             sleep(self.pace.time_for(chain.read_bytes).saturating_sub(begin.elapsed())).await;
@@ -237,31 +237,31 @@ impl<D: Disk> Scrubber<D> {
                 "a record is damaged; rewriting the chunk holds that it may have contained"
             );
         }
-        let repeated = self.repeat_promises(clock).await?;
-        tracing::warn!(promises = repeated, "chunk holds rewritten");
-        let room = GAPS_KNOWN_MAX.saturating_sub(self.known_gaps.len());
-        self.known_gaps.extend(found.into_iter().take(room));
+        let rewritten = self.rewrite_leases(clock).await?;
+        tracing::warn!(promises = rewritten, "chunk holds rewritten");
+        let capacity = GAPS_KNOWN_MAX.saturating_sub(self.known_gaps.len());
+        self.known_gaps.extend(found.into_iter().take(capacity));
         Ok(())
     }
 
     /// Rewrites the leases that are recorded only in extension records, and returns their number.
-    async fn repeat_promises(&self, clock: &LogClock) -> Result<usize, StoreError> {
+    async fn rewrite_leases(&self, clock: &LogClock) -> Result<usize, StoreError> {
         // Allow a margin of one hold period, after which a lease has expired on every member.
         let now = clock.now().map_or(0, LogTime::unix_ms).saturating_sub(clock.hold_ms());
         let now = LogTime::from_unix_ms(now);
-        let (mut after, mut repeated) = (None, 0);
+        let (mut after, mut rewritten) = (None, 0);
         loop {
             yield_to_callers(&self.store).await;
             let store = self.store.clone();
-            let look = move || store.extended_shards(after.as_ref(), PROMISES_PER_STEP, now);
-            let ExtendedShards { shards, last } = off_the_async_threads(look).await??;
-            repeated += shards.len();
+            let scan = move || store.extended_shards(after.as_ref(), LEASES_PER_STEP, now);
+            let ExtendedShards { shards, last } = run_blocking(scan).await??;
+            rewritten += shards.len();
             if !shards.is_empty() {
-                self.store.repeat_promises(shards, Taker::Callers).await?;
+                self.store.rewrite_leases(shards, WriteOrigin::Callers).await?;
             }
             after = last;
             if after.is_none() {
-                return Ok(repeated);
+                return Ok(rewritten);
             }
         }
     }
@@ -277,9 +277,9 @@ impl<D: Disk> Scrubber<D> {
         Duration::from_millis(now - self.pass.began_unix_ms)
     }
 
-    fn show(&self) {
-        let share = self.pass.after.as_ref().map_or(0, share);
-        self.meters.position_percent.set(i64::try_from((share * 100) >> 32).unwrap_or(0));
+    fn update_position_gauge(&self) {
+        let id_position = self.pass.after.as_ref().map_or(0, id_position);
+        self.meters.position_percent.set(i64::try_from((id_position * 100) >> 32).unwrap_or(0));
     }
 
     fn save(&self) {

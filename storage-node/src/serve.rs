@@ -27,7 +27,7 @@ use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::Cluster;
 use crate::disk::Disk;
 use crate::run::ROLE;
-use crate::store::{Store, StoreError, off_the_async_threads};
+use crate::store::{Store, StoreError, run_blocking};
 use coffer_tickets::{Audience, Authorizer, Sessions};
 
 /// Limit on bytes being read from disk concurrently.
@@ -37,7 +37,7 @@ const READ_BYTES: usize = 48 << 20;
 const RENEWAL_BYTES: usize = 512;
 
 /// State shared by the services.
-pub(crate) struct Served<D: Disk> {
+pub(crate) struct ServiceState<D: Disk> {
     pub(crate) store: Store<D>,
     pub(crate) authorizer: Authorizer,
     pub(crate) clock: Arc<LogClock>,
@@ -46,7 +46,7 @@ pub(crate) struct Served<D: Disk> {
     reading: Arc<Semaphore>,
 }
 
-impl<D: Disk> Served<D> {
+impl<D: Disk> ServiceState<D> {
     pub(crate) fn new(
         store: Store<D>,
         clock: Arc<LogClock>,
@@ -62,7 +62,7 @@ impl<D: Disk> Served<D> {
     }
 
     /// Fails if the members do not recognise this node.
-    fn belongs(&self) -> Result<(), Status> {
+    fn check_membership(&self) -> Result<(), Status> {
         if !self.cluster.is_unknown() {
             return Ok(());
         }
@@ -72,10 +72,10 @@ impl<D: Disk> Served<D> {
 
     /// Checks that the chunks are assigned to this node. Skipped if the caller's layout version is 0 or newer than the
     /// node's.
-    fn holds(&self, chunks: &[SealedChunk<Bytes>], layout_version: u64) -> Result<(), Status> {
+    fn check_placement(&self, chunks: &[SealedChunk<Bytes>], layout_version: u64) -> Result<(), Status> {
         let view = self.cluster.view();
         let is_checked = layout_version > 0 && layout_version <= view.layout_version();
-        if !is_checked || chunks.iter().all(|chunk| view.gives(self.node, &chunk.id())) {
+        if !is_checked || chunks.iter().all(|chunk| view.assigns(self.node, &chunk.id())) {
             return Ok(());
         }
         let message = "the layout does not assign these chunks to this storage node";
@@ -107,12 +107,12 @@ impl<D: Disk> Served<D> {
 
     /// Reads chunks until the response is full. Chunks that are absent or do not fit are empty.
     async fn read_all(&self, ids: Vec<ChunkId>) -> Result<Vec<Bytes>, Status> {
-        let most = ids.len().saturating_mul(SEALED_BYTES_MAX).min(CHUNK_BYTES_PER_CALL);
-        let permits = u32::try_from(most.max(1)).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.reading).acquire_many_owned(permits).await;
-        let room = room.map_err(|_| Status::unavailable("stopping"))?;
+        let max = ids.len().saturating_mul(SEALED_BYTES_MAX).min(CHUNK_BYTES_PER_CALL);
+        let permits = u32::try_from(max.max(1)).unwrap_or(u32::MAX);
+        let permit = Arc::clone(&self.reading).acquire_many_owned(permits).await;
+        let permit = permit.map_err(|_| Status::unavailable("stopping"))?;
         let store = self.store.clone();
-        let read = off_the_async_threads(move || {
+        let read = run_blocking(move || {
             let mut bytes = 0;
             let mut found = Vec::with_capacity(ids.len());
             for id in ids {
@@ -121,7 +121,7 @@ impl<D: Disk> Served<D> {
                 bytes += chunk.len();
                 found.push(chunk);
             }
-            drop(room);
+            drop(permit);
             Ok(found)
         });
         read.await.flatten().map_err(store_status)
@@ -151,11 +151,11 @@ fn invalid(reason: Reason, message: &str) -> Status {
     status(Code::InvalidArgument, reason, message, &[])
 }
 
-fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
-    if ids.len() > most {
+fn parse_ids(ids: &[Bytes], max: usize) -> Result<Vec<ChunkId>, Status> {
+    if ids.len() > max {
         return Err(invalid(
             Reason::TooManyChunks,
-            &format!("at most {most} chunks are allowed per call"),
+            &format!("at most {max} chunks are allowed per call"),
         ));
     }
     let parsed: Result<Vec<ChunkId>, _> =
@@ -180,21 +180,21 @@ fn checked_bytes(chunks: &[Bytes]) -> Result<usize, Status> {
 }
 
 /// Records the number of chunks in the call's audit event.
-fn about<T>(request: &Request<T>, chunks: usize) {
+fn audit_chunk_count<T>(request: &Request<T>, chunks: usize) {
     note(request, |subject| subject.object = Some(format!("{chunks} chunks")));
 }
 
 /// Builds a response whose chunks are sent without copying.
 fn in_pieces<M: InPieces>(message: M) -> Response<M> {
-    let mut answer = Response::new(message);
-    let pieces = answer.get_ref().in_pieces();
-    attach(answer.extensions_mut(), pieces);
-    answer
+    let mut response = Response::new(message);
+    let pieces = response.get_ref().in_pieces();
+    attach(response.extensions_mut(), pieces);
+    response
 }
 
 /// Hashes chunks on a blocking thread.
 pub(crate) async fn hash_all(chunks: Vec<Bytes>) -> Result<Vec<SealedChunk<Bytes>>, Status> {
-    let hashed = off_the_async_threads(move || {
+    let hashed = run_blocking(move || {
         chunks.into_iter().map(SealedChunk::hash).collect::<Result<Vec<_>, ChunkError>>()
     });
     let hashed = hashed.await.map_err(store_status)?;
@@ -202,7 +202,7 @@ pub(crate) async fn hash_all(chunks: Vec<Bytes>) -> Result<Vec<SealedChunk<Bytes
 }
 
 /// The tonic service for one caller type.
-pub(crate) struct Service<D: Disk>(pub(crate) Arc<Served<D>>, pub(crate) Callers);
+pub(crate) struct Service<D: Disk>(pub(crate) Arc<ServiceState<D>>, pub(crate) Callers);
 
 impl<D: Disk> Clone for Service<D> {
     fn clone(&self) -> Self {
@@ -216,15 +216,15 @@ impl<D: Disk> ChunkService for Service<D> {
         &self,
         request: Request<pb::PutChunksRequest>,
     ) -> Result<Response<pb::PutChunksResponse>, Status> {
-        about(&request, request.get_ref().chunks.len());
-        self.0.belongs()?;
+        audit_chunk_count(&request, request.get_ref().chunks.len());
+        self.0.check_membership()?;
         let admitted = self.0.authorizer.admit(&request, &request.get_ref().ticket).await?;
         let pb::PutChunksRequest { chunks, layout_version, .. } = request.into_inner();
         let bytes = checked_bytes(&chunks)?;
-        let _room = self.1.room(bytes)?;
+        let _permit = self.1.reserve(bytes)?;
         let keep_until = self.0.keep_until()?;
         let chunks = hash_all(chunks).await?;
-        self.0.holds(&chunks, layout_version)?;
+        self.0.check_placement(&chunks, layout_version)?;
         admitted.write(bytes as u64)?;
         self.1.count_call();
         self.1.count_stored(bytes);
@@ -239,18 +239,18 @@ impl<D: Disk> ChunkService for Service<D> {
         &self,
         request: Request<pb::GetChunksRequest>,
     ) -> Result<Response<pb::GetChunksResponse>, Status> {
-        about(&request, request.get_ref().chunk_ids.len());
-        self.0.belongs()?;
+        audit_chunk_count(&request, request.get_ref().chunk_ids.len());
+        self.0.check_membership()?;
         let admitted = self.0.authorizer.admit(&request, &request.get_ref().ticket).await?;
         let chunk_ids = request.into_inner().chunk_ids;
         let ids = parse_ids(&chunk_ids, CHUNKS_PER_CALL)?;
         admitted.read(&ids)?;
-        let most = ids.len().saturating_mul(SEALED_BYTES_MAX).min(CHUNK_BYTES_PER_CALL);
-        let _room = self.1.room(most)?;
-        let mut untaken = self.1.untaken(most)?;
+        let max = ids.len().saturating_mul(SEALED_BYTES_MAX).min(CHUNK_BYTES_PER_CALL);
+        let _permit = self.1.reserve(max)?;
+        let mut unread = self.1.unread(max)?;
         let found = self.0.read_all(ids).await?;
         let bytes = found.iter().map(Bytes::len).sum();
-        shrink(&mut untaken, bytes);
+        shrink(&mut unread, bytes);
         self.1.count_call();
         self.1.count_served(bytes);
         let fetched = chunk_ids
@@ -258,22 +258,22 @@ impl<D: Disk> ChunkService for Service<D> {
             .zip(found)
             .map(|(chunk_id, data)| pb::Fetched { chunk_id, data })
             .collect();
-        let mut answer = in_pieces(pb::GetChunksResponse { fetched });
-        hold_until_consumed(answer.extensions_mut(), untaken);
-        Ok(answer)
+        let mut response = in_pieces(pb::GetChunksResponse { fetched });
+        hold_until_consumed(response.extensions_mut(), unread);
+        Ok(response)
     }
 
     async fn renew_receipts(
         &self,
         request: Request<pb::RenewReceiptsRequest>,
     ) -> Result<Response<pb::RenewReceiptsResponse>, Status> {
-        about(&request, request.get_ref().chunk_ids.len());
-        self.0.belongs()?;
+        audit_chunk_count(&request, request.get_ref().chunk_ids.len());
+        self.0.check_membership()?;
         let admitted = self.0.authorizer.admit(&request, &request.get_ref().ticket).await?;
         // A renewal stores no bytes but needs a write ticket.
         admitted.write(0)?;
         let ids = parse_ids(&request.get_ref().chunk_ids, RENEWALS_PER_CALL)?;
-        let _room = self.1.room(ids.len().saturating_mul(RENEWAL_BYTES))?;
+        let _permit = self.1.reserve(ids.len().saturating_mul(RENEWAL_BYTES))?;
         self.1.count_call();
         let keep_until = self.0.keep_until()?;
         let receipts = self.0.store.extend(ids.clone(), keep_until).await.map_err(store_status)?;
@@ -295,8 +295,8 @@ impl<D: Disk> SiblingService for Service<D> {
         &self,
         request: Request<RestoreChunksRequest>,
     ) -> Result<Response<RestoreChunksResponse>, Status> {
-        about(&request, request.get_ref().chunks.len());
-        self.0.belongs()?;
+        audit_chunk_count(&request, request.get_ref().chunks.len());
+        self.0.check_membership()?;
         self.0.admit_backup(&request, &request.get_ref().grant)?;
         let chunks = request.into_inner().chunks;
         checked_bytes(&chunks)?;
@@ -312,8 +312,8 @@ impl<D: Disk> SiblingService for Service<D> {
         &self,
         request: Request<PullChunksRequest>,
     ) -> Result<Response<PullChunksResponse>, Status> {
-        about(&request, request.get_ref().chunk_ids.len());
-        self.0.belongs()?;
+        audit_chunk_count(&request, request.get_ref().chunk_ids.len());
+        self.0.check_membership()?;
         if !request.get_ref().grant.is_empty() {
             self.0.admit_backup(&request, &request.get_ref().grant)?;
             let chunks =
@@ -329,20 +329,20 @@ impl<D: Disk> SiblingService for Service<D> {
             .filter(|peer| peer.role() == ROLE)
             .map(|peer| NodeId::from_bytes(*peer.id()))
             .filter(|id| view.names(*id));
-        let refused =
+        let denied =
             |message: &str| status(Code::PermissionDenied, Reason::NotASibling, message, &[]);
         let Some(sibling) = sibling else {
             tracing::warn!(
                 "rejected a replication request from a caller that is not a storage node of this cluster"
             );
-            return Err(refused("only storage nodes of this cluster may request replicas"));
+            return Err(denied("only storage nodes of this cluster may request replicas"));
         };
         let ids = parse_ids(&request.get_ref().chunk_ids, CHUNKS_PER_CALL)?;
         if view.layout().is_none() {
             return Err(not_ready());
         }
-        if !ids.iter().all(|id| view.gives(sibling, id)) {
-            return Err(refused("no layout assigns these chunks to the calling node"));
+        if !ids.iter().all(|id| view.assigns(sibling, id)) {
+            return Err(denied("no layout assigns these chunks to the calling node"));
         }
         let chunks = self.0.read_all(ids).await?;
         Ok(in_pieces(PullChunksResponse { chunks }))

@@ -36,7 +36,7 @@ thread_local! {
 }
 
 /// Whether a simulation runs on this thread.
-pub(crate) fn is_on() -> bool {
+pub(crate) fn is_running() -> bool {
     BEGAN.with_borrow(Option::is_some)
 }
 
@@ -47,10 +47,10 @@ pub(crate) fn unix_ms() -> Option<u64> {
 }
 
 /// Spins until the writer thread replies, so that no virtual time passes.
-pub(crate) fn answer_of<T>(mut answer: oneshot::Receiver<T>) -> Option<T> {
+pub(crate) fn await_reply<T>(mut reply: oneshot::Receiver<T>) -> Option<T> {
     loop {
-        match answer.try_recv() {
-            Ok(answer) => return Some(answer),
+        match reply.try_recv() {
+            Ok(reply) => return Some(reply),
             Err(TryRecvError::Empty) => std::thread::yield_now(),
             Err(TryRecvError::Closed) => return None,
         }
@@ -79,12 +79,12 @@ impl Origin {
     /// The channel to the host at `address`.
     pub(crate) fn channel(&self, address: &str, limit: Duration) -> Channel {
         let mut channels = self.channels.lock();
-        let made = channels.entry(address.to_owned()).or_insert_with(|| {
-            let line = Line::new(&self.net, self.host, self.alive.clone(), host_at(address));
+        let channel = channels.entry(address.to_owned()).or_insert_with(|| {
+            let link = Line::new(&self.net, self.host, self.alive.clone(), host_at(address));
             let endpoint = Endpoint::from_static("http://somebody");
-            line.channel(endpoint.connect_timeout(Duration::from_secs(1)).timeout(limit))
+            link.channel(endpoint.connect_timeout(Duration::from_secs(1)).timeout(limit))
         });
-        made.clone()
+        channel.clone()
     }
 }
 

@@ -42,10 +42,10 @@ mod segments;
 mod writer;
 
 pub(crate) use chain::ExtendedShards;
-use recover::{recover, whole_segments};
+use recover::{recover, valid_segments};
 use segments::Segments;
-pub(crate) use writer::Taker;
-use writer::{End, Item, Job, Order, Receipts, Task, Writer};
+pub(crate) use writer::WriteOrigin;
+use writer::{ActiveSegment, Item, Job, WriterCommand, Receipts, Task, Writer};
 
 /// Limit on bytes queued for the writer.
 const QUEUE_BYTES: usize = 32 << 20;
@@ -81,7 +81,7 @@ fn disk_error(error: impl std::fmt::Display) -> StoreError {
 impl From<Shortage> for StoreError {
     fn from(shortage: Shortage) -> Self {
         match shortage {
-            Shortage::Room => Self::Full,
+            Shortage::DiskSpace => Self::Full,
             Shortage::Files => Self::TooManyFiles,
         }
     }
@@ -102,16 +102,16 @@ impl From<IndexError> for StoreError {
 /// A handle to the store. Clones share it.
 pub(crate) struct Store<D: Disk> {
     shared: Arc<Shared<D>>,
-    orders: mpsc::Sender<Order>,
-    room: Arc<Semaphore>,
+    commands: mpsc::Sender<WriterCommand>,
+    space: Arc<Semaphore>,
 }
 
 impl<D: Disk> Clone for Store<D> {
     fn clone(&self) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
-            orders: self.orders.clone(),
-            room: Arc::clone(&self.room),
+            commands: self.commands.clone(),
+            space: Arc::clone(&self.space),
         }
     }
 }
@@ -123,11 +123,11 @@ struct Shared<D: Disk> {
     segments: Segments<D::Segment>,
     poison: Mutex<Option<Arc<str>>>,
     /// The shortage behind the last rejection, until it ends.
-    lacking: Mutex<Option<Shortage>>,
+    last_shortage: Mutex<Option<Shortage>>,
     /// The configured limit on shard bytes.
     capacity_bytes: u64,
     /// The volume's capacity as last reported.
-    offered: Mutex<Option<u64>>,
+    last_capacity: Mutex<Option<u64>>,
     totals: Mutex<Totals>,
     /// The number of shards quarantined. This lock must be held to change a shard's row.
     quarantines: Mutex<u64>,
@@ -140,37 +140,37 @@ struct Shared<D: Disk> {
 }
 
 impl<D: Disk> Shared<D> {
-    fn lacking(&self) -> MutexGuard<'_, Option<Shortage>> {
-        self.lacking.lock()
+    fn last_shortage(&self) -> MutexGuard<'_, Option<Shortage>> {
+        self.last_shortage.lock()
     }
 
     /// Records a shortage, logs it once and returns its error.
-    fn refuse_for(&self, shortage: Shortage) -> StoreError {
+    fn report_shortage(&self, shortage: Shortage) -> StoreError {
         let error = StoreError::from(shortage);
-        if self.lacking().replace(shortage) != Some(shortage) {
+        if self.last_shortage().replace(shortage) != Some(shortage) {
             tracing::error!(%error, "rejecting new chunks until this condition clears");
         }
         error
     }
 
     /// Records that a shortage has ended.
-    fn found(&self, shortage: Shortage) {
-        self.lacking().take_if(|lacking| *lacking == shortage);
+    fn clear_shortage(&self, shortage: Shortage) {
+        self.last_shortage().take_if(|last| *last == shortage);
     }
 
     /// Fails while file descriptors are nearly exhausted. The index may open files at any time, and stops accepting
     /// writes if it cannot.
-    fn spare_files(&self) -> Result<(), StoreError> {
+    fn check_spare_files(&self) -> Result<(), StoreError> {
         let is_short = |spare: io::Result<()>| {
             spare.is_err_and(|error| Shortage::of(&error) == Some(Shortage::Files))
         };
-        if is_short(self.disk.spare_files()) {
+        if is_short(self.disk.check_spare_files()) {
             self.segments.close_all();
-            if is_short(self.disk.spare_files()) {
-                return Err(self.refuse_for(Shortage::Files));
+            if is_short(self.disk.check_spare_files()) {
+                return Err(self.report_shortage(Shortage::Files));
             }
         }
-        self.found(Shortage::Files);
+        self.clear_shortage(Shortage::Files);
         Ok(())
     }
 
@@ -241,17 +241,17 @@ impl<D: Disk> Store<D> {
         owner: Owner,
         sizes: Sizes,
     ) -> Result<(Self, thread::JoinHandle<()>), StoreError> {
-        Self::open_unless(disk, index, owner, sizes, || false)
+        Self::open_cancellable(disk, index, owner, sizes, || false)
     }
 
-    /// Opens the store, unless `is_to_stop` interrupts it. Rebuilding a lost index reads every segment and can take
+    /// Opens the store, unless `should_stop` interrupts it. Rebuilding a lost index reads every segment and can take
     /// many minutes; progress is kept.
-    pub(crate) fn open_unless(
+    pub(crate) fn open_cancellable(
         disk: D,
         index: Index,
         owner: Owner,
         sizes: Sizes,
-        is_to_stop: impl Fn() -> bool,
+        should_stop: impl Fn() -> bool,
     ) -> Result<(Self, thread::JoinHandle<()>), StoreError> {
         match index.owner()? {
             Some(found) if found != *owner.node.as_bytes() => {
@@ -264,18 +264,18 @@ impl<D: Disk> Store<D> {
         let mut totals = index.totals()?;
         let segments = Segments::new(disk.open_max());
         let mut end = None;
-        let numbers = whole_segments(&disk, &index, &owner.node)?;
+        let numbers = valid_segments(&disk, &index, &owner.node)?;
         for number in index.segments()? {
             if numbers.binary_search(&number).is_err() {
                 // Zero if compaction removed the segment before the index recorded that.
-                let lost = index.lose(number, 0)?;
+                let lost = index.mark_lost(number, 0)?;
                 if lost > 0 {
                     tracing::error!(segment = number, shards = lost, "a segment is missing");
                 }
             }
         }
         for number in &numbers {
-            if is_to_stop() {
+            if should_stop() {
                 return Err(StoreError::Stopping);
             }
             let number = *number;
@@ -284,7 +284,7 @@ impl<D: Disk> Store<D> {
             let at = recover(&index, &segment, number, is_last, &mut totals)?;
             let length = segment.length()?;
             segments.add(number, length);
-            end = Some(End { number, at, length, segment: Arc::new(segment) });
+            end = Some(ActiveSegment { number, at, length, segment: Arc::new(segment) });
         }
         let Sizes { segment_bytes, hold_ms, capacity_bytes } = sizes;
         let shared = Arc::new(Shared {
@@ -294,22 +294,22 @@ impl<D: Disk> Store<D> {
             capacity_bytes,
             segments,
             poison: Mutex::new(None),
-            lacking: Mutex::new(None),
-            offered: Mutex::new(None),
+            last_shortage: Mutex::new(None),
+            last_capacity: Mutex::new(None),
             totals: Mutex::new(totals),
             quarantines: Mutex::new(0),
             reading: AtomicUsize::new(0),
             sealed_before: AtomicU64::new(end.as_ref().map_or(0, |end| end.number)),
-            tail_bytes: AtomicU64::new(end.as_ref().map_or(0, End::left_bytes)),
+            tail_bytes: AtomicU64::new(end.as_ref().map_or(0, ActiveSegment::left_bytes)),
         });
-        let (orders, waiting) = mpsc::channel(QUEUE_JOBS);
+        let (commands, queue) = mpsc::channel(QUEUE_JOBS);
         // Assume so until the first flush has checked.
         let is_lent = true;
         let writer = Writer { shared: Arc::clone(&shared), owner, hold_ms, end, totals, is_lent };
         let thread =
-            spawn_thread("segment writer", move || writer.run(waiting)).map_err(disk_error)?;
-        let room = Arc::new(Semaphore::new(QUEUE_BYTES));
-        Ok((Self { shared, orders, room }, thread))
+            spawn_thread("segment writer", move || writer.run(queue)).map_err(disk_error)?;
+        let queue_space = Arc::new(Semaphore::new(QUEUE_BYTES));
+        Ok((Self { shared, commands, space: queue_space }, thread))
     }
 
     /// Stores chunks and returns their receipts, in order.
@@ -319,7 +319,7 @@ impl<D: Disk> Store<D> {
         keep_until: LogTime,
     ) -> Result<Vec<Vec<u8>>, StoreError> {
         let items = chunks.into_iter().map(Item::Put).collect();
-        let receipts = self.submit(items, keep_until, Taker::Callers).await?;
+        let receipts = self.submit(items, keep_until, WriteOrigin::Callers).await?;
         Ok(receipts.into_iter().flatten().collect())
     }
 
@@ -330,14 +330,14 @@ impl<D: Disk> Store<D> {
         keep_until: LogTime,
     ) -> Result<Receipts, StoreError> {
         let items = chunks.into_iter().map(|id| Item::Extend(ShardKey::replica(id))).collect();
-        self.submit(items, keep_until, Taker::Callers).await
+        self.submit(items, keep_until, WriteOrigin::Callers).await
     }
 
     async fn submit(
         &self,
         items: Vec<Item>,
         keep_until: LogTime,
-        taker: Taker,
+        origin: WriteOrigin,
     ) -> Result<Receipts, StoreError> {
         if let Some(why) = self.poison() {
             return Err(StoreError::Poisoned(why));
@@ -346,27 +346,27 @@ impl<D: Disk> Store<D> {
             .iter()
             .map(|item| match item {
                 Item::Put(chunk) | Item::Move(chunk, _) => chunk.bytes().len() + JOB_BYTES,
-                Item::Extend(_) | Item::Promise(_) => JOB_BYTES,
+                Item::Extend(_) | Item::RewriteLease(_) => JOB_BYTES,
             })
             .sum();
         let permits = u32::try_from(bytes.min(QUEUE_BYTES)).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).acquire_many_owned(permits).await;
-        let room = room.map_err(|_| StoreError::Stopping)?;
-        let (reply, answer) = oneshot::channel();
-        let job = Job { items, keep_until, taker, reply, room };
-        self.orders.send(Order::Store(job)).await.map_err(|_| StoreError::Stopping)?;
-        answer_of(answer).await?
+        let permit = Arc::clone(&self.space).acquire_many_owned(permits).await;
+        let permit = permit.map_err(|_| StoreError::Stopping)?;
+        let (reply, receiver) = oneshot::channel();
+        let job = Job { items, keep_until, origin, reply, space: permit };
+        self.commands.send(WriterCommand::Store(job)).await.map_err(|_| StoreError::Stopping)?;
+        await_reply(receiver).await?
     }
 
     /// Durably deletes each chunk that is surplus and whose lease ends before the given time. Returns how many.
-    pub(crate) async fn forget(&self, chunks: Vec<(ChunkId, LogTime)>) -> Result<u64, StoreError> {
+    pub(crate) async fn delete(&self, chunks: Vec<(ChunkId, LogTime)>) -> Result<u64, StoreError> {
         if let Some(why) = self.poison() {
             return Err(StoreError::Poisoned(why));
         }
-        let (reply, answer) = oneshot::channel();
-        let order = Order::Forget(chunks, reply);
-        self.orders.send(order).await.map_err(|_| StoreError::Stopping)?;
-        answer_of(answer).await?
+        let (reply, receiver) = oneshot::channel();
+        let command = WriterCommand::Delete(chunks, reply);
+        self.commands.send(command).await.map_err(|_| StoreError::Stopping)?;
+        await_reply(receiver).await?
     }
 
     /// Rewrites shards for compaction if they are still at the given location. Each is read back before the index
@@ -376,41 +376,41 @@ impl<D: Disk> Store<D> {
         shards: Vec<(SealedChunk<Bytes>, Location)>,
     ) -> Result<(), StoreError> {
         let items = shards.into_iter().map(|(chunk, found)| Item::Move(chunk, found)).collect();
-        self.submit(items, LogTime::ZERO, Taker::Compaction).await.map(drop)
+        self.submit(items, LogTime::ZERO, WriteOrigin::Compaction).await.map(drop)
     }
 
     /// Rewrites the lease records of shards.
-    pub(crate) async fn repeat_promises(
+    pub(crate) async fn rewrite_leases(
         &self,
         shards: Vec<ShardKey>,
-        taker: Taker,
+        origin: WriteOrigin,
     ) -> Result<(), StoreError> {
-        let items = shards.into_iter().map(Item::Promise).collect();
-        self.submit(items, LogTime::ZERO, taker).await.map(drop)
+        let items = shards.into_iter().map(Item::RewriteLease).collect();
+        self.submit(items, LogTime::ZERO, origin).await.map(drop)
     }
 
     /// Removes a segment that has no live shards.
-    pub(crate) async fn give_back(&self, segment: u64) -> Result<(), StoreError> {
-        self.have_done(Task::GiveBack(segment)).await
+    pub(crate) async fn reclaim(&self, segment: u64) -> Result<(), StoreError> {
+        self.run_task(Task::Reclaim(segment)).await
     }
 
     /// Starts a new segment, so that the active one can be compacted.
     pub(crate) async fn seal(&self) -> Result<(), StoreError> {
-        self.have_done(Task::Seal).await
+        self.run_task(Task::Seal).await
     }
 
     /// Creates or refills the compaction reserve, if it is due and fits.
-    pub(crate) async fn keep_back(&self) -> Result<(), StoreError> {
-        self.have_done(Task::KeepBack).await
+    pub(crate) async fn reserve(&self) -> Result<(), StoreError> {
+        self.run_task(Task::Reserve).await
     }
 
-    async fn have_done(&self, task: Task) -> Result<(), StoreError> {
+    async fn run_task(&self, task: Task) -> Result<(), StoreError> {
         if let Some(why) = self.poison() {
             return Err(StoreError::Poisoned(why));
         }
-        let (reply, answer) = oneshot::channel();
-        self.orders.send(Order::Do(task, reply)).await.map_err(|_| StoreError::Stopping)?;
-        answer_of(answer).await?
+        let (reply, receiver) = oneshot::channel();
+        self.commands.send(WriterCommand::Maintain(task, reply)).await.map_err(|_| StoreError::Stopping)?;
+        await_reply(receiver).await?
     }
 
     /// The used and live bytes of each segment.
@@ -432,17 +432,17 @@ impl<D: Disk> Store<D> {
 
     pub(crate) fn space(&self) -> Result<Space, StoreError> {
         let Shared { disk, segment_bytes, tail_bytes, .. } = &*self.shared;
-        let room = disk.room()?;
-        let (is_lent, for_chunks) = (room.is_lent(*segment_bytes), room.for_chunks(*segment_bytes));
+        let disk_space = disk.space()?;
+        let (is_lent, for_chunks) = (disk_space.is_lent(*segment_bytes), disk_space.for_chunks(*segment_bytes));
         // While the reserve is lent, only compaction writes to the active segment.
         let tail_bytes = if is_lent { tail_bytes.load(Ordering::Relaxed) } else { 0 };
         Ok(Space {
             segment_bytes: *segment_bytes,
-            is_scarce: room.is_scarce(*segment_bytes),
+            is_scarce: disk_space.is_scarce(*segment_bytes),
             is_tight: is_lent || for_chunks < *segment_bytes,
             is_lent,
             for_chunks,
-            for_compaction: room.for_compaction().saturating_add(tail_bytes),
+            for_compaction: disk_space.for_compaction().saturating_add(tail_bytes),
         })
     }
 
@@ -454,13 +454,13 @@ impl<D: Disk> Store<D> {
 
     /// The capacity to report: the smaller of the configured limit and what the volume can hold.
     pub(crate) fn capacity_bytes(&self) -> u64 {
-        let Shared { disk, segment_bytes, segments, offered, capacity_bytes, .. } = &*self.shared;
-        let mut offered = offered.lock();
+        let Shared { disk, segment_bytes, segments, last_capacity, capacity_bytes, .. } = &*self.shared;
+        let mut last_capacity = last_capacity.lock();
         // Keep the last value if the measurement fails.
-        if let Ok(room) = disk.room() {
-            *offered = Some(room.offer(segments.bytes(), *segment_bytes, *offered));
+        if let Ok(disk_space) = disk.space() {
+            *last_capacity = Some(disk_space.reported_capacity(segments.bytes(), *segment_bytes, *last_capacity));
         }
-        offered.unwrap_or(u64::MAX).min(*capacity_bytes)
+        last_capacity.unwrap_or(u64::MAX).min(*capacity_bytes)
     }
 
     /// The number of shards found corrupt since startup.
@@ -471,7 +471,7 @@ impl<D: Disk> Store<D> {
     /// Whether reads or writes are in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.shared.reading.load(Ordering::Relaxed) > 0
-            || self.room.available_permits() < QUEUE_BYTES
+            || self.space.available_permits() < QUEUE_BYTES
     }
 
     /// Whether the index has an unquarantined copy of the chunk.
@@ -489,12 +489,12 @@ impl<D: Disk> Store<D> {
 
     /// The last shortage, if it persists. Checks again, since it may have ended without another write.
     fn shortage(&self) -> Option<StoreError> {
-        let lacking = *self.shared.lacking();
-        let lacks = match lacking? {
-            Shortage::Room => !self.space().is_ok_and(|space| !space.is_tight),
-            Shortage::Files => self.shared.disk.spare_files().is_err(),
+        let last = *self.shared.last_shortage();
+        let persists = match last? {
+            Shortage::DiskSpace => !self.space().is_ok_and(|space| !space.is_tight),
+            Shortage::Files => self.shared.disk.check_spare_files().is_err(),
         };
-        lacking.filter(|_| lacks).map(StoreError::from)
+        last.filter(|_| persists).map(StoreError::from)
     }
 
     /// A human-readable reason why some or all writes are rejected, if any.
@@ -519,22 +519,22 @@ impl<D: Disk> Store<D> {
 }
 
 /// Waits for the writer's reply.
-async fn answer_of<T>(answer: oneshot::Receiver<T>) -> Result<T, StoreError> {
+async fn await_reply<T>(receiver: oneshot::Receiver<T>) -> Result<T, StoreError> {
     // In a simulation, awaiting would advance virtual time while the writer works.
     #[cfg(test)]
-    if crate::simulation::is_on() {
-        return crate::simulation::answer_of(answer).ok_or(StoreError::Stopping);
+    if crate::simulation::is_running() {
+        return crate::simulation::await_reply(receiver).ok_or(StoreError::Stopping);
     }
-    answer.await.map_err(|_| StoreError::Stopping)
+    receiver.await.map_err(|_| StoreError::Stopping)
 }
 
 /// Runs blocking I/O on the blocking thread pool.
-pub(crate) async fn off_the_async_threads<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, StoreError> {
     // A simulation has one thread.
     #[cfg(test)]
-    if crate::simulation::is_on() {
+    if crate::simulation::is_running() {
         return Ok(work());
     }
     let done = tokio::task::spawn_blocking(work).await;

@@ -28,7 +28,7 @@ fn following() -> Vec<(Descriptor, Bytes)> {
 }
 
 #[test]
-fn descriptors_are_taken_up_in_order_and_known_after_a_restart() {
+fn descriptors_apply_in_order_and_persist() {
     let dir = tempfile::tempdir().unwrap();
     let following = following();
     let signed: Vec<Bytes> = following.iter().map(|(_, signed)| signed.clone()).collect();
@@ -52,15 +52,15 @@ fn descriptors_are_taken_up_in_order_and_known_after_a_restart() {
 
 /// Descriptors before the forged one are still applied.
 #[test]
-fn a_descriptor_that_nobody_vouches_for_is_not_taken_up() {
+fn forged_descriptor_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = open(dir.path());
     let following = following();
     let forged = SignedDescriptor::next(&CLUSTER, &following[1].0, &[&Key::of(0xbb)]);
     let forged = Bytes::from(coffer_model::encoding::encode(&forged));
-    let of_another = next_descriptor(&ClusterId::from_bytes([9; 32]), &following[0].0, |_| {}).1;
+    let other_cluster = next_descriptor(&ClusterId::from_bytes([9; 32]), &following[0].0, |_| {}).1;
     cluster.learn_descriptors(&[following[0].1.clone(), forged]).unwrap_err();
-    for bytes in [of_another, Bytes::new(), Bytes::from_static(b"no descriptor")] {
+    for bytes in [other_cluster, Bytes::new(), Bytes::from_static(b"no descriptor")] {
         cluster.learn_descriptors(&[bytes]).unwrap_err();
     }
     assert_eq!(*cluster.view().descriptor, following[0].0);
@@ -70,7 +70,7 @@ fn a_descriptor_that_nobody_vouches_for_is_not_taken_up() {
 
 /// Loading stops before a corrupt file, and the rest is fetched again.
 #[test]
-fn a_stored_descriptor_that_rotted_is_learnt_again() {
+fn corrupt_stored_descriptor_is_refetched() {
     let dir = tempfile::tempdir().unwrap();
     let following = following();
     let signed: Vec<Bytes> = following.iter().map(|(_, signed)| signed.clone()).collect();
@@ -91,29 +91,29 @@ fn sign(layout: &Layout) -> Bytes {
 }
 
 #[test]
-fn a_chunk_belongs_by_any_layout_that_is_not_retired() {
+fn unretired_layouts_assign_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = open(dir.path());
     let chunk = ChunkId::from_bytes([7; 32]);
-    let gives = |node| cluster.view().gives(node, &chunk);
-    assert!(!gives(NODE), "no layout is known");
+    let assigns = |node| cluster.view().assigns(node, &chunk);
+    assert!(!assigns(NODE), "no layout is known");
     let (old, new) = (layout(4, &[NODE]), layout(5, &[OTHER]));
     cluster.learn_layouts(&sign(&old), &[]).unwrap();
-    assert!(gives(NODE) && !gives(OTHER));
+    assert!(assigns(NODE) && !assigns(OTHER));
     cluster.learn_layouts(&sign(&new), &[sign(&old)]).unwrap();
-    assert!(gives(NODE) && gives(OTHER));
+    assert!(assigns(NODE) && assigns(OTHER));
     assert_eq!(cluster.view().layout_version(), 5);
     cluster.learn_layouts(&sign(&new), &[]).unwrap();
-    assert!(!gives(NODE) && gives(OTHER));
+    assert!(!assigns(NODE) && assigns(OTHER));
     // Stale reports are ignored.
     cluster.learn_layouts(&sign(&new), &[sign(&old)]).unwrap();
     cluster.learn_layouts(&sign(&old), &[]).unwrap();
-    assert!(!gives(NODE) && gives(OTHER));
+    assert!(!assigns(NODE) && assigns(OTHER));
 }
 
 /// Layouts must be signed by a current administrator, and previous layouts must have lower versions.
 #[test]
-fn a_layout_that_no_administrator_signed_is_not_taken_up() {
+fn forged_layout_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = open(dir.path());
     let (old, new) = (layout(4, &[NODE]), layout(5, &[OTHER]));

@@ -18,7 +18,7 @@ use coffer_service::files::{PRIVATE_FILE, create_private_dir};
 use rustix::fs::{Advice, FallocateFlags, StatVfs, fadvise, fallocate, fstatvfs, statvfs};
 use rustix::io::{Errno, retry_on_intr};
 
-use super::{Disk, Room, Segment, share_of_files};
+use super::{Disk, DiskSpace, Segment, open_file_budget};
 
 /// A segment being created. A crash can leave it behind.
 const UNFINISHED: &str = "unfinished";
@@ -49,13 +49,13 @@ fn write_all_vectored(file: &mut impl Write, mut slices: &mut [IoSlice<'_>]) -> 
     Ok(())
 }
 
-pub(crate) struct Folder {
+pub(crate) struct SegmentDir {
     path: PathBuf,
     /// Kept open so that the directory can be synced when file descriptors run out.
     directory: File,
 }
 
-impl Folder {
+impl SegmentDir {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         create_private_dir(path)?;
         // A leftover holds no data and may occupy the last free space.
@@ -113,7 +113,7 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
     Ok(file)
 }
 
-fn make(path: &Path, bytes: u64, header: &[u8]) -> io::Result<File> {
+fn create_file(path: &Path, bytes: u64, header: &[u8]) -> io::Result<File> {
     // An existing file is the lent reserve or an unfinished segment, so it has only zeros after the header.
     let file = allocate(path, bytes)?;
     file.write_all_at(header, 0)?;
@@ -121,7 +121,7 @@ fn make(path: &Path, bytes: u64, header: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-impl Disk for Folder {
+impl Disk for SegmentDir {
     type Segment = File;
 
     fn segments(&self) -> io::Result<Vec<u64>> {
@@ -138,42 +138,42 @@ impl Disk for Folder {
         if path.try_exists()? {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let made = make(&unfinished, bytes, header).and_then(|file| {
+        let created = create_file(&unfinished, bytes, header).and_then(|file| {
             // The rename is the commit point: a file with a segment name is complete.
             std::fs::rename(&unfinished, path)?;
             Ok(file)
         });
-        if made.is_err() {
+        if created.is_err() {
             // Best-effort cleanup; report the original error.
             let _ = std::fs::remove_file(&unfinished);
         }
-        let file = made?;
+        let file = created?;
         self.directory.sync_all()?;
         Ok(file)
     }
 
-    fn room(&self) -> io::Result<Room> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let volume = statvfs(&self.path)?;
         let reserve = match std::fs::metadata(self.path.join(RESERVE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             other => Some(other?),
         };
         // Without preallocation the reserve is sparse, so subtract it from the free space.
-        let promised_bytes = reserve.as_ref().map_or(0, |reserve| {
+        let sparse_bytes = reserve.as_ref().map_or(0, |reserve| {
             reserve.len().saturating_sub(reserve.blocks().saturating_mul(BLOCK_BYTES))
         });
-        Ok(Room {
+        Ok(DiskSpace {
             volume_bytes: volume.f_blocks.saturating_mul(volume.f_frsize),
-            free_bytes: free_bytes(&volume).saturating_sub(promised_bytes),
+            free_bytes: free_bytes(&volume).saturating_sub(sparse_bytes),
             reserve_bytes: reserve.map(|reserve| reserve.len()),
         })
     }
 
-    fn keep_back(&self, bytes: u64) -> io::Result<()> {
+    fn reserve(&self, bytes: u64) -> io::Result<()> {
         allocate(&self.path.join(RESERVE), bytes).map(drop)
     }
 
-    fn lend(&self) -> io::Result<()> {
+    fn lend_reserve(&self) -> io::Result<()> {
         let reserve = self.path.join(RESERVE);
         match std::fs::rename(&reserve, self.path.join(UNFINISHED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -182,14 +182,14 @@ impl Disk for Folder {
         allocate(&reserve, 0).map(drop)
     }
 
-    fn spare_files(&self) -> io::Result<()> {
+    fn check_spare_files(&self) -> io::Result<()> {
         let opened: io::Result<Vec<File>> =
             (0..SPARE_FILES).map(|_| File::open(&self.path)).collect();
         opened.map(drop)
     }
 
     fn open_max(&self) -> usize {
-        share_of_files(OPEN_SEGMENTS_MAX)
+        open_file_budget(OPEN_SEGMENTS_MAX)
     }
 
     fn open(&self, number: u64) -> io::Result<File> {
@@ -197,8 +197,8 @@ impl Disk for Folder {
     }
 
     fn set_aside(&self, number: u64) -> io::Result<()> {
-        for turn in 0..ASIDE_MAX {
-            let aside = self.path.join(format!("{number:016}.damaged-{turn}"));
+        for copy in 0..ASIDE_MAX {
+            let aside = self.path.join(format!("{number:016}.damaged-{copy}"));
             if !aside.try_exists()? {
                 std::fs::rename(self.path(number), aside)?;
                 return self.directory.sync_all();

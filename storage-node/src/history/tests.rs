@@ -9,25 +9,25 @@ fn mark(sequence: u64, leaf: u8) -> Mark {
 }
 
 #[test]
-fn only_another_log_is_taken_for_one() {
+fn only_diverged_log_is_flagged() {
     let own = mark(20, 1);
-    for (what, known, newest, other_log, expected) in [
-        ("the first answer", None, Some(own), false, Said::Confirms(own)),
-        ("the first answer, of a former release", None, None, false, Said::Nothing),
-        ("a former release", Some(own), None, false, Said::Nothing),
-        ("nothing new", Some(own), Some(own), false, Said::Confirms(own)),
-        ("a longer log", Some(own), Some(mark(30, 2)), false, Said::Confirms(mark(30, 2))),
-        ("a member that is behind", Some(own), Some(mark(19, 3)), false, Said::Nothing),
-        ("one that is behind, and says so", Some(own), Some(mark(19, 3)), true, Said::IsShorter),
-        ("an empty log", Some(own), None, true, Said::IsShorter),
-        ("another log", Some(own), Some(mark(30, 2)), true, Said::Denies),
-        ("another entry there", Some(own), Some(mark(20, 2)), false, Said::Denies),
+    for (case, known, newest, other_log, expected) in [
+        ("the first answer", None, Some(own), false, MarkStatus::Confirms(own)),
+        ("the first answer, of a former release", None, None, false, MarkStatus::Nothing),
+        ("a former release", Some(own), None, false, MarkStatus::Nothing),
+        ("nothing new", Some(own), Some(own), false, MarkStatus::Confirms(own)),
+        ("a longer log", Some(own), Some(mark(30, 2)), false, MarkStatus::Confirms(mark(30, 2))),
+        ("a member that is behind", Some(own), Some(mark(19, 3)), false, MarkStatus::Nothing),
+        ("one that is behind, and says so", Some(own), Some(mark(19, 3)), true, MarkStatus::IsShorter),
+        ("an empty log", Some(own), None, true, MarkStatus::IsShorter),
+        ("another log", Some(own), Some(mark(30, 2)), true, MarkStatus::Denies),
+        ("another entry there", Some(own), Some(mark(20, 2)), false, MarkStatus::Denies),
     ] {
-        assert_eq!(said(known, newest, other_log), expected, "{what}");
+        assert_eq!(check_mark(known, newest, other_log), expected, "{case}");
     }
 }
 
-fn answer(newest: Mark, other_log: bool) -> wire::ReportNodeResponse {
+fn report_response(newest: Mark, other_log: bool) -> wire::ReportNodeResponse {
     wire::ReportNodeResponse {
         mark: Some(newest.into()),
         other_log,
@@ -38,48 +38,48 @@ fn answer(newest: Mark, other_log: bool) -> wire::ReportNodeResponse {
 /// Garbage collection stops at the first mismatch, but only a lasting one raises the alert. The mark survives restarts
 /// until it is confirmed.
 #[tokio::test(start_paused = true)]
-async fn a_shorter_log_is_an_alarm_only_if_it_stays_so() {
+async fn shorter_log_alerts_only_if_persistent() {
     let index = tempfile::tempdir().unwrap();
     let opened = open(Platter::default(), index.path(), 1 << 20);
     let store = &opened.store;
     store.put(vec![chunk(1, 100)], START).await.unwrap();
     let history = History::open(store.index()).unwrap();
-    history.learn(&answer(mark(20, 1), false), store).await.unwrap();
+    history.learn(&report_response(mark(20, 1), false), store).await.unwrap();
 
-    history.learn(&answer(mark(19, 1), true), store).await.unwrap();
-    assert_eq!((history.may_forget(), history.is_other()), (false, false));
-    history.learn(&answer(mark(21, 1), false), store).await.unwrap();
-    assert!(history.may_forget());
+    history.learn(&report_response(mark(19, 1), true), store).await.unwrap();
+    assert_eq!((history.may_delete(), history.has_diverged()), (false, false));
+    history.learn(&report_response(mark(21, 1), false), store).await.unwrap();
+    assert!(history.may_delete());
 
-    history.learn(&answer(mark(3, 2), true), store).await.unwrap();
+    history.learn(&report_response(mark(3, 2), true), store).await.unwrap();
     tokio::time::advance(BEHIND_MAX).await;
-    history.learn(&answer(mark(4, 2), true), store).await.unwrap();
-    assert_eq!((history.may_forget(), history.is_other()), (false, true));
-    let turn = history.turn();
+    history.learn(&report_response(mark(4, 2), true), store).await.unwrap();
+    assert_eq!((history.may_delete(), history.has_diverged()), (false, true));
+    let epoch = history.epoch();
 
     let history = History::open(store.index()).unwrap();
     assert_eq!(history.mark(), Some(mark(21, 1).into()));
     // The other log has grown past the mark.
-    history.learn(&answer(mark(90, 2), true), store).await.unwrap();
-    assert_eq!((history.may_forget(), history.is_other()), (false, true));
+    history.learn(&report_response(mark(90, 2), true), store).await.unwrap();
+    assert_eq!((history.may_delete(), history.has_diverged()), (false, true));
     // A member of an earlier release returns no mark.
     history.learn(&wire::ReportNodeResponse::default(), store).await.unwrap();
-    assert!(history.is_other());
-    history.learn(&answer(mark(22, 1), false), store).await.unwrap();
-    assert_eq!((history.may_forget(), history.is_other()), (true, false));
-    assert!(turn > 0 && history.turn() > 1, "each log change restarts reconciliation");
+    assert!(history.has_diverged());
+    history.learn(&report_response(mark(22, 1), false), store).await.unwrap();
+    assert_eq!((history.may_delete(), history.has_diverged()), (true, false));
+    assert!(epoch > 0 && history.epoch() > 1, "each log change restarts reconciliation");
     opened.close();
 }
 
 /// Empty nodes must not obstruct a deliberate new bootstrap.
 #[tokio::test]
-async fn a_node_without_chunks_follows_whatever_log_there_is() {
+async fn empty_node_follows_any_log() {
     let index = tempfile::tempdir().unwrap();
     let opened = open(Platter::default(), index.path(), 1 << 20);
     let history = History::open(opened.store.index()).unwrap();
-    history.learn(&answer(mark(20, 1), false), &opened.store).await.unwrap();
-    history.learn(&answer(mark(2, 2), true), &opened.store).await.unwrap();
-    assert!(history.may_forget());
+    history.learn(&report_response(mark(20, 1), false), &opened.store).await.unwrap();
+    history.learn(&report_response(mark(2, 2), true), &opened.store).await.unwrap();
+    assert!(history.may_delete());
     assert_eq!(history.mark(), Some(mark(2, 2).into()));
     opened.close();
 }

@@ -32,7 +32,7 @@ fn lines(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_example_of_the_page_is_what_is_written() {
+fn encoding_matches_specification_example() {
     let page = include_str!("../../../docs/formats/segments.md");
     let mut first = shard().header(SEGMENT, FIRST).to_vec();
     first.extend_from_slice(b"abc");
@@ -48,7 +48,7 @@ fn the_example_of_the_page_is_what_is_written() {
 }
 
 #[test]
-fn a_header_is_read_as_it_was_written_and_only_there() {
+fn header_parses_only_at_its_own_position() {
     for record in [shard(), extension()] {
         let header = record.header(SEGMENT, FIRST);
         assert_eq!(Record::parse(&header, SEGMENT, FIRST), Ok(Some(record)));
@@ -59,7 +59,7 @@ fn a_header_is_read_as_it_was_written_and_only_there() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_makes_it_no_header() {
+fn any_bit_flip_invalidates_header() {
     let header = shard().header(SEGMENT, FIRST);
     for at in 0..header.len() * 8 {
         let mut flipped = header;
@@ -70,7 +70,7 @@ fn a_flipped_bit_anywhere_makes_it_no_header() {
 
 /// If treated as the end of the segment, such a record would be overwritten.
 #[test]
-fn a_whole_header_that_is_not_understood_is_an_error() {
+fn intact_unknown_header_is_error() {
     let too_long = u8::try_from((SEALED_BYTES_MAX + 1) >> 16).unwrap() + 1;
     for (at, value) in [(4, 2), (5, 2), (52, 1), (10, too_long)] {
         let mut header = shard().header(SEGMENT, FIRST);
@@ -83,7 +83,7 @@ fn a_whole_header_that_is_not_understood_is_an_error() {
 
 /// Recovery moves damaged segments aside, but leaves foreign ones untouched.
 #[test]
-fn a_header_is_ours_foreign_or_damaged() {
+fn segment_headers_are_classified() {
     let (node, other) = (NodeId::from_bytes([2; 16]), NodeId::from_bytes([3; 16]));
     let header = segment_header(7, &node);
     assert_eq!(Header::of(&header, 7, &node), Header::Ours);

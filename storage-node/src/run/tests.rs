@@ -70,7 +70,7 @@ struct Members {
     /// The highest report number of each node. Lower ones are rejected.
     numbers: Mutex<BTreeMap<NodeId, u64>>,
     /// The IDs of nodes that sent a heartbeat.
-    greeted: Mutex<BTreeSet<[u8; 16]>>,
+    heartbeats: Mutex<BTreeSet<[u8; 16]>>,
     /// Nodes that have read the feed since they started, and so know log time and the layout.
     followed: Mutex<BTreeSet<NodeId>>,
     /// Each node's feed cursor.
@@ -92,12 +92,12 @@ struct World {
     /// Chunks whose rows were purged.
     purged: BTreeSet<ChunkId>,
     /// Whether `ReadRows` and `ProveShare` fail.
-    is_away: bool,
+    is_unavailable: bool,
     proofs: Vec<ShareProof>,
     /// Chunks released for deletion.
     released: BTreeSet<ChunkId>,
     /// Nodes that are rejected as not in the descriptor.
-    disowned: BTreeSet<NodeId>,
+    unknown_nodes: BTreeSet<NodeId>,
     /// Keys of sessions that were closed.
     closed: BTreeSet<Bytes>,
     /// Tickets that expire at or before this time are revoked.
@@ -135,11 +135,11 @@ impl Members {
 
     /// The chunks a node should hold, with their positions.
     fn rows(&self, node: NodeId, world: &World) -> BTreeMap<ChunkId, u64> {
-        let is_given = |chunk: &ChunkId| {
+        let is_assigned = |chunk: &ChunkId| {
             world.layouts.iter().any(|layout| layout.nodes_of(chunk).any(|it| it == node))
         };
         let rows = (1..).zip(self.feed().clone());
-        rows.filter(|(_, chunk)| !world.purged.contains(chunk) && is_given(chunk))
+        rows.filter(|(_, chunk)| !world.purged.contains(chunk) && is_assigned(chunk))
             .map(|(position, chunk)| (chunk, position))
             .collect()
     }
@@ -178,7 +178,7 @@ impl MemberService for MemberServer {
         let report: NodeReport = decode("report", &message.report).unwrap();
         assert_eq!((caller.role(), caller.id()), (ROLE, report.node.as_bytes()));
         let world = self.0.world();
-        if world.disowned.contains(&report.node) {
+        if world.unknown_nodes.contains(&report.node) {
             return Err(status(
                 Code::PermissionDenied,
                 Reason::NotInDescriptor,
@@ -252,7 +252,7 @@ impl MemberService for MemberServer {
             ended_sessions: (0..)
                 .zip(&request.sessions)
                 .filter(|(_, session)| world.closed.contains(&session.key))
-                .map(|(place, _)| place)
+                .map(|(index, _)| index)
                 .collect(),
             void_tickets: (0..)
                 .zip(&request.sessions)
@@ -267,15 +267,15 @@ impl MemberService for MemberServer {
     ) -> Result<Response<wire::ReadRowsResponse>, Status> {
         let request = request.into_inner();
         let world = self.0.world();
-        if world.is_away {
+        if world.is_unavailable {
             return Err(Status::unavailable("away"));
         }
         self.0.reads.fetch_add(1, Ordering::Relaxed);
         let rows = self.0.rows(NodeId::try_from(request.node_id.as_ref()).unwrap(), &world);
         let after = ChunkId::try_from(request.after_chunk.as_ref()).ok();
-        let behind = rows.keys().filter(|chunk| after.is_none_or(|after| **chunk > after));
+        let remaining = rows.keys().filter(|chunk| after.is_none_or(|after| **chunk > after));
         // Small pages exercise pagination.
-        let own: Vec<ChunkId> = behind.take(3).copied().collect();
+        let own: Vec<ChunkId> = remaining.take(3).copied().collect();
         let last = own.get(2).map(|last| Bytes::copy_from_slice(last.as_bytes()));
         Ok(Response::new(wire::ReadRowsResponse {
             rows: own.iter().map(as_row).collect(),
@@ -292,7 +292,7 @@ impl MemberService for MemberServer {
     ) -> Result<Response<wire::ProveShareResponse>, Status> {
         let request = request.into_inner();
         let mut world = self.0.world();
-        if world.is_away {
+        if world.is_unavailable {
             return Err(Status::unavailable("away"));
         }
         let proof: ShareProof = decode("proof", &request.proof).unwrap();
@@ -317,7 +317,7 @@ impl MemberService for MemberServer {
         &self,
         request: Request<wire::GreetRequest>,
     ) -> Result<Response<wire::GreetResponse>, Status> {
-        self.0.greeted.lock().extend(calling_process(&request).map(|peer| *peer.id()));
+        self.0.heartbeats.lock().extend(calling_process(&request).map(|peer| *peer.id()));
         Ok(Response::new(wire::GreetResponse::default()))
     }
 
@@ -415,10 +415,10 @@ impl MemberService for MemberServer {
 
 /// A sibling that returns corrupt chunks.
 #[derive(Clone, Default)]
-struct Liar(Arc<Mutex<BTreeSet<ChunkId>>>);
+struct CorruptSibling(Arc<Mutex<BTreeSet<ChunkId>>>);
 
 #[tonic::async_trait]
-impl SiblingService for Liar {
+impl SiblingService for CorruptSibling {
     async fn restore_chunks(
         &self,
         _: Request<wire::RestoreChunksRequest>,
@@ -473,25 +473,25 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let volume = |at: usize| dir.path().join(format!("node-{at}"));
-        let made: Vec<_> = (0..=SPARE).map(|at| init_node(&volume(at)).unwrap()).collect();
+        let identities: Vec<_> = (0..=SPARE).map(|at| init_node(&volume(at)).unwrap()).collect();
         let descriptor = kit::descriptor(
             vec![kit::member(MEMBER, &member(), &address)],
-            made.iter().map(|(id, key)| kit::storage_node(*id, *key)).collect(),
+            identities.iter().map(|(id, key)| kit::storage_node(*id, *key)).collect(),
         );
         let signed = SignedDescriptor::first(&descriptor, &[&administrator()]);
         let (id, descriptor) = signed.verify_first(None).unwrap();
         std::fs::write(dir.path().join("descriptor"), encode(&signed)).unwrap();
-        let nodes: Vec<NodeId> = made.iter().map(|(id, _)| *id).collect();
+        let nodes: Vec<NodeId> = identities.iter().map(|(id, _)| *id).collect();
         let world = World {
             time: START,
             descriptor: descriptor.clone(),
             next_descriptors: Vec::new(),
             layouts: vec![kit::layout(1, &nodes[..3])],
             purged: BTreeSet::new(),
-            is_away: false,
+            is_unavailable: false,
             proofs: Vec::new(),
             released: BTreeSet::new(),
-            disowned: BTreeSet::new(),
+            unknown_nodes: BTreeSet::new(),
             closed: BTreeSet::new(),
             void_until_ms: 0,
             log: Vec::new(),
@@ -500,7 +500,7 @@ impl Cluster {
             cluster: id,
             world: Mutex::new(world),
             reports: Mutex::default(),
-            greeted: Mutex::default(),
+            heartbeats: Mutex::default(),
             followed: Mutex::default(),
             positions: Mutex::default(),
             reads: AtomicU64::new(0),
@@ -602,9 +602,9 @@ impl Cluster {
     }
 
     /// Polls until the condition holds.
-    async fn until(&self, is_so: impl Fn() -> bool) {
+    async fn until(&self, condition: impl Fn() -> bool) {
         let wait = async {
-            while !is_so() {
+            while !condition() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -665,11 +665,11 @@ impl Cluster {
         ticket.sign(&member()).into()
     }
 
-    fn proven<T>(&self, message: T) -> Request<T> {
-        self.proven_until(message, now_unix_ms() + 60_000)
+    fn with_proof<T>(&self, message: T) -> Request<T> {
+        self.with_proof_until(message, now_unix_ms() + 60_000)
     }
 
-    fn proven_until<T>(&self, message: T, expires_unix_ms: u64) -> Request<T> {
+    fn with_proof_until<T>(&self, message: T, expires_unix_ms: u64) -> Request<T> {
         let proof = SessionProof {
             audience: self.id,
             certificate: CertificateHash::from_hash(Hash::of("a test", b"")),
@@ -690,8 +690,8 @@ impl Cluster {
             chunks: chunks.iter().map(|chunk| chunk.bytes().clone()).collect(),
             layout_version: 0,
         };
-        let answer = self.client(node).put_chunks(self.proven(message)).await.unwrap();
-        let stored = answer.into_inner().stored;
+        let response = self.client(node).put_chunks(self.with_proof(message)).await.unwrap();
+        let stored = response.into_inner().stored;
         assert_eq!(stored.len(), chunks.len());
         for (stored, chunk) in stored.iter().zip(chunks) {
             let key = |id| self.descriptor.node_key(id);
@@ -709,8 +709,8 @@ impl Cluster {
         ids.sort_unstable();
         let ticket = self.ticket(Grant::Read { chunks: ids });
         let message = pb::GetChunksRequest { ticket, chunk_ids };
-        let answer = self.client(node).get_chunks(self.proven(message)).await.unwrap();
-        answer.into_inner().fetched.into_iter().map(|fetched| fetched.data).collect()
+        let response = self.client(node).get_chunks(self.with_proof(message)).await.unwrap();
+        response.into_inner().fetched.into_iter().map(|fetched| fetched.data).collect()
     }
 }
 
@@ -723,7 +723,7 @@ fn bytes(chunks: &[SealedChunk<Bytes>]) -> Vec<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_missed_chunks_fetches_them_and_then_misses_nothing() {
+async fn node_fetches_missed_chunks() {
     let cluster = Cluster::new().await;
     let (first, second) = (cluster.start(0).await, cluster.start(1).await);
     let chunks = chunks(0..20);
@@ -751,15 +751,15 @@ async fn a_node_that_missed_chunks_fetches_them_and_then_misses_nothing() {
 
 /// One sibling has every chunk and the other returns garbage, which must be neither stored nor retried forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_sibling_has_is_found_whatever_the_other_says() {
+async fn repair_succeeds_despite_corrupt_sibling() {
     let cluster = Cluster::new().await;
     let honest = cluster.start(0).await;
     let chunks = chunks(0..20);
     cluster.put(&honest, 0, &chunks).await;
-    let liar = Liar::default();
+    let corrupt = CorruptSibling::default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let routes = Routes::new(SiblingServiceServer::new(liar.clone()));
+    let routes = Routes::new(SiblingServiceServer::new(corrupt.clone()));
     cluster.serve(listener, routes, &cluster.peer(1));
     cluster.members.addresses.lock().insert(cluster.nodes[1], address);
     cluster.members.feed().extend(ids(&chunks));
@@ -767,7 +767,7 @@ async fn what_one_sibling_has_is_found_whatever_the_other_says() {
     let node = cluster.start(2).await;
     cluster.until(|| cluster.reported(2) == (20, 0)).await;
     assert_eq!(cluster.get(&node, &chunks).await, bytes(&chunks));
-    assert!(!liar.0.lock().is_empty(), "it was asked as well");
+    assert!(!corrupt.0.lock().is_empty(), "it was asked as well");
     node.stop().await;
     honest.stop().await;
 }
@@ -792,7 +792,7 @@ fn always_scrubbing(config: Config) -> Config {
 /// Corruption is found without a read, never served, reported as missing across a restart, and repaired once a sibling
 /// is up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_rots_is_found_by_scrubbing_and_fetched_again() {
+async fn scrub_finds_and_repairs_corruption() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..20);
     let (node, sibling) = (cluster.start_with(0, always_scrubbing).await, cluster.start(1).await);
@@ -824,7 +824,7 @@ async fn what_rots_is_found_by_scrubbing_and_fetched_again() {
 /// Reports are numbered by the clock and stale ones are rejected. A node whose clock was an hour ahead must not appear
 /// down for an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_clock_was_ahead_is_heard() {
+async fn reports_resume_after_clock_correction() {
     let cluster = Cluster::new().await;
     let ahead = now_unix_ms() + 3_600_000;
     cluster.members.numbers.lock().insert(cluster.nodes[0], ahead);
@@ -835,7 +835,7 @@ async fn a_node_whose_clock_was_ahead_is_heard() {
 
 /// A corrupt chunk is returned as absent, so that the caller tries the next holder.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_read_finds_damaged_is_fetched_again() {
+async fn corruption_found_by_read_is_repaired() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..6);
     let node = cluster.start(0).await;
@@ -856,7 +856,7 @@ async fn what_a_read_finds_damaged_is_fetched_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scrubbing_is_seen_in_the_metrics() {
+async fn scrub_updates_metrics() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..4);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -885,7 +885,7 @@ async fn scrubbing_is_seen_in_the_metrics() {
 
 /// A node at capacity reports that and fetches no new chunks, but still repairs corrupt ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_capacity_fetches_only_what_it_had() {
+async fn full_node_repairs_only_existing_chunks() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..12);
     let small = |config| Config { capacity_bytes: 10_000, ..config };
@@ -905,8 +905,8 @@ async fn a_node_without_capacity_fetches_only_what_it_had() {
     // The corrupt chunk is repaired, and no new ones are fetched.
     let mut expected = bytes(&chunks);
     expected[9..].fill(Bytes::new());
-    let mended = async { while cluster.get(&node, &chunks).await != expected {} };
-    tokio::time::timeout(LONG, mended).await.unwrap();
+    let repaired = async { while cluster.get(&node, &chunks).await != expected {} };
+    tokio::time::timeout(LONG, repaired).await.unwrap();
     cluster.until(|| cluster.reported(0) == (9, 3)).await;
     node.stop().await;
 
@@ -919,18 +919,18 @@ async fn a_node_without_capacity_fetches_only_what_it_had() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_greets_the_members() {
+async fn node_sends_heartbeats() {
     let cluster = Cluster::new().await;
     let node = cluster.start(0).await;
     let id = *cluster.nodes[0].as_bytes();
     for _ in 0..2 {
-        cluster.until(|| cluster.members.greeted.lock().remove(&id)).await;
+        cluster.until(|| cluster.members.heartbeats.lock().remove(&id)).await;
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copies_are_for_the_holders_of_a_chunk_only() {
+async fn only_holders_may_pull_chunks() {
     let cluster = Cluster::new().await;
     let node = cluster.start(0).await;
     let chunk = chunk(1, 1000);
@@ -947,17 +947,17 @@ async fn copies_are_for_the_holders_of_a_chunk_only() {
         ProcessId::new("metadata", *cluster.nodes[1].as_bytes()).unwrap(),
         cluster.peer(SPARE),
     ] {
-        let refused = pull(&stranger).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied, "{stranger}");
-        assert_eq!(reason_of(&refused).unwrap().code, "NOT_A_SIBLING");
+        let rejected = pull(&stranger).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::PermissionDenied, "{stranger}");
+        assert_eq!(reason_of(&rejected).unwrap().code, "NOT_A_SIBLING");
     }
-    let answer = pull(&cluster.peer(1)).await.unwrap();
-    assert_eq!(answer.into_inner().chunks, [chunk.bytes().clone()]);
+    let response = pull(&cluster.peer(1)).await.unwrap();
+    assert_eq!(response.into_inner().chunks, [chunk.bytes().clone()]);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_starts_again_is_the_same_and_has_what_it_had() {
+async fn restart_keeps_identity_and_chunks() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..5);
     let node = cluster.start(0).await;
@@ -968,27 +968,27 @@ async fn a_node_that_starts_again_is_the_same_and_has_what_it_had() {
     let node = cluster.start(0).await;
     assert_eq!(cluster.get(&node, &chunks).await, bytes(&chunks));
     // The running node locks its volume.
-    let refused = open(cluster.config(0, "127.0.0.1:1")).err().unwrap();
-    assert!(matches!(refused, Error::Identity(IdentityError::Locked { .. })), "{refused}");
+    let rejected = open(cluster.config(0, "127.0.0.1:1")).err().unwrap();
+    assert!(matches!(rejected, Error::Identity(IdentityError::Locked { .. })), "{rejected}");
     node.stop().await;
 }
 
 #[tokio::test]
-async fn a_volume_of_another_cluster_or_node_is_refused() {
+async fn foreign_volume_is_rejected() {
     let (here, there) = (Cluster::new().await, Cluster::new().await);
     open(here.config(0, "")).unwrap().close();
-    let refused = async |config: Config| {
+    let rejected = async |config: Config| {
         // A node that starts by mistake would serve forever.
         tokio::time::timeout(LONG, run(config, Shutdown::new())).await.unwrap().unwrap_err()
     };
 
     let elsewhere = Config { descriptor: there.config(0, "").descriptor, ..here.config(0, "") };
-    let error = refused(elsewhere).await;
+    let error = rejected(elsewhere).await;
     assert!(matches!(error, Error::Identity(IdentityError::ForeignVolume { .. })), "{error}");
 
     // A fresh volume whose node is not in the descriptor.
     let fresh = Config { data_dir: here.dir.path().join("fresh"), ..here.config(0, "") };
-    let error = refused(fresh).await;
+    let error = rejected(fresh).await;
     assert!(matches!(error, Error::NotNamed(_)), "{error}");
 
     // The segments of one node under the identity of another.
@@ -996,7 +996,7 @@ async fn a_volume_of_another_cluster_or_node_is_refused() {
     for folder in ["segments", "index"] {
         coffer_simulation::copy_dir(&here.volume(0).join(folder), &mixed.data_dir.join(folder));
     }
-    let error = refused(mixed).await;
+    let error = rejected(mixed).await;
     assert!(matches!(error, Error::Damaged(_)), "{error}");
 
     // The original volume still opens.
@@ -1004,7 +1004,7 @@ async fn a_volume_of_another_cluster_or_node_is_refused() {
 }
 
 #[tokio::test]
-async fn a_descriptor_that_is_damaged_or_missing_is_refused() {
+async fn corrupt_or_missing_descriptor_is_rejected() {
     let cluster = Cluster::new().await;
     let config = cluster.config(0, "");
     let good = std::fs::read(&config.descriptor).unwrap();
@@ -1012,19 +1012,19 @@ async fn a_descriptor_that_is_damaged_or_missing_is_refused() {
         let mut bytes = good.clone();
         bytes[at] ^= 1;
         std::fs::write(&config.descriptor, bytes).unwrap();
-        let refused = open(config.clone()).err().unwrap();
+        let rejected = open(config.clone()).err().unwrap();
         assert!(
-            matches!(refused, Error::Malformed(_) | Error::Descriptor(_)),
-            "byte {at}: {refused}"
+            matches!(rejected, Error::Malformed(_) | Error::Descriptor(_)),
+            "byte {at}: {rejected}"
         );
     }
     std::fs::remove_file(&config.descriptor).unwrap();
-    let refused = open(config).err().unwrap();
-    assert!(matches!(refused, Error::ReadDescriptor { .. }), "{refused}");
+    let rejected = open(config).err().unwrap();
+    assert!(matches!(rejected, Error::ReadDescriptor { .. }), "{rejected}");
 }
 
 #[tokio::test]
-async fn an_address_that_is_taken_is_refused_and_the_volume_let_go() {
+async fn bind_failure_releases_volume() {
     let cluster = Cluster::new().await;
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = Config { listen: taken.local_addr().unwrap(), ..cluster.config(0, "") };
@@ -1034,7 +1034,7 @@ async fn an_address_that_is_taken_is_refused_and_the_volume_let_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn descriptors_are_followed_and_known_after_a_restart() {
+async fn descriptor_updates_survive_restart() {
     let cluster = Cluster::new().await;
     let spare = cluster.nodes[SPARE];
     let pull = async |node: &Running| {
@@ -1061,19 +1061,19 @@ async fn descriptors_are_followed_and_known_after_a_restart() {
 
 /// Otherwise the node would accept writes that readers never look for there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_taken_out_stops_and_says_why_and_does_not_start_again() {
+async fn removed_node_stops_and_cannot_restart() {
     let cluster = Cluster::new().await;
     let node = cluster.start(0).await;
     let id = cluster.nodes[0];
     cluster.change_descriptor(|next| next.nodes.retain(|it| it.id != id));
     let ended = tokio::time::timeout(LONG, node.task).await.unwrap().unwrap();
     assert!(matches!(ended, Err(Error::NotNamed(of)) if of == id), "{ended:?}");
-    let refused = open(cluster.config(0, "")).err().unwrap();
-    assert!(matches!(refused, Error::NotNamed(of) if of == id), "{refused}");
+    let rejected = open(cluster.config(0, "")).err().unwrap();
+    assert!(matches!(rejected, Error::NotNamed(of) if of == id), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_reads_and_restores_chunks_only_with_its_own_current_grant_from_a_member() {
+async fn backup_access_needs_valid_grant() {
     let cluster = Cluster::new().await;
     let (node, chunk) = (cluster.start(0).await, chunks(0..1).remove(0));
     // The node stores nothing before it knows log time.
@@ -1104,7 +1104,7 @@ async fn a_backup_reads_and_restores_chunks_only_with_its_own_current_grant_from
             grant,
         };
         let pulled =
-            client.clone().pull_chunks(pull).await.map(|answer| answer.into_inner().chunks);
+            client.clone().pull_chunks(pull).await.map(|response| response.into_inner().chunks);
         assert_eq!(pulled.ok(), is_valid.then(|| vec![chunk.bytes().clone()]));
     }
     node.stop().await;
@@ -1113,7 +1113,7 @@ async fn a_backup_reads_and_restores_chunks_only_with_its_own_current_grant_from
 /// A node that was removed while offline gets no descriptors. It rejects all requests for as long as the members do not
 /// recognise it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_no_member_knows_serves_nobody_until_one_does() {
+async fn unrecognised_node_suspends_serving() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..1);
     let node = cluster.start(0).await;
@@ -1121,25 +1121,25 @@ async fn a_node_that_no_member_knows_serves_nobody_until_one_does() {
     let pull = async || {
         let mut client =
             SiblingServiceClient::new(cluster.channel(&node.address, &cluster.peer(1)));
-        let answer = client
+        let response = client
             .pull_chunks(wire::PullChunksRequest { grant: Bytes::new(), chunk_ids: Vec::new() })
             .await;
-        answer.err().and_then(|refused| reason_of(&refused)).map(|reason| reason.code)
+        response.err().and_then(|rejected| reason_of(&rejected)).map(|reason| reason.code)
     };
     assert_eq!(pull().await, None);
-    for (disowned, expected) in
+    for (unknown_nodes, expected) in
         [(BTreeSet::from([cluster.nodes[0]]), Some("NOT_IN_DESCRIPTOR")), (BTreeSet::new(), None)]
     {
-        cluster.members.world().disowned = disowned;
-        let told = async { while pull().await.as_deref() != expected {} };
-        tokio::time::timeout(LONG, told).await.unwrap();
+        cluster.members.world().unknown_nodes = unknown_nodes;
+        let applied = async { while pull().await.as_deref() != expected {} };
+        tokio::time::timeout(LONG, applied).await.unwrap();
     }
     node.stop().await;
 }
 
 /// Some chunks are only on a previous holder, and some on a node that is in no layout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_holder_has_is_fetched_from_former_holders_and_from_all_others() {
+async fn repair_falls_back_to_non_holders() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..8);
     let (former, spare) = (cluster.start(2).await, cluster.start(SPARE).await);
@@ -1157,7 +1157,7 @@ async fn what_no_holder_has_is_fetched_from_former_holders_and_from_all_others()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_known_to_be_missing_comes_while_no_member_answers() {
+async fn repair_continues_while_members_are_down() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..3);
     let (node, sibling) = (cluster.start(0).await, cluster.start(1).await);
@@ -1165,21 +1165,21 @@ async fn what_is_known_to_be_missing_comes_while_no_member_answers() {
     cluster.until(|| (0..2).all(|at| cluster.reported(at) == (0, 3))).await;
     cluster.servers.request("the test wants it");
     cluster.put(&sibling, 1, &chunks).await;
-    let came = async { while cluster.get(&node, &chunks).await != bytes(&chunks) {} };
-    tokio::time::timeout(LONG, came).await.unwrap();
+    let fetched = async { while cluster.get(&node, &chunks).await != bytes(&chunks) {} };
+    tokio::time::timeout(LONG, fetched).await.unwrap();
     node.stop().await;
     sibling.stop().await;
 }
 
 /// Configures continuous reconciliation.
-fn always_comparing(config: Config) -> Config {
+fn always_reconciling(config: Config) -> Config {
     Config { compare_every: Duration::from_millis(100), ..config }
 }
 
 /// One of three nodes is replaced after all receipts have expired. The old node deletes its replicas only after the new
 /// holders have proven their shares.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_layout_moves_data_and_the_old_copy_goes_after_the_new_one_is_proven() {
+async fn rebalance_deletes_old_replica_after_proof() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..20);
     let mut nodes = Vec::new();
@@ -1191,11 +1191,11 @@ async fn a_layout_moves_data_and_the_old_copy_goes_after_the_new_one_is_proven()
     cluster.members.feed().extend(ids(&chunks));
     cluster.until(|| (0..3).all(|at| cluster.reported(at) == (20, 0))).await;
     // Block reconciliation and proofs while the layout and log time change.
-    cluster.members.world().is_away = true;
+    cluster.members.world().is_unavailable = true;
     cluster.change_layout(&[1, 2, SPARE]);
     let begin = cluster.members.world().time.plus_ms(2 * HOLD_MS);
     cluster.members.world().time = begin;
-    cluster.members.world().is_away = false;
+    cluster.members.world().is_unavailable = false;
     let has_proven = |at: usize| {
         let world = cluster.members.world();
         world
@@ -1225,7 +1225,7 @@ async fn a_layout_moves_data_and_the_old_copy_goes_after_the_new_one_is_proven()
 
 /// No proof is sent while a chunk is missing, and a proof is retried until a member accepts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_share_is_proven_only_when_all_of_it_is_here() {
+async fn share_is_proven_only_when_complete() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..7);
     let (node, sibling) = (cluster.start(0).await, cluster.start(1).await);
@@ -1242,15 +1242,15 @@ async fn a_share_is_proven_only_when_all_of_it_is_here() {
     let before = cluster.report_of(0).report;
     cluster.until(|| cluster.report_of(0).report != before).await;
     assert_eq!(proofs(0), []);
-    cluster.members.world().is_away = true;
+    cluster.members.world().is_unavailable = true;
     cluster.put(&sibling, 1, &chunks[6..]).await;
     cluster.until(|| (0..2).all(|at| cluster.reported(at) == (7, 0))).await;
     assert_eq!(proofs(0), []);
-    cluster.members.world().is_away = false;
+    cluster.members.world().is_unavailable = false;
     cluster.until(|| proofs(0) == [(2, 7)] && proofs(1) == [(2, 7)]).await;
     // After a restart, the proof is repeated only for a later position.
     node.stop().await;
-    let node = cluster.start_with(0, always_comparing).await;
+    let node = cluster.start_with(0, always_reconciling).await;
     let more = chunk(9, 1000);
     cluster.put(&node, 0, std::slice::from_ref(&more)).await;
     cluster.members.feed().push(more.id());
@@ -1262,10 +1262,10 @@ async fn a_share_is_proven_only_when_all_of_it_is_here() {
 
 /// Uncommitted and purged chunks are deleted once their receipts expire, and no earlier. All others stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nothing_names_is_forgotten_when_its_receipts_have_run_out() {
+async fn unreferenced_chunks_are_deleted_after_receipts_expire() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..9);
-    let node = cluster.start_with(0, always_comparing).await;
+    let node = cluster.start_with(0, always_reconciling).await;
     cluster.put(&node, 0, &chunks).await;
     cluster.members.feed().extend(ids(&chunks[..6]));
     cluster.members.world().purged.extend(ids(&chunks[4..6]));
@@ -1285,12 +1285,12 @@ async fn what_nothing_names_is_forgotten_when_its_receipts_have_run_out() {
 
 /// Compaction frees the space of deleted chunks, and the metrics show it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_room_of_what_was_forgotten_is_given_back() {
+async fn deleted_chunks_free_disk_space() {
     let cluster = Cluster::new().await;
     let chunks: Vec<_> = (0..24).map(|name| chunk(name, 1 << 20)).collect();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let config = always_comparing(cluster.config(0, &address));
+    let config = always_reconciling(cluster.config(0, &address));
     let config = Config { compact_every: Duration::from_millis(100), ..config };
     let node = open(config).unwrap();
     let (metrics, shutdown) = (node.watch.metrics(), Shutdown::new());
@@ -1322,7 +1322,7 @@ async fn the_room_of_what_was_forgotten_is_given_back() {
 
 /// Reconciliation finds chunks that were lost before the feed cursor.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_finds_what_the_feed_does_not_say_again() {
+async fn startup_reconciliation_finds_lost_chunks() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..5);
     let (node, sibling) = (cluster.start(0).await, cluster.start(1).await);
@@ -1335,7 +1335,7 @@ async fn a_start_finds_what_the_feed_does_not_say_again() {
     std::fs::remove_dir_all(cluster.volume(0).join("segments")).unwrap();
     std::fs::remove_dir_all(cluster.volume(0).join("index")).unwrap();
     let index = Index::open(&cluster.volume(0).join("index")).unwrap();
-    index.note(&crate::index::Notes { cursor: Some(5), ..Default::default() }).unwrap();
+    index.note(&crate::index::ChunkUpdates { cursor: Some(5), ..Default::default() }).unwrap();
     drop(index);
     let node = cluster.start(0).await;
     cluster.until(|| cluster.reported(0) == (5, 0)).await;
@@ -1365,7 +1365,7 @@ fn bare_channel(cluster: &Cluster, address: &str) -> Channel {
 /// A caller without a certificate can put, get and renew with a ticket on the client port, and do nothing else on
 /// either port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it() {
+async fn client_port_serves_only_chunk_calls() {
     let cluster = Cluster::new().await;
     let node = open_to_clients(&cluster).await;
     assert_eq!(cluster.report_of(0).client_address, node.client_address);
@@ -1389,34 +1389,34 @@ async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it(
     // The client port serves what the ticket allows.
     let channel = bare_channel(&cluster, &node.client_address);
     let mut client = ChunkServiceClient::new(channel.clone());
-    let stored = client.put_chunks(cluster.proven(put.clone())).await.unwrap().into_inner().stored;
+    let stored = client.put_chunks(cluster.with_proof(put.clone())).await.unwrap().into_inner().stored;
     let key = |id| cluster.descriptor.node_key(id);
     for stored in &stored {
         Receipt::verify(&stored.receipts[0], &cluster.id, key).unwrap();
     }
-    let fetched = client.get_chunks(cluster.proven(get.clone())).await.unwrap().into_inner();
+    let fetched = client.get_chunks(cluster.with_proof(get.clone())).await.unwrap().into_inner();
     for (fetched, id) in fetched.fetched.into_iter().zip(&ids) {
         SealedChunk::check(*id, fetched.data).unwrap();
     }
-    client.renew_receipts(cluster.proven(renew)).await.unwrap();
+    client.renew_receipts(cluster.with_proof(renew)).await.unwrap();
     // Calls without a session or ticket are rejected.
-    let refused = client.put_chunks(put.clone()).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unauthenticated);
+    let rejected = client.put_chunks(put.clone()).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::Unauthenticated);
     let none = pb::GetChunksRequest { ticket: Bytes::new(), ..get.clone() };
-    let refused = client.get_chunks(cluster.proven(none)).await.unwrap_err();
-    assert_eq!(reason_of(&refused).unwrap().code, "TICKET_FORGED");
+    let rejected = client.get_chunks(cluster.with_proof(none)).await.unwrap_err();
+    assert_eq!(reason_of(&rejected).unwrap().code, "TICKET_FORGED");
     // The sibling and health services are absent, with or without a certificate.
     let sibling = cluster.channel(&node.client_address, &cluster.peer(1));
     for channel in [channel, sibling] {
         let pull = wire::PullChunksRequest { grant: Bytes::new(), chunk_ids: as_bytes.clone() };
-        let refused = SiblingServiceClient::new(channel.clone()).pull_chunks(pull).await;
-        assert_eq!(refused.unwrap_err().code(), Code::Unimplemented);
+        let rejected = SiblingServiceClient::new(channel.clone()).pull_chunks(pull).await;
+        assert_eq!(rejected.unwrap_err().code(), Code::Unimplemented);
         assert!(is_ready(channel).await.is_err());
     }
     // The internal port rejects every connection without a certificate.
     let channel = bare_channel(&cluster, &node.address);
-    let refused = ChunkServiceClient::new(channel).get_chunks(cluster.proven(get)).await;
-    assert!(reason_of(&refused.unwrap_err()).is_none(), "it must not even be answered");
+    let rejected = ChunkServiceClient::new(channel).get_chunks(cluster.with_proof(get)).await;
+    assert!(reason_of(&rejected.unwrap_err()).is_none(), "it must not even be answered");
     // A node without a client port reports no client address.
     let closed = cluster.start(1).await;
     assert_eq!(cluster.report_of(1).client_address, "");
@@ -1426,7 +1426,7 @@ async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it(
 
 /// Stolen, tampered, forged, expired and foreign tickets are rejected on the client port and logged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_written_down() {
+async fn invalid_tickets_are_rejected_and_audited() {
     let cluster = Cluster::new().await;
     let node = open_to_clients(&cluster).await;
     let chunks = chunks(0..2);
@@ -1442,11 +1442,11 @@ async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_writte
         expires_unix_ms: now_unix_ms() + 60_000,
     };
     let put = |ticket: Bytes, chunks: &[SealedChunk<Bytes>]| {
-        cluster.proven(pb::PutChunksRequest { ticket, chunks: bytes(chunks), layout_version: 0 })
+        cluster.with_proof(pb::PutChunksRequest { ticket, chunks: bytes(chunks), layout_version: 0 })
     };
     let get = |ticket: Bytes, id: &ChunkId| {
         let chunk_ids = vec![Bytes::copy_from_slice(id.as_bytes())];
-        cluster.proven(pb::GetChunksRequest { ticket, chunk_ids })
+        cluster.with_proof(pb::GetChunksRequest { ticket, chunk_ids })
     };
     let signed = |ticket: &Ticket| Bytes::from(ticket.sign(&member()));
     client.put_chunks(put(signed(&good), &chunks[..1])).await.unwrap();
@@ -1462,7 +1462,7 @@ async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_writte
         let (_, signature): (Vec<u8>, Signature) = decode("ticket", &signed(&good)).unwrap();
         Bytes::from(encode(&(encode(&wide), signature)))
     };
-    let mut answers = vec![
+    let mut responses = vec![
         ("TICKET_FOREIGN", client.put_chunks(put(signed(&stolen), &chunks)).await.err()),
         ("TICKET_EXPIRED", client.put_chunks(put(signed(&expired), &chunks)).await.err()),
         ("TICKET_FOREIGN", client.put_chunks(put(signed(&foreign), &chunks)).await.err()),
@@ -1471,17 +1471,17 @@ async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_writte
         ("TICKET_NOT_ALLOWED", client.put_chunks(put(signed(&reading), &chunks)).await.err()),
         ("TICKET_FORGED", client.put_chunks(put(good.sign(&thief).into(), &chunks)).await.err()),
     ];
-    answers.push((
+    responses.push((
         "TICKET_NOT_ALLOWED",
         client.get_chunks(get(signed(&reading), &ids[1])).await.err(),
     ));
-    answers
+    responses
         .push(("TICKET_NOT_ALLOWED", client.get_chunks(get(signed(&good), &ids[0])).await.err()));
     let mut expected = Vec::new();
-    for (reason, refused) in answers {
-        let refused = refused.unwrap_or_else(|| panic!("{reason} was not refused"));
-        assert_eq!(reason_of(&refused).map(|it| it.code).as_deref(), Some(reason));
-        assert_eq!(refused.code(), Code::PermissionDenied, "{reason}");
+    for (reason, rejected) in responses {
+        let rejected = rejected.unwrap_or_else(|| panic!("{reason} was not refused"));
+        assert_eq!(reason_of(&rejected).map(|it| it.code).as_deref(), Some(reason));
+        assert_eq!(rejected.code(), Code::PermissionDenied, "{reason}");
         expected.push(reason.to_owned());
     }
     node.stop().await;
@@ -1499,7 +1499,7 @@ async fn tickets_that_are_not_good_are_refused_at_the_door_of_clients_and_writte
 
 /// Once a member reports a session closed, both ports reject its tickets within seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_was_closed_is_served_no_more() {
+async fn closed_session_is_rejected() {
     let cluster = Cluster::new().await;
     let node = open_to_clients(&cluster).await;
     let chunks = chunks(0..2);
@@ -1510,23 +1510,23 @@ async fn a_session_that_was_closed_is_served_no_more() {
         chunks: bytes(&chunks),
         layout_version: 0,
     };
-    client.put_chunks(cluster.proven(put.clone())).await.unwrap();
+    client.put_chunks(cluster.with_proof(put.clone())).await.unwrap();
     let key = Bytes::copy_from_slice(session().public_key().as_bytes());
     cluster.members.world().closed.insert(key);
-    let refused = async {
+    let rejected = async {
         loop {
-            match client.put_chunks(cluster.proven(put.clone())).await {
+            match client.put_chunks(cluster.with_proof(put.clone())).await {
                 Ok(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-                Err(refused) => return refused,
+                Err(rejected) => return rejected,
             }
         }
     };
-    let refused = tokio::time::timeout(LONG, refused).await.unwrap();
+    let rejected = tokio::time::timeout(LONG, rejected).await.unwrap();
     let expected = (Code::Unauthenticated, "SESSION_CLOSED".to_owned());
-    assert_eq!((refused.code(), reason_of(&refused).unwrap().code), expected);
-    let through_gateway = cluster.client(&node).put_chunks(cluster.proven(put.clone())).await;
-    let refused = through_gateway.unwrap_err();
-    assert_eq!((refused.code(), reason_of(&refused).unwrap().code), expected);
+    assert_eq!((rejected.code(), reason_of(&rejected).unwrap().code), expected);
+    let through_gateway = cluster.client(&node).put_chunks(cluster.with_proof(put.clone())).await;
+    let rejected = through_gateway.unwrap_err();
+    assert_eq!((rejected.code(), reason_of(&rejected).unwrap().code), expected);
     node.stop().await;
     let text = std::fs::read_to_string(cluster.dir.path().join("audit.jsonl")).unwrap();
     let last = text.lines().last().unwrap();
@@ -1537,7 +1537,7 @@ async fn a_session_that_was_closed_is_served_no_more() {
 /// session. A later ticket works.
 /// Proves S59 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ticket_ends_with_the_access_it_was_given_for() {
+async fn ticket_is_revoked_with_access() {
     let cluster = Cluster::new().await;
     let nodes = [cluster.start(0).await, cluster.start(1).await, cluster.start(2).await];
     let chunks = chunks(0..2);
@@ -1548,23 +1548,23 @@ async fn a_ticket_ends_with_the_access_it_was_given_for() {
         let ticket = cluster.ticket_until(grant(), expires);
         let chunk_ids = ids(&chunks).iter().map(|id| id.as_bytes().to_vec().into()).collect();
         let request = pb::GetChunksRequest { ticket, chunk_ids };
-        cluster.client(node).get_chunks(cluster.proven(request)).await
+        cluster.client(node).get_chunks(cluster.with_proof(request)).await
     };
     get(&nodes[0], now + 60_000).await.unwrap();
     cluster.members.world().void_until_ms = now + 60_000;
-    let refused = async {
+    let rejected = async {
         loop {
             match get(&nodes[0], now + 60_000).await {
                 Ok(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-                Err(refused) => return refused,
+                Err(rejected) => return rejected,
             }
         }
     };
-    let refused = tokio::time::timeout(LONG, refused).await.unwrap();
-    assert_eq!(reason_of(&refused).unwrap().code, "TICKET_EXPIRED");
+    let rejected = tokio::time::timeout(LONG, rejected).await.unwrap();
+    assert_eq!(reason_of(&rejected).unwrap().code, "TICKET_EXPIRED");
     get(&nodes[0], now + 60_001).await.unwrap();
-    let refused = get(&nodes[2], now + 60_000).await.unwrap_err();
-    assert_eq!(reason_of(&refused).unwrap().code, "TICKET_EXPIRED");
+    let rejected = get(&nodes[2], now + 60_000).await.unwrap_err();
+    assert_eq!(reason_of(&rejected).unwrap().code, "TICKET_EXPIRED");
     for node in nodes {
         node.stop().await;
     }
@@ -1574,10 +1574,10 @@ async fn a_ticket_ends_with_the_access_it_was_given_for() {
 /// reports the divergence and resumes when the log returns. The fake member releases every unknown chunk, as an earlier
 /// release would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_began_anew_have_a_node_forget_nothing() {
+async fn metadata_rollback_suspends_garbage_collection() {
     let cluster = Cluster::new().await;
     cluster.members.world().log = vec![[1; 32]; 5];
-    let node = cluster.start_with(0, always_comparing).await;
+    let node = cluster.start_with(0, always_reconciling).await;
     let chunks = chunks(0..6);
     cluster.put(&node, 0, &chunks).await;
     cluster.members.feed().extend(ids(&chunks));
@@ -1589,7 +1589,7 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
     cluster.members.world().log = vec![[2; 32]; 9];
     cluster.members.world().time = START.plus_ms(HOLD_MS + 60_000);
     for _ in 0..2 {
-        let node = cluster.start_with(0, always_comparing).await;
+        let node = cluster.start_with(0, always_reconciling).await;
         cluster.until(|| cluster.report_of(0).other_log).await;
         cluster.until(|| cluster.report_of(0).surplus_chunks == 6).await;
         // Wait for many reconciliation passes.
@@ -1605,7 +1605,7 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
     cluster.members.feed().extend(ids(&chunks));
     cluster.members.world().log = vec![[1; 32]; 6];
     cluster.members.world().purged.extend(ids(&chunks[5..]));
-    let node = cluster.start_with(0, always_comparing).await;
+    let node = cluster.start_with(0, always_reconciling).await;
     cluster.until(|| cluster.reported(0) == (5, 0) && !cluster.report_of(0).other_log).await;
     assert_eq!(cluster.get(&node, &chunks[..5]).await, bytes(&chunks[..5]));
     node.stop().await;
@@ -1614,7 +1614,7 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
     cluster.members.feed().truncate(2);
     cluster.members.world().log = vec![[3; 32]; 9];
     std::fs::remove_dir_all(cluster.volume(0).join("index")).unwrap();
-    let node = cluster.start_with(0, always_comparing).await;
+    let node = cluster.start_with(0, always_reconciling).await;
     cluster.until(|| cluster.reported(0) == (2, 0)).await;
     assert_eq!(cluster.get(&node, &chunks[..2]).await, bytes(&chunks[..2]));
     node.stop().await;
@@ -1623,7 +1623,7 @@ async fn members_that_began_anew_have_a_node_forget_nothing() {
 /// Chunks committed after a rollback, at positions before the node's cursor, are replicated at once, even if the
 /// members send no mark.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_committed_after_the_members_went_back_is_fetched() {
+async fn commits_after_rollback_are_replicated() {
     let cluster = Cluster::new().await;
     let (node, sibling) = (cluster.start(0).await, cluster.start(1).await);
     let chunks = chunks(0..8);
@@ -1644,7 +1644,7 @@ async fn what_is_committed_after_the_members_went_back_is_fetched() {
 
 /// A rolling restart must wait for repair: the new node is unready while the only holder is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_is_ready_once_what_it_lacked_has_come() {
+async fn node_is_ready_after_catching_up() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..20);
     let first = cluster.start(0).await;
@@ -1669,7 +1669,7 @@ async fn a_node_is_ready_once_what_it_lacked_has_come() {
 
 /// A long recovery must not fail the liveness probe. A FIFO blocks the open, on a single-threaded runtime.
 #[tokio::test]
-async fn a_node_is_alive_while_its_volume_is_opened() {
+async fn node_is_live_while_opening_volume() {
     let cluster = Cluster::new().await;
     let pipe = cluster.dir.path().join("pipe");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
@@ -1679,7 +1679,7 @@ async fn a_node_is_alive_while_its_volume_is_opened() {
         descriptor: pipe.clone(),
         ..cluster.config(0, "127.0.0.1:1")
     };
-    let opening = tokio::spawn(async move { open_alive(config, &Shutdown::new()).await });
+    let opening = tokio::spawn(async move { open_with_liveness(config, &Shutdown::new()).await });
     let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     let alive = async {
         loop {
@@ -1697,7 +1697,7 @@ async fn a_node_is_alive_while_its_volume_is_opened() {
 
 /// Shutdown does not wait for an index rebuild.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_reads_its_segments_stops_when_it_is_told_to() {
+async fn shutdown_interrupts_index_rebuild() {
     let cluster = Cluster::new().await;
     let node = cluster.start(0).await;
     cluster.put(&node, 0, &chunks(0..6)).await;
@@ -1715,7 +1715,7 @@ async fn a_node_that_reads_its_segments_stops_when_it_is_told_to() {
 
 /// The members and clients are an hour ahead of the node. It serves them anyway and reports its clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_clock_is_wrong_serves_clients() {
+async fn node_with_clock_skew_serves_clients() {
     let cluster = Cluster::new().await;
     let ahead = now_unix_ms() + 3_600_000;
     cluster.members.world().time = LogTime::from_unix_ms(ahead);
@@ -1726,17 +1726,17 @@ async fn a_node_whose_clock_is_wrong_serves_clients() {
         let grant = Grant::Write { home, bytes_max: 1 << 20 };
         let ticket = cluster.ticket_until(grant, expires_unix_ms);
         let message = pb::PutChunksRequest { ticket, chunks: bytes(&chunks), layout_version: 0 };
-        cluster.proven_until(message, expires_unix_ms)
+        cluster.with_proof_until(message, expires_unix_ms)
     };
     cluster.client(&node).put_chunks(until(ahead + 60_000)).await.unwrap();
     // The second call uses the cached verification.
     cluster.client(&node).put_chunks(until(ahead + 60_000)).await.unwrap();
     // A proof that is valid by neither clock is rejected.
     for expires in [ahead - 1_800_000, ahead + 3_600_000] {
-        let refused = cluster.client(&node).put_chunks(until(expires)).await.unwrap_err();
-        assert_eq!(reason_of(&refused).unwrap().code, "SESSION_PROOF_EXPIRED");
+        let rejected = cluster.client(&node).put_chunks(until(expires)).await.unwrap_err();
+        assert_eq!(reason_of(&rejected).unwrap().code, "SESSION_PROOF_EXPIRED");
     }
-    let told = cluster.report_of(0).process.unwrap().clock_ms;
-    assert!(told.abs_diff(now_unix_ms()) < 600_000, "{told}");
+    let clock_ms = cluster.report_of(0).process.unwrap().clock_ms;
+    assert!(clock_ms.abs_diff(now_unix_ms()) < 600_000, "{clock_ms}");
     node.stop().await;
 }

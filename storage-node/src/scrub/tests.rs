@@ -17,18 +17,18 @@ const MIB: u64 = 1 << 20;
 const LENGTH: usize = 928;
 const RECORD: u64 = (LENGTH + RECORD_HEADER_BYTES) as u64;
 
-fn shard(share: u32) -> ShardKey {
+fn shard(position: u32) -> ShardKey {
     let mut id = [0xff; 32];
-    id[..4].copy_from_slice(&share.to_be_bytes());
+    id[..4].copy_from_slice(&position.to_be_bytes());
     ShardKey::replica(ChunkId::from_bytes(id))
 }
 
 #[test]
-fn a_shard_waits_for_its_time_and_for_the_reads_before_it() {
+fn pause_respects_schedule_and_rate_limit() {
     let pace = Pace { pass: 8 * DAY, bytes_per_second: 20 * MIB };
     let (none, second) = (Duration::ZERO, Duration::from_secs(1));
     let half = 1 << 31;
-    for (share, elapsed, read, since, expected) in [
+    for (position, elapsed, read, since, expected) in [
         // The shard waits until it is due.
         (0, none, 0, none, none),
         (half, none, 0, none, 4 * DAY),
@@ -43,8 +43,8 @@ fn a_shard_waits_for_its_time_and_for_the_reads_before_it() {
         (half, DAY, 20 * MIB, none, 3 * DAY),
         (0, DAY, u64::MAX, none, Duration::from_nanos(u64::MAX)),
     ] {
-        let pause = pace.pause(&shard(share), elapsed, read, since);
-        assert_eq!(pause, expected, "{share} after {elapsed:?}, {read} bytes {since:?} ago");
+        let pause = pace.pause(&shard(position), elapsed, read, since);
+        assert_eq!(pause, expected, "{position} after {elapsed:?}, {read} bytes {since:?} ago");
     }
     let stopped = Pace { pass: DAY, bytes_per_second: 0 };
     assert!(stopped.pause(&shard(0), none, 1, none) >= second, "a zero rate must not divide by zero");
@@ -52,40 +52,40 @@ fn a_shard_waits_for_its_time_and_for_the_reads_before_it() {
 
 /// Checks both limits over random shards and read times, on a simulated clock.
 #[test]
-fn a_pass_is_never_faster_than_it_may_be() {
+fn pass_never_exceeds_limits() {
     for seed in 1..=50_u64 {
-        let mut dice = Rng::with_seed(seed);
+        let mut rng = Rng::with_seed(seed);
         let pace = Pace {
-            pass: Duration::from_secs(dice.u64(..5000)),
-            bytes_per_second: 1 + dice.u64(..2 * MIB),
+            pass: Duration::from_secs(rng.u64(..5000)),
+            bytes_per_second: 1 + rng.u64(..2 * MIB),
         };
         let mut ids: Vec<u32> =
-            (0..200).map(|_| u32::try_from(dice.u64(..1 << 32)).unwrap()).collect();
+            (0..200).map(|_| u32::try_from(rng.u64(..1 << 32)).unwrap()).collect();
         ids.sort_unstable();
         let (mut now, mut last, mut read, mut total) = (Duration::ZERO, Duration::ZERO, 0, 0);
         for id in ids {
             now += pace.pause(&shard(id), now, read, now - last);
-            let due = part_of(pace.pass, share(&shard(id)));
+            let due = part_of(pace.pass, id_position(&shard(id)));
             assert!(now >= due, "seed {seed}: at {now:?} instead of {due:?}");
             // The bytes read so far stay within the rate limit.
             let seconds = now.as_secs_f64() + 1e-3;
             let allowed = seconds * pace.bytes_per_second as f64;
             assert!(total as f64 <= allowed, "seed {seed}: {total} bytes in {now:?}");
-            (last, read) = (now, dice.u64(..MIB));
+            (last, read) = (now, rng.u64(..MIB));
             total += read;
-            now += Duration::from_millis(dice.u64(..200));
+            now += Duration::from_millis(rng.u64(..200));
         }
     }
 }
 
-struct Bench {
+struct Fixture {
     platter: Platter,
     index: TempDir,
     /// In scrub order.
     chunks: Vec<SealedChunk<Bytes>>,
 }
 
-impl Bench {
+impl Fixture {
     fn new(count: u64) -> Self {
         let mut chunks: Vec<_> = (0..count).map(|name| chunk(name, LENGTH)).collect();
         chunks.sort_unstable_by_key(SealedChunk::id);
@@ -134,24 +134,24 @@ async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
 
 /// Corruption after the saved position is found by the resumed pass, and corruption before it by the next.
 #[tokio::test(start_paused = true)]
-async fn a_pass_goes_on_where_it_stood_before_a_restart() {
-    let bench = Bench::new(40);
-    let opened = bench.open();
-    opened.store.put(bench.chunks.clone(), START).await.unwrap();
+async fn pass_resumes_after_restart() {
+    let fixture = Fixture::new(40);
+    let opened = fixture.open();
+    opened.store.put(fixture.chunks.clone(), START).await.unwrap();
     let position = scrub(&opened.store, 10 * RECORD).await;
-    let tenth = ShardKey::replica(bench.chunks[9].id());
+    let tenth = ShardKey::replica(fixture.chunks[9].id());
     assert_eq!(opened.store.index().pass().unwrap().unwrap().after, Some(tenth));
     let id = u32::from(tenth.chunk.as_bytes()[0]);
     assert_eq!(position, i64::from(id * 100 / 256));
     opened.close();
 
-    bench.platter.rot(0, bench.payload(3));
-    bench.platter.rot(0, bench.payload(20));
-    let opened = bench.open();
+    fixture.platter.rot(0, fixture.payload(3));
+    fixture.platter.rot(0, fixture.payload(20));
+    let opened = fixture.open();
     scrub(&opened.store, 30 * RECORD).await;
-    assert_eq!(opened.missing(), [bench.chunks[20].id()]);
+    assert_eq!(opened.missing(), [fixture.chunks[20].id()]);
     scrub(&opened.store, 4 * RECORD).await;
-    assert_eq!(opened.missing(), [bench.chunks[3].id(), bench.chunks[20].id()]);
+    assert_eq!(opened.missing(), [fixture.chunks[3].id(), fixture.chunks[20].id()]);
     assert_eq!(opened.store.corrupt(), 2);
     // Quarantined chunks are not read again.
     scrub(&opened.store, 72 * RECORD).await;
@@ -160,13 +160,13 @@ async fn a_pass_goes_on_where_it_stood_before_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_goes_back_does_not_stop_scrubbing() {
-    let bench = Bench::new(5);
-    let opened = bench.open();
-    opened.store.put(bench.chunks.clone(), START).await.unwrap();
+async fn clock_regression_does_not_stall_scrub() {
+    let fixture = Fixture::new(5);
+    let opened = fixture.open();
+    opened.store.put(fixture.chunks.clone(), START).await.unwrap();
     let began_unix_ms = now_unix_ms() + 1_000_000_000_000;
-    let after = Some(ShardKey::replica(bench.chunks[1].id()));
-    opened.store.index().set_pass(&Pass { began_unix_ms, after }).unwrap();
+    let after = Some(ShardKey::replica(fixture.chunks[1].id()));
+    opened.store.index().set_pass(&ScrubPass { began_unix_ms, after }).unwrap();
     let meters = Meters::new(&Metrics::new("storage", [], []).unwrap()).unwrap();
     let mut scrubber = Scrubber::new(opened.store.clone(), ONE_A_SECOND, meters).unwrap();
     assert!(scrubber.elapsed() < DAY);
@@ -179,18 +179,18 @@ async fn a_clock_that_goes_back_does_not_stop_scrubbing() {
 /// Corrupts each byte of an extension record in turn, then rebuilds the index. The lease survives only if a scrub ran
 /// in between.
 #[tokio::test(start_paused = true)]
-async fn a_rotten_extension_is_found_and_its_promise_written_anew() {
+async fn corrupt_extension_record_is_rewritten() {
     let later = START.plus_ms(3_600_000);
     for (at, is_scrubbed) in
         (0..RECORD_HEADER_BYTES as u64).map(|at| (at, true)).chain([(9, false)])
     {
-        let bench = Bench::new(3);
-        let opened = bench.open();
-        opened.store.put(bench.chunks.clone(), START).await.unwrap();
-        let chunk = bench.chunks[1].id();
+        let fixture = Fixture::new(3);
+        let opened = fixture.open();
+        opened.store.put(fixture.chunks.clone(), START).await.unwrap();
+        let chunk = fixture.chunks[1].id();
         opened.store.extend(vec![chunk], later).await.unwrap();
-        opened.store.extend(vec![bench.chunks[2].id()], later).await.unwrap();
-        bench.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD + at);
+        opened.store.extend(vec![fixture.chunks[2].id()], later).await.unwrap();
+        fixture.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD + at);
         let gap = SEGMENT_HEADER_BYTES + 3 * RECORD;
         assert_eq!(opened.store.chain(0).unwrap().gaps, [gap], "byte {at}");
         if is_scrubbed {
@@ -205,8 +205,8 @@ async fn a_rotten_extension_is_found_and_its_promise_written_anew() {
             assert_eq!((damaged.get(), opened.store.index().indexed(0).unwrap()), (1, end));
         }
         opened.close();
-        std::fs::remove_dir_all(bench.index.path()).unwrap();
-        let opened = bench.open();
+        std::fs::remove_dir_all(fixture.index.path()).unwrap();
+        let opened = fixture.open();
         let row = opened.store.index().location(&ShardKey::replica(chunk)).unwrap().unwrap();
         assert_eq!(row.keep_until, if is_scrubbed { later } else { START }, "byte {at}");
         opened.close();
@@ -214,13 +214,13 @@ async fn a_rotten_extension_is_found_and_its_promise_written_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pass_ends_with_a_look_at_all_records() {
-    let bench = Bench::new(3);
-    let opened = bench.open();
-    opened.store.put(bench.chunks.clone(), START).await.unwrap();
+async fn pass_ends_with_record_check() {
+    let fixture = Fixture::new(3);
+    let opened = fixture.open();
+    opened.store.put(fixture.chunks.clone(), START).await.unwrap();
     let later = START.plus_ms(3_600_000);
-    opened.store.extend(vec![bench.chunks[0].id()], later).await.unwrap();
-    bench.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD + 20);
+    opened.store.extend(vec![fixture.chunks[0].id()], later).await.unwrap();
+    fixture.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD + 20);
     let meters = Meters::new(&Metrics::new("storage", [], []).unwrap()).unwrap();
     let damaged = meters.damaged_records.clone();
     let shutdown = Shutdown::new();

@@ -31,26 +31,26 @@ fn session() -> Key {
 }
 
 /// A node's services on an in-memory disk. Field order closes the store after the services drop it.
-struct Bench {
+struct Fixture {
     service: Service<Platter>,
     platter: Platter,
     opened: Opened<Platter>,
     _index: TempDir,
 }
 
-impl Bench {
+impl Fixture {
     /// A node that knows log time.
     fn new() -> Self {
-        let bench = Self::without_time();
-        bench.service.0.clock.learn(START);
-        bench
+        let fixture = Self::without_time();
+        fixture.service.0.clock.learn(START);
+        fixture
     }
 
     fn without_time() -> Self {
-        Self::offering(u64::MAX)
+        Self::with_capacity(u64::MAX)
     }
 
-    fn offering(capacity_bytes: u64) -> Self {
+    fn with_capacity(capacity_bytes: u64) -> Self {
         let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
         let sizes = Sizes { segment_bytes: 8 << 20, hold_ms: HOLD_MS, capacity_bytes };
         let opened =
@@ -61,7 +61,7 @@ impl Bench {
         );
         let cluster = kit::cluster(index.path(), descriptor);
         let clock = Arc::new(LogClock::new(HOLD_MS));
-        let served = Served::new(opened.store.clone(), clock, cluster, Arc::default(), NODE);
+        let served = ServiceState::new(opened.store.clone(), clock, cluster, Arc::default(), NODE);
         let metrics = Metrics::new("storage", [], []).unwrap();
         let (gateways, _) = Callers::both(&metrics).unwrap();
         let service = Service(Arc::new(served), gateways);
@@ -69,31 +69,31 @@ impl Bench {
     }
 
     async fn put(&self, ticket: Vec<u8>, chunks: Vec<Bytes>) -> Result<Vec<pb::Stored>, Status> {
-        self.put_by(0, ticket, chunks).await
+        self.put_with_layout(0, ticket, chunks).await
     }
 
     /// Puts chunks with the given layout version.
-    async fn put_by(
+    async fn put_with_layout(
         &self,
         layout_version: u64,
         ticket: Vec<u8>,
         chunks: Vec<Bytes>,
     ) -> Result<Vec<pb::Stored>, Status> {
         let message = pb::PutChunksRequest { ticket: ticket.into(), chunks, layout_version };
-        let answer = self.service.put_chunks(proven(message, &proof())).await?;
-        Ok(answer.into_inner().stored)
+        let response = self.service.put_chunks(with_proof(message, &proof())).await?;
+        Ok(response.into_inner().stored)
     }
 
     async fn get(&self, ticket: Vec<u8>, ids: &[ChunkId]) -> Result<Vec<pb::Fetched>, Status> {
         let message = pb::GetChunksRequest { ticket: ticket.into(), chunk_ids: as_bytes(ids) };
-        let answer = self.service.get_chunks(proven(message, &proof())).await?;
-        Ok(answer.into_inner().fetched)
+        let response = self.service.get_chunks(with_proof(message, &proof())).await?;
+        Ok(response.into_inner().fetched)
     }
 
     async fn renew(&self, ticket: Vec<u8>, ids: &[ChunkId]) -> Result<Vec<pb::Stored>, Status> {
         let message = pb::RenewReceiptsRequest { ticket: ticket.into(), chunk_ids: as_bytes(ids) };
-        let answer = self.service.renew_receipts(proven(message, &proof())).await?;
-        Ok(answer.into_inner().stored)
+        let response = self.service.renew_receipts(with_proof(message, &proof())).await?;
+        Ok(response.into_inner().stored)
     }
 }
 
@@ -120,7 +120,7 @@ fn with_header<T>(message: T, header: &[u8]) -> Request<T> {
     request
 }
 
-fn proven<T>(message: T, proof: &SessionProof) -> Request<T> {
+fn with_proof<T>(message: T, proof: &SessionProof) -> Request<T> {
     with_header(message, &proof.sign(&session()))
 }
 
@@ -156,22 +156,22 @@ fn read(ids: &[ChunkId]) -> Vec<u8> {
 
 /// The status code and reason of an error.
 #[track_caller]
-fn refusal<T>(answer: Result<T, Status>) -> (Code, Option<String>) {
-    let Err(status) = answer else { panic!("it was not refused") };
+fn refusal<T>(response: Result<T, Status>) -> (Code, Option<String>) {
+    let Err(status) = response else { panic!("it was not refused") };
     (status.code(), reason_of(&status).map(|reason| reason.code))
 }
 
 #[track_caller]
-fn assert_refused<T>(answer: Result<T, Status>, code: Code, reason: &str) {
-    assert_eq!(refusal(answer), (code, Some(reason.to_owned())));
+fn assert_refused<T>(response: Result<T, Status>, code: Code, reason: &str) {
+    assert_eq!(refusal(response), (code, Some(reason.to_owned())));
 }
 
 #[tokio::test]
 async fn chunks_are_put_read_and_renewed() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let chunks: Vec<_> = (0..5).map(|at| chunk(at, 1000)).collect();
     let absent = chunk(9, 10).id();
-    let stored = bench.put(write(), bytes(&chunks)).await.unwrap();
+    let stored = fixture.put(write(), bytes(&chunks)).await.unwrap();
     for (chunk, stored) in chunks.iter().zip(&stored) {
         assert_eq!(&stored.chunk_id[..], chunk.id().as_bytes());
         let [receipt] = &stored.receipts[..] else { panic!("one receipt of one node") };
@@ -183,19 +183,19 @@ async fn chunks_are_put_read_and_renewed() {
     }
     let mut ids = ids(&chunks);
     ids.push(absent);
-    let fetched = bench.get(read(&ids), &ids).await.unwrap();
+    let fetched = fixture.get(read(&ids), &ids).await.unwrap();
     let data: Vec<Bytes> = fetched.iter().map(|fetched| fetched.data.clone()).collect();
     let mut expected = bytes(&chunks);
     expected.push(Bytes::new());
     assert_eq!(data, expected);
-    let renewed = bench.renew(write(), &ids).await.unwrap();
+    let renewed = fixture.renew(write(), &ids).await.unwrap();
     let receipts: Vec<usize> = renewed.iter().map(|stored| stored.receipts.len()).collect();
     assert_eq!(receipts, [1, 1, 1, 1, 1, 0]);
 }
 
 #[tokio::test]
-async fn a_ticket_that_is_not_good_is_refused_with_its_reason() {
-    let bench = Bench::new();
+async fn invalid_ticket_is_rejected_with_reason() {
+    let fixture = Fixture::new();
     let now = now_unix_ms();
     let stranger = Key::of(8);
     let good = || writing(MIB);
@@ -238,36 +238,36 @@ async fn a_ticket_that_is_not_good_is_refused_with_its_reason() {
         ),
         ("for reading", read(&[chunk(1, 10).id()]), "TICKET_NOT_ALLOWED"),
     ];
-    for (what, ticket, reason) in rows {
-        let answer = bench.put(ticket.clone(), bytes(&[chunk(1, 10)])).await;
+    for (case, ticket, reason) in rows {
+        let response = fixture.put(ticket.clone(), bytes(&[chunk(1, 10)])).await;
         let expected = (Code::PermissionDenied, Some(reason.to_owned()));
-        assert_eq!(refusal(answer), expected, "{what}");
-        assert_eq!(refusal(bench.renew(ticket, &[]).await), expected, "{what}");
+        assert_eq!(refusal(response), expected, "{case}");
+        assert_eq!(refusal(fixture.renew(ticket, &[]).await), expected, "{case}");
     }
-    assert_eq!(bench.opened.store.totals().shards, 0);
+    assert_eq!(fixture.opened.store.totals().shards, 0);
     // Up to two minutes of clock skew are tolerated.
     let late = Ticket { expires_unix_ms: now - 60_000, ..good() }.sign(&member());
-    bench.put(late, bytes(&[chunk(1, 10)])).await.unwrap();
+    fixture.put(late, bytes(&[chunk(1, 10)])).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_ticket_is_refused_whatever_byte_of_it_changes() {
-    let bench = Bench::new();
+async fn any_byte_change_invalidates_ticket() {
+    let fixture = Fixture::new();
     let good = writing(MIB).sign(&member());
     for at in 0..good.len() {
         let mut changed = good.clone();
         changed[at] ^= 1;
-        let answer = bench.put(changed, bytes(&[chunk(1, 10)])).await;
-        assert_eq!(answer.err().map(|it| it.code()), Some(Code::PermissionDenied), "byte {at}");
+        let response = fixture.put(changed, bytes(&[chunk(1, 10)])).await;
+        assert_eq!(response.err().map(|it| it.code()), Some(Code::PermissionDenied), "byte {at}");
     }
-    bench.put(good, bytes(&[chunk(1, 10)])).await.unwrap();
+    fixture.put(good, bytes(&[chunk(1, 10)])).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_ticket_that_was_used_is_still_for_its_session_only() {
-    let bench = Bench::new();
+async fn cached_ticket_stays_bound_to_session() {
+    let fixture = Fixture::new();
     let ticket = write();
-    bench.put(ticket.clone(), bytes(&[chunk(1, 10)])).await.unwrap();
+    fixture.put(ticket.clone(), bytes(&[chunk(1, 10)])).await.unwrap();
     let thief = Key::of(9);
     let proof = SessionProof { key: thief.public_key(), ..proof() }.sign(&thief);
     let message = pb::PutChunksRequest {
@@ -275,13 +275,13 @@ async fn a_ticket_that_was_used_is_still_for_its_session_only() {
         chunks: bytes(&[chunk(2, 10)]),
         layout_version: 0,
     };
-    let answer = bench.service.put_chunks(with_header(message, &proof)).await;
-    assert_refused(answer, Code::PermissionDenied, "TICKET_FOREIGN");
+    let response = fixture.service.put_chunks(with_header(message, &proof)).await;
+    assert_refused(response, Code::PermissionDenied, "TICKET_FOREIGN");
 }
 
 #[tokio::test]
-async fn a_session_proof_that_is_not_good_is_refused() {
-    let bench = Bench::new();
+async fn invalid_session_proof_is_rejected() {
+    let fixture = Fixture::new();
     let now = now_unix_ms();
     let id = chunk(1, 10).id();
     let message =
@@ -295,190 +295,190 @@ async fn a_session_proof_that_is_not_good_is_refused() {
     ];
     let mut requests: Vec<_> = rows.iter().map(|header| with_header(message(), header)).collect();
     requests.push(Request::new(message()));
-    for (place, request) in requests.into_iter().enumerate() {
-        let answer = bench.service.get_chunks(request).await;
-        let is_of_another_time = [2, 3].contains(&place);
+    for (index, request) in requests.into_iter().enumerate() {
+        let response = fixture.service.get_chunks(request).await;
+        let is_expired = [2, 3].contains(&index);
         let expected =
-            if is_of_another_time { "SESSION_PROOF_EXPIRED" } else { "SESSION_PROOF_INVALID" };
-        assert_refused(answer, Code::Unauthenticated, expected);
+            if is_expired { "SESSION_PROOF_EXPIRED" } else { "SESSION_PROOF_INVALID" };
+        assert_refused(response, Code::Unauthenticated, expected);
     }
-    bench.service.get_chunks(proven(message(), &proof())).await.unwrap();
+    fixture.service.get_chunks(with_proof(message(), &proof())).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_read_ticket_is_for_its_chunks_and_a_write_ticket_for_none() {
-    let bench = Bench::new();
+async fn reads_need_ticket_for_each_chunk() {
+    let fixture = Fixture::new();
     let (a, b) = (chunk(1, 10), chunk(2, 10));
-    bench.put(write(), bytes(&[a.clone(), b.clone()])).await.unwrap();
+    fixture.put(write(), bytes(&[a.clone(), b.clone()])).await.unwrap();
     let denied = Code::PermissionDenied;
     let only_a = read(&[a.id()]);
-    bench.get(only_a.clone(), &[a.id()]).await.unwrap();
-    assert_refused(bench.get(only_a, &[a.id(), b.id()]).await, denied, "TICKET_NOT_ALLOWED");
-    assert_refused(bench.get(write(), &[a.id()]).await, denied, "TICKET_NOT_ALLOWED");
+    fixture.get(only_a.clone(), &[a.id()]).await.unwrap();
+    assert_refused(fixture.get(only_a, &[a.id(), b.id()]).await, denied, "TICKET_NOT_ALLOWED");
+    assert_refused(fixture.get(write(), &[a.id()]).await, denied, "TICKET_NOT_ALLOWED");
 }
 
 #[tokio::test]
-async fn a_write_ticket_stores_no_more_than_its_bytes() {
-    let bench = Bench::new();
+async fn write_ticket_enforces_byte_allowance() {
+    let fixture = Fixture::new();
     let ticket = writing(1000).sign(&member());
-    bench.put(ticket.clone(), bytes(&[chunk(1, 600)])).await.unwrap();
+    fixture.put(ticket.clone(), bytes(&[chunk(1, 600)])).await.unwrap();
     let denied = Code::PermissionDenied;
-    let too_much = bench.put(ticket.clone(), bytes(&[chunk(2, 401)])).await;
+    let too_much = fixture.put(ticket.clone(), bytes(&[chunk(2, 401)])).await;
     assert_refused(too_much, denied, "TICKET_BUDGET");
     // Rejected bytes are not charged.
-    bench.put(ticket.clone(), bytes(&[chunk(3, 400)])).await.unwrap();
-    assert_refused(bench.put(ticket.clone(), bytes(&[chunk(4, 1)])).await, denied, "TICKET_BUDGET");
-    bench.renew(ticket, &[chunk(1, 600).id()]).await.unwrap();
-    assert_eq!(bench.opened.store.totals().bytes, 1000);
+    fixture.put(ticket.clone(), bytes(&[chunk(3, 400)])).await.unwrap();
+    assert_refused(fixture.put(ticket.clone(), bytes(&[chunk(4, 1)])).await, denied, "TICKET_BUDGET");
+    fixture.renew(ticket, &[chunk(1, 600).id()]).await.unwrap();
+    assert_eq!(fixture.opened.store.totals().bytes, 1000);
 }
 
 #[tokio::test]
-async fn a_call_is_bounded() {
-    let bench = Bench::new();
+async fn request_limits_are_enforced() {
+    let fixture = Fixture::new();
     let invalid = Code::InvalidArgument;
     let many: Vec<_> = (0..=CHUNKS_PER_CALL as u64).map(|at| chunk(at, 1)).collect();
-    assert_refused(bench.put(write(), bytes(&many)).await, invalid, "TOO_MANY_CHUNKS");
+    assert_refused(fixture.put(write(), bytes(&many)).await, invalid, "TOO_MANY_CHUNKS");
     let heavy: Vec<_> = (0..6).map(|at| chunk(at, MIB)).collect();
-    assert_refused(bench.put(write(), bytes(&heavy)).await, invalid, "TOO_MANY_CHUNKS");
+    assert_refused(fixture.put(write(), bytes(&heavy)).await, invalid, "TOO_MANY_CHUNKS");
     let large = vec![Bytes::from(vec![0; SEALED_BYTES_MAX + 1])];
-    assert_refused(bench.put(write(), large).await, invalid, "CHUNK_TOO_LARGE");
+    assert_refused(fixture.put(write(), large).await, invalid, "CHUNK_TOO_LARGE");
     // An empty chunk would be indistinguishable from an absent one.
-    assert_refused(bench.put(write(), vec![Bytes::new()]).await, invalid, "CHUNK_EMPTY");
+    assert_refused(fixture.put(write(), vec![Bytes::new()]).await, invalid, "CHUNK_EMPTY");
     let many = ids(&many);
-    assert_refused(bench.get(read(&many), &many).await, invalid, "TOO_MANY_CHUNKS");
+    assert_refused(fixture.get(read(&many), &many).await, invalid, "TOO_MANY_CHUNKS");
     let renewals = vec![many[0]; RENEWALS_PER_CALL + 1];
-    assert_refused(bench.renew(write(), &renewals).await, invalid, "TOO_MANY_CHUNKS");
+    assert_refused(fixture.renew(write(), &renewals).await, invalid, "TOO_MANY_CHUNKS");
     let message = pb::GetChunksRequest {
         ticket: read(&many).into(),
         chunk_ids: vec![Bytes::from_static(&[1; 31])],
     };
-    let answer = bench.service.get_chunks(proven(message, &proof())).await;
-    assert_refused(answer, invalid, "CHUNK_ID_INVALID");
-    assert_eq!(bench.opened.store.totals().shards, 0);
+    let response = fixture.service.get_chunks(with_proof(message, &proof())).await;
+    assert_refused(response, invalid, "CHUNK_ID_INVALID");
+    assert_eq!(fixture.opened.store.totals().shards, 0);
     // Just within bounds.
-    bench.renew(write(), &renewals[1..]).await.unwrap();
-    bench.put(write(), bytes(&heavy[..4])).await.unwrap();
+    fixture.renew(write(), &renewals[1..]).await.unwrap();
+    fixture.put(write(), bytes(&heavy[..4])).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_answer_is_bounded_and_says_what_it_leaves_out() {
-    let bench = Bench::new();
+async fn full_response_leaves_remaining_chunks_empty() {
+    let fixture = Fixture::new();
     let chunks: Vec<_> = (0..8).map(|at| chunk(at, MIB)).collect();
     for chunks in chunks.chunks(4) {
-        bench.put(write(), bytes(chunks)).await.unwrap();
+        fixture.put(write(), bytes(chunks)).await.unwrap();
     }
     let ids = ids(&chunks);
-    let fetched = bench.get(read(&ids), &ids).await.unwrap();
+    let fetched = fixture.get(read(&ids), &ids).await.unwrap();
     let lengths: Vec<usize> = fetched.iter().map(|fetched| fetched.data.len()).collect();
     assert_eq!(lengths, [MIB, MIB, MIB, MIB, 0, 0, 0, 0]);
 }
 
 #[tokio::test]
-async fn without_log_time_nothing_is_promised() {
-    let bench = Bench::without_time();
+async fn receipts_need_log_time() {
+    let fixture = Fixture::without_time();
     let chunks = bytes(&[chunk(1, 10)]);
     let unavailable = Code::Unavailable;
     let ticket = writing(10).sign(&member());
-    assert_refused(bench.put(ticket.clone(), chunks.clone()).await, unavailable, "NOT_READY");
-    assert_refused(bench.renew(write(), &[]).await, unavailable, "NOT_READY");
-    bench.get(read(&[chunk(1, 10).id()]), &[chunk(1, 10).id()]).await.unwrap();
-    bench.service.0.clock.learn(START);
+    assert_refused(fixture.put(ticket.clone(), chunks.clone()).await, unavailable, "NOT_READY");
+    assert_refused(fixture.renew(write(), &[]).await, unavailable, "NOT_READY");
+    fixture.get(read(&[chunk(1, 10).id()]), &[chunk(1, 10).id()]).await.unwrap();
+    fixture.service.0.clock.learn(START);
     // The failed attempt was not charged to the ticket.
-    bench.put(ticket, chunks).await.unwrap();
+    fixture.put(ticket, chunks).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_full_or_broken_disk_is_told_and_reads_go_on() {
-    let bench = Bench::new();
+async fn full_or_failed_disk_rejects_only_writes() {
+    let fixture = Fixture::new();
     let a = chunk(1, 1000);
-    bench.put(write(), bytes(std::slice::from_ref(&a))).await.unwrap();
+    fixture.put(write(), bytes(std::slice::from_ref(&a))).await.unwrap();
     for (fault, code, reason) in [
         (Fault::Full, Code::ResourceExhausted, "DISK_FULL"),
         (Fault::Sync, Code::Unavailable, "STORE_POISONED"),
     ] {
-        bench.platter.fail(Some(fault));
+        fixture.platter.fail(Some(fault));
         let large: Vec<_> = (10..14).map(|at| chunk(at, MIB)).collect();
-        let mut answer = bench.put(write(), bytes(&large)).await;
-        if answer.is_ok() {
+        let mut response = fixture.put(write(), bytes(&large)).await;
+        if response.is_ok() {
             // The first batch still fitted.
             let large: Vec<_> = (20..24).map(|at| chunk(at, MIB)).collect();
-            answer = bench.put(write(), bytes(&large)).await;
+            response = fixture.put(write(), bytes(&large)).await;
         }
-        assert_refused(answer, code, reason);
-        let fetched = bench.get(read(&[a.id()]), &[a.id()]).await.unwrap();
+        assert_refused(response, code, reason);
+        let fetched = fixture.get(read(&[a.id()]), &[a.id()]).await.unwrap();
         assert_eq!(&fetched[0].data, a.bytes());
-        bench.platter.fail(None);
+        fixture.platter.fail(None);
     }
 }
 
 #[tokio::test]
-async fn a_capacity_that_is_used_up_is_told_and_all_else_goes_on() {
-    let bench = Bench::offering(2500);
-    bench.service.0.clock.learn(START);
+async fn exhausted_capacity_rejects_only_new_chunks() {
+    let fixture = Fixture::with_capacity(2500);
+    fixture.service.0.clock.learn(START);
     let here = [chunk(1, 1000), chunk(2, 1000)];
-    bench.put(write(), bytes(&here)).await.unwrap();
-    let refused = bench.put(write(), bytes(&[chunk(3, 1000)])).await;
-    assert_refused(refused, Code::ResourceExhausted, "CAPACITY_FULL");
-    let fetched = bench.get(read(&ids(&here)), &ids(&here)).await.unwrap();
+    fixture.put(write(), bytes(&here)).await.unwrap();
+    let rejected = fixture.put(write(), bytes(&[chunk(3, 1000)])).await;
+    assert_refused(rejected, Code::ResourceExhausted, "CAPACITY_FULL");
+    let fetched = fixture.get(read(&ids(&here)), &ids(&here)).await.unwrap();
     let data: Vec<Bytes> = fetched.into_iter().map(|fetched| fetched.data).collect();
     assert_eq!(data, bytes(&here));
-    let renewed = bench.renew(write(), &ids(&here)).await.unwrap();
+    let renewed = fixture.renew(write(), &ids(&here)).await.unwrap();
     assert!(renewed.iter().all(|stored| stored.receipts.len() == 1));
-    bench.put(write(), bytes(&here)).await.unwrap();
-    bench.put(write(), bytes(&[chunk(4, 500)])).await.unwrap();
+    fixture.put(write(), bytes(&here)).await.unwrap();
+    fixture.put(write(), bytes(&[chunk(4, 500)])).await.unwrap();
 }
 
 /// The caller gets the other chunks, and tries the next holder for the unreadable one.
 #[tokio::test]
-async fn bytes_that_cannot_be_read_are_answered_as_not_here() {
-    let bench = Bench::new();
+async fn unreadable_chunk_is_returned_as_absent() {
+    let fixture = Fixture::new();
     let chunks = [chunk(1, 1000), chunk(2, 1000)];
-    bench.put(write(), bytes(&chunks)).await.unwrap();
-    bench.platter.break_sector(Some((0, 500..501)));
-    let fetched = bench.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
+    fixture.put(write(), bytes(&chunks)).await.unwrap();
+    fixture.platter.break_sector(Some((0, 500..501)));
+    let fetched = fixture.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
     assert_eq!(fetched[0].data, Bytes::new());
     assert_eq!(&fetched[1].data, chunks[1].bytes());
-    bench.put(write(), bytes(&chunks)).await.unwrap();
-    let fetched = bench.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
+    fixture.put(write(), bytes(&chunks)).await.unwrap();
+    let fetched = fixture.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
     assert_eq!(&fetched[0].data, chunks[0].bytes());
     // A repair that cannot be read back gets no receipt.
-    let location = bench.opened.store.index().location(&ShardKey::replica(chunks[0].id()));
-    bench.platter.rot(0, location.unwrap().unwrap().end() - 1);
-    bench.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
-    bench.platter.fail(Some(Fault::Rot));
-    let refused = bench.put(write(), bytes(&chunks)).await;
-    assert_refused(refused, Code::Unavailable, "DISK_FAILED");
+    let location = fixture.opened.store.index().location(&ShardKey::replica(chunks[0].id()));
+    fixture.platter.rot(0, location.unwrap().unwrap().end() - 1);
+    fixture.get(read(&ids(&chunks)), &ids(&chunks)).await.unwrap();
+    fixture.platter.fail(Some(Fault::Rot));
+    let rejected = fixture.put(write(), bytes(&chunks)).await;
+    assert_refused(rejected, Code::Unavailable, "DISK_FAILED");
 }
 
 #[tokio::test]
-async fn copies_are_for_storage_nodes_with_a_certificate() {
-    let bench = Bench::new();
+async fn pull_needs_storage_node_certificate() {
+    let fixture = Fixture::new();
     let request = Request::new(PullChunksRequest {
         grant: Bytes::new(),
         chunk_ids: as_bytes(&[chunk(1, 10).id()]),
     });
-    let answer = bench.service.pull_chunks(request).await;
-    assert_refused(answer, Code::PermissionDenied, "NOT_A_SIBLING");
+    let response = fixture.service.pull_chunks(request).await;
+    assert_refused(response, Code::PermissionDenied, "NOT_A_SIBLING");
 }
 
 /// Readers would never find chunks misplaced by a stale gateway. Covers callers whose layout is older, equal and newer.
 #[tokio::test]
-async fn what_no_layout_gives_to_this_node_is_refused_unless_the_caller_knows_better() {
-    let bench = Bench::new();
+async fn misplaced_chunks_need_newer_caller_layout() {
+    let fixture = Fixture::new();
     let a = std::slice::from_ref(&chunk(1, 100)).to_vec();
     let elsewhere = NodeId::from_bytes([9; 16]);
     let learn = |current: &Layout, former: &[&Layout]| {
         let sign = |layout: &Layout| Bytes::from(layout.sign(&CLUSTER, &kit::administrator()));
         let former: Vec<Bytes> = former.iter().map(|layout| sign(layout)).collect();
-        bench.service.0.cluster.learn_layouts(&sign(current), &former).unwrap();
+        fixture.service.0.cluster.learn_layouts(&sign(current), &former).unwrap();
     };
-    let put = async |version| bench.put_by(version, write(), bytes(&a)).await;
-    let check = async |version: u64, refused: bool| {
-        let answer = put(version).await;
-        if refused {
-            assert_refused(answer, Code::FailedPrecondition, "NOT_A_HOLDER");
+    let put = async |version| fixture.put_with_layout(version, write(), bytes(&a)).await;
+    let check = async |version: u64, rejected: bool| {
+        let response = put(version).await;
+        if rejected {
+            assert_refused(response, Code::FailedPrecondition, "NOT_A_HOLDER");
         } else {
-            assert_eq!(answer.unwrap().len(), 1, "placed by {version}");
+            assert_eq!(response.unwrap().len(), 1, "placed by {version}");
         }
     };
     // The node has no layout yet, so it trusts the caller's.
@@ -487,18 +487,18 @@ async fn what_no_layout_gives_to_this_node_is_refused_unless_the_caller_knows_be
     check(1, false).await;
     let (ours, theirs) = (kit::layout(1, &[NODE]), kit::layout(2, &[elsewhere]));
     learn(&theirs, &[&ours]);
-    for (version, refused) in [(0, false), (1, false), (2, false), (3, false)] {
-        check(version, refused).await;
+    for (version, rejected) in [(0, false), (1, false), (2, false), (3, false)] {
+        check(version, rejected).await;
     }
     learn(&theirs, &[]);
-    for (version, refused) in [(0, false), (1, true), (2, true), (3, false)] {
-        check(version, refused).await;
+    for (version, rejected) in [(0, false), (1, true), (2, true), (3, false)] {
+        check(version, rejected).await;
     }
     // Rejected bytes are not charged to the ticket.
     let exact = writing(100).sign(&member());
-    let refused = bench.put_by(2, exact.clone(), bytes(&a)).await;
-    assert_refused(refused, Code::FailedPrecondition, "NOT_A_HOLDER");
-    bench.put_by(3, exact, bytes(&a)).await.unwrap();
+    let rejected = fixture.put_with_layout(2, exact.clone(), bytes(&a)).await;
+    assert_refused(rejected, Code::FailedPrecondition, "NOT_A_HOLDER");
+    fixture.put_with_layout(3, exact, bytes(&a)).await.unwrap();
     // A stale member cannot bring back a retired layout.
     learn(&theirs, &[&ours]);
     learn(&ours, &[]);
@@ -506,36 +506,36 @@ async fn what_no_layout_gives_to_this_node_is_refused_unless_the_caller_knows_be
 }
 
 #[tokio::test]
-async fn a_node_that_was_taken_out_serves_nobody() {
-    let bench = Bench::new();
+async fn removed_node_rejects_all_calls() {
+    let fixture = Fixture::new();
     let a = chunk(1, 100);
-    bench.put(write(), bytes(std::slice::from_ref(&a))).await.unwrap();
+    fixture.put(write(), bytes(std::slice::from_ref(&a))).await.unwrap();
     let denied = Code::PermissionDenied;
-    bench.service.0.cluster.set_unknown(true);
+    fixture.service.0.cluster.set_unknown(true);
     let ids = [a.id()];
-    assert_refused(bench.get(read(&ids), &ids).await, denied, "NOT_IN_DESCRIPTOR");
-    assert_refused(bench.put(write(), Vec::new()).await, denied, "NOT_IN_DESCRIPTOR");
-    assert_refused(bench.renew(write(), &ids).await, denied, "NOT_IN_DESCRIPTOR");
+    assert_refused(fixture.get(read(&ids), &ids).await, denied, "NOT_IN_DESCRIPTOR");
+    assert_refused(fixture.put(write(), Vec::new()).await, denied, "NOT_IN_DESCRIPTOR");
+    assert_refused(fixture.renew(write(), &ids).await, denied, "NOT_IN_DESCRIPTOR");
     let request =
         Request::new(PullChunksRequest { grant: Bytes::new(), chunk_ids: as_bytes(&ids) });
-    assert_refused(bench.service.pull_chunks(request).await, denied, "NOT_IN_DESCRIPTOR");
-    bench.service.0.cluster.set_unknown(false);
-    bench.get(read(&ids), &ids).await.unwrap();
+    assert_refused(fixture.service.pull_chunks(request).await, denied, "NOT_IN_DESCRIPTOR");
+    fixture.service.0.cluster.set_unknown(false);
+    fixture.get(read(&ids), &ids).await.unwrap();
 }
 
 #[tokio::test]
-async fn tickets_are_those_of_the_members_in_force() {
-    let bench = Bench::new();
-    let descriptor = bench.service.0.cluster.view().descriptor;
+async fn only_current_members_sign_tickets() {
+    let fixture = Fixture::new();
+    let descriptor = fixture.service.0.cluster.view().descriptor;
     let other = Key::of(8);
     let (_, signed) = kit::next_descriptor(&CLUSTER, &descriptor, |next| {
         next.members = vec![kit::member(MemberId::from_u64(8), &other, "127.0.0.1:2")];
     });
     let ticket = || Ticket { member: MemberId::from_u64(8), ..writing(10) };
     let denied = Code::PermissionDenied;
-    assert_refused(bench.put(ticket().sign(&other), Vec::new()).await, denied, "TICKET_FORGED");
-    bench.service.0.cluster.learn_descriptors(&[signed]).unwrap();
-    bench.put(ticket().sign(&other), Vec::new()).await.unwrap();
+    assert_refused(fixture.put(ticket().sign(&other), Vec::new()).await, denied, "TICKET_FORGED");
+    fixture.service.0.cluster.learn_descriptors(&[signed]).unwrap();
+    fixture.put(ticket().sign(&other), Vec::new()).await.unwrap();
     let former = writing(11).sign(&member());
-    assert_refused(bench.put(former, Vec::new()).await, denied, "TICKET_FORGED");
+    assert_refused(fixture.put(former, Vec::new()).await, denied, "TICKET_FORGED");
 }

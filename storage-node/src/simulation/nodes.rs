@@ -41,8 +41,8 @@ use crate::callers::Callers;
 use crate::catch_up::CaughtUp;
 use crate::clock::LogClock;
 use crate::cluster::Cluster;
-use crate::compare::{Comparer, Parts as ComparerParts, Schedule};
-use crate::complete::{Completer, Gauges, Parts, as_ms};
+use crate::reconcile::{Reconciler, Parts as ComparerParts, Schedule};
+use crate::repair::{RepairWorker, Gauges, Parts, as_ms};
 use crate::config::Config;
 use crate::history::History;
 use crate::index::Index;
@@ -50,7 +50,7 @@ use crate::kit::{self, administrator};
 use crate::members::Members;
 use crate::revocations::Revocations;
 use crate::run::ROLE;
-use crate::serve::{Served, Service};
+use crate::serve::{ServiceState, Service};
 use crate::store::platter::{Fault, Platter};
 use crate::store::{Owner, Sizes, Store};
 
@@ -75,7 +75,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn founded() -> Self {
+    pub(super) fn bootstrap() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut identities: Vec<Arc<ProcessIdentity>> = (0..NODES)
             .map(|number| {
@@ -181,7 +181,7 @@ struct Node {
     index: PathBuf,
     live: Option<Live>,
     /// The chunks that it held when it crashed.
-    had: BTreeSet<ChunkId>,
+    held_at_crash: BTreeSet<ChunkId>,
     starts: usize,
 }
 
@@ -203,14 +203,14 @@ impl Nodes {
         files: &Arc<Files>,
         net: &Arc<Net>,
         world: &Arc<World>,
-        numbers: Numbers,
+        rng: Numbers,
     ) -> Self {
         let dir = work_dir();
         let nodes = (0..NODES).map(|number| Node {
             platter: Platter::default(),
             index: dir.path().join(format!("index-{number}-0")),
             live: None,
-            had: BTreeSet::new(),
+            held_at_crash: BTreeSet::new(),
             starts: 0,
         });
         let tls = LiveTls::load(files.tls_files.clone(), ClientAuth::Optional).unwrap();
@@ -221,7 +221,7 @@ impl Nodes {
             net: Arc::clone(net),
             world: Arc::clone(world),
             tls,
-            numbers,
+            numbers: rng,
             members: vec![CancellationToken::new(); MEMBERS],
             poisoned: 0,
         };
@@ -276,10 +276,10 @@ impl Nodes {
         STARTING.set(Some(Origin::new(&self.net, host, alive.clone())));
         let schedule = Schedule {
             compare_every: config.compare_every,
-            look_every: config.poll_every,
+            poll_every: config.poll_every,
             keep_purged: config.keep_purged,
         };
-        let comparer = Comparer::new(
+        let reconciler = Reconciler::new(
             ComparerParts {
                 cluster: Arc::clone(&cluster),
                 node: id,
@@ -292,7 +292,7 @@ impl Nodes {
             schedule,
             Members::new(Arc::clone(&cluster), &self.tls),
         );
-        let completer = Completer::new(
+        let repair_worker = RepairWorker::new(
             Parts {
                 cluster: Arc::clone(&cluster),
                 node: id,
@@ -315,7 +315,7 @@ impl Nodes {
         };
         STARTING.set(None);
         let service =
-            Service(Arc::new(Served::new(store.clone(), clock, cluster, sessions, id)), callers);
+            Service(Arc::new(ServiceState::new(store.clone(), clock, cluster, sessions, id)), callers);
         let routes = Routes::new(
             ChunkServiceServer::new(service.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -329,8 +329,8 @@ impl Nodes {
         self.net.serve(host, routes.prepare(), alive.clone());
         let (health, shutdown) = (Health::new().await, Shutdown::new());
         let tasks = vec![
-            tokio::spawn(completer.run(health, shutdown.clone())),
-            tokio::spawn(comparer.run(shutdown.clone())),
+            tokio::spawn(repair_worker.run(health, shutdown.clone())),
+            tokio::spawn(reconciler.run(shutdown.clone())),
             tokio::spawn(revocations.run(shutdown)),
         ];
         let node = &mut self.nodes[number];
@@ -341,14 +341,14 @@ impl Nodes {
 
     /// Crashes a running node, optionally with a power failure.
     pub(super) fn crash(&mut self, number: usize, power_fails: bool) {
-        let dice = self.numbers.next_number() | 1;
+        let seed = self.numbers.next_number() | 1;
         let left = self.numbers.below(8);
         let node = &mut self.nodes[number];
         let Some(Live { store, tasks, alive }) = node.live.take() else { return };
         alive.cancel();
         self.net.forget(Host::Node(number));
         let held = store.index().chunks_after(None, CHUNKS_MAX).unwrap().into_iter();
-        node.had = held.filter(|chunk| store.has(chunk).unwrap()).collect();
+        node.held_at_crash = held.filter(|chunk| store.has(chunk).unwrap()).collect();
         node.platter = node.platter.fork();
         let index = self.dir.path().join(format!("index-{number}-{}", node.starts));
         let older = node.index.with_extension("older");
@@ -362,7 +362,7 @@ impl Nodes {
         }
         node.index = index;
         if power_fails {
-            node.platter.lose_power(&mut Rng::with_seed(dice));
+            node.platter.lose_power(&mut Rng::with_seed(seed));
         }
         for task in tasks {
             task.abort();
@@ -379,7 +379,7 @@ impl Nodes {
     }
 
     /// Clears a node's disk fault, and restarts the node if its store is poisoned.
-    pub(super) async fn mend_disk(&mut self, number: usize) -> Result<(), String> {
+    pub(super) async fn repair_disk(&mut self, number: usize) -> Result<(), String> {
         self.nodes[number].platter.fail(None);
         let is_poisoned =
             self.nodes[number].live.as_ref().is_some_and(|live| live.store.poison().is_some());
@@ -399,33 +399,33 @@ impl Nodes {
     fn holders(&self, chunk: &ChunkId) -> Vec<usize> {
         let has = |node: &Node| match &node.live {
             Some(live) => live.store.has(chunk).unwrap(),
-            None => node.had.contains(chunk),
+            None => node.held_at_crash.contains(chunk),
         };
         let nodes = self.nodes.iter().enumerate();
         nodes.filter(|(_, node)| has(node)).map(|(number, _)| number).collect()
     }
 
     /// The pairs of node and chunk for all assigned replicas that exist.
-    pub(super) fn own(&self) -> BTreeSet<(usize, ChunkId)> {
+    pub(super) fn assigned_replicas(&self) -> BTreeSet<(usize, ChunkId)> {
         let layouts = self.world.layouts();
         let mut own = BTreeSet::new();
         for chunk in self.world.needed() {
-            let given: Vec<NodeId> = layouts.in_force().nodes_of(&chunk).collect();
-            let is_given =
-                |number: &usize| given.contains(&self.files.descriptor.nodes[*number].id);
-            own.extend(self.holders(&chunk).into_iter().filter(is_given).map(|it| (it, chunk)));
+            let assigned: Vec<NodeId> = layouts.in_force().nodes_of(&chunk).collect();
+            let is_assigned =
+                |number: &usize| assigned.contains(&self.files.descriptor.nodes[*number].id);
+            own.extend(self.holders(&chunk).into_iter().filter(is_assigned).map(|it| (it, chunk)));
         }
         own
     }
 
-    /// Describes the replicas in `own` that are gone.
-    pub(super) fn forgotten(&self, own: &BTreeSet<(usize, ChunkId)>) -> Vec<String> {
+    /// Describes the replicas in `assigned_replicas` that are gone.
+    pub(super) fn lost_replicas(&self, own: &BTreeSet<(usize, ChunkId)>) -> Vec<String> {
         let lost = own.iter().filter(|(number, chunk)| !self.holders(chunk).contains(number));
         lost.map(|(number, chunk)| format!("node {number} has forgotten {chunk}")).collect()
     }
 
     /// Describes the committed chunks with fewer than two replicas.
-    pub(super) fn endangered(&self) -> Vec<String> {
+    pub(super) fn under_replicated(&self) -> Vec<String> {
         let needed = self.world.needed().into_iter().map(|chunk| (chunk, self.holders(&chunk)));
         let few = needed.filter(|(_, holders)| holders.len() < 2);
         few.map(|(chunk, holders)| format!("only nodes {holders:?} have {chunk}")).collect()

@@ -28,13 +28,13 @@ const TICK: Duration = Duration::from_millis(500);
 /// Deadline for convergence after the last fault: receipts expire, reconciliation runs twice and garbage is collected.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// The interval of the convergence check.
-const SETTLE_LOOK: Duration = Duration::from_secs(1);
+const SETTLE_POLL: Duration = Duration::from_secs(1);
 const RUN_MAX: Duration = Duration::from_secs(300);
 /// One in this many runs includes a metadata rollback.
-const SET_BACK_EVERY: u64 = 4;
+const ROLLBACK_EVERY: u64 = 4;
 /// The duration of a rollback: long enough for receipts to expire, and for a node that trusted the members to delete
 /// everything.
-const SET_BACK_FOR: Duration = Duration::from_secs(40);
+const ROLLBACK_DURATION: Duration = Duration::from_secs(40);
 /// The number of log entries after bootstrap.
 const FIRST_ENTRIES: usize = 2;
 /// The minimum number of nodes in a layout.
@@ -70,7 +70,7 @@ enum Fault {
         power_fails: bool,
     },
     /// Partitions a node from the members, its siblings or both, in one or both directions.
-    Part {
+    Partition {
         node: usize,
         members: bool,
         siblings: bool,
@@ -96,37 +96,37 @@ struct Planned {
     fault: Fault,
 }
 
-fn some_nodes(numbers: &mut Numbers, least: u64) -> BTreeSet<usize> {
-    let count = least + numbers.below(NODES as u64 + 1 - least);
+fn some_nodes(rng: &mut Numbers, least: u64) -> BTreeSet<usize> {
+    let count = least + rng.below(NODES as u64 + 1 - least);
     let mut nodes = BTreeSet::new();
     while (nodes.len() as u64) < count {
-        nodes.insert(usize::try_from(numbers.below(NODES as u64)).unwrap());
+        nodes.insert(usize::try_from(rng.below(NODES as u64)).unwrap());
     }
     nodes
 }
 
-fn plan(length: &Length, numbers: &mut Numbers) -> Vec<Planned> {
+fn plan(length: &Length, rng: &mut Numbers) -> Vec<Planned> {
     let ms = Duration::from_millis;
     let mut at = ms(300);
-    let count = 1 + numbers.below(length.faults_max);
+    let count = 1 + rng.below(length.faults_max);
     (0..count)
         .map(|_| {
-            at += ms(numbers.below(length.gap_ms_max));
-            let lasts = ms(50 + numbers.below(length.lasts_ms_max));
-            Planned { at, lasts, fault: fault(numbers) }
+            at += ms(rng.below(length.gap_ms_max));
+            let lasts = ms(50 + rng.below(length.lasts_ms_max));
+            Planned { at, lasts, fault: fault(rng) }
         })
         .collect()
 }
 
-fn fault(numbers: &mut Numbers) -> Fault {
-    let node = usize::try_from(numbers.below(NODES as u64)).unwrap();
-    let member = usize::try_from(numbers.below(MEMBERS as u64)).unwrap();
-    let mut coin = || numbers.below(2) == 0;
+fn fault(rng: &mut Numbers) -> Fault {
+    let node = usize::try_from(rng.below(NODES as u64)).unwrap();
+    let member = usize::try_from(rng.below(MEMBERS as u64)).unwrap();
+    let mut coin = || rng.below(2) == 0;
     let (one, other, third) = (coin(), coin(), coin());
-    match numbers.below(16) {
+    match rng.below(16) {
         0..4 => Fault::Crash { nodes: BTreeSet::from([node]), power_fails: one },
-        4 => Fault::Crash { nodes: some_nodes(numbers, 2), power_fails: one },
-        5..8 => Fault::Part {
+        4 => Fault::Crash { nodes: some_nodes(rng, 2), power_fails: one },
+        5..8 => Fault::Partition {
             node,
             members: one || !other,
             siblings: other,
@@ -134,14 +134,14 @@ fn fault(numbers: &mut Numbers) -> Fault {
             cut: one,
         },
         8 => Fault::Weather(Weather {
-            lost: numbers.below(150),
-            reset: numbers.below(50),
-            doubled: numbers.below(200),
-            slow: numbers.below(300),
-            slow_ms: 1 + numbers.below(1500),
+            lost: rng.below(150),
+            reset: rng.below(50),
+            doubled: rng.below(200),
+            slow: rng.below(300),
+            slow_ms: 1 + rng.below(1500),
         }),
         9..12 => {
-            let how = match numbers.below(6) {
+            let how = match rng.below(6) {
                 0 => DiskFault::Write,
                 1 => DiskFault::WriteReported,
                 2 => DiskFault::Sync,
@@ -152,14 +152,14 @@ fn fault(numbers: &mut Numbers) -> Fault {
         }
         12 => Fault::Behind(member),
         13 => Fault::MemberDown(member),
-        _ => Fault::Layout(some_nodes(numbers, LAYOUT_NODES_MIN)),
+        _ => Fault::Layout(some_nodes(rng, LAYOUT_NODES_MIN)),
     }
 }
 
 /// An active fault, with what is needed to undo it.
-enum Present {
+enum ActiveFault {
     Crashed(BTreeSet<usize>),
-    Parted(Vec<(Host, Host)>),
+    Partitioned(Vec<(Host, Host)>),
     Weather,
     DiskFails(usize),
     Behind(usize),
@@ -173,15 +173,15 @@ pub(super) struct Script {
     pub(super) seed: u64,
     pub(super) length: Length,
     /// Faults to skip, for shrinking a failure.
-    pub(super) left_out: BTreeSet<usize>,
+    pub(super) skipped: BTreeSet<usize>,
 }
 
 /// The result of a run.
 #[derive(Debug)]
 pub(super) struct Verdict {
-    pub(super) wrong: Vec<String>,
+    pub(super) violations: Vec<String>,
     pub(super) trace: Hash,
-    pub(super) story: Vec<String>,
+    pub(super) events: Vec<String>,
     pub(super) faults: usize,
     pub(super) restarts: usize,
     pub(super) poisoned: usize,
@@ -196,29 +196,29 @@ pub(super) fn play(files: &Arc<Files>, script: &Script) -> Verdict {
     let runtime = seeded_runtime(script.seed).start_paused(true).build().unwrap();
     let verdict = runtime.block_on(async {
         BEGAN.set(Some(Instant::now()));
-        let mut numbers = Numbers::of(script.seed);
-        let net = Net::new(numbers.split(), files.peers());
-        let first = files.storage_nodes(&some_nodes(&mut numbers, LAYOUT_NODES_MIN));
+        let mut rng = Numbers::of(script.seed);
+        let net = Net::new(rng.split(), files.peers());
+        let first = files.storage_nodes(&some_nodes(&mut rng, LAYOUT_NODES_MIN));
         let descriptor = files.descriptor.clone();
         let world = World::new(files.cluster, descriptor, &files.signed, &first);
-        let nodes = Nodes::new(files, &net, &world, numbers.split());
+        let nodes = Nodes::new(files, &net, &world, rng.split());
         let mut run = Run {
             files: Arc::clone(files),
             world,
             nodes,
             net,
             began: Instant::now(),
-            story: Vec::new(),
+            events: Vec::new(),
             faults: 0,
             committed: 0,
             settled: Duration::ZERO,
         };
-        let mut wrong = match timeout(RUN_MAX, run.go(script, &mut numbers)).await {
+        let mut wrong = match timeout(RUN_MAX, run.execute(script, &mut rng)).await {
             Ok(Ok(())) => Vec::new(),
             Ok(Err(text)) => vec![text],
             Err(_) => vec!["the run does not end".to_owned()],
         };
-        wrong.extend(run.nodes.endangered());
+        wrong.extend(run.nodes.under_replicated());
         let verdict = run.verdict(wrong);
         BEGAN.set(None);
         verdict
@@ -234,14 +234,14 @@ struct Run {
     nodes: Nodes,
     net: Arc<Net>,
     began: Instant,
-    story: Vec<String>,
+    events: Vec<String>,
     faults: usize,
     committed: u64,
     settled: Duration,
 }
 
 impl Run {
-    async fn go(&mut self, script: &Script, numbers: &mut Numbers) -> Result<(), String> {
+    async fn execute(&mut self, script: &Script, rng: &mut Numbers) -> Result<(), String> {
         for node in 0..NODES {
             self.nodes.start(node).await?;
         }
@@ -258,24 +258,24 @@ impl Run {
                 sleep(TICK).await;
             }
         });
-        let mut user_numbers = numbers.split();
+        let mut user_rng = rng.split();
         let working: Vec<_> = (0..USERS)
             .map(|number| {
-                let mut user = User::new(number, &self.world, &self.net, user_numbers.split());
+                let mut user = User::new(number, &self.world, &self.net, user_rng.split());
                 user.register();
                 tokio::spawn(user.work(script.length.rounds, script.length.think_ms_max))
             })
             .collect();
-        let all = plan(&script.length, &mut numbers.split());
+        let all = plan(&script.length, &mut rng.split());
         let some = all.into_iter().enumerate();
-        let some = some.filter(|(number, _)| !script.left_out.contains(number)).collect();
-        self.disturb(some).await?;
+        let some = some.filter(|(number, _)| !script.skipped.contains(number)).collect();
+        self.run_faults(some).await?;
         for work in working {
             self.committed += work.await.map_err(|error| error.to_string())?.committed;
         }
         self.net.calm();
-        if script.seed.is_multiple_of(SET_BACK_EVERY) {
-            self.set_back(&mut numbers.split()).await?;
+        if script.seed.is_multiple_of(ROLLBACK_EVERY) {
+            self.roll_back(&mut rng.split()).await?;
         }
         let settled = self.settle().await;
         ticks.abort();
@@ -284,81 +284,81 @@ impl Run {
 
     /// Rolls the members back to older or empty volumes while nodes restart. No chunk that the newest log references
     /// may be deleted before that log returns.
-    async fn set_back(&mut self, numbers: &mut Numbers) -> Result<(), String> {
+    async fn roll_back(&mut self, rng: &mut Numbers) -> Result<(), String> {
         // Let the nodes see the current log.
         sleep(Duration::from_secs(5)).await;
-        let own = self.nodes.own();
+        let own = self.nodes.assigned_replicas();
         let newest = self.world.log_length();
-        let older = FIRST_ENTRIES as u64 + numbers.below((newest - FIRST_ENTRIES) as u64);
-        let entries = match numbers.below(2) {
+        let older = FIRST_ENTRIES as u64 + rng.below((newest - FIRST_ENTRIES) as u64);
+        let entries = match rng.below(2) {
             0 => FIRST_ENTRIES,
             _ => usize::try_from(older).unwrap(),
         };
-        self.tell(&format!("the members have {entries} of {newest} entries"));
-        self.world.set_back(entries);
+        self.log_event(&format!("the members have {entries} of {newest} entries"));
+        self.world.roll_back(entries);
         // A user keeps committing, so the new log and feed may outgrow the lost ones.
-        let mut user = User::new(USERS, &self.world, &self.net, numbers.split());
+        let mut user = User::new(USERS, &self.world, &self.net, rng.split());
         user.register();
-        user.pretend(usize::try_from(numbers.below(60)).unwrap());
-        let end = Instant::now() + SET_BACK_FOR;
+        user.commit_without_chunks(usize::try_from(rng.below(60)).unwrap());
+        let end = Instant::now() + ROLLBACK_DURATION;
         while Instant::now() < end {
-            sleep(Duration::from_millis(1000 + numbers.below(9000))).await;
-            let node = usize::try_from(numbers.below(NODES as u64)).unwrap();
-            self.tell(&format!("node {node} is started anew"));
+            sleep(Duration::from_millis(1000 + rng.below(9000))).await;
+            let node = usize::try_from(rng.below(NODES as u64)).unwrap();
+            self.log_event(&format!("node {node} is started anew"));
             self.nodes.crash(node, false);
             self.nodes.start(node).await?;
-            if let Some(wrong) = self.nodes.forgotten(&own).into_iter().next() {
+            if let Some(wrong) = self.nodes.lost_replicas(&own).into_iter().next() {
                 return Err(wrong);
             }
         }
-        self.tell(&format!("the members have all {newest} entries again"));
-        self.world.bring_back();
+        self.log_event(&format!("the members have all {newest} entries again"));
+        self.world.undo_rollback();
         Ok(())
     }
 
-    fn tell(&mut self, text: &str) {
-        self.story.push(format!("{:>6} ms  {text}", self.began.elapsed().as_millis()));
+    fn log_event(&mut self, text: &str) {
+        self.events.push(format!("{:>6} ms  {text}", self.began.elapsed().as_millis()));
     }
 
     /// Injects and clears the faults on schedule.
-    async fn disturb(&mut self, plan: Vec<(usize, Planned)>) -> Result<(), String> {
+    async fn run_faults(&mut self, plan: Vec<(usize, Planned)>) -> Result<(), String> {
         self.faults = plan.len();
         let began = Instant::now();
-        let mut going: BTreeMap<(Duration, usize), Present> = BTreeMap::new();
-        let mut coming = plan.into_iter().peekable();
+        let mut active: BTreeMap<(Duration, usize), ActiveFault> = BTreeMap::new();
+        let mut pending = plan.into_iter().peekable();
         loop {
-            let next_end = going.first_key_value().map(|((at, _), _)| *at);
-            let next_begin = coming.peek().map(|(_, planned)| planned.at);
+            let next_end = active.first_key_value().map(|((at, _), _)| *at);
+            let next_begin = pending.peek().map(|(_, planned)| planned.at);
             let begins = match (next_begin, next_end) {
                 (None, None) => return Ok(()),
                 (Some(begin), end) => end.is_none_or(|end| begin <= end),
                 (None, Some(_)) => false,
             };
-            if begins && let Some((number, Planned { at, lasts, fault })) = coming.next() {
+            if begins && let Some((number, Planned { at, lasts, fault })) = pending.next() {
                 sleep_until(began + at).await;
-                self.tell(&format!("fault {number}: {fault:?}"));
-                let present = self.come(fault);
-                going.insert((at + lasts, number), present);
-            } else if let Some(((at, number), present)) = going.pop_first() {
+                self.log_event(&format!("fault {number}: {fault:?}"));
+                let active_fault = self.inject(fault);
+                active.insert((at + lasts, number), active_fault);
+            } else if let Some(((at, number), active_fault)) = active.pop_first() {
                 sleep_until(began + at).await;
-                self.tell(&format!("fault {number} ends"));
-                self.leave(present).await?;
+                self.log_event(&format!("fault {number} ends"));
+                self.clear(active_fault).await?;
             }
-            if let Some(wrong) = self.nodes.endangered().into_iter().next() {
+            if let Some(wrong) = self.nodes.under_replicated().into_iter().next() {
                 return Err(wrong);
             }
         }
     }
 
-    fn come(&mut self, fault: Fault) -> Present {
+    fn inject(&mut self, fault: Fault) -> ActiveFault {
         match fault {
             Fault::Crash { nodes, power_fails } => {
                 for node in &nodes {
                     self.nodes.crash(*node, power_fails);
                 }
-                Present::Crashed(nodes)
+                ActiveFault::Crashed(nodes)
             }
-            Fault::Part { node, members, siblings, both_ways, cut } => {
+            Fault::Partition { node, members, siblings, both_ways, cut } => {
                 let own = Host::Node(node);
                 let mut others: Vec<Host> = Vec::new();
                 if members {
@@ -367,39 +367,39 @@ impl Run {
                 if siblings {
                     others.extend((0..NODES).filter(|other| *other != node).map(Host::Node));
                 }
-                let mut ways: Vec<(Host, Host)> = others.iter().map(|it| (own, *it)).collect();
+                let mut links: Vec<(Host, Host)> = others.iter().map(|it| (own, *it)).collect();
                 if both_ways {
-                    ways.extend(others.iter().map(|it| (*it, own)));
+                    links.extend(others.iter().map(|it| (*it, own)));
                 }
-                self.net.block(&ways, cut);
-                Present::Parted(ways)
+                self.net.block(&links, cut);
+                ActiveFault::Partitioned(links)
             }
-            Fault::Weather(weather) => {
-                self.net.set_weather(weather);
-                Present::Weather
+            Fault::Weather(rates) => {
+                self.net.set_weather(rates);
+                ActiveFault::Weather
             }
             Fault::Disk { node, how } => {
                 self.nodes.fail_disk(node, how);
-                Present::DiskFails(node)
+                ActiveFault::DiskFails(node)
             }
             Fault::Behind(member) => {
                 self.world.set_behind(member, true);
-                Present::Behind(member)
+                ActiveFault::Behind(member)
             }
             Fault::MemberDown(member) => {
                 self.nodes.stop_member(member);
-                Present::MemberDown(member)
+                ActiveFault::MemberDown(member)
             }
             Fault::Layout(nodes) => {
                 self.world.change_layout(&self.files.storage_nodes(&nodes));
-                Present::Changed
+                ActiveFault::Changed
             }
         }
     }
 
-    async fn leave(&mut self, present: Present) -> Result<(), String> {
-        match present {
-            Present::Crashed(nodes) => {
+    async fn clear(&mut self, active_fault: ActiveFault) -> Result<(), String> {
+        match active_fault {
+            ActiveFault::Crashed(nodes) => {
                 for node in nodes {
                     // A node with a failing disk may not start. It is restarted when that fault ends.
                     let started = self.nodes.start(node).await;
@@ -408,12 +408,12 @@ impl Run {
                     }
                 }
             }
-            Present::Parted(ways) => self.net.unblock(&ways),
-            Present::Weather => self.net.set_weather(Weather::default()),
-            Present::DiskFails(node) => self.nodes.mend_disk(node).await?,
-            Present::Behind(member) => self.world.set_behind(member, false),
-            Present::MemberDown(member) => self.nodes.start_member(member),
-            Present::Changed => {}
+            ActiveFault::Partitioned(links) => self.net.unblock(&links),
+            ActiveFault::Weather => self.net.set_weather(Weather::default()),
+            ActiveFault::DiskFails(node) => self.nodes.repair_disk(node).await?,
+            ActiveFault::Behind(member) => self.world.set_behind(member, false),
+            ActiveFault::MemberDown(member) => self.nodes.start_member(member),
+            ActiveFault::Changed => {}
         }
         Ok(())
     }
@@ -422,27 +422,27 @@ impl Run {
     async fn settle(&mut self) -> Result<(), String> {
         let began = Instant::now();
         loop {
-            if let Some(wrong) = self.nodes.endangered().into_iter().next() {
+            if let Some(wrong) = self.nodes.under_replicated().into_iter().next() {
                 return Err(wrong);
             }
-            let amiss = self.nodes.complete();
+            let problem = self.nodes.complete();
             self.settled = began.elapsed();
-            match amiss {
+            match problem {
                 Ok(()) => return Ok(()),
-                Err(amiss) if self.settled > SETTLE_MAX => return Err(amiss),
-                Err(_) => sleep(SETTLE_LOOK).await,
+                Err(problem) if self.settled > SETTLE_MAX => return Err(problem),
+                Err(_) => sleep(SETTLE_POLL).await,
             }
         }
     }
 
-    fn verdict(self, wrong: Vec<String>) -> Verdict {
+    fn verdict(self, violations: Vec<String>) -> Verdict {
         let needed = self.world.needed();
-        let trace = format!("{:?}{needed:?}{:?}", self.story, self.settled);
+        let trace = format!("{:?}{needed:?}{:?}", self.events, self.settled);
         let trace = encode(&(trace, self.net.trace(), self.committed));
         let verdict = Verdict {
-            wrong,
+            violations,
             trace: Hash::of("simulation", &trace),
-            story: self.story,
+            events: self.events,
             faults: self.faults,
             restarts: self.nodes.restarts(),
             poisoned: self.nodes.poisoned,

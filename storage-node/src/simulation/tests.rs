@@ -22,7 +22,7 @@ const REPEATED_SEEDS: u64 = 4;
 
 fn script(seed: u64) -> Script {
     let length = if seed.is_multiple_of(LONG_EVERY) { Length::LONG } else { Length::SHORT };
-    Script { seed, length, left_out: BTreeSet::new() }
+    Script { seed, length, skipped: BTreeSet::new() }
 }
 
 fn describe(seed: u64, verdict: &Verdict) -> String {
@@ -39,9 +39,9 @@ fn shrink(files: &Arc<Files>, script: &Script, verdict: Verdict) -> (Script, Ver
     let mut shortest = (script.clone(), verdict);
     for fault in 0..shortest.1.faults {
         let mut script = shortest.0.clone();
-        script.left_out.insert(fault);
+        script.skipped.insert(fault);
         let verdict = play(files, &script);
-        if !verdict.wrong.is_empty() {
+        if !verdict.violations.is_empty() {
             shortest = (script, verdict);
         }
     }
@@ -52,26 +52,26 @@ fn shrink(files: &Arc<Files>, script: &Script, verdict: Verdict) -> (Script, Ver
 /// the faults, replication and garbage collection converge within a deadline.
 #[test]
 fn random_faults_lose_no_chunk() {
-    let files = Arc::new(Files::founded());
+    let files = Arc::new(Files::bootstrap());
     let all = seeds(QUICK_SEEDS, SEEDS);
-    let (mut failed, is_watched) = (Vec::new(), is_asked());
+    let (mut failed, is_verbose) = (Vec::new(), is_asked());
     for seed in all.clone() {
         let script = script(seed);
         let verdict = play(&files, &script);
-        if is_watched || !verdict.wrong.is_empty() {
+        if is_verbose || !verdict.violations.is_empty() {
             println!("{}", describe(seed, &verdict));
         }
-        if !verdict.wrong.is_empty() {
-            println!("COFFER_SEED={seed}: {:?}", verdict.wrong.first());
+        if !verdict.violations.is_empty() {
+            println!("COFFER_SEED={seed}: {:?}", verdict.violations.first());
             failed.push((script, verdict));
         }
     }
     let seeds: Vec<u64> = failed.iter().map(|(script, _)| script.seed).collect();
     for (script, verdict) in failed.into_iter().take(SHRUNK_MAX) {
-        println!("COFFER_SEED={}: {:#?}", script.seed, verdict.wrong);
+        println!("COFFER_SEED={}: {:#?}", script.seed, verdict.violations);
         let (shortest, verdict) = shrink(&files, &script, verdict);
-        println!("it still goes wrong without {:?}: {:#?}", shortest.left_out, verdict.wrong);
-        for line in &verdict.story {
+        println!("it still goes wrong without {:?}: {:#?}", shortest.skipped, verdict.violations);
+        for line in &verdict.events {
             println!("  {line}");
         }
     }
@@ -86,7 +86,7 @@ fn random_faults_lose_no_chunk() {
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn a_seed_repeats_its_run() {
-    let files = Arc::new(Files::founded());
+    let files = Arc::new(Files::bootstrap());
     for seed in seeds(REPEATED_SEEDS, REPEATED_SEEDS) {
         let script = script(seed);
         let (one, other) = (play(&files, &script), play(&files, &script));

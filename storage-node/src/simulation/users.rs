@@ -43,8 +43,8 @@ const COPIES: usize = 2;
 /// Timeout of one put.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
-fn id16(word: &str) -> [u8; 16] {
-    *Hash::of("simulation", word.as_bytes()).as_bytes().first_chunk().unwrap()
+fn id16(label: &str) -> [u8; 16] {
+    *Hash::of("simulation", label.as_bytes()).as_bytes().first_chunk().unwrap()
 }
 
 fn now() -> u64 {
@@ -134,9 +134,9 @@ impl User {
     /// Registers the user and opens a session.
     pub(super) fn register(&mut self) {
         let mut blobs = Vec::new();
-        let mut blob = |word: &str| {
-            blobs.push(word.as_bytes().to_vec());
-            payload_hash(word.as_bytes())
+        let mut blob = |label: &str| {
+            blobs.push(label.as_bytes().to_vec());
+            payload_hash(label.as_bytes())
         };
         let (principal, home) = (self.certificate.principal, self.home());
         let leaf = UserLeaf {
@@ -177,7 +177,7 @@ impl User {
     }
 
     /// Commits files without storing their chunks.
-    pub(super) fn pretend(&mut self, files: usize) {
+    pub(super) fn commit_without_chunks(&mut self, files: usize) {
         for round in 0..files {
             let name = (self.number as u64) << 32 | (round as u64) << 8;
             let until = LogTime::from_unix_ms(now() + 60_000);
@@ -223,15 +223,15 @@ impl User {
         let layout = layouts.in_force();
         for number in 0..NODES {
             let id = self.world.descriptor.nodes[number].id;
-            let is_its = |chunk: &&SealedChunk<Bytes>| {
+            let is_assigned = |chunk: &&SealedChunk<Bytes>| {
                 layout.nodes_of(&chunk.id()).any(|holder| holder == id)
             };
-            let some: Vec<_> = chunks.iter().filter(is_its).cloned().collect();
+            let batch: Vec<_> = chunks.iter().filter(is_assigned).cloned().collect();
             // Skip some replicas, which repair must create.
-            if some.is_empty() || self.numbers.below(4) == 0 {
+            if batch.is_empty() || self.numbers.below(4) == 0 {
                 continue;
             }
-            for receipt in self.put(number, &some, layout.version()).await {
+            for receipt in self.put(number, &batch, layout.version()).await {
                 let held = receipt.held;
                 receipts.entry(held.shard.chunk).or_default().push(held.keep_until);
             }
@@ -251,8 +251,8 @@ impl User {
     }
 
     fn commit(&mut self, round: usize, chunks: &[SealedChunk<Bytes>], until: Option<LogTime>) {
-        let word = format!("file {} {round}", self.number);
-        let (inode, write) = (InodeId::from_bytes(id16(&word)), WriteId::from_bytes(id16(&word)));
+        let label = format!("file {} {round}", self.number);
+        let (inode, write) = (InodeId::from_bytes(id16(&label)), WriteId::from_bytes(id16(&label)));
         let slots: Vec<(u64, Slot)> = (0..)
             .zip(chunks)
             .map(|(slot, chunk)| {
@@ -271,7 +271,7 @@ impl User {
         let root = manifest::change(&no_pages, None, 0, count, &slots).unwrap().root;
         let mut blobs = Vec::new();
         let mut blob = |what: &str| {
-            let bytes = format!("{what} of {word}").into_bytes();
+            let bytes = format!("{what} of {label}").into_bytes();
             let hash = payload_hash(&bytes);
             blobs.push(bytes);
             hash
@@ -285,7 +285,7 @@ impl User {
             generation: 0,
             adopted_at: 0,
         };
-        let tag = NameTag::from_bytes(*Hash::of("simulation", word.as_bytes()).as_bytes());
+        let tag = NameTag::from_bytes(*Hash::of("simulation", label.as_bytes()).as_bytes());
         let key = EntryKey { directory: self.home(), tag };
         let attrs = AttrsLeaf { payload: blob("attributes"), generation: 0 };
         let head = HeadLeaf {
@@ -348,9 +348,9 @@ impl User {
         let header = MetadataValue::from_bytes(&proof.sign(&self.session));
         request.metadata_mut().insert_bin(PROOF_HEADER, header);
         let channel = self.origin.channel(&address_of(Host::Node(node)), ATTEMPT);
-        let answer = timeout(ATTEMPT, ChunkServiceClient::new(channel).put_chunks(request)).await;
-        let Ok(Ok(answer)) = answer else { return Vec::new() };
-        let stored = answer.into_inner().stored;
+        let response = timeout(ATTEMPT, ChunkServiceClient::new(channel).put_chunks(request)).await;
+        let Ok(Ok(response)) = response else { return Vec::new() };
+        let stored = response.into_inner().stored;
         let key = |id| self.world.descriptor.node_key(id);
         let receipts = stored.iter().flat_map(|stored| &stored.receipts);
         receipts.map(|it| Receipt::verify(it, &self.world.cluster, key).unwrap()).collect()

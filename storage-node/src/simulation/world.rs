@@ -33,7 +33,7 @@ use crate::run::ROLE;
 
 pub(super) const MEMBERS: usize = 3;
 /// A node that has not reported for this long is unreachable.
-const SILENT_MAX: Duration = Duration::from_secs(3);
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) fn member_key(number: usize) -> Key {
     Key::of(0x40 + u8::try_from(number).unwrap())
@@ -51,7 +51,7 @@ struct State {
     /// The state after applying the whole log.
     all: MemoryTables,
     members: Vec<Member>,
-    heard: BTreeMap<NodeId, Instant>,
+    last_seen: BTreeMap<NodeId, Instant>,
     /// The original log and state, during a rollback.
     lost: Option<(Vec<Prepared>, MemoryTables)>,
     /// Decoded layouts by the hash of their rows, because decoding is slow.
@@ -111,7 +111,7 @@ impl World {
             log: Vec::new(),
             all: MemoryTables::default(),
             members: (0..MEMBERS).map(|_| Member::default()).collect(),
-            heard: BTreeMap::new(),
+            last_seen: BTreeMap::new(),
             lost: None,
             layouts: BTreeMap::new(),
         };
@@ -160,7 +160,7 @@ impl World {
 
     /// Runs one purge step for each file whose retention has expired.
     pub(super) fn purge(&self) {
-        let due = self.look(|tables| query::purgeable(tables, 64).unwrap());
+        let due = self.with_state(|tables| query::purgeable(tables, 64).unwrap());
         for inode in due {
             self.propose(Command::System(SystemOp::Purge { inode }));
         }
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Rolls the members back to the first `entries` entries of the log.
-    pub(super) fn set_back(&self, entries: usize) {
+    pub(super) fn roll_back(&self, entries: usize) {
         let mut state = self.state();
         let mut older = MemoryTables::default();
         for command in &state.log[..entries] {
@@ -191,7 +191,7 @@ impl World {
     }
 
     /// Restores the log from before the rollback.
-    pub(super) fn bring_back(&self) {
+    pub(super) fn undo_rollback(&self) {
         let mut state = self.state();
         let (log, all) = state.lost.take().expect("they were set back");
         (state.log, state.all) = (log, all);
@@ -204,8 +204,8 @@ impl World {
     }
 
     /// Reads the state after the whole log.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&MemoryTables) -> T) -> T {
-        look(&self.state().all)
+    pub(super) fn with_state<T>(&self, read: impl FnOnce(&MemoryTables) -> T) -> T {
+        read(&self.state().all)
     }
 
     /// The layouts that are not retired, newest first.
@@ -235,23 +235,23 @@ pub(super) struct MemberServer {
 
 impl MemberServer {
     /// A linearizable read: fails if the member is cut off, and otherwise catches up first.
-    fn confirmed<T>(&self, look: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
+    fn confirmed<T>(&self, read: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
         let mut state = self.world.state();
         if state.members[self.number].is_behind {
             return Err(Status::unavailable("no majority of the metadata members answers"));
         }
         state.catch_up(self.number);
         drop(state);
-        self.local(look)
+        self.local(read)
     }
 
     /// Reads the member's local, possibly stale, state.
-    fn local<T>(&self, look: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
+    fn local<T>(&self, read: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
         let State { members, layouts, .. } = &mut *self.world.state();
         let tables = &members[self.number].tables;
         let layouts = layouts_in(layouts, tables);
         let layouts = layouts.ok_or_else(|| Status::unavailable("there is no cluster yet"))?;
-        Ok(look(tables, &layouts))
+        Ok(read(tables, &layouts))
     }
 
     fn node<T>(request: &Request<T>) -> Result<NodeId, Status> {
@@ -296,23 +296,23 @@ impl MemberService for MemberServer {
         let message = request.into_inner();
         let report: NodeReport = decode("report", &message.report).unwrap();
         assert_eq!(report.node, node, "a node speaks for itself");
-        let known = self.world.look(|tables| query::nodes(tables).unwrap());
+        let known = self.world.with_state(|tables| query::nodes(tables).unwrap());
         if !known.iter().any(|it| (it.node, &it.address) == (node, &report.address)) {
             let signature = Signature::from_bytes(message.signature[..].try_into().unwrap());
             let report = message.report.to_vec();
             self.world.propose(Command::System(SystemOp::NodeReport { report, signature }));
         }
-        let heard = {
+        let last_seen = {
             let mut state = self.world.state();
-            state.heard.insert(node, Instant::now());
-            state.heard.clone()
+            state.last_seen.insert(node, Instant::now());
+            state.last_seen.clone()
         };
         let address = |report: NodeReport| wire::NodeAddress {
             node_id: Bytes::copy_from_slice(report.node.as_bytes()),
-            reachable: heard.get(&report.node).is_some_and(|at| at.elapsed() < SILENT_MAX),
+            reachable: last_seen.get(&report.node).is_some_and(|at| at.elapsed() < UNREACHABLE_AFTER),
             address: report.address,
         };
-        let answer = self.local(|tables, layouts| {
+        let response = self.local(|tables, layouts| {
             let mut layouts = layouts.signed.iter().map(|it| Bytes::copy_from_slice(it));
             wire::ReportNodeResponse {
                 timeline: 0,
@@ -328,7 +328,7 @@ impl MemberService for MemberServer {
                 other_log: is_other(tables, message.mark.as_ref()),
             }
         });
-        answer.map(Response::new)
+        response.map(Response::new)
     }
 
     async fn read_feed(
@@ -387,7 +387,7 @@ impl MemberService for MemberServer {
         let signature = Signature::from_bytes(message.signature[..].try_into().unwrap());
         let op = SystemOp::ShareProof { proof: message.proof.to_vec(), signature };
         self.world.propose(Command::System(op));
-        let is_known = self.world.look(|tables| query::proofs(tables).unwrap().contains(&proof));
+        let is_known = self.world.with_state(|tables| query::proofs(tables).unwrap().contains(&proof));
         if is_known {
             return Ok(Response::new(wire::ProveShareResponse {}));
         }

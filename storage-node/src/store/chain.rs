@@ -72,7 +72,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Shards stored elsewhere whose lease is recorded only in this segment and has not expired by `now`.
-    pub(crate) fn promises_in(
+    pub(crate) fn leases_in(
         &self,
         segment: u64,
         now: LogTime,
@@ -101,7 +101,7 @@ impl<D: Disk> Store<D> {
                 record.keep_until >= row.keep_until && row.keep_until >= now && !row.quarantined
             };
             if let Some(row) = row.filter(is_carried)
-                && self.promise_of(&record.key, &row)? < row.keep_until
+                && self.recorded_lease(&record.key, &row)? < row.keep_until
             {
                 found.insert(record.key);
             }
@@ -116,14 +116,14 @@ impl<D: Disk> Store<D> {
         limit: usize,
         now: LogTime,
     ) -> Result<ExtendedShards, StoreError> {
-        let looked_at = self.index().shards_after(after, limit)?;
+        let scanned = self.index().shards_after(after, limit)?;
         let mut shards = Vec::new();
-        for key in &looked_at {
+        for key in &scanned {
             let Some(row) = self.find(key)?.filter(|row| row.keep_until >= now) else { continue };
-            if self.promise_of(key, &row)? < row.keep_until {
+            if self.recorded_lease(key, &row)? < row.keep_until {
                 shards.push(*key);
             }
         }
-        Ok(ExtendedShards { shards, last: looked_at.last().copied() })
+        Ok(ExtendedShards { shards, last: scanned.last().copied() })
     }
 }

@@ -14,16 +14,16 @@ use crate::index::{IndexBatch, Location};
 use crate::record::{Kind, RECORD_HEADER_BYTES, Record};
 
 /// Counts a read as in flight until dropped.
-struct Reading<'a>(&'a AtomicUsize);
+struct ReadGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Reading<'a> {
+impl<'a> ReadGuard<'a> {
     fn begin(reading: &'a AtomicUsize) -> Self {
         reading.fetch_add(1, Ordering::Relaxed);
         Self(reading)
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -38,7 +38,7 @@ struct Found<S> {
 
 impl<D: Disk> Store<D> {
     /// The lease expiry in the shard's own record, or zero if it is unreadable.
-    pub(super) fn promise_of(
+    pub(super) fn recorded_lease(
         &self,
         key: &ShardKey,
         location: &Location,
@@ -67,7 +67,7 @@ impl<D: Disk> Store<D> {
 
     /// Reads a chunk and checks it. A damaged one is quarantined and counts as absent.
     pub(crate) fn read(&self, id: &ChunkId) -> Result<Option<Bytes>, StoreError> {
-        let _reading = Reading::begin(&self.shared.reading);
+        let _reading = ReadGuard::begin(&self.shared.reading);
         let key = ShardKey::replica(*id);
         let Some(Found { location, segment }) = self.find_open(&key)? else { return Ok(None) };
         let at = location.offset + RECORD_HEADER_BYTES as u64;
@@ -88,7 +88,7 @@ impl<D: Disk> Store<D> {
     pub(crate) fn scrub(&self, key: &ShardKey) -> Result<u64, StoreError> {
         let Some(Found { location, segment }) = self.find_open(key)? else { return Ok(0) };
         let is_good = match segment {
-            Some(segment) => is_whole(&*segment, key, &location)?,
+            Some(segment) => is_intact(&*segment, key, &location)?,
             None => false,
         };
         if !is_good {
@@ -134,7 +134,7 @@ impl<D: Disk> Store<D> {
 }
 
 /// Whether the shard and its header read back from disk intact.
-pub(super) fn is_whole<S: Segment>(
+pub(super) fn is_intact<S: Segment>(
     segment: &S,
     key: &ShardKey,
     location: &Location,

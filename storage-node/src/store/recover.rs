@@ -18,21 +18,21 @@ const RECOVERED_PER_BATCH: usize = 16_384;
 /// is changed.
 pub(super) const ASIDE_PER_START_MAX: usize = 16;
 /// Block size when searching for the next valid record.
-pub(super) const LOOK_BYTES: usize = 64 << 10;
+pub(super) const SEARCH_BYTES: usize = 64 << 10;
 
 /// Returns this node's segments, ascending. A segment with a damaged header is moved aside, and its shards are fetched
 /// again.
-pub(super) fn whole_segments<D: Disk>(
+pub(super) fn valid_segments<D: Disk>(
     disk: &D,
     index: &Index,
     node: &NodeId,
 ) -> Result<Vec<u64>, StoreError> {
-    let (mut whole, mut damaged) = (Vec::new(), Vec::new());
+    let (mut valid, mut damaged) = (Vec::new(), Vec::new());
     for number in disk.segments().map_err(disk_error)? {
         let segment = disk.open(number)?;
         let found = unless_damaged(segment.read(0, 64))?;
         match Header::of(&found.unwrap_or_default(), number, node) {
-            Header::Ours => whole.push(number),
+            Header::Ours => valid.push(number),
             Header::Damaged => damaged.push(number),
             Header::Foreign => {
                 let why = format!("segment {number}: the header was not written by this node");
@@ -46,7 +46,7 @@ pub(super) fn whole_segments<D: Disk>(
     }
     for number in damaged {
         // Update the index first. A segment that disappears before that is handled the same way at the next start.
-        let lost = index.lose(number, 0)?;
+        let lost = index.mark_lost(number, 0)?;
         disk.set_aside(number).map_err(disk_error)?;
         tracing::error!(
             segment = number,
@@ -54,7 +54,7 @@ pub(super) fn whole_segments<D: Disk>(
             "a segment header is damaged; moving the segment aside and fetching its chunks again"
         );
     }
-    Ok(whole)
+    Ok(valid)
 }
 
 /// Indexes the records after a segment's indexed offset, and returns the end of the last one.
@@ -70,7 +70,7 @@ pub(super) fn recover<S: Segment>(
     let mut at = match index.indexed(number)? {
         Some(indexed) if indexed <= length => indexed,
         Some(indexed) => {
-            let lost = index.lose(number, length)?;
+            let lost = index.mark_lost(number, length)?;
             tracing::error!(
                 segment = number,
                 indexed,
@@ -83,7 +83,7 @@ pub(super) fn recover<S: Segment>(
         None => SEGMENT_HEADER_BYTES,
     };
     // In a full scan, an invalid record may be corruption rather than the end, so search past it.
-    let is_read_whole = at == SEGMENT_HEADER_BYTES;
+    let is_full_scan = at == SEGMENT_HEADER_BYTES;
     let mut fresh: BTreeMap<ShardKey, Location> = BTreeMap::new();
     while at + RECORD_HEADER_BYTES as u64 <= length {
         let header = unless_damaged(segment.read(at, RECORD_HEADER_BYTES))?;
@@ -92,8 +92,8 @@ pub(super) fn recover<S: Segment>(
         let record = Record::parse(&header, number, at);
         let record = record.map_err(|error| damaged(&error.to_string()))?;
         let Some(record) = record.filter(|record| at + record.size() <= length) else {
-            let is_sought = is_read_whole || is_unreadable;
-            let next = if is_sought { next_record(segment, number, at, length)? } else { None };
+            let should_search = is_full_scan || is_unreadable;
+            let next = if should_search { next_record(segment, number, at, length)? } else { None };
             let Some(next) = next else {
                 if is_unreadable {
                     // Never overwrite unreadable bytes: treat the segment as full.
@@ -170,11 +170,11 @@ pub(super) fn recover<S: Segment>(
         at += record.size();
         if fresh.len() >= RECOVERED_PER_BATCH {
             // Do not record progress during a full scan: a resumed scan would mistake later damage for the end.
-            let up_to = if is_read_whole { SEGMENT_HEADER_BYTES } else { at };
-            settle(index, segment, number, up_to, std::mem::take(&mut fresh), *totals)?;
+            let up_to = if is_full_scan { SEGMENT_HEADER_BYTES } else { at };
+            sync_and_index(index, segment, number, up_to, std::mem::take(&mut fresh), *totals)?;
         }
     }
-    settle(index, segment, number, at, fresh, *totals)?;
+    sync_and_index(index, segment, number, at, fresh, *totals)?;
     Ok(at)
 }
 
@@ -188,11 +188,11 @@ pub(super) fn next_record<S: Segment>(
 ) -> Result<Option<u64>, StoreError> {
     let mut from = at + RECORD_ALIGNMENT as u64;
     while from + RECORD_HEADER_BYTES as u64 <= length {
-        let bytes = usize::try_from((length - from).min(LOOK_BYTES as u64)).map_err(disk_error)?;
+        let bytes = usize::try_from((length - from).min(SEARCH_BYTES as u64)).map_err(disk_error)?;
         let block = unless_damaged(segment.read(from, bytes))?;
         let Some(block) = block else {
             // Skip the unreadable block. Its chunks are found missing through the feed.
-            from += LOOK_BYTES as u64;
+            from += SEARCH_BYTES as u64;
             continue;
         };
         for header in block.windows(RECORD_HEADER_BYTES).step_by(RECORD_ALIGNMENT) {
@@ -211,7 +211,7 @@ fn is_record(header: &[u8], number: u64, at: u64, length: u64) -> bool {
 }
 
 /// Syncs the replayed records, then indexes them.
-fn settle<S: Segment>(
+fn sync_and_index<S: Segment>(
     index: &Index,
     segment: &S,
     number: u64,

@@ -19,19 +19,19 @@ struct State<S> {
     lengths: BTreeMap<u64, u64>,
     open: BTreeMap<u64, Open<S>>,
     /// The LRU clock, incremented on each access.
-    turn: u64,
+    tick: u64,
 }
 
 struct Open<S> {
     segment: Arc<S>,
     /// The LRU clock at the last access.
-    turn: u64,
+    tick: u64,
 }
 
 impl<S> Segments<S> {
     /// Creates an empty set that caches at most `open_max` files.
     pub(super) fn new(open_max: usize) -> Self {
-        let state = State { lengths: BTreeMap::new(), open: BTreeMap::new(), turn: 0 };
+        let state = State { lengths: BTreeMap::new(), open: BTreeMap::new(), tick: 0 };
         Self { state: Mutex::new(state), open_max }
     }
 
@@ -66,10 +66,10 @@ impl<S> Segments<S> {
             if !state.lengths.contains_key(&number) {
                 return Ok(None);
             }
-            state.turn += 1;
-            let turn = state.turn;
+            state.tick += 1;
+            let tick = state.tick;
             if let Some(open) = state.open.get_mut(&number) {
-                open.turn = turn;
+                open.tick = tick;
                 return Ok(Some(Arc::clone(&open.segment)));
             }
         }
@@ -80,7 +80,7 @@ impl<S> Segments<S> {
             opened = disk.open(number);
         }
         match opened {
-            Ok(segment) => Ok(Some(self.keep(number, Arc::new(segment)))),
+            Ok(segment) => Ok(Some(self.cache(number, Arc::new(segment)))),
             // Removed concurrently or externally.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -95,23 +95,23 @@ impl<S> Segments<S> {
     }
 
     /// Caches a segment that still exists, evicting the least recently used one.
-    fn keep(&self, number: u64, segment: Arc<S>) -> Arc<S> {
+    fn cache(&self, number: u64, segment: Arc<S>) -> Arc<S> {
         let mut state = self.state.lock();
         if !state.lengths.contains_key(&number) {
             return segment;
         }
-        let mut closed = None;
+        let mut evicted = None;
         if state.open.len() >= self.open_max && !state.open.contains_key(&number) {
-            let oldest = state.open.iter().min_by_key(|(_, open)| open.turn);
+            let oldest = state.open.iter().min_by_key(|(_, open)| open.tick);
             let oldest = oldest.map(|(number, _)| *number);
-            closed = oldest.and_then(|oldest| state.open.remove(&oldest));
+            evicted = oldest.and_then(|oldest| state.open.remove(&oldest));
         }
-        let turn = state.turn;
+        let tick = state.tick;
         // Another thread may have opened it meanwhile.
-        let kept = state.open.entry(number).or_insert(Open { segment, turn });
-        let kept = Arc::clone(&kept.segment);
+        let cached = state.open.entry(number).or_insert(Open { segment, tick });
+        let cached = Arc::clone(&cached.segment);
         drop(state);
-        drop(closed);
-        kept
+        drop(evicted);
+        cached
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the store, on real files and on a fault-injecting disk.
 
 mod files;
-mod forgetting;
+mod deletion;
 pub(crate) mod platter;
 mod quarantine;
 mod recovery;
@@ -14,10 +14,10 @@ use coffer_model::receipt::{Flush, Receipt};
 use fastrand::Rng;
 use tempfile::TempDir;
 
-use super::recover::{ASIDE_PER_START_MAX, LOOK_BYTES};
+use super::recover::{ASIDE_PER_START_MAX, SEARCH_BYTES};
 use super::*;
 use crate::clock::HOLD_MS;
-use crate::disk::{Folder, Segment};
+use crate::disk::{SegmentDir, Segment};
 use crate::history::Mark;
 use crate::index::IndexBatch;
 use crate::kit::{CLUSTER, Key, NODE, Opened, START, checked, chunk, ids, open, open_as, wait};
@@ -48,12 +48,12 @@ impl Volume {
         self.segments().join(format!("{number:016}.seg"))
     }
 
-    fn open(&self) -> Opened<Folder> {
-        open(Folder::open(&self.segments()).unwrap(), &self.index(), SMALL)
+    fn open(&self) -> Opened<SegmentDir> {
+        open(SegmentDir::open(&self.segments()).unwrap(), &self.index(), SMALL)
     }
 
-    fn open_as(&self, node: NodeId) -> Result<Opened<Folder>, StoreError> {
-        open_as(node, Folder::open(&self.segments()).unwrap(), &self.index(), SMALL)
+    fn open_as(&self, node: NodeId) -> Result<Opened<SegmentDir>, StoreError> {
+        open_as(node, SegmentDir::open(&self.segments()).unwrap(), &self.index(), SMALL)
     }
 }
 
@@ -68,8 +68,8 @@ fn check_round_trip<D: Disk>(disk: impl Fn() -> D) {
 
     let opened = open(disk(), index.path(), SMALL);
     assert_eq!(opened.store.read(&chunks[0].id()).unwrap(), None);
-    for some in chunks.chunks(7) {
-        for (chunk, receipt) in some.iter().zip(opened.put(some, keep_until).unwrap()) {
+    for batch in chunks.chunks(7) {
+        for (chunk, receipt) in batch.iter().zip(opened.put(batch, keep_until).unwrap()) {
             assert_eq!(receipt.held.shard, ShardKey::replica(chunk.id()));
             assert_eq!(receipt.held.length as usize, chunk.bytes().len());
             assert_eq!(receipt.held.keep_until, keep_until);
@@ -91,19 +91,19 @@ fn check_round_trip<D: Disk>(disk: impl Fn() -> D) {
 }
 
 #[test]
-fn what_is_put_is_read_from_files() {
+fn round_trip_on_files() {
     let volume = Volume::new();
-    check_round_trip(|| Folder::open(&volume.segments()).unwrap());
+    check_round_trip(|| SegmentDir::open(&volume.segments()).unwrap());
 }
 
 #[test]
-fn what_is_put_is_read_from_memory() {
+fn round_trip_in_memory() {
     let platter = Platter::default();
     check_round_trip(|| platter.clone());
 }
 
 #[test]
-fn the_largest_chunk_fits_even_where_segments_are_smaller() {
+fn chunk_may_exceed_segment_size() {
     let volume = Volume::new();
     let opened = volume.open();
     let chunks = [chunk(1, SEALED_BYTES_MAX), chunk(2, SEALED_BYTES_MAX), chunk(3, 1)];
@@ -113,7 +113,7 @@ fn the_largest_chunk_fits_even_where_segments_are_smaller() {
 }
 
 #[test]
-fn a_flush_is_signed_once_for_all_that_waited() {
+fn queued_puts_share_one_signed_flush() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let opened = open(platter.clone(), index.path(), 1 << 20);
     let chunks: Vec<_> = (0..30).map(|at| chunk(at, 100)).collect();
@@ -131,7 +131,7 @@ fn a_flush_is_signed_once_for_all_that_waited() {
         // The first put is syncing. The others queue behind it, three chunks each.
         puts.extend(chunks[1..].chunks(3).map(put));
         let taken = 30 * (100 + JOB_BYTES);
-        while store.room.available_permits() > QUEUE_BYTES - taken {
+        while store.space.available_permits() > QUEUE_BYTES - taken {
             tokio::task::yield_now().await;
         }
         platter.hold_syncs(false);
@@ -156,7 +156,7 @@ fn a_flush_is_signed_once_for_all_that_waited() {
 }
 
 #[test]
-fn a_flush_of_more_than_one_signature_covers_is_signed_twice() {
+fn large_flush_gets_two_signatures() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let opened = open(platter, index.path(), 4 << 20);
     let chunks: Vec<_> = (0..5000).map(|at| chunk(at, 8)).collect();
@@ -170,12 +170,12 @@ fn a_flush_of_more_than_one_signature_covers_is_signed_twice() {
 }
 
 #[test]
-fn a_promise_is_extended_and_never_shortened() {
+fn lease_is_extended_and_never_shortened() {
     let volume = Volume::new();
     let (a, b) = (chunk(1, 500), chunk(2, 500));
     let time = |minutes: u64| START.plus_ms(minutes * 60_000);
     let until = |receipts: Vec<Receipt>| receipts[0].held.keep_until;
-    let extended = |opened: &Opened<Folder>, minutes| {
+    let extended = |opened: &Opened<SegmentDir>, minutes| {
         let receipts = opened.extend(&[a.id(), b.id()], time(minutes)).unwrap();
         assert_eq!(receipts[1], None, "it is not here");
         until(receipts.into_iter().flatten().collect())
@@ -202,7 +202,7 @@ fn a_promise_is_extended_and_never_shortened() {
 }
 
 #[test]
-fn a_damaged_chunk_that_comes_again_keeps_its_older_promise() {
+fn repaired_chunk_keeps_its_lease() {
     let volume = Volume::new();
     let a = chunk(1, 500);
     let opened = volume.open();
@@ -223,7 +223,7 @@ fn flip(path: &Path, at: u64) {
 
 /// Flips each byte of a record in a running store. A read returns the right bytes or none.
 #[test]
-fn a_flipped_byte_is_never_served() {
+fn flipped_byte_is_never_served() {
     let volume = Volume::new();
     let chunks = [chunk(1, 40), chunk(2, 40), chunk(3, 40)];
     let opened = volume.open();
@@ -250,7 +250,7 @@ fn a_flipped_byte_is_never_served() {
         let good = Location { quarantined: false, ..location.unwrap() };
         let shards = vec![(ShardKey::replica(chunks[1].id()), good)];
         opened.store.index().write(&IndexBatch { shards, ..IndexBatch::default() }).unwrap();
-        opened.store.index().forget_missing(&[chunks[1].id()]).unwrap();
+        opened.store.index().clear_missing(&[chunks[1].id()]).unwrap();
     }
     opened.assert_has(&chunks);
     flip(&volume.segment(0), SEGMENT_HEADER_BYTES + record + RECORD_HEADER_BYTES as u64);
@@ -269,7 +269,7 @@ fn a_flipped_byte_is_never_served() {
 
 /// Covers operations that fail, and operations that succeed but report failure.
 #[test]
-fn a_failed_write_or_sync_poisons_the_store() {
+fn failed_write_or_sync_poisons_store() {
     for fault in [Fault::Write, Fault::WriteReported, Fault::Sync, Fault::SyncReported] {
         let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
         let kept = [chunk(1, 1000), chunk(2, 1000)];
@@ -279,8 +279,8 @@ fn a_failed_write_or_sync_poisons_the_store() {
         assert_eq!(opened.store.fault(), None);
 
         platter.fail(Some(fault));
-        let refused = opened.put(std::slice::from_ref(&lost), START).unwrap_err();
-        assert!(matches!(refused, StoreError::Poisoned(_)), "{fault:?}: {refused}");
+        let error = opened.put(std::slice::from_ref(&lost), START).unwrap_err();
+        assert!(matches!(error, StoreError::Poisoned(_)), "{fault:?}: {error}");
         assert_eq!(
             opened.store.read(&lost.id()).unwrap(),
             None,
@@ -289,8 +289,8 @@ fn a_failed_write_or_sync_poisons_the_store() {
         // The disk works again, but its content is in doubt until a restart.
         platter.fail(None);
         for chunks in [&[late.clone()][..], &kept, &[]] {
-            let refused = opened.put(chunks, START.plus_ms(HOUR)).unwrap_err();
-            assert!(matches!(refused, StoreError::Poisoned(_)), "{fault:?}: {refused}");
+            let error = opened.put(chunks, START.plus_ms(HOUR)).unwrap_err();
+            assert!(matches!(error, StoreError::Poisoned(_)), "{fault:?}: {error}");
         }
         assert!(opened.extend(&ids(&kept), START.plus_ms(HOUR)).is_err());
         assert!(opened.store.fault().unwrap().contains("broken"));
@@ -308,7 +308,7 @@ fn a_failed_write_or_sync_poisons_the_store() {
 }
 
 #[test]
-fn those_that_wait_behind_a_failed_sync_are_refused() {
+fn failed_sync_rejects_queued_puts() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let opened = open(platter.clone(), index.path(), 1 << 20);
     platter.hold_syncs(true);
@@ -322,7 +322,7 @@ fn those_that_wait_behind_a_failed_sync_are_refused() {
             tokio::task::yield_now().await;
         }
         puts.extend((1..50).map(put));
-        while opened.store.room.available_permits() > QUEUE_BYTES - 50 * (100 + JOB_BYTES) {
+        while opened.store.space.available_permits() > QUEUE_BYTES - 50 * (100 + JOB_BYTES) {
             tokio::task::yield_now().await;
         }
         platter.fail(Some(Fault::Sync));
@@ -331,17 +331,17 @@ fn those_that_wait_behind_a_failed_sync_are_refused() {
             assert!(matches!(put.await.unwrap(), Err(StoreError::Poisoned(_))));
         }
     });
-    assert_eq!(opened.store.room.available_permits(), QUEUE_BYTES, "nothing is held for ever");
+    assert_eq!(opened.store.space.available_permits(), QUEUE_BYTES, "nothing is held for ever");
     opened.close();
 }
 
 /// Damages a file of an index.
-type Rot = fn(&Path);
+type Corruption = fn(&Path);
 
 /// Corrupts each index file in several ways between two starts. All chunks and leases survive.
 #[test]
-fn a_damaged_index_is_made_anew_from_the_segments() {
-    let rots: [Rot; 3] = [
+fn corrupt_index_is_rebuilt_from_segments() {
+    let rots: [Corruption; 3] = [
         |file| {
             let mut bytes = std::fs::read(file).unwrap();
             let middle = bytes.len() / 2;
@@ -354,17 +354,17 @@ fn a_damaged_index_is_made_anew_from_the_segments() {
         },
         |file| std::fs::write(file, vec![0; 100]).unwrap(),
     ];
-    let here = [chunk(1, 8000), chunk(2, 4000), chunk(3, 1000)];
+    let stored = [chunk(1, 8000), chunk(2, 4000), chunk(3, 1000)];
     for rot in rots {
         for kind in ["CURRENT", "MANIFEST", ".sst", ".log"] {
             let (platter, folder) = (Platter::default(), tempfile::tempdir().unwrap());
             let index = folder.path().join("index");
             let opened = open(platter.clone(), &index, SMALL);
-            opened.put(&here, START).unwrap();
+            opened.put(&stored, START).unwrap();
             opened.close();
             // Reopening flushes the write-ahead log into an SST file.
             let opened = open(platter.clone(), &index, SMALL);
-            opened.extend(&ids(&here), START.plus_ms(HOUR)).unwrap();
+            opened.extend(&ids(&stored), START.plus_ms(HOUR)).unwrap();
             let mark = Mark { sequence: 7, leaf: [3; 32] };
             opened.store.set_mark(&mark).unwrap();
             opened.close();
@@ -376,12 +376,12 @@ fn a_damaged_index_is_made_anew_from_the_segments() {
                 }
             }
             let opened = open(platter.clone(), &index, SMALL);
-            opened.assert_has(&here);
+            opened.assert_has(&stored);
             assert_eq!(opened.store.totals().shards, 3, "{kind}");
             assert_eq!(opened.store.poison(), None, "{kind}");
             // Without the mark, rolled-back members could cause deletions.
             assert_eq!(opened.store.index().mark().unwrap(), Some(mark), "{kind}");
-            for chunk in &here {
+            for chunk in &stored {
                 let key = ShardKey::replica(chunk.id());
                 let location = opened.store.index().location(&key).unwrap().unwrap();
                 assert_eq!(location.keep_until, START.plus_ms(HOUR), "{kind}");
@@ -392,36 +392,36 @@ fn a_damaged_index_is_made_anew_from_the_segments() {
 }
 
 #[test]
-fn a_full_disk_refuses_what_finds_no_room_and_nothing_else() {
+fn full_disk_accepts_writes_that_fit() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let opened = open(platter.clone(), index.path(), SMALL);
     platter.fail(Some(Fault::Full));
-    let refused = opened.put(&[chunk(0, 100)], START).unwrap_err();
-    assert!(matches!(refused, StoreError::Full), "not even a first segment: {refused}");
+    let error = opened.put(&[chunk(0, 100)], START).unwrap_err();
+    assert!(matches!(error, StoreError::Full), "not even a first segment: {error}");
     assert_eq!(opened.store.fault().as_deref(), Some("this storage node's disk is full"));
 
     platter.fail(None);
     assert_eq!(opened.store.fault(), None, "the fault clears without another write");
-    let here = [chunk(1, 8000), chunk(2, 4000)];
-    opened.put(&here, START).unwrap();
+    let stored = [chunk(1, 8000), chunk(2, 4000)];
+    opened.put(&stored, START).unwrap();
     assert_eq!(opened.store.fault(), None);
     platter.fail(Some(Fault::Full));
     for _ in 0..3 {
-        let refused = opened.put(&[chunk(3, 1000), chunk(4, 8000)], START).unwrap_err();
-        assert!(matches!(refused, StoreError::Full), "{refused}");
+        let error = opened.put(&[chunk(3, 1000), chunk(4, 8000)], START).unwrap_err();
+        assert!(matches!(error, StoreError::Full), "{error}");
     }
     assert_eq!(opened.store.read(&chunk(4, 8000).id()).unwrap(), None);
-    opened.assert_has(&here);
+    opened.assert_has(&stored);
     assert!(opened.store.fault().is_some());
     assert_eq!(opened.store.poison(), None);
     // Small puts and renewals still fit in the active segment.
     opened.put(&[chunk(5, 500)], START).unwrap();
-    let renewed = opened.extend(&ids(&here), START.plus_ms(HOUR)).unwrap();
+    let renewed = opened.extend(&ids(&stored), START.plus_ms(HOUR)).unwrap();
     assert_eq!(renewed[1].as_ref().unwrap().held.keep_until, START.plus_ms(HOUR));
     opened.close();
 
     let opened = open(platter.clone(), index.path(), SMALL);
-    opened.assert_has(&here);
+    opened.assert_has(&stored);
     platter.fail(None);
     opened.put(&[chunk(3, 1000), chunk(4, 8000)], START).unwrap();
     assert_eq!(opened.store.totals().shards, 5);
@@ -434,36 +434,36 @@ fn a_full_disk_refuses_what_finds_no_room_and_nothing_else() {
 }
 
 #[test]
-fn what_is_beyond_the_capacity_is_refused_and_nothing_else() {
+fn capacity_limits_only_new_chunks() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let open_with = |capacity_bytes| {
         let sizes = Sizes { segment_bytes: SMALL, hold_ms: HOUR, capacity_bytes };
         crate::kit::open_with(NODE, platter.clone(), index.path(), sizes).unwrap()
     };
     let opened = open_with(2000);
-    let here = [chunk(1, 1000), chunk(2, 600)];
-    opened.put(&here, START).unwrap();
+    let stored = [chunk(1, 1000), chunk(2, 600)];
+    opened.put(&stored, START).unwrap();
     for _ in 0..2 {
-        let refused = opened.put(&[chunk(3, 401)], START).unwrap_err();
-        assert!(matches!(refused, StoreError::CapacityFull), "{refused}");
+        let error = opened.put(&[chunk(3, 401)], START).unwrap_err();
+        assert!(matches!(error, StoreError::CapacityFull), "{error}");
     }
     assert_eq!(opened.store.read(&chunk(3, 401).id()).unwrap(), None);
     assert_eq!(opened.store.totals(), Totals { shards: 2, bytes: 1600 });
     assert_eq!(opened.store.poison(), None);
     // Repeated puts, reads and renewals of stored chunks need no capacity.
-    opened.put(&here, START.plus_ms(HOUR)).unwrap();
-    opened.assert_has(&here);
-    let renewed = opened.extend(&ids(&here), START.plus_ms(3 * HOUR)).unwrap();
+    opened.put(&stored, START.plus_ms(HOUR)).unwrap();
+    opened.assert_has(&stored);
+    let renewed = opened.extend(&ids(&stored), START.plus_ms(3 * HOUR)).unwrap();
     assert!(renewed.iter().all(|it| it.as_ref().unwrap().held.keep_until > START.plus_ms(HOUR)));
     // A chunk that fits exactly is accepted, and so is the repair of a corrupt one.
     opened.put(&[chunk(4, 400)], START).unwrap();
-    let location = opened.store.index().location(&ShardKey::replica(here[0].id())).unwrap();
+    let location = opened.store.index().location(&ShardKey::replica(stored[0].id())).unwrap();
     platter.rot(0, location.unwrap().end() - 1);
-    assert_eq!(opened.store.read(&here[0].id()).unwrap(), None);
-    opened.put(&here[..1], START).unwrap();
-    opened.assert_has(&here);
-    let refused = opened.put(&[chunk(5, 1)], START).unwrap_err();
-    assert!(matches!(refused, StoreError::CapacityFull), "{refused}");
+    assert_eq!(opened.store.read(&stored[0].id()).unwrap(), None);
+    opened.put(&stored[..1], START).unwrap();
+    opened.assert_has(&stored);
+    let error = opened.put(&[chunk(5, 1)], START).unwrap_err();
+    assert!(matches!(error, StoreError::CapacityFull), "{error}");
     // Part of a rejected call may be stored.
     opened.close();
     let opened = open_with(2500);
@@ -473,7 +473,7 @@ fn what_is_beyond_the_capacity_is_refused_and_nothing_else() {
 
     // Lowering the capacity keeps existing chunks, and raising it admits more.
     let opened = open_with(100);
-    opened.assert_has(&here);
+    opened.assert_has(&stored);
     opened.put(&[chunk(8, 1)], START).unwrap_err();
     opened.close();
     let capacity = SEALED_BYTES_MAX as u64 + 2300;
@@ -491,9 +491,9 @@ fn what_is_beyond_the_capacity_is_refused_and_nothing_else() {
 }
 
 #[test]
-fn a_folder_reads_its_own_names_only_and_overwrites_nothing() {
+fn directory_ignores_foreign_files_and_never_overwrites() {
     let volume = Volume::new();
-    let folder = Folder::open(&volume.segments()).unwrap();
+    let folder = SegmentDir::open(&volume.segments()).unwrap();
     for name in ["unfinished", "7.seg", "+000000000000007.seg", "x.seg", "0000000000000003.seg.old"]
     {
         std::fs::write(volume.segments().join(name), b"not a segment").unwrap();
@@ -505,41 +505,41 @@ fn a_folder_reads_its_own_names_only_and_overwrites_nothing() {
     assert_eq!(Segment::read(&segment, 0, 64).unwrap(), header);
     assert_eq!(folder.segments().unwrap(), [3]);
     assert!(!volume.segments().join("unfinished").exists());
-    let refused = folder.create(3, SMALL, &header).unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
+    let error = folder.create(3, SMALL, &header).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
 }
 
 /// On a real volume, the reserve is allocated and the same inode becomes the next segment.
 #[test]
-fn what_is_kept_back_becomes_the_next_segment() {
+fn reserve_becomes_next_segment() {
     let volume = Volume::new();
-    let folder = Folder::open(&volume.segments()).unwrap();
-    assert_eq!(folder.room().unwrap().reserve_bytes, None);
+    let folder = SegmentDir::open(&volume.segments()).unwrap();
+    assert_eq!(folder.space().unwrap().reserve_bytes, None);
     let bytes = 1 << 20;
-    folder.keep_back(bytes).unwrap();
+    folder.reserve(bytes).unwrap();
     let reserve = std::fs::metadata(volume.segments().join("reserve")).unwrap();
-    assert_eq!(folder.room().unwrap().reserve_bytes, Some(bytes));
+    assert_eq!(folder.space().unwrap().reserve_bytes, Some(bytes));
     assert!(reserve.len() == bytes && reserve.blocks() * 512 >= bytes, "{reserve:?}");
 
-    folder.lend().unwrap();
+    folder.lend_reserve().unwrap();
     let header = segment_header(0, &NODE);
     let segment = folder.create(0, bytes, &header).unwrap();
     assert_eq!(std::fs::metadata(volume.segment(0)).unwrap().ino(), reserve.ino());
     let read = Segment::read(&segment, 0, 1 << 20).unwrap();
     assert!(read[..64] == header && read[64..].iter().all(|byte| *byte == 0));
     // After a restart the reserve still counts as lent.
-    let folder = Folder::open(&volume.segments()).unwrap();
-    assert_eq!(folder.room().unwrap().reserve_bytes, Some(0));
+    let folder = SegmentDir::open(&volume.segments()).unwrap();
+    assert_eq!(folder.space().unwrap().reserve_bytes, Some(0));
     assert_eq!(folder.segments().unwrap(), [0]);
 }
 
 /// A partial file would break the next start.
 #[test]
-fn a_segment_there_is_no_room_for_leaves_no_file() {
+fn failed_segment_creation_leaves_no_file() {
     let volume = Volume::new();
-    let folder = Folder::open(&volume.segments()).unwrap();
-    let refused = folder.create(0, 1 << 60, &segment_header(0, &NODE)).unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
+    let folder = SegmentDir::open(&volume.segments()).unwrap();
+    let error = folder.create(0, 1 << 60, &segment_header(0, &NODE)).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     assert_eq!(std::fs::read_dir(volume.segments()).unwrap().count(), 0);
     let opened = open(folder, &volume.index(), 1 << 60);
     assert!(matches!(opened.put(&[chunk(1, 10)], START), Err(StoreError::Full)));
@@ -550,7 +550,7 @@ fn a_segment_there_is_no_room_for_leaves_no_file() {
 }
 
 #[test]
-fn a_store_is_refused_to_any_other_node() {
+fn store_rejects_other_node() {
     let volume = Volume::new();
     let opened = volume.open();
     opened.put(&[chunk(1, 100)], START).unwrap();
@@ -561,13 +561,13 @@ fn a_store_is_refused_to_any_other_node() {
         if index_lost {
             std::fs::remove_dir_all(volume.index()).unwrap();
         }
-        let refused = volume.open_as(other).err().unwrap();
-        assert!(matches!(refused, StoreError::Damaged(_)), "{refused}");
+        let error = volume.open_as(other).err().unwrap();
+        assert!(matches!(error, StoreError::Damaged(_)), "{error}");
     }
 }
 
 #[test]
-fn a_receipt_is_for_one_cluster() {
+fn receipt_is_bound_to_cluster() {
     let volume = Volume::new();
     let opened = volume.open();
     let receipts = wait(opened.store.put(vec![chunk(1, 100)], START)).unwrap();

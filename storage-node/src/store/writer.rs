@@ -16,10 +16,10 @@ use coffer_model::signing::Signer;
 use coffer_model::time::LogTime;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::read::is_whole;
+use super::read::is_intact;
 use super::{Owner, Shared, StoreError, disk_error, location_of};
-use crate::disk::{Disk, Room, Segment, Shortage};
-use crate::gather::Gathered;
+use crate::disk::{Disk, DiskSpace, Segment, Shortage};
+use crate::gather::WriteBuffer;
 use crate::index::{IndexBatch, Location, Totals};
 use crate::record::{Kind, RECORD_ALIGNMENT, Record, SEGMENT_HEADER_BYTES, segment_header};
 
@@ -33,14 +33,14 @@ pub(super) enum Item {
     /// Relocates a shard if it is still at this location. Yields no receipt.
     Move(SealedChunk<Bytes>, Location),
     /// Rewrites a shard's lease record. Yields no receipt.
-    Promise(ShardKey),
+    RewriteLease(ShardKey),
 }
 
 impl Item {
     fn key(&self) -> ShardKey {
         match self {
             Self::Put(chunk) | Self::Move(chunk, _) => ShardKey::replica(chunk.id()),
-            Self::Extend(key) | Self::Promise(key) => *key,
+            Self::Extend(key) | Self::RewriteLease(key) => *key,
         }
     }
 }
@@ -49,7 +49,7 @@ pub(super) type Receipts = Vec<Option<Vec<u8>>>;
 
 /// The source of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Taker {
+pub(crate) enum WriteOrigin {
     Callers,
     /// May use the reserve, because it frees more than it writes.
     Compaction,
@@ -58,47 +58,47 @@ pub(crate) enum Taker {
 pub(super) struct Job {
     pub(super) items: Vec<Item>,
     pub(super) keep_until: LogTime,
-    pub(super) taker: Taker,
+    pub(super) origin: WriteOrigin,
     pub(super) reply: oneshot::Sender<Result<Receipts, StoreError>>,
-    pub(super) room: OwnedSemaphorePermit,
+    pub(super) space: OwnedSemaphorePermit,
 }
 
 /// A request to the writer.
-pub(super) enum Order {
+pub(super) enum WriterCommand {
     Store(Job),
     /// Deletes chunks that are surplus and whose lease ends before the given time.
-    Forget(Vec<(ChunkId, LogTime)>, oneshot::Sender<Result<u64, StoreError>>),
-    Do(Task, oneshot::Sender<Result<(), StoreError>>),
+    Delete(Vec<(ChunkId, LogTime)>, oneshot::Sender<Result<u64, StoreError>>),
+    Maintain(Task, oneshot::Sender<Result<(), StoreError>>),
 }
 
 /// Maintenance that runs between flushes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Task {
     /// Removes a segment without live shards.
-    GiveBack(u64),
+    Reclaim(u64),
     /// Starts a new segment.
     Seal,
     /// Creates or refills the compaction reserve.
-    KeepBack,
+    Reserve,
 }
 
 impl Job {
     /// Releases the job's queue space, then replies if the caller is still waiting.
-    fn answer(self, answer: Result<Receipts, StoreError>) {
-        let Self { items, reply, room, .. } = self;
-        drop((items, room));
-        let _ = reply.send(answer);
+    fn complete(self, result: Result<Receipts, StoreError>) {
+        let Self { items, reply, space: permit, .. } = self;
+        drop((items, permit));
+        let _ = reply.send(result);
     }
 }
 
 /// Collects queued jobs for one flush, up to `FLUSH_BYTES`. Stops at any other command and returns it.
-fn gather(first: Job, waiting: &mut mpsc::Receiver<Order>) -> (Vec<Job>, Option<Order>) {
+fn gather(first: Job, queue: &mut mpsc::Receiver<WriterCommand>) -> (Vec<Job>, Option<WriterCommand>) {
     let mut jobs = vec![first];
     let mut bytes = 0;
     while bytes < FLUSH_BYTES {
-        match waiting.try_recv() {
-            Ok(Order::Store(job)) => {
-                bytes += job.room.num_permits();
+        match queue.try_recv() {
+            Ok(WriterCommand::Store(job)) => {
+                bytes += job.space.num_permits();
                 jobs.push(job);
             }
             Ok(other) => return (jobs, Some(other)),
@@ -108,11 +108,11 @@ fn gather(first: Job, waiting: &mut mpsc::Receiver<Order>) -> (Vec<Job>, Option<
     (jobs, None)
 }
 
-fn refuse(order: Order, refusal: StoreError) {
-    match order {
-        Order::Store(job) => job.answer(Err(refusal)),
-        Order::Forget(_, reply) => drop(reply.send(Err(refusal))),
-        Order::Do(_, reply) => drop(reply.send(Err(refusal))),
+fn refuse(command: WriterCommand, error: StoreError) {
+    match command {
+        WriterCommand::Store(job) => job.complete(Err(error)),
+        WriterCommand::Delete(_, reply) => drop(reply.send(Err(error))),
+        WriterCommand::Maintain(_, reply) => drop(reply.send(Err(error))),
     }
 }
 
@@ -120,14 +120,14 @@ pub(super) struct Writer<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) owner: Owner,
     pub(super) hold_ms: u64,
-    pub(super) end: Option<End<D::Segment>>,
+    pub(super) end: Option<ActiveSegment<D::Segment>>,
     pub(super) totals: Totals,
     /// Whether compaction has used its reserve, and so owns the remaining free space.
     pub(super) is_lent: bool,
 }
 
 /// The active segment, which stays open.
-pub(super) struct End<S> {
+pub(super) struct ActiveSegment<S> {
     pub(super) number: u64,
     /// The offset of the next record.
     pub(super) at: u64,
@@ -135,7 +135,7 @@ pub(super) struct End<S> {
     pub(super) segment: Arc<S>,
 }
 
-impl<S> End<S> {
+impl<S> ActiveSegment<S> {
     pub(super) fn left_bytes(&self) -> u64 {
         self.length.saturating_sub(self.at)
     }
@@ -158,48 +158,48 @@ fn failed(error: impl std::fmt::Display) -> FlushError {
 #[derive(Default)]
 struct Pending {
     /// Bytes to write to the active segment at `start`.
-    gathered: Gathered,
+    buffer: WriteBuffer,
     start: u64,
     batch: BTreeMap<ShardKey, Location>,
     /// Repaired or relocated shards in the batch. They must be read back before they are indexed.
-    mending: BTreeSet<ShardKey>,
+    needs_read_back: BTreeSet<ShardKey>,
     indexed: Vec<(u64, u64)>,
 }
 
 /// The leases for one job's items, in order, or why the job was rejected.
-type Taken = Result<Vec<Option<Held>>, StoreError>;
+type JobLeases = Result<Vec<Option<Held>>, StoreError>;
 
 impl<D: Disk> Writer<D> {
-    pub(super) fn run(mut self, mut waiting: mpsc::Receiver<Order>) {
+    pub(super) fn run(mut self, mut queue: mpsc::Receiver<WriterCommand>) {
         let mut next = None;
-        while let Some(order) = next.take().or_else(|| waiting.blocking_recv()) {
-            if let Err(refusal) = self.shared.spare_files() {
-                refuse(order, refusal);
+        while let Some(command) = next.take().or_else(|| queue.blocking_recv()) {
+            if let Err(refusal) = self.shared.check_spare_files() {
+                refuse(command, refusal);
                 continue;
             }
-            match order {
-                Order::Store(first) => {
+            match command {
+                WriterCommand::Store(first) => {
                     let jobs;
-                    (jobs, next) = gather(first, &mut waiting);
+                    (jobs, next) = gather(first, &mut queue);
                     if let Err(why) = self.store(jobs) {
                         let refusal = || StoreError::Poisoned(Arc::clone(&why));
-                        next.into_iter().for_each(|order| refuse(order, refusal()));
-                        waiting.close();
-                        while let Some(order) = waiting.blocking_recv() {
-                            refuse(order, refusal());
+                        next.into_iter().for_each(|command| refuse(command, refusal()));
+                        queue.close();
+                        while let Some(command) = queue.blocking_recv() {
+                            refuse(command, refusal());
                         }
                         break;
                     }
                 }
-                Order::Forget(chunks, reply) => {
+                WriterCommand::Delete(chunks, reply) => {
                     // The caller may have gone.
-                    let _ = reply.send(self.forget(&chunks));
+                    let _ = reply.send(self.delete(&chunks));
                 }
-                Order::Do(task, reply) => {
+                WriterCommand::Maintain(task, reply) => {
                     let done = match task {
-                        Task::GiveBack(segment) => self.give_back(segment),
+                        Task::Reclaim(segment) => self.reclaim(segment),
                         Task::Seal => self.seal(),
-                        Task::KeepBack => self.keep_back().map(drop).map_err(StoreError::from),
+                        Task::Reserve => self.reserve().map(drop).map_err(StoreError::from),
                     };
                     let _ = reply.send(done);
                 }
@@ -215,7 +215,7 @@ impl<D: Disk> Writer<D> {
         match self.flush(&jobs) {
             Ok(receipts) => {
                 for (job, receipts) in jobs.into_iter().zip(receipts) {
-                    job.answer(receipts);
+                    job.complete(receipts);
                 }
                 Ok(())
             }
@@ -226,7 +226,7 @@ impl<D: Disk> Writer<D> {
                 *poison = Some(Arc::clone(&why));
                 drop(poison);
                 for job in jobs {
-                    job.answer(Err(StoreError::Poisoned(Arc::clone(&why))));
+                    job.complete(Err(StoreError::Poisoned(Arc::clone(&why))));
                 }
                 Err(why)
             }
@@ -234,7 +234,7 @@ impl<D: Disk> Writer<D> {
     }
 
     /// Removes a segment whose shards have all been relocated.
-    fn give_back(&mut self, number: u64) -> Result<(), StoreError> {
+    fn reclaim(&mut self, number: u64) -> Result<(), StoreError> {
         // Sync first, or the index could point into the segment after a power failure.
         self.shared.index.sync()?;
         self.shared.disk.remove(number)?;
@@ -242,54 +242,54 @@ impl<D: Disk> Writer<D> {
         // A crash before this is harmless: no shard is left to mark as lost.
         self.shared.index.remove_segment(number)?;
         // Refill the reserve before another process takes the space.
-        self.keep_back()?;
+        self.reserve()?;
         if !self.is_lent {
-            self.shared.found(Shortage::Room);
+            self.shared.clear_shortage(Shortage::DiskSpace);
         }
         Ok(())
     }
 
     /// Starts a new segment, into which compaction can move the active one's live shards.
     fn seal(&mut self) -> Result<(), StoreError> {
-        match self.next_segment(Taker::Compaction, 0) {
+        match self.next_segment(WriteOrigin::Compaction, 0) {
             Ok(()) => {}
             Err(FlushError::Refused(error)) => return Err(error),
             Err(FlushError::Failed(why)) => return Err(disk_error(why)),
         }
         // Between flushes, everything written is indexed.
-        self.show_end();
+        self.publish_active();
         Ok(())
     }
 
     /// Publishes the active segment's number and free space. All earlier segments must be fully indexed.
-    fn show_end(&self) {
+    fn publish_active(&self) {
         let Some(end) = &self.end else { return };
         self.shared.sealed_before.store(end.number, Ordering::SeqCst);
         self.shared.tail_bytes.store(end.left_bytes(), Ordering::Relaxed);
     }
 
     /// Creates or refills the compaction reserve if it is due and fits. Returns the resulting space.
-    fn keep_back(&mut self) -> io::Result<Room> {
+    fn reserve(&mut self) -> io::Result<DiskSpace> {
         let Shared { disk, segment_bytes, .. } = &*self.shared;
-        let mut room = disk.room()?;
-        if room.can_keep_back(*segment_bytes) {
-            if let Err(error) = disk.keep_back(room.reserve_wanted(*segment_bytes)) {
+        let mut space = disk.space()?;
+        if space.can_reserve(*segment_bytes) {
+            if let Err(error) = disk.reserve(space.reserve_wanted(*segment_bytes)) {
                 // Another process may have taken the space. A later call retries.
                 tracing::debug!(%error, "cannot reserve space for compaction");
             }
-            room = disk.room()?;
+            space = disk.space()?;
         }
-        self.is_lent = room.is_lent(*segment_bytes);
-        Ok(room)
+        self.is_lent = space.is_lent(*segment_bytes);
+        Ok(space)
     }
 
     /// Deletes chunks. Only this thread issues receipts, so none can be issued meanwhile.
-    fn forget(&mut self, chunks: &[(ChunkId, LogTime)]) -> Result<u64, StoreError> {
+    fn delete(&mut self, chunks: &[(ChunkId, LogTime)]) -> Result<u64, StoreError> {
         let index = &self.shared.index;
         // Without the lock, the feed could count a chunk as present just before it is deleted.
-        let unchanged = self.shared.quarantines();
+        let guard = self.shared.quarantines();
         let mut totals = self.totals;
-        let mut forgotten = Vec::new();
+        let mut deleted = Vec::new();
         for (chunk, released) in chunks {
             let key = ShardKey::replica(*chunk);
             let Some(location) = index.location(&key)? else { continue };
@@ -298,11 +298,11 @@ impl<D: Disk> Writer<D> {
             }
             totals.shards = totals.shards.saturating_sub(1);
             totals.bytes = totals.bytes.saturating_sub(u64::from(location.length));
-            forgotten.push(key);
+            deleted.push(key);
         }
-        let count = forgotten.len() as u64;
-        index.write(&IndexBatch { forgotten, totals: Some(totals), ..IndexBatch::default() })?;
-        drop(unchanged);
+        let count = deleted.len() as u64;
+        index.write(&IndexBatch { deleted, totals: Some(totals), ..IndexBatch::default() })?;
+        drop(guard);
         self.totals = totals;
         *self.shared.totals.lock() = totals;
         index.sync()?;
@@ -313,31 +313,31 @@ impl<D: Disk> Writer<D> {
     fn flush(&mut self, jobs: &[Job]) -> Result<Vec<Result<Receipts, StoreError>>, String> {
         let quarantines = *self.shared.quarantines();
         if self.is_lent
-            && let Err(error) = self.keep_back()
+            && let Err(error) = self.reserve()
         {
             tracing::warn!(%error, "cannot determine free disk space");
         }
         let mut pending = Pending::default();
-        let mut taken: Vec<Taken> = Vec::with_capacity(jobs.len());
+        let mut results: Vec<JobLeases> = Vec::with_capacity(jobs.len());
         let mut totals = self.totals;
         for job in jobs {
             let items = job.items.iter();
             match items.map(|item| self.take(item, job, &mut pending, &mut totals)).collect() {
-                Ok(of_job) => taken.push(Ok(of_job)),
+                Ok(job_result) => results.push(Ok(job_result)),
                 // The job's earlier items are stored but not acknowledged.
-                Err(FlushError::Refused(error)) => taken.push(Err(error)),
+                Err(FlushError::Refused(error)) => results.push(Err(error)),
                 Err(FlushError::Failed(why)) => return Err(why),
             }
         }
         self.write_and_sync(&mut pending)?;
-        for (key, error) in self.not_read_back(&pending) {
+        for (key, error) in self.read_back_failures(&pending) {
             // The shard keeps its old location and quarantine state.
             pending.batch.remove(&key);
-            pending.mending.remove(&key);
-            for of_job in &mut taken {
+            pending.needs_read_back.remove(&key);
+            for job_result in &mut results {
                 let is_in = |held: &[Option<Held>]| held.iter().flatten().any(|it| it.shard == key);
-                if of_job.as_ref().is_ok_and(|held| is_in(held)) {
-                    *of_job = Err(error.clone());
+                if job_result.as_ref().is_ok_and(|held| is_in(held)) {
+                    *job_result = Err(error.clone());
                 }
             }
         }
@@ -347,18 +347,18 @@ impl<D: Disk> Writer<D> {
         self.totals = totals;
         *self.shared.totals.lock() = totals;
         // Only now are the previous segment's last records indexed.
-        self.show_end();
-        Ok(self.sign(taken))
+        self.publish_active();
+        Ok(self.sign(results))
     }
 
     /// Reads back the repaired and relocated shards, and returns the failures.
-    fn not_read_back(&self, pending: &Pending) -> Vec<(ShardKey, StoreError)> {
+    fn read_back_failures(&self, pending: &Pending) -> Vec<(ShardKey, StoreError)> {
         let mut damaged = Vec::new();
-        for key in &pending.mending {
+        for key in &pending.needs_read_back {
             let Some(location) = pending.batch.get(key) else { continue };
             let segment = self.shared.segments.open(&self.shared.disk, location.segment);
             let read_back = segment.map_err(StoreError::from).and_then(|segment| {
-                segment.map_or(Ok(false), |segment| is_whole(&*segment, key, location))
+                segment.map_or(Ok(false), |segment| is_intact(&*segment, key, location))
             });
             let error = match read_back {
                 Ok(true) => continue,
@@ -390,13 +390,13 @@ impl<D: Disk> Writer<D> {
             for (key, location) in &mut pending.batch {
                 let existing =
                     self.shared.index.location(key).map_err(|error| error.to_string())?;
-                location.quarantined = !pending.mending.contains(key)
+                location.quarantined = !pending.needs_read_back.contains(key)
                     && existing.is_some_and(|it| it.quarantined && it.is_record_of(location));
             }
         }
         let batch = IndexBatch {
             shards: pending.batch.into_iter().collect(),
-            mended: pending.mending.iter().map(|key| key.chunk).collect(),
+            repaired: pending.needs_read_back.iter().map(|key| key.chunk).collect(),
             totals: Some(totals),
             indexed: pending.indexed,
             ..IndexBatch::default()
@@ -429,7 +429,7 @@ impl<D: Disk> Writer<D> {
                 let Location { length, keep_until, .. } = location;
                 (Record { kind: Kind::Shard, key, length, keep_until }, chunk.bytes().clone())
             }
-            (Some(location), Item::Promise(_)) => {
+            (Some(location), Item::RewriteLease(_)) => {
                 let Location { length, keep_until, .. } = location;
                 (Record { kind: Kind::Extension, key, length, keep_until }, Bytes::new())
             }
@@ -448,23 +448,23 @@ impl<D: Disk> Writer<D> {
                 if existing.is_none() && total > self.shared.capacity_bytes {
                     return Err(FlushError::Refused(StoreError::CapacityFull));
                 }
-                if self.is_lent && job.taker == Taker::Callers {
-                    return Err(FlushError::Refused(self.shared.refuse_for(Shortage::Room)));
+                if self.is_lent && job.origin == WriteOrigin::Callers {
+                    return Err(FlushError::Refused(self.shared.report_shortage(Shortage::DiskSpace)));
                 }
                 // The quarantined copy may have a longer lease.
                 let keep_until = existing.map_or(keep_until, |it| it.keep_until.max(keep_until));
                 (Record { kind: Kind::Shard, key, length, keep_until }, chunk.bytes().clone())
             }
-            (None, Item::Extend(_) | Item::Move(..) | Item::Promise(_)) => return Ok(None),
+            (None, Item::Extend(_) | Item::Move(..) | Item::RewriteLease(_)) => return Ok(None),
         };
-        let (segment, offset) = self.append(&record, &bytes, job.taker, pending)?;
+        let (segment, offset) = self.append(&record, &bytes, job.origin, pending)?;
         let location = match (good, record.kind) {
             (Some(location), Kind::Extension) => {
                 Location { keep_until: record.keep_until, ..location }
             }
             _ => {
                 if existing.is_some() {
-                    pending.mending.insert(key);
+                    pending.needs_read_back.insert(key);
                 } else {
                     totals.shards += 1;
                     totals.bytes += u64::from(record.length);
@@ -473,7 +473,7 @@ impl<D: Disk> Writer<D> {
             }
         };
         pending.batch.insert(key, location);
-        if matches!(item, Item::Move(..) | Item::Promise(_)) {
+        if matches!(item, Item::Move(..) | Item::RewriteLease(_)) {
             return Ok(None);
         }
         Ok(Some(Held { shard: key, length: record.length, keep_until: record.keep_until }))
@@ -483,35 +483,35 @@ impl<D: Disk> Writer<D> {
         &mut self,
         record: &Record,
         payload: &Bytes,
-        taker: Taker,
+        origin: WriteOrigin,
         pending: &mut Pending,
     ) -> Result<(u64, u64), FlushError> {
         if self.end.as_ref().is_none_or(|end| end.left_bytes() < record.size()) {
             self.write_and_sync(pending).map_err(FlushError::Failed)?;
-            self.next_segment(taker, record.size())?;
+            self.next_segment(origin, record.size())?;
         }
         let end = self.end.as_mut().ok_or_else(|| failed("there is no segment"))?;
         let (segment, offset) = (end.number, end.at);
-        if pending.gathered.is_empty() {
+        if pending.buffer.is_empty() {
             pending.start = offset;
         }
         let header = record.header(segment, offset);
         let size = usize::try_from(record.size()).map_err(failed)?;
-        pending.gathered.add(&header);
-        pending.gathered.add_shared(payload);
-        pending.gathered.add(&[0; RECORD_ALIGNMENT][..size - header.len() - payload.len()]);
+        pending.buffer.add(&header);
+        pending.buffer.add_shared(payload);
+        pending.buffer.add(&[0; RECORD_ALIGNMENT][..size - header.len() - payload.len()]);
         end.at += record.size();
         Ok((segment, offset))
     }
 
     /// Writes and syncs what is pending for the current segment.
     fn write_and_sync(&mut self, pending: &mut Pending) -> Result<(), String> {
-        let Some(End { number, at, segment, .. }) =
-            self.end.as_ref().filter(|_| !pending.gathered.is_empty())
+        let Some(ActiveSegment { number, at, segment, .. }) =
+            self.end.as_ref().filter(|_| !pending.buffer.is_empty())
         else {
             return Ok(());
         };
-        let pieces = std::mem::take(&mut pending.gathered).into_pieces();
+        let pieces = std::mem::take(&mut pending.buffer).into_pieces();
         segment.write_pieces(pending.start, &pieces).map_err(|error| error.to_string())?;
         segment.sync().map_err(|error| error.to_string())?;
         pending.indexed.push((*number, *at));
@@ -519,42 +519,42 @@ impl<D: Disk> Writer<D> {
     }
 
     /// Starts a new segment with space for a record of at least `record_bytes`.
-    fn next_segment(&mut self, taker: Taker, record_bytes: u64) -> Result<(), FlushError> {
-        let room = self.keep_back().map_err(|error| self.stopped_by(&error))?;
+    fn next_segment(&mut self, origin: WriteOrigin, record_bytes: u64) -> Result<(), FlushError> {
+        let space = self.reserve().map_err(|error| self.classify_error(&error))?;
         let Shared { disk, segment_bytes, segments, .. } = &*self.shared;
         let least_bytes = SEGMENT_HEADER_BYTES + record_bytes;
         let mut length = (*segment_bytes).max(least_bytes);
-        if room.for_chunks(*segment_bytes) < length {
-            length = length.min(room.for_compaction());
-            if taker == Taker::Callers || length < least_bytes {
-                return Err(FlushError::Refused(self.shared.refuse_for(Shortage::Room)));
+        if space.for_chunks(*segment_bytes) < length {
+            length = length.min(space.for_compaction());
+            if origin == WriteOrigin::Callers || length < least_bytes {
+                return Err(FlushError::Refused(self.shared.report_shortage(Shortage::DiskSpace)));
             }
             self.is_lent = true;
-            disk.lend().map_err(|error| self.stopped_by(&error))?;
+            disk.lend_reserve().map_err(|error| self.classify_error(&error))?;
         }
         let number = self.end.as_ref().map_or(0, |end| end.number + 1);
         let header = segment_header(number, &self.owner.node);
-        let made = disk.create(number, length, &header);
-        let segment = Arc::new(made.map_err(|error| self.stopped_by(&error))?);
+        let created = disk.create(number, length, &header);
+        let segment = Arc::new(created.map_err(|error| self.classify_error(&error))?);
         if !self.is_lent {
-            self.shared.found(Shortage::Room);
+            self.shared.clear_shortage(Shortage::DiskSpace);
         }
         segments.add(number, length);
-        self.end = Some(End { number, at: SEGMENT_HEADER_BYTES, length, segment });
+        self.end = Some(ActiveSegment { number, at: SEGMENT_HEADER_BYTES, length, segment });
         Ok(())
     }
 
     /// Classifies an error that occurred before anything was written.
-    fn stopped_by(&self, error: &io::Error) -> FlushError {
+    fn classify_error(&self, error: &io::Error) -> FlushError {
         match Shortage::of(error) {
-            Some(shortage) => FlushError::Refused(self.shared.refuse_for(shortage)),
+            Some(shortage) => FlushError::Refused(self.shared.report_shortage(shortage)),
             None => failed(error),
         }
     }
 
     /// Signs the receipts, with one signature per Merkle tree.
-    fn sign(&self, taken: Vec<Taken>) -> Vec<Result<Receipts, StoreError>> {
-        let all: Vec<&Held> = taken.iter().flatten().flatten().flatten().collect();
+    fn sign(&self, results: Vec<JobLeases>) -> Vec<Result<Receipts, StoreError>> {
+        let all: Vec<&Held> = results.iter().flatten().flatten().flatten().collect();
         let mut receipts = Vec::with_capacity(all.len());
         for part in all.chunks(RECEIPT_LEAVES_MAX) {
             let leaves: Vec<_> = part.iter().map(|held| held.leaf()).collect();
@@ -573,11 +573,11 @@ impl<D: Disk> Writer<D> {
             }
         }
         let mut receipts = receipts.into_iter();
-        taken
+        results
             .into_iter()
-            .map(|of_job| {
+            .map(|job_result| {
                 let receipt = |held: Option<Held>| held.and_then(|_| receipts.next());
-                of_job.map(|of_job| of_job.into_iter().map(receipt).collect())
+                job_result.map(|job_result| job_result.into_iter().map(receipt).collect())
             })
             .collect()
     }

@@ -7,18 +7,18 @@ use crate::disk::SPARE_BYTES;
 const SEGMENTS: u64 = 40;
 const VOLUME: u64 = SPARE_BYTES + SEGMENTS * SMALL;
 
-fn bench(volume: u64) -> Bench {
-    Bench { platter: Platter::of(volume), dir: tempfile::tempdir().unwrap() }
+fn bench(volume: u64) -> Fixture {
+    Fixture { platter: Platter::of(volume), dir: tempfile::tempdir().unwrap() }
 }
 
 /// Puts chunks of `length` bytes until the disk is full, and returns those stored.
-fn fill(opened: &Opened<Platter>, names: u64, length: usize) -> Vec<SealedChunk<Bytes>> {
-    let mut here = Vec::new();
+fn fill(opened: &Opened<Platter>, first_seed: u64, length: usize) -> Vec<SealedChunk<Bytes>> {
+    let mut stored = Vec::new();
     loop {
-        let next = chunk(names + here.len() as u64, length);
+        let next = chunk(first_seed + stored.len() as u64, length);
         match opened.put(std::slice::from_ref(&next), START) {
-            Ok(_) => here.push(next),
-            Err(StoreError::Full) => return here,
+            Ok(_) => stored.push(next),
+            Err(StoreError::Full) => return stored,
             Err(error) => panic!("{error}"),
         }
     }
@@ -36,7 +36,7 @@ fn split(
 
 /// What happens after the volume fills up.
 #[derive(Clone, Copy, Debug)]
-enum Since {
+enum AfterFull {
     Nothing,
     /// Another process uses nearly all free space.
     Neighbours,
@@ -47,8 +47,8 @@ enum Since {
 
 /// Deleting a third of the chunks makes puts succeed again, although no segment becomes empty.
 #[test]
-fn deleting_leads_out_of_a_full_disk() {
-    for since in [Since::Nothing, Since::Neighbours, Since::Upgrade, Since::Restart] {
+fn deletion_recovers_full_disk() {
+    for since in [AfterFull::Nothing, AfterFull::Neighbours, AfterFull::Upgrade, AfterFull::Restart] {
         let bench = bench(VOLUME);
         let mut opened = bench.open();
         let full = fill(&opened, 0, 2000);
@@ -56,19 +56,19 @@ fn deleting_leads_out_of_a_full_disk() {
         assert_eq!(opened.store.fault().as_deref(), Some("this storage node's disk is full"));
         assert_eq!(compact(&opened).unwrap(), 0, "nothing is dead");
         match since {
-            Since::Nothing => {}
-            Since::Neighbours => bench.platter.leave_free(SMALL / 4),
-            Since::Restart | Since::Upgrade => {
+            AfterFull::Nothing => {}
+            AfterFull::Neighbours => bench.platter.leave_free(SMALL / 4),
+            AfterFull::Restart | AfterFull::Upgrade => {
                 opened.close();
-                if matches!(since, Since::Upgrade) {
-                    bench.platter.forget_reserve();
+                if matches!(since, AfterFull::Upgrade) {
+                    bench.platter.remove_reserve();
                     bench.platter.leave_free(SPARE_BYTES + SMALL / 2);
                 }
                 opened = bench.open();
             }
         }
         let (gone, kept) = split(&full, 3);
-        forget(&opened, &gone).unwrap();
+        delete(&opened, &gone).unwrap();
         assert!(compact(&opened).unwrap() > 10, "{since:?}");
         assert_eq!(opened.store.fault(), None, "{since:?}");
         let again = fill(&opened, 1000, 2000);
@@ -78,27 +78,27 @@ fn deleting_leads_out_of_a_full_disk() {
         let segments = bench.platter.segments().unwrap().len();
         opened.close();
         // The reserve is restored.
-        let room = bench.platter.room_now();
-        assert_eq!(room.reserve_bytes, Some(SMALL), "{since:?}: {segments} segments");
+        let space = bench.platter.current_space();
+        assert_eq!(space.reserve_bytes, Some(SMALL), "{since:?}: {segments} segments");
     }
 }
 
 /// Writers cannot use a segment that was allocated from the reserve.
 #[test]
-fn what_is_kept_back_is_for_compaction_alone() {
+fn reserve_is_only_for_compaction() {
     let bench = bench(VOLUME);
     let opened = bench.open();
     let full = fill(&opened, 0, 2000);
-    assert_eq!(bench.platter.room_now().reserve_bytes, Some(SMALL));
+    assert_eq!(bench.platter.current_space().reserve_bytes, Some(SMALL));
     wait(opened.store.seal()).unwrap();
-    assert_eq!(bench.platter.room_now().reserve_bytes, Some(0));
+    assert_eq!(bench.platter.current_space().reserve_bytes, Some(0));
     let put = |name| opened.put(&[chunk(name, 2000)], START);
     assert!(matches!(put(1000), Err(StoreError::Full)));
     // Leases on existing chunks can still be renewed.
     opened.extend(&ids(&full[..1]), START.plus_ms(HOUR)).unwrap();
-    forget(&opened, &full[1..20]).unwrap();
+    delete(&opened, &full[1..20]).unwrap();
     assert!(compact(&opened).unwrap() > 0);
-    assert_eq!(bench.platter.room_now().reserve_bytes, Some(SMALL));
+    assert_eq!(bench.platter.current_space().reserve_bytes, Some(SMALL));
     put(1000).unwrap();
     opened.assert_has(&full[20..]);
     opened.close();
@@ -106,12 +106,12 @@ fn what_is_kept_back_is_for_compaction_alone() {
 
 /// A volume with space for only one segment does not stay full forever.
 #[test]
-fn the_only_segment_of_a_small_volume_is_compacted_too() {
+fn single_segment_volume_is_compacted() {
     let bench = bench(SPARE_BYTES + SMALL + SMALL / 2);
     let opened = bench.open();
     let full = fill(&opened, 0, 2000);
     assert_eq!((full.len(), bench.segments()), (7, vec![0]));
-    forget(&opened, &full[1..]).unwrap();
+    delete(&opened, &full[1..]).unwrap();
     assert_eq!(compact(&opened).unwrap(), 1);
     let again = fill(&opened, 100, 2000);
     assert!(again.len() >= 5, "{}", again.len());
@@ -122,23 +122,23 @@ fn the_only_segment_of_a_small_volume_is_compacted_too() {
 
 /// If no segment's live data fits elsewhere, nothing is moved until further deletions free a segment.
 #[test]
-fn nothing_is_moved_for_which_there_is_no_room() {
+fn compaction_without_space_moves_nothing() {
     let bench = bench(VOLUME);
     let opened = bench.open();
     let full = fill(&opened, 0, 2000);
     opened.close();
-    bench.platter.forget_reserve();
+    bench.platter.remove_reserve();
     bench.platter.leave_free(SMALL / 2);
     let opened = bench.open();
     let (gone, kept) = split(&full, 7);
-    forget(&opened, &gone).unwrap();
+    delete(&opened, &gone).unwrap();
     let before = bench.segments();
     for _ in 0..3 {
         assert!(matches!(compact(&opened), Err(StoreError::Full)));
     }
     assert_eq!(bench.segments(), before);
     // Two segments are now entirely dead. Removing them frees space to compact the others.
-    forget(&opened, &kept[..12]).unwrap();
+    delete(&opened, &kept[..12]).unwrap();
     assert!(compact(&opened).unwrap() > 3);
     opened.assert_has(&kept[12..]);
     opened.close();
@@ -146,26 +146,26 @@ fn nothing_is_moved_for_which_there_is_no_room() {
 
 /// The reported capacity matches what the volume can hold, and follows resizes.
 #[test]
-fn a_node_offers_what_its_volume_can_hold() {
+fn reported_capacity_matches_volume() {
     let bench = bench(VOLUME);
     let opened = bench.open();
-    let offered = opened.store.capacity_bytes();
-    assert!(offered < VOLUME - SPARE_BYTES && offered > VOLUME / 5 * 4, "{offered} of {VOLUME}");
+    let capacity = opened.store.capacity_bytes();
+    assert!(capacity < VOLUME - SPARE_BYTES && capacity > VOLUME / 5 * 4, "{capacity} of {VOLUME}");
     let full = fill(&opened, 0, 1900);
     // The capacity stays constant as segments fill, so the members need no updates.
-    assert_eq!(opened.store.capacity_bytes(), offered);
+    assert_eq!(opened.store.capacity_bytes(), capacity);
     let used = opened.store.totals().bytes;
-    assert!(used <= offered && used > offered / 10 * 9, "{used} of {offered}");
+    assert!(used <= capacity && used > capacity / 10 * 9, "{used} of {capacity}");
     bench.platter.resize(2 * VOLUME);
-    assert!(opened.store.capacity_bytes() > offered + VOLUME / 5 * 4);
+    assert!(opened.store.capacity_bytes() > capacity + VOLUME / 5 * 4);
     bench.platter.resize(VOLUME);
-    assert_eq!(opened.store.capacity_bytes(), offered);
+    assert_eq!(opened.store.capacity_bytes(), capacity);
     opened.assert_has(&full);
     opened.close();
 }
 
 #[test]
-fn segments_are_compacted_together_only_where_there_is_room_for_all() {
+fn batch_is_limited_by_free_space() {
     let space = |for_chunks, for_compaction| Space {
         segment_bytes: 100,
         is_scarce: for_chunks < 1600,

@@ -1,7 +1,7 @@
 //! Tests of the store with few file descriptors.
 
 use super::*;
-use crate::disk::share_of_files;
+use crate::disk::open_file_budget;
 
 /// The descriptor limit, far below the number of segments.
 const LIMIT: &str = "64";
@@ -24,18 +24,18 @@ fn many_segments_are_kept_and_read_with_few_open_files() {
         .env(IS_LIMITED, "1")
         .output()
         .unwrap();
-    let told = String::from_utf8_lossy(&limited.stdout);
+    let stdout = String::from_utf8_lossy(&limited.stdout);
     let errors = String::from_utf8_lossy(&limited.stderr);
-    assert!(limited.status.success() && told.contains("1 passed"), "{told}{errors}");
+    assert!(limited.status.success() && stdout.contains("1 passed"), "{stdout}{errors}");
 }
 
 fn put_and_read_with_few_files() {
-    assert!(share_of_files(usize::MAX) <= 16, "the limit is low");
+    assert!(open_file_budget(usize::MAX) <= 16, "the limit is low");
     let volume = Volume::new();
     let chunks: Vec<_> = (0..CHUNKS).map(|at| chunk(at, 6000)).collect();
     let opened = volume.open();
-    for some in chunks.chunks(50) {
-        opened.put(some, START).unwrap();
+    for batch in chunks.chunks(50) {
+        opened.put(batch, START).unwrap();
     }
     let segments = opened.store.segments();
     assert!(segments.len() > 200, "{} segments", segments.len());
@@ -59,20 +59,20 @@ fn put_and_read_with_few_files() {
 
 /// Running out of descriptors rejects calls and is reported, quarantines nothing, and clears by itself.
 #[test]
-fn too_many_open_files_is_told_and_passes() {
+fn descriptor_shortage_is_reported_and_clears() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let opened = open(platter.clone(), index.path(), SMALL);
-    let here: Vec<_> = (0..20).map(|at| chunk(at, 6000)).collect();
-    opened.put(&here, START).unwrap();
+    let stored: Vec<_> = (0..20).map(|at| chunk(at, 6000)).collect();
+    opened.put(&stored, START).unwrap();
     for _ in 0..2 {
         platter.fail(Some(Fault::Files));
-        let refused = opened.put(&[chunk(30, 10)], START).unwrap_err();
-        assert!(matches!(refused, StoreError::TooManyFiles), "{refused}");
-        let refused = opened.extend(&ids(&here), START.plus_ms(HOUR)).unwrap_err();
-        assert!(matches!(refused, StoreError::TooManyFiles), "{refused}");
-        let told = opened.store.fault();
-        assert_eq!(told.as_deref(), Some("this storage node cannot open any more files for now"));
-        for chunk in &here {
+        let error = opened.put(&[chunk(30, 10)], START).unwrap_err();
+        assert!(matches!(error, StoreError::TooManyFiles), "{error}");
+        let error = opened.extend(&ids(&stored), START.plus_ms(HOUR)).unwrap_err();
+        assert!(matches!(error, StoreError::TooManyFiles), "{error}");
+        let fault = opened.store.fault();
+        assert_eq!(fault.as_deref(), Some("this storage node cannot open any more files for now"));
+        for chunk in &stored {
             let read = opened.store.read(&chunk.id());
             assert!(matches!(read, Err(StoreError::TooManyFiles)), "{read:?}");
             opened.store.scrub(&ShardKey::replica(chunk.id())).unwrap_err();
@@ -80,7 +80,7 @@ fn too_many_open_files_is_told_and_passes() {
         platter.fail(None);
         assert_eq!((opened.store.fault(), opened.store.poison()), (None, None));
         assert_eq!((opened.missing(), opened.store.corrupt()), (vec![], 0));
-        opened.assert_has(&here);
+        opened.assert_has(&stored);
     }
     opened.put(&[chunk(30, 10)], START).unwrap();
     opened.close();
@@ -88,12 +88,12 @@ fn too_many_open_files_is_told_and_passes() {
 
 /// Descriptors may run out just before a segment is created.
 #[test]
-fn a_segment_that_could_not_be_opened_is_made_by_the_next_put() {
+fn failed_segment_open_is_retried() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let opened = open(platter.clone(), index.path(), SMALL);
     platter.fail_later(0, Fault::Files);
-    let refused = opened.put(&[chunk(1, 6000)], START).unwrap_err();
-    assert!(matches!(refused, StoreError::TooManyFiles), "{refused}");
+    let error = opened.put(&[chunk(1, 6000)], START).unwrap_err();
+    assert!(matches!(error, StoreError::TooManyFiles), "{error}");
     assert_eq!(opened.store.poison(), None);
     platter.fail(None);
     opened.put(&[chunk(1, 6000)], START).unwrap();
@@ -103,15 +103,15 @@ fn a_segment_that_could_not_be_opened_is_made_by_the_next_put() {
 
 /// Otherwise its chunks could be neither read nor repaired until a restart.
 #[test]
-fn chunks_of_a_file_that_somebody_removed_count_as_missing() {
+fn chunks_of_removed_file_become_missing() {
     let volume = Volume::new();
     let chunks: Vec<_> = (0..12).map(|at| chunk(at, 6000)).collect();
     volume.open().put(&chunks, START).unwrap();
     let opened = volume.open();
     std::fs::remove_file(volume.segment(1)).unwrap();
     let read = |chunk: &SealedChunk<Bytes>| opened.store.read(&chunk.id()).unwrap().is_some();
-    let (here, lost): (Vec<_>, Vec<_>) = chunks.into_iter().partition(read);
-    assert_eq!((here.len(), lost.len()), (10, 2));
+    let (stored, lost): (Vec<_>, Vec<_>) = chunks.into_iter().partition(read);
+    assert_eq!((stored.len(), lost.len()), (10, 2));
     assert_eq!(opened.missing().len(), 2);
     opened.put(&lost, START).unwrap();
     opened.assert_has(&lost);

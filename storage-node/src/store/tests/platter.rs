@@ -8,12 +8,12 @@ use std::sync::Arc;
 use fastrand::Rng;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::disk::{Disk, Room, Segment};
+use crate::disk::{Disk, DiskSpace, Segment};
 
 /// The unit of atomic writes.
 const SECTOR: usize = 512;
 /// A volume size that is never reached.
-const ENDLESS: u64 = 1 << 50;
+const UNLIMITED_BYTES: u64 = 1 << 50;
 /// Small, so that all tests exercise reopening segments.
 const OPEN_MAX: usize = 2;
 
@@ -67,18 +67,18 @@ struct State {
 }
 
 impl State {
-    fn room(&self) -> Room {
+    fn space(&self) -> DiskSpace {
         let files = self.files.iter().filter(|(number, _)| !self.removed.contains(number));
         let segments: u64 = files.map(|(_, file)| file.seen.len() as u64).sum();
         let taken = segments + self.others + self.reserve.unwrap_or(0) + self.lent;
-        let volume_bytes = self.volume.unwrap_or(ENDLESS);
+        let volume_bytes = self.volume.unwrap_or(UNLIMITED_BYTES);
         let is_full = self.fault == Some(Fault::Full);
         let free_bytes = if is_full { 0 } else { volume_bytes.saturating_sub(taken) };
-        Room { volume_bytes, free_bytes, reserve_bytes: self.reserve }
+        DiskSpace { volume_bytes, free_bytes, reserve_bytes: self.reserve }
     }
 }
 
-fn no_room() -> io::Error {
+fn no_space() -> io::Error {
     rustix::io::Errno::NOSPC.into()
 }
 
@@ -128,16 +128,16 @@ impl Platter {
     pub(crate) fn leave_free(&self, bytes: u64) {
         let mut state = self.state();
         state.others = 0;
-        state.others = state.room().free_bytes.saturating_sub(bytes);
+        state.others = state.space().free_bytes.saturating_sub(bytes);
     }
 
     /// Removes the reserve, as on a volume from an earlier release.
-    pub(crate) fn forget_reserve(&self) {
+    pub(crate) fn remove_reserve(&self) {
         self.state().reserve = None;
     }
 
-    pub(crate) fn room_now(&self) -> Room {
-        self.state().room()
+    pub(crate) fn current_space(&self) -> DiskSpace {
+        self.state().space()
     }
 
     /// Sets or clears the active fault.
@@ -152,8 +152,8 @@ impl Platter {
     }
 
     /// Starts `fault` after this many more writes, syncs, creations or removals.
-    pub(crate) fn fail_later(&self, things: u64, fault: Fault) {
-        self.state().later = Some((things, fault));
+    pub(crate) fn fail_later(&self, operations: u64, fault: Fault) {
+        self.state().later = Some((operations, fault));
     }
 
     /// Counts an operation, and returns the active fault.
@@ -164,7 +164,7 @@ impl Platter {
                 state.fault = Some(*fault);
                 state.later = None;
             }
-            Some((things, _)) => *things -= 1,
+            Some((operations, _)) => *operations -= 1,
             None => {}
         }
         state.fault
@@ -200,14 +200,14 @@ impl Platter {
     }
 
     /// Simulates a power failure: each unsynced sector is kept or lost at random.
-    pub(crate) fn lose_power(&self, dice: &mut Rng) {
+    pub(crate) fn lose_power(&self, rng: &mut Rng) {
         for file in self.state().files.values_mut() {
             for (at, bytes) in std::mem::take(&mut file.pending) {
                 let mut from = 0;
                 while from < bytes.len() {
                     let to = ((at + from) / SECTOR + 1) * SECTOR - at;
                     let to = to.min(bytes.len());
-                    if dice.u64(..2) == 0 {
+                    if rng.u64(..2) == 0 {
                         put(&mut file.durable, at + from, &bytes[from..to]);
                     }
                     from = to;
@@ -245,8 +245,8 @@ impl Disk for Platter {
         }
         let mut state = self.state();
         let lent = std::mem::take(&mut state.lent);
-        if bytes.saturating_sub(lent) > state.room().free_bytes {
-            return Err(no_room());
+        if bytes.saturating_sub(lent) > state.space().free_bytes {
+            return Err(no_space());
         }
         let mut durable = vec![0; usize::try_from(bytes).unwrap()];
         put(&mut durable, 0, header);
@@ -255,27 +255,27 @@ impl Disk for Platter {
         Ok(OpenFile(self.clone(), number))
     }
 
-    fn room(&self) -> io::Result<Room> {
-        Ok(self.state().room())
+    fn space(&self) -> io::Result<DiskSpace> {
+        Ok(self.state().space())
     }
 
-    fn keep_back(&self, bytes: u64) -> io::Result<()> {
+    fn reserve(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.state();
         let former = state.reserve.unwrap_or(0);
-        if bytes.saturating_sub(former) > state.room().free_bytes {
-            return Err(no_room());
+        if bytes.saturating_sub(former) > state.space().free_bytes {
+            return Err(no_space());
         }
         state.reserve = Some(bytes);
         Ok(())
     }
 
-    fn lend(&self) -> io::Result<()> {
+    fn lend_reserve(&self) -> io::Result<()> {
         let mut state = self.state();
         state.lent = state.reserve.replace(0).unwrap_or(0);
         Ok(())
     }
 
-    fn spare_files(&self) -> io::Result<()> {
+    fn check_spare_files(&self) -> io::Result<()> {
         match self.state().fault {
             Some(Fault::Files) => Err(rustix::io::Errno::MFILE.into()),
             _ => Ok(()),

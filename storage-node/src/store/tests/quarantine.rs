@@ -3,12 +3,12 @@
 use super::*;
 
 /// An in-memory disk and an index directory.
-struct Bench {
+struct Fixture {
     platter: Platter,
     index: TempDir,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         Self { platter: Platter::default(), index: tempfile::tempdir().unwrap() }
     }
@@ -31,15 +31,15 @@ fn row(opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) -> Location {
 }
 
 /// Corrupts a byte of the chunk and reads it.
-fn read_rotten(bench: &Bench, opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
-    rot(bench, opened, chunk);
+fn corrupt_and_read(fixture: &Fixture, opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
+    rot(fixture, opened, chunk);
     assert_eq!(opened.store.read(&chunk.id()).unwrap(), None);
 }
 
 /// Corrupts a byte of the chunk.
-fn rot(bench: &Bench, opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
+fn rot(fixture: &Fixture, opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
     let location = row(opened, chunk);
-    bench.platter.rot(location.segment, location.end() - 1);
+    fixture.platter.rot(location.segment, location.end() - 1);
 }
 
 /// Asserts that only this chunk is quarantined. Checks the row before reading, since a read would quarantine it too.
@@ -63,12 +63,12 @@ fn assert_nothing_missing(opened: &Opened<Platter>) {
 /// Corrupts each byte of a record in turn. Reads return the right bytes or none, a scrub finds the damage, and a put
 /// repairs it.
 #[test]
-fn a_rotten_byte_anywhere_in_a_record_is_found_and_never_served() {
-    let bench = Bench::new();
+fn any_corrupt_byte_is_detected() {
+    let fixture = Fixture::new();
     let chunks = [chunk(1, 40), chunk(2, 40), chunk(3, 40)];
-    let promised = START.plus_ms(10 * HOUR);
-    let opened = bench.open();
-    opened.put(&chunks, promised).unwrap();
+    let keep_until = START.plus_ms(10 * HOUR);
+    let opened = fixture.open();
+    opened.put(&chunks, keep_until).unwrap();
     let totals = opened.store.totals();
     for at in 0..RECORD_HEADER_BYTES as u64 + 40 {
         let location = row(&opened, &chunks[1]);
@@ -76,7 +76,7 @@ fn a_rotten_byte_anywhere_in_a_record_is_found_and_never_served() {
             assert_eq!(opened.store.scrub(&key(chunk)).unwrap(), 72 + 40);
         }
         assert_nothing_missing(&opened);
-        bench.platter.rot(location.segment, location.offset + at);
+        fixture.platter.rot(location.segment, location.offset + at);
         let read = opened.store.read(&chunks[1].id()).unwrap();
         let is_header = at < RECORD_HEADER_BYTES as u64;
         assert_eq!(read.as_ref(), is_header.then_some(chunks[1].bytes()), "byte {at}");
@@ -89,7 +89,7 @@ fn a_rotten_byte_anywhere_in_a_record_is_found_and_never_served() {
         opened.assert_has(&[chunks[0].clone(), chunks[2].clone()]);
         // The new copy inherits the lease.
         let again = opened.put(&chunks[1..2], START).unwrap();
-        assert_eq!(again[0].held.keep_until, promised);
+        assert_eq!(again[0].held.keep_until, keep_until);
         assert!(!row(&opened, &chunks[1]).is_record_of(&location), "the shard is rewritten");
         assert_nothing_missing(&opened);
     }
@@ -97,53 +97,53 @@ fn a_rotten_byte_anywhere_in_a_record_is_found_and_never_served() {
     assert_eq!(opened.store.totals(), totals);
     opened.close();
     // After an index rebuild, the last good record wins.
-    bench.lose_index();
-    let opened = bench.open();
+    fixture.lose_index();
+    let opened = fixture.open();
     opened.assert_has(&chunks);
     assert_eq!(opened.store.totals(), totals);
     opened.close();
 }
 
 #[test]
-fn a_quarantine_outlasts_a_restart_and_a_power_failure() {
-    let bench = Bench::new();
+fn quarantine_survives_restart_and_power_failure() {
+    let fixture = Fixture::new();
     let chunks = [chunk(1, 500), chunk(2, 500)];
-    let opened = bench.open();
+    let opened = fixture.open();
     opened.put(&chunks, START.plus_ms(9 * HOUR)).unwrap();
     let copy = tempfile::tempdir().unwrap();
-    rot(&bench, &opened, &chunks[0]);
+    rot(&fixture, &opened, &chunks[0]);
     opened.store.scrub(&key(&chunks[0])).unwrap();
     // Snapshot the index without a clean shutdown.
-    coffer_simulation::copy_dir(bench.index.path(), copy.path());
+    coffer_simulation::copy_dir(fixture.index.path(), copy.path());
     opened.close();
-    for index in [bench.index.path(), copy.path()] {
-        let opened = open(bench.platter.clone(), index, SMALL);
+    for index in [fixture.index.path(), copy.path()] {
+        let opened = open(fixture.platter.clone(), index, SMALL);
         assert_eq!(opened.missing(), [chunks[0].id()]);
         assert_quarantined(&opened, &chunks[0]);
         opened.assert_has(&chunks[1..]);
         opened.close();
     }
-    let opened = bench.open();
+    let opened = fixture.open();
     let again = opened.put(&chunks[..1], START).unwrap();
     assert_eq!(again[0].held.keep_until, START.plus_ms(9 * HOUR));
     assert_nothing_missing(&opened);
     opened.close();
-    let opened = bench.open();
+    let opened = fixture.open();
     opened.assert_has(&chunks);
     assert_nothing_missing(&opened);
     opened.close();
 }
 
 #[test]
-fn bytes_that_cannot_be_read_are_quarantined_and_the_others_are_served() {
+fn bad_sector_quarantines_only_its_chunk() {
     for (from, to) in [(0, 1), (RECORD_HEADER_BYTES as u64, 512)] {
         for by_scrub in [true, false] {
-            let bench = Bench::new();
+            let fixture = Fixture::new();
             let chunks = [chunk(1, 500), chunk(2, 500), chunk(3, 500)];
-            let opened = bench.open();
+            let opened = fixture.open();
             opened.put(&chunks, START).unwrap();
             let at = row(&opened, &chunks[1]).offset;
-            bench.platter.break_sector(Some((0, at + from..at + to)));
+            fixture.platter.break_sector(Some((0, at + from..at + to)));
             if by_scrub {
                 opened.store.scrub(&key(&chunks[1])).unwrap();
             } else if from > 0 {
@@ -164,16 +164,16 @@ fn bytes_that_cannot_be_read_are_quarantined_and_the_others_are_served() {
 }
 
 #[test]
-fn a_start_that_meets_bytes_it_cannot_read_notes_them_as_missing() {
-    let bench = Bench::new();
+fn rebuild_marks_unreadable_chunk_as_missing() {
+    let fixture = Fixture::new();
     let chunks = [chunk(1, 500), chunk(2, 500), chunk(3, 500)];
-    let opened = bench.open();
+    let opened = fixture.open();
     opened.put(&chunks, START.plus_ms(5 * HOUR)).unwrap();
     let (at, totals) = (row(&opened, &chunks[1]).offset, opened.store.totals());
     opened.close();
-    bench.lose_index();
-    bench.platter.break_sector(Some((0, at + 100..at + 101)));
-    let opened = bench.open();
+    fixture.lose_index();
+    fixture.platter.break_sector(Some((0, at + 100..at + 101)));
+    let opened = fixture.open();
     assert_quarantined(&opened, &chunks[1]);
     opened.assert_has(&[chunks[0].clone(), chunks[2].clone()]);
     assert_eq!(opened.store.totals(), totals);
@@ -186,25 +186,25 @@ fn a_start_that_meets_bytes_it_cannot_read_notes_them_as_missing() {
 
 /// A quarantine ends only when the new copy has been read back.
 #[test]
-fn a_copy_that_cannot_be_read_back_ends_no_quarantine_and_is_not_promised() {
-    let bench = Bench::new();
+fn failed_read_back_keeps_quarantine() {
+    let fixture = Fixture::new();
     let (a, b) = (chunk(1, 500), chunk(2, 500));
-    let opened = bench.open();
+    let opened = fixture.open();
     opened.put(&[a.clone(), b.clone()], START.plus_ms(7 * HOUR)).unwrap();
-    read_rotten(&bench, &opened, &a);
+    corrupt_and_read(&fixture, &opened, &a);
     assert_quarantined(&opened, &a);
 
-    bench.platter.fail(Some(Fault::Rot));
+    fixture.platter.fail(Some(Fault::Rot));
     for _ in 0..3 {
-        let refused = opened.put(std::slice::from_ref(&a), START).unwrap_err();
-        assert!(matches!(refused, StoreError::NotReadBack), "{refused}");
+        let error = opened.put(std::slice::from_ref(&a), START).unwrap_err();
+        assert!(matches!(error, StoreError::NotReadBack), "{error}");
         assert_quarantined(&opened, &a);
     }
-    bench.platter.fail(None);
+    fixture.platter.fail(None);
     // Other writes are unaffected, and the quarantine survives a restart.
     opened.put(&[chunk(3, 500)], START).unwrap();
     opened.close();
-    let opened = bench.open();
+    let opened = fixture.open();
     assert_quarantined(&opened, &a);
     opened.assert_has(&[b.clone(), chunk(3, 500)]);
     let again = opened.put(std::slice::from_ref(&a), START).unwrap();
@@ -216,23 +216,23 @@ fn a_copy_that_cannot_be_read_back_ends_no_quarantine_and_is_not_promised() {
 
 /// A chunk is found corrupt while its renewal is syncing. Both the quarantine and the longer lease must survive.
 #[test]
-fn a_chunk_found_damaged_while_it_is_renewed_is_quarantined_and_keeps_the_longer_promise() {
-    let bench = Bench::new();
+fn quarantine_during_renewal_keeps_longer_lease() {
+    let fixture = Fixture::new();
     let chunks = [chunk(1, 500), chunk(2, 500)];
-    let opened = bench.open();
+    let opened = fixture.open();
     opened.put(&chunks, START).unwrap();
-    bench.platter.hold_syncs(true);
+    fixture.platter.hold_syncs(true);
     wait(async {
         let (store, renewed) = (opened.store.clone(), ids(&chunks));
         let renewal =
             tokio::spawn(async move { store.extend(renewed, START.plus_ms(3 * HOUR)).await });
-        while bench.platter.syncs() < 2 {
+        while fixture.platter.syncs() < 2 {
             tokio::task::yield_now().await;
         }
         // The renewal's record is written but not yet indexed.
-        rot(&bench, &opened, &chunks[0]);
+        rot(&fixture, &opened, &chunks[0]);
         opened.store.scrub(&key(&chunks[0])).unwrap();
-        bench.platter.hold_syncs(false);
+        fixture.platter.hold_syncs(false);
         renewal.await.unwrap().unwrap();
     });
     assert_quarantined(&opened, &chunks[0]);
@@ -246,30 +246,30 @@ fn a_chunk_found_damaged_while_it_is_renewed_is_quarantined_and_keeps_the_longer
 
 /// A slow reader of the old record must not quarantine the new one.
 #[test]
-fn what_was_written_anew_is_not_quarantined_for_the_old_record() {
-    let bench = Bench::new();
+fn stale_quarantine_spares_rewritten_shard() {
+    let fixture = Fixture::new();
     let a = chunk(1, 500);
-    let opened = bench.open();
+    let opened = fixture.open();
     opened.put(std::slice::from_ref(&a), START).unwrap();
     let old = row(&opened, &a);
-    read_rotten(&bench, &opened, &a);
+    corrupt_and_read(&fixture, &opened, &a);
     assert_quarantined(&opened, &a);
     opened.put(std::slice::from_ref(&a), START).unwrap();
     opened.store.quarantine(&key(&a), &old).unwrap();
     opened.assert_has(std::slice::from_ref(&a));
     assert_eq!(opened.store.corrupt(), 1);
     // Nor does a stale update clear a newer quarantine.
-    read_rotten(&bench, &opened, &a);
+    corrupt_and_read(&fixture, &opened, &a);
     assert_quarantined(&opened, &a);
-    opened.store.forget_missing(&[a.id()]).unwrap();
-    opened.store.take_up(&[a.id()], &[], 1_000, Some(0)).unwrap();
+    opened.store.clear_missing(&[a.id()]).unwrap();
+    opened.store.record_expected(&[a.id()], &[], 1_000, Some(0)).unwrap();
     assert_quarantined(&opened, &a);
     opened.close();
 }
 
 /// A failure of the whole disk implies nothing about individual chunks.
 #[test]
-fn a_disk_that_cannot_be_read_at_all_quarantines_nothing() {
+fn device_errors_are_not_corruption() {
     assert!(is_damage(&io::ErrorKind::UnexpectedEof.into()));
     for (errno, expected) in [
         (rustix::io::Errno::IO, true),

@@ -24,7 +24,7 @@ enum Cut {
 
 /// The state of the index after the crash.
 #[derive(Clone, Copy, Debug)]
-enum Left {
+enum IndexState {
     /// Current, including the record that is cut.
     All,
     /// Without the last flush, as after a power failure.
@@ -61,7 +61,7 @@ impl Case {
         Self { volume, chunks, segment, from: location.offset, to: location.end() }
     }
 
-    fn set(&self, cut: Cut, at: u64, left: Left) {
+    fn set(&self, cut: Cut, at: u64, index_state: IndexState) {
         let path = self.volume.segment(0);
         std::fs::write(&path, &self.segment).unwrap();
         // An earlier iteration may have created a second segment.
@@ -75,10 +75,10 @@ impl Case {
         }
         let index = self.volume.index();
         std::fs::remove_dir_all(&index).unwrap();
-        match left {
-            Left::All => copy_dir(&self.volume.0.path().join("all"), &index),
-            Left::Older => copy_dir(&self.volume.0.path().join("older"), &index),
-            Left::Nothing => {}
+        match index_state {
+            IndexState::All => copy_dir(&self.volume.0.path().join("all"), &index),
+            IndexState::Older => copy_dir(&self.volume.0.path().join("older"), &index),
+            IndexState::Nothing => {}
         }
     }
 
@@ -105,36 +105,36 @@ impl Case {
     }
 }
 
-fn check_every_cut(cut: Cut, left: Left) {
+fn check_every_cut(cut: Cut, index_state: IndexState) {
     let case = Case::new();
     for at in case.from..case.to {
-        case.set(cut, at, left);
+        case.set(cut, at, index_state);
         let checked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| case.check()));
-        assert!(checked.is_ok(), "{cut:?} at {at} of {}..{}, index: {left:?}", case.from, case.to);
+        assert!(checked.is_ok(), "{cut:?} at {at} of {}..{}, index: {index_state:?}", case.from, case.to);
     }
 }
 
 #[test]
-fn a_file_that_ends_in_its_last_record_and_an_older_index() {
-    check_every_cut(Cut::Short, Left::Older);
+fn recovers_truncated_record_with_stale_index() {
+    check_every_cut(Cut::Short, IndexState::Older);
 }
 
 #[test]
-fn a_last_record_with_zeros_and_an_older_index() {
-    check_every_cut(Cut::Zeros, Left::Older);
+fn recovers_zeroed_record_with_stale_index() {
+    check_every_cut(Cut::Zeros, IndexState::Older);
 }
 
 #[test]
-fn a_last_record_with_rubbish_and_no_index() {
-    check_every_cut(Cut::Rubbish, Left::Nothing);
+fn recovers_garbage_record_without_index() {
+    check_every_cut(Cut::Rubbish, IndexState::Nothing);
 }
 
 /// Worse than a crash: synced bytes are gone. Their chunks count as missing.
 #[test]
-fn a_file_that_lost_its_end() {
+fn truncation_marks_synced_chunk_missing() {
     let case = Case::new();
     for at in case.from..case.to {
-        case.set(Cut::Short, at, Left::All);
+        case.set(Cut::Short, at, IndexState::All);
         let opened = case.volume.open();
         assert_eq!(opened.missing(), [case.chunks[2].id()], "cut at {at}");
         opened.close();
@@ -143,10 +143,10 @@ fn a_file_that_lost_its_end() {
 }
 
 #[test]
-fn a_whole_tail_is_indexed_and_promised_as_before() {
+fn intact_tail_is_reindexed_with_leases() {
     let case = Case::new();
-    for left in [Left::Older, Left::Nothing] {
-        case.set(Cut::Zeros, case.to, left);
+    for index_state in [IndexState::Older, IndexState::Nothing] {
+        case.set(Cut::Zeros, case.to, index_state);
         let opened = case.volume.open();
         opened.assert_has(&case.chunks);
         assert_eq!(opened.store.totals().shards, 3);
@@ -157,7 +157,7 @@ fn a_whole_tail_is_indexed_and_promised_as_before() {
 }
 
 #[test]
-fn a_segment_that_is_gone_or_too_short_is_mended_by_the_siblings() {
+fn missing_or_short_segment_is_repairable() {
     for gone in [true, false] {
         let volume = Volume::new();
         let chunks: Vec<_> = (0..30).map(|at| chunk(at, 2000)).collect();
@@ -171,11 +171,11 @@ fn a_segment_that_is_gone_or_too_short_is_mended_by_the_siblings() {
         }
         let opened = volume.open();
         let missing = opened.missing();
-        let (lost, here): (Vec<_>, Vec<_>) =
+        let (lost, intact): (Vec<_>, Vec<_>) =
             chunks.iter().cloned().partition(|chunk| missing.contains(&chunk.id()));
         assert_eq!(missing.len(), if gone { 7 } else { 5 });
         assert_eq!(lost.len(), missing.len());
-        opened.assert_has(&here);
+        opened.assert_has(&intact);
         for chunk in &lost {
             assert_eq!(opened.store.read(&chunk.id()).unwrap(), None);
         }
@@ -199,17 +199,17 @@ fn several_segments(number: u64) -> (Volume, Vec<SealedChunk<Bytes>>, Vec<Sealed
         let row = opened.store.index().location(&ShardKey::replica(chunk.id())).unwrap();
         row.unwrap().segment == number
     };
-    let (lost, here) = chunks.into_iter().partition(is_in);
+    let (lost, intact) = chunks.into_iter().partition(is_in);
     opened.close();
-    (volume, lost, here)
+    (volume, lost, intact)
 }
 
 /// Damages or truncates the header of the first, a middle and the last segment. Only that segment's chunks are lost,
 /// and they can be repaired.
 #[test]
-fn a_segment_whose_header_is_damaged_is_set_aside_and_the_others_are_served() {
+fn damaged_header_sets_segment_aside() {
     for number in 0..3 {
-        let (volume, lost, here) = several_segments(number);
+        let (volume, lost, intact) = several_segments(number);
         let path = volume.segment(number);
         let good = std::fs::read(&path).unwrap();
         copy_dir(&volume.segments(), &volume.0.path().join("segments-before"));
@@ -231,7 +231,7 @@ fn a_segment_whose_header_is_damaged_is_set_aside_and_the_others_are_served() {
             let mut expected = ids(&lost);
             expected.sort_unstable();
             assert_eq!(opened.missing(), expected);
-            opened.assert_has(&here);
+            opened.assert_has(&intact);
             for chunk in &lost {
                 assert_eq!(opened.store.read(&chunk.id()).unwrap(), None);
             }
@@ -249,7 +249,7 @@ fn a_segment_whose_header_is_damaged_is_set_aside_and_the_others_are_served() {
                 }
                 let opened = volume.open();
                 opened.assert_has(&lost);
-                opened.assert_has(&here);
+                opened.assert_has(&intact);
                 assert_eq!(opened.store.totals().shards, 20);
                 opened.close();
             }
@@ -259,19 +259,19 @@ fn a_segment_whose_header_is_damaged_is_set_aside_and_the_others_are_served() {
 
 /// Without an index the segment's chunks are unknown. Replaying the feed from the start finds them.
 #[test]
-fn a_segment_whose_header_is_damaged_is_set_aside_also_without_an_index() {
-    let (volume, lost, here) = several_segments(1);
+fn damaged_header_is_handled_without_index() {
+    let (volume, lost, intact) = several_segments(1);
     flip(&volume.segment(1), 20);
     std::fs::remove_dir_all(volume.index()).unwrap();
     let opened = volume.open();
-    opened.assert_has(&here);
+    opened.assert_has(&intact);
     assert!(lost.iter().all(|chunk| !opened.store.has(&chunk.id()).unwrap()));
     assert_eq!(opened.store.index().cursor().unwrap(), 0);
     opened.close();
 }
 
 #[test]
-fn a_segment_whose_header_cannot_be_read_is_set_aside() {
+fn unreadable_header_sets_segment_aside() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let chunks: Vec<_> = (0..12).map(|at| chunk(at, 4000)).collect();
     let opened = open(platter.clone(), index.path(), SMALL);
@@ -280,21 +280,21 @@ fn a_segment_whose_header_cannot_be_read_is_set_aside() {
     platter.break_sector(Some((1, 0..512)));
     let opened = open(platter.clone(), index.path(), SMALL);
     assert_eq!(platter.aside(), [1]);
-    let (lost, here): (Vec<_>, Vec<_>) =
+    let (lost, intact): (Vec<_>, Vec<_>) =
         chunks.into_iter().partition(|chunk| opened.missing().contains(&chunk.id()));
     assert_eq!(lost.len(), 4);
-    opened.assert_has(&here);
+    opened.assert_has(&intact);
     opened.close();
 }
 
 /// Two damaged segments with one number are both kept. Too many at once fail the start and change nothing.
 #[test]
-fn a_segment_set_aside_replaces_none_and_a_volume_of_them_is_left_as_it_is() {
+fn setting_aside_never_overwrites_and_is_bounded() {
     let (volume, lost, _) = several_segments(2);
-    for turn in 0..2 {
+    for copy in 0..2 {
         flip(&volume.segment(2), 48);
         let opened = volume.open();
-        assert!(volume.segments().join(format!("0000000000000002.damaged-{turn}")).exists());
+        assert!(volume.segments().join(format!("0000000000000002.damaged-{copy}")).exists());
         opened.put(&lost, START).unwrap();
         opened.close();
         assert!(volume.segment(2).exists(), "the number is free again");
@@ -307,9 +307,9 @@ fn a_segment_set_aside_replaces_none_and_a_volume_of_them_is_left_as_it_is() {
     for number in 0..=ASIDE_PER_START_MAX as u64 {
         flip(&volume.segment(number), 0);
     }
-    let refused = volume.open_as(NODE).err().unwrap();
-    assert!(matches!(refused, StoreError::Damaged(_)), "{refused}");
-    assert_eq!(Folder::open(&volume.segments()).unwrap().segments().unwrap().len(), 20);
+    let error = volume.open_as(NODE).err().unwrap();
+    assert!(matches!(error, StoreError::Damaged(_)), "{error}");
+    assert_eq!(SegmentDir::open(&volume.segments()).unwrap().segments().unwrap().len(), 20);
     flip(&volume.segment(0), 0);
     let opened = volume.open();
     assert_eq!(opened.missing().len(), ASIDE_PER_START_MAX);
@@ -320,14 +320,14 @@ fn a_segment_set_aside_replaces_none_and_a_volume_of_them_is_left_as_it_is() {
 /// During an index rebuild, a corrupt header loses only its own record, and later ones are not overwritten. Includes a
 /// record longer than the search block.
 #[test]
-fn a_rotten_record_hides_none_behind_it_from_a_start_without_an_index() {
+fn rebuild_skips_corrupt_record() {
     let lengths = [300, 0, 7, SEALED_BYTES_MAX, 64 << 10, 1];
     let chunks: Vec<_> = (0_u64..).zip(lengths).map(|(at, length)| chunk(at, length)).collect();
-    for rotten in 0..chunks.len() {
+    for corrupt in 0..chunks.len() {
         let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
         let opened = open(platter.clone(), index.path(), 4 << 20);
         opened.put(&chunks, START).unwrap();
-        let key = ShardKey::replica(chunks[rotten].id());
+        let key = ShardKey::replica(chunks[corrupt].id());
         let offset = opened.store.index().location(&key).unwrap().unwrap().offset;
         opened.close();
         std::fs::remove_dir_all(index.path()).unwrap();
@@ -347,12 +347,12 @@ fn a_rotten_record_hides_none_behind_it_from_a_start_without_an_index() {
 /// A bad sector in unindexed headers loses only those records. Covers the middle and the end, with an empty and a stale
 /// index.
 #[test]
-fn a_header_that_cannot_be_read_hides_none_behind_it_and_stops_no_start() {
-    let record = RECORD_HEADER_BYTES as u64 + LOOK_BYTES as u64;
+fn recovery_skips_unreadable_record() {
+    let record = RECORD_HEADER_BYTES as u64 + SEARCH_BYTES as u64;
     for (broken, is_known) in [(1, false), (1, true), (3, false), (3, true)] {
         let (platter, dir) = (Platter::default(), tempfile::tempdir().unwrap());
         let (index, older) = (dir.path().join("index"), dir.path().join("older"));
-        let chunks: Vec<_> = (0..4).map(|at| chunk(at, LOOK_BYTES)).collect();
+        let chunks: Vec<_> = (0..4).map(|at| chunk(at, SEARCH_BYTES)).collect();
         let open = |index: &Path| open(platter.clone(), index, 1 << 20);
         let opened = open(&index);
         opened.put(&chunks[..1], START).unwrap();
@@ -380,7 +380,7 @@ fn a_header_that_cannot_be_read_hides_none_behind_it_and_stops_no_start() {
 
 /// A client's payload must not be mistaken for a record of a later version, which would keep the store from opening.
 #[test]
-fn a_record_made_up_inside_of_a_rotten_one_is_no_obstacle() {
+fn forged_header_in_payload_is_ignored() {
     let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
     let inner = SEGMENT_HEADER_BYTES + RECORD_HEADER_BYTES as u64;
     let key = ShardKey::replica(chunk(1, 10).id());
@@ -394,9 +394,9 @@ fn a_record_made_up_inside_of_a_rotten_one_is_no_obstacle() {
         .finalize();
     header[56..].copy_from_slice(&sum.as_bytes()[..16]);
     Record::parse(&header, 0, inner).unwrap_err();
-    let made_up = SealedChunk::hash(Bytes::copy_from_slice(&header)).unwrap();
+    let forged = SealedChunk::hash(Bytes::copy_from_slice(&header)).unwrap();
     let opened = open(platter.clone(), index.path(), SMALL);
-    opened.put(&[made_up, chunk(2, 100)], START).unwrap();
+    opened.put(&[forged, chunk(2, 100)], START).unwrap();
     opened.close();
     std::fs::remove_dir_all(index.path()).unwrap();
     platter.rot(0, SEGMENT_HEADER_BYTES + 9);
@@ -406,7 +406,7 @@ fn a_record_made_up_inside_of_a_rotten_one_is_no_obstacle() {
 }
 
 #[test]
-fn a_running_store_whose_file_is_cut_goes_on() {
+fn running_store_survives_truncation() {
     let case = Case::new();
     let opened = case.volume.open();
     let file = OpenOptions::new().write(true).open(case.volume.segment(0)).unwrap();
@@ -418,7 +418,7 @@ fn a_running_store_whose_file_is_cut_goes_on() {
 }
 
 #[test]
-fn what_another_version_wrote_is_not_written_over() {
+fn unknown_formats_are_not_overwritten() {
     let case = Case::new();
     let before = std::fs::read(case.volume.segment(0)).unwrap();
     // An intact record of an unknown kind after the last one.
@@ -450,18 +450,18 @@ fn what_another_version_wrote_is_not_written_over() {
     };
     let versioned = signed(|bytes| bytes[8] = 2);
     let numbered = signed(|bytes| bytes[12] = 1);
-    let of_another = signed(|bytes| bytes[20] ^= 1);
-    for bytes in [segment, versioned, numbered, of_another] {
+    let other_node = signed(|bytes| bytes[20] ^= 1);
+    for bytes in [segment, versioned, numbered, other_node] {
         std::fs::write(case.volume.segment(0), &bytes).unwrap();
-        let refused = case.volume.open_as(NODE).err().unwrap();
-        assert!(matches!(refused, StoreError::Damaged(_)), "{refused}");
+        let error = case.volume.open_as(NODE).err().unwrap();
+        assert!(matches!(error, StoreError::Damaged(_)), "{error}");
         assert_eq!(std::fs::read(case.volume.segment(0)).unwrap(), bytes, "left as it is");
     }
 }
 
 /// Uses the example in docs/formats/segments.md, as version 1 wrote it.
 #[test]
-fn a_segment_of_version_1_is_read_for_ever() {
+fn version_1_segment_stays_readable() {
     let page = include_str!("../../../../docs/formats/segments.md");
     let digits: Vec<&str> = page
         .lines()
@@ -489,7 +489,7 @@ fn a_segment_of_version_1_is_read_for_ever() {
 
 /// An unacknowledged tail may be replayed much later, with an older lease than the current one.
 #[test]
-fn the_latest_promise_of_all_records_counts() {
+fn longest_recorded_lease_wins() {
     let volume = Volume::new();
     let chunk = chunk(1, 16);
     let mut segment = segment_header(0, &NODE).to_vec();
@@ -514,7 +514,7 @@ fn the_latest_promise_of_all_records_counts() {
 /// No receipt may cover data that is only in the page cache. A sync fails, a restart finds the cached bytes, the chunk
 /// is put again, and the power fails.
 #[test]
-fn what_a_start_finds_is_durable_before_it_is_promised() {
+fn recovered_records_are_synced_before_receipts() {
     for fault in [Fault::Sync, Fault::WriteReported] {
         let (platter, index) = (Platter::default(), tempfile::tempdir().unwrap());
         let chunks = [chunk(1, 1000), chunk(2, 5000)];
@@ -538,19 +538,19 @@ fn what_a_start_finds_is_durable_before_it_is_promised() {
 /// Runs random puts and renewals with disk faults, restarts, power failures and stale or lost indexes, against a model
 /// of the acknowledged writes. A failure names the seed.
 #[test]
-fn nothing_acknowledged_is_lost_whatever_happens() {
+fn crashes_lose_no_acknowledged_data() {
     for seed in 1..=SEEDS {
-        let told = std::panic::catch_unwind(|| simulate(seed));
-        assert!(told.is_ok(), "seed {seed}");
+        let result = std::panic::catch_unwind(|| simulate(seed));
+        assert!(result.is_ok(), "seed {seed}");
     }
 }
 
 fn simulate(seed: u64) {
-    let mut dice = Rng::with_seed(seed);
+    let mut rng = Rng::with_seed(seed);
     let (platter, volume) = (Platter::default(), tempfile::tempdir().unwrap());
     let (index, older) = (volume.path().join("index"), volume.path().join("older"));
     let pool: Vec<_> =
-        (0..24).map(|at| chunk(at, usize::try_from(dice.u64(..3000) + 1).unwrap())).collect();
+        (0..24).map(|at| chunk(at, usize::try_from(rng.u64(..3000) + 1).unwrap())).collect();
     let mut acknowledged: BTreeMap<ChunkId, LogTime> = BTreeMap::new();
     let mut now = START;
     for _ in 0..12 {
@@ -561,18 +561,18 @@ fn simulate(seed: u64) {
             let row = opened.store.index().location(&ShardKey::replica(chunk.id())).unwrap();
             assert!(row.unwrap().keep_until >= *until, "a lease was shortened");
         }
-        let ends_badly = dice.u64(..3) > 0;
+        let ends_in_fault = rng.u64(..3) > 0;
         for step in 0..8 {
-            now = now.plus_ms(dice.u64(..HOUR));
-            if ends_badly && step == 7 {
+            now = now.plus_ms(rng.u64(..HOUR));
+            if ends_in_fault && step == 7 {
                 let faults = [Fault::Write, Fault::WriteReported, Fault::Sync, Fault::SyncReported];
-                platter.fail(Some(faults[usize::try_from(dice.u64(..4)).unwrap()]));
+                platter.fail(Some(faults[usize::try_from(rng.u64(..4)).unwrap()]));
             }
-            let some: Vec<_> = pool.iter().filter(|_| dice.u64(..4) == 0).cloned().collect();
-            let receipts = if dice.u64(..4) == 0 {
-                opened.extend(&ids(&some), now).map(|it| it.into_iter().flatten().collect())
+            let batch: Vec<_> = pool.iter().filter(|_| rng.u64(..4) == 0).cloned().collect();
+            let receipts = if rng.u64(..4) == 0 {
+                opened.extend(&ids(&batch), now).map(|it| it.into_iter().flatten().collect())
             } else {
-                opened.put(&some, now)
+                opened.put(&batch, now)
             };
             for receipt in receipts.unwrap_or_default() {
                 let until = acknowledged.entry(receipt.held.shard.chunk).or_insert(LogTime::ZERO);
@@ -581,10 +581,10 @@ fn simulate(seed: u64) {
         }
         platter.fail(None);
         opened.close();
-        if dice.u64(..2) == 0 {
-            platter.lose_power(&mut dice);
+        if rng.u64(..2) == 0 {
+            platter.lose_power(&mut rng);
         }
-        match dice.u64(..4) {
+        match rng.u64(..4) {
             0 => std::fs::remove_dir_all(&index).unwrap(),
             1 if older.exists() => {
                 std::fs::remove_dir_all(&index).unwrap();

@@ -16,27 +16,27 @@ const RESERVE_PART: u64 = 8;
 /// Space is scarce when fewer than this many segments fit. The reserve is created only then.
 const SCARCE_SEGMENTS: u64 = 16;
 /// The reported capacity changes in steps of 1/n of the volume, because each change is replicated.
-const OFFER_STEPS: u64 = 128;
+const CAPACITY_STEPS: u64 = 128;
 /// 1/n of a segment goes to record headers and the unusable tail.
 const OVERHEAD_PART: u64 = 32;
 
 /// A measurement of a volume's space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct DiskSpace {
     pub(crate) volume_bytes: u64,
     pub(crate) free_bytes: u64,
     /// The size of the compaction reserve; `None` if it was never created.
     pub(crate) reserve_bytes: Option<u64>,
 }
 
-impl Room {
+impl DiskSpace {
     /// The target size of the reserve.
     pub(crate) fn reserve_wanted(&self, segment_bytes: u64) -> u64 {
-        let beside = self.volume_bytes.saturating_sub(SPARE_BYTES + segment_bytes);
-        segment_bytes.min(beside / RESERVE_PART)
+        let remaining = self.volume_bytes.saturating_sub(SPARE_BYTES + segment_bytes);
+        segment_bytes.min(remaining / RESERVE_PART)
     }
 
-    fn reserve_lacking(&self, segment_bytes: u64) -> u64 {
+    fn reserve_shortfall(&self, segment_bytes: u64) -> u64 {
         self.reserve_wanted(segment_bytes).saturating_sub(self.reserve_bytes.unwrap_or(0))
     }
 
@@ -46,24 +46,24 @@ impl Room {
     }
 
     /// Whether the reserve is due to be created or refilled, and fits.
-    pub(crate) fn can_keep_back(&self, segment_bytes: u64) -> bool {
-        let lacking = self.reserve_lacking(segment_bytes);
+    pub(crate) fn can_reserve(&self, segment_bytes: u64) -> bool {
+        let shortfall = self.reserve_shortfall(segment_bytes);
         let is_lent = self.is_lent(segment_bytes);
         // Refilling a lent reserve takes priority, because compaction needs it to free space.
         let spare_bytes = if is_lent { SPARE_BYTES_LEAST } else { SPARE_BYTES };
-        let is_due = lacking > 0 && (is_lent || self.is_scarce(segment_bytes));
-        is_due && self.free_bytes >= lacking.saturating_add(spare_bytes)
+        let is_due = shortfall > 0 && (is_lent || self.is_scarce(segment_bytes));
+        is_due && self.free_bytes >= shortfall.saturating_add(spare_bytes)
     }
 
     /// Whether compaction has used the reserve and not yet refilled it. Until then, free space in segments belongs to
     /// compaction too.
     pub(crate) fn is_lent(&self, segment_bytes: u64) -> bool {
-        self.reserve_bytes.is_some() && self.reserve_lacking(segment_bytes) > 0
+        self.reserve_bytes.is_some() && self.reserve_shortfall(segment_bytes) > 0
     }
 
     /// Bytes available to new segments for ordinary writes.
     pub(crate) fn for_chunks(&self, segment_bytes: u64) -> u64 {
-        self.free_bytes.saturating_sub(SPARE_BYTES + self.reserve_lacking(segment_bytes))
+        self.free_bytes.saturating_sub(SPARE_BYTES + self.reserve_shortfall(segment_bytes))
     }
 
     /// Bytes available to new segments for compaction.
@@ -74,19 +74,19 @@ impl Room {
 
     /// The chunk capacity to report, given the size of the existing segments and the last `offered` value. Decreases
     /// apply at once; increases only from two steps.
-    pub(crate) fn offer(
+    pub(crate) fn reported_capacity(
         &self,
         segments_bytes: u64,
         segment_bytes: u64,
         offered: Option<u64>,
     ) -> u64 {
         let all = segments_bytes.saturating_add(self.for_chunks(segment_bytes));
-        let held = all - all / OVERHEAD_PART;
-        let step = (self.volume_bytes / OFFER_STEPS).max(1);
-        let held = held - held % step;
+        let usable = all - all / OVERHEAD_PART;
+        let step = (self.volume_bytes / CAPACITY_STEPS).max(1);
+        let usable = usable - usable % step;
         match offered {
-            Some(offered) if held >= offered && held - offered < 2 * step => offered,
-            _ => held,
+            Some(offered) if usable >= offered && usable - offered < 2 * step => offered,
+            _ => usable,
         }
     }
 }
@@ -99,13 +99,13 @@ mod tests {
     /// Sizes are scaled down in tests.
     const SEGMENT: u64 = SPARE_BYTES;
 
-    fn room(volume: u64, free: u64, reserve: Option<u64>) -> Room {
+    fn space(volume: u64, free: u64, reserve: Option<u64>) -> DiskSpace {
         let [volume_bytes, free_bytes] = [volume, free].map(|segments| segments * SEGMENT);
-        Room { volume_bytes, free_bytes, reserve_bytes: reserve.map(|it| it * SEGMENT) }
+        DiskSpace { volume_bytes, free_bytes, reserve_bytes: reserve.map(|it| it * SEGMENT) }
     }
 
     #[test]
-    fn the_reserve_is_a_segment_and_on_small_volumes_a_small_part() {
+    fn reserve_is_one_segment_or_less() {
         for (volume, wanted) in [
             (1000, SEGMENT),
             (10, SEGMENT),
@@ -114,13 +114,13 @@ mod tests {
             (2, 0),
             (1, 0),
         ] {
-            assert_eq!(room(volume, volume, None).reserve_wanted(SEGMENT), wanted, "{volume}");
+            assert_eq!(space(volume, volume, None).reserve_wanted(SEGMENT), wanted, "{volume}");
         }
-        assert_eq!(room(2, 2, None).for_chunks(SEGMENT), SEGMENT);
+        assert_eq!(space(2, 2, None).for_chunks(SEGMENT), SEGMENT);
     }
 
     #[test]
-    fn the_reserve_is_made_before_it_is_needed_and_never_of_the_last_room() {
+    fn reserve_is_created_when_scarce_and_affordable() {
         for (free, reserve, expected) in [
             // Space is plentiful.
             (900, None, false),
@@ -132,13 +132,13 @@ mod tests {
             (2, Some(0), true),
             (1, Some(0), false),
         ] {
-            let room = room(1000, free, reserve);
-            assert_eq!(room.can_keep_back(SEGMENT), expected, "{room:?}");
+            let space = space(1000, free, reserve);
+            assert_eq!(space.can_reserve(SEGMENT), expected, "{space:?}");
         }
     }
 
     #[test]
-    fn compaction_finds_room_where_callers_find_none() {
+    fn compaction_has_space_when_writers_have_none() {
         for (free, reserve, chunks, compaction) in [
             (4, None, 2, 4),
             (4, Some(1), 3, 5),
@@ -146,34 +146,34 @@ mod tests {
             (0, Some(1), 0, 1),
             (1, None, 0, 1),
         ] {
-            let room = room(1000, free, reserve);
-            assert_eq!(room.for_chunks(SEGMENT), chunks * SEGMENT, "{room:?}");
+            let space = space(1000, free, reserve);
+            assert_eq!(space.for_chunks(SEGMENT), chunks * SEGMENT, "{space:?}");
             let least = if free > 0 { SPARE_BYTES_LEAST } else { 0 };
-            assert_eq!(room.for_compaction(), compaction * SEGMENT - least, "{room:?}");
+            assert_eq!(space.for_compaction(), compaction * SEGMENT - least, "{space:?}");
         }
     }
 
     /// Neither the node's own writes nor small writes by other processes should cause a new capacity to be replicated.
     #[test]
-    fn an_offer_is_what_the_volume_holds_and_changes_seldom() {
-        let volume = |free_bytes, reserve_bytes| Room {
+    fn reported_capacity_has_hysteresis() {
+        let volume = |free_bytes, reserve_bytes| DiskSpace {
             volume_bytes: 12_800 * MIB,
             free_bytes,
             reserve_bytes: Some(reserve_bytes),
         };
         let (segment, step) = (64 * MIB, 100 * MIB);
-        let empty = volume(12_800 * MIB, segment).offer(0, segment, None);
+        let empty = volume(12_800 * MIB, segment).reported_capacity(0, segment, None);
         assert!(empty > 12_200 * MIB && empty < 12_800 * MIB, "{empty}");
         assert_eq!(empty % step, 0);
         // The node's own segments do not reduce its capacity.
-        let half = volume(6400 * MIB, segment).offer(6400 * MIB, segment, Some(empty));
+        let half = volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
         assert_eq!(half, empty);
         // Other processes use space: the capacity drops at once and recovers with hysteresis.
-        let less = volume(6250 * MIB, segment).offer(6400 * MIB, segment, Some(empty));
+        let less = volume(6250 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
         assert!(less < empty);
-        let back = volume(6400 * MIB, segment).offer(6400 * MIB, segment, Some(less));
+        let back = volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(less));
         assert!(back == less || back >= less + 2 * step, "{back} after {less}");
-        let more = volume(9000 * MIB, segment).offer(6400 * MIB, segment, Some(less));
+        let more = volume(9000 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(less));
         assert!(more > less + 2 * step);
     }
 }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::layout::Layout;
 
-use super::{HOLDERS_COUNTED_MAX, PULLS_PER_CALL, Sibling, is_there};
+use super::{HOLDERS_COUNTED_MAX, PULLS_PER_CALL, Sibling, is_reachable_sibling};
 
 /// The pulls of one round.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Plan {
-    pub(super) asked: BTreeMap<NodeId, Vec<ChunkId>>,
+    pub(super) pulls: BTreeMap<NodeId, Vec<ChunkId>>,
     /// The first chunk that did not fit in its sibling's batch. The next round starts with it.
     pub(super) rest: Option<ChunkId>,
 }
@@ -23,22 +23,22 @@ pub(super) fn plan(
     missing: &[ChunkId],
     pass: usize,
 ) -> Plan {
-    let mut asked: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
+    let mut pulls: BTreeMap<NodeId, Vec<ChunkId>> = BTreeMap::new();
     for chunk in missing {
-        let Some(holder) = whom_to_ask(layouts, node, siblings, chunk, pass) else { continue };
-        let chunks = asked.entry(holder).or_default();
+        let Some(holder) = choose_source(layouts, node, siblings, chunk, pass) else { continue };
+        let chunks = pulls.entry(holder).or_default();
         if chunks.len() == PULLS_PER_CALL {
-            return Plan { asked, rest: Some(*chunk) };
+            return Plan { pulls, rest: Some(*chunk) };
         }
         chunks.push(*chunk);
     }
-    Plan { asked, rest: None }
+    Plan { pulls, rest: None }
 }
 
 /// Chooses the source of a chunk. Each pass tries the next candidate, since the last one may lack the chunk too:
 /// current holders, then previous holders, then one of the remaining nodes in rotation. The chunk ID, a hash, spreads
 /// the load over the holders.
-pub(super) fn whom_to_ask(
+pub(super) fn choose_source(
     layouts: &[Layout],
     node: NodeId,
     siblings: &BTreeMap<NodeId, Sibling>,
@@ -51,7 +51,7 @@ pub(super) fn whom_to_ask(
     for layout in layouts {
         let begin = holders.len();
         for holder in layout.nodes_of(chunk) {
-            if is_there(node, siblings, &holder) && !holders.contains(&holder) {
+            if is_reachable_sibling(node, siblings, &holder) && !holders.contains(&holder) {
                 holders.push(holder);
             }
         }
@@ -59,11 +59,11 @@ pub(super) fn whom_to_ask(
         own.rotate_left(spread.checked_rem(own.len()).unwrap_or(0));
     }
     let mut others = siblings.keys().copied().collect::<Vec<NodeId>>();
-    others.retain(|other| is_there(node, siblings, other) && !holders.contains(other));
-    let turns = holders.len() + usize::from(!others.is_empty());
-    let turn = pass.checked_rem(turns)?;
-    let other = || others[(pass / turns).wrapping_add(spread) % others.len()];
-    Some(holders.get(turn).copied().unwrap_or_else(other))
+    others.retain(|other| is_reachable_sibling(node, siblings, other) && !holders.contains(other));
+    let candidates = holders.len() + usize::from(!others.is_empty());
+    let choice = pass.checked_rem(candidates)?;
+    let other = || others[(pass / candidates).wrapping_add(spread) % others.len()];
+    Some(holders.get(choice).copied().unwrap_or_else(other))
 }
 
 /// The number of reachable siblings that hold the chunk under any layout, capped at `HOLDERS_COUNTED_MAX`.
@@ -75,7 +75,7 @@ pub(super) fn live_holders(
 ) -> usize {
     let mut holders: Vec<NodeId> = Vec::new();
     for holder in layouts.iter().flat_map(|layout| layout.nodes_of(chunk)) {
-        if is_there(node, siblings, &holder) && !holders.contains(&holder) {
+        if is_reachable_sibling(node, siblings, &holder) && !holders.contains(&holder) {
             holders.push(holder);
         }
     }

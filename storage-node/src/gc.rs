@@ -7,9 +7,9 @@
 //!
 //! Nothing is deleted while the members' log differs from the one that the node has followed (`history.rs`).
 //!
-//! An unreferenced chunk is kept for `keep_purged`, because a backup may still refer to it ([`Keep`]).
+//! An unreferenced chunk is kept for `keep_purged`, because a backup may still refer to it ([`GracePeriod`]).
 //!
-//! [`agreed`] is the pure quorum rule.
+//! [`released_by_majority`] is the pure quorum rule.
 
 use std::time::Duration;
 
@@ -34,19 +34,19 @@ use crate::store::{Store, StoreError};
 
 /// Polling intervals to wait after a step that deleted nothing or finished the surplus list. Unreleased chunks usually
 /// wait for other nodes to prove their share.
-const LOOKS_AFTER_NOTHING: u32 = 10;
+const IDLE_POLLS: u32 = 10;
 
 /// Free space in per mille above which surplus chunks get the full grace period, and below which they get none.
-const KEEP_FREE: (u128, u128) = (200, 50);
+const GRACE_FREE_PER_MILLE: (u128, u128) = (200, 50);
 
 /// The current grace period for surplus chunks.
-pub(crate) struct Keep {
+pub(crate) struct GracePeriod {
     view: View,
     node: NodeId,
     ms: u64,
 }
 
-impl Keep {
+impl GracePeriod {
     pub(crate) fn now<D: Disk>(
         keep_purged: Duration,
         cluster: &Cluster,
@@ -63,30 +63,30 @@ impl Keep {
 
     /// Chunks that have moved to other nodes get no grace period.
     pub(crate) fn ms_of(&self, chunk: &ChunkId) -> u64 {
-        if self.ms > 0 && self.view.gives(self.node, chunk) { self.ms } else { 0 }
+        if self.ms > 0 && self.view.assigns(self.node, chunk) { self.ms } else { 0 }
     }
 }
 
 /// The grace period in ms. It shrinks with the free space, so that deletion always relieves a full disk.
 fn shortened(keep: Duration, used_bytes: u64, capacity_bytes: u64) -> u64 {
-    let (whole, none) = KEEP_FREE;
+    let (full, none) = GRACE_FREE_PER_MILLE;
     let free = u128::from(capacity_bytes.saturating_sub(used_bytes)) * 1000
         / u128::from(capacity_bytes.max(1));
-    let ms = keep.as_millis() * (free.clamp(none, whole) - none) / (whole - none);
+    let ms = keep.as_millis() * (free.clamp(none, full) - none) / (full - none);
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
 
-pub(crate) struct Forgetter {
-    look_every: Duration,
+pub(crate) struct GarbageCollector {
+    poll_every: Duration,
     keep_purged: Duration,
     /// Cursor in the surplus list.
     after: Option<ChunkId>,
     next: Instant,
 }
 
-impl Forgetter {
-    pub(crate) fn new(look_every: Duration, keep_purged: Duration) -> Self {
-        Self { look_every, keep_purged, after: None, next: Instant::now() }
+impl GarbageCollector {
+    pub(crate) fn new(poll_every: Duration, keep_purged: Duration) -> Self {
+        Self { poll_every, keep_purged, after: None, next: Instant::now() }
     }
 
     /// Requests releases for a batch of surplus chunks and deletes the released ones. Returns whether more work is
@@ -100,13 +100,13 @@ impl Forgetter {
         members: &Members,
         history: &History,
     ) -> Result<bool, StoreError> {
-        let is_time = Instant::now() >= self.next && history.may_forget();
-        let Some(now) = clock.now().filter(|_| is_time) else {
+        let is_due = Instant::now() >= self.next && history.may_delete();
+        let Some(now) = clock.now().filter(|_| is_due) else {
             return Ok(false);
         };
         let listed = store.index().surplus(self.after.as_ref(), RELEASE_CHUNKS_MAX)?;
         self.after = listed.get(RELEASE_CHUNKS_MAX - 1).copied();
-        let (keep, mut asked) = (Keep::now(self.keep_purged, cluster, node, store), Vec::new());
+        let (keep, mut candidates) = (GracePeriod::now(self.keep_purged, cluster, node, store), Vec::new());
         for chunk in listed {
             let location = store.index().location(&ShardKey::replica(chunk))?;
             // The absolute difference keeps a timestamp from a fast clock from pinning a chunk.
@@ -115,22 +115,22 @@ impl Forgetter {
             if location.is_some_and(|location| location.keep_until < now)
                 && surplus_ms >= keep.ms_of(&chunk)
             {
-                asked.push(chunk);
+                candidates.push(chunk);
             }
         }
-        let mut forgotten = 0;
-        if !asked.is_empty() && store.poison().is_none() {
+        let mut deleted = 0;
+        if !candidates.is_empty() && store.poison().is_none() {
             let descriptor = cluster.view().descriptor;
             // Each member checks that its log contains this mark, so one that was just rolled back releases nothing.
             let mark = history.mark();
             let request = wire::ReleaseChunksRequest {
                 node_id: Bytes::copy_from_slice(node.as_bytes()),
-                chunk_ids: asked.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect(),
+                chunk_ids: candidates.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect(),
                 mark,
             };
             let mut releases = Vec::new();
             for member in &descriptor.members {
-                match release_of(members, cluster.id(), node, member, &request).await {
+                match request_release(members, cluster.id(), node, member, &request).await {
                     Ok(release) => releases.push(release),
                     Err(error) => {
                         tracing::debug!(
@@ -141,24 +141,24 @@ impl Forgetter {
                     }
                 }
             }
-            let agreed = agreed(descriptor.members.len(), &releases, &asked);
+            let agreed = released_by_majority(descriptor.members.len(), &releases, &candidates);
             // A majority under an older descriptor does not count.
             let is_current = cluster.view().descriptor.number == descriptor.number;
-            if !agreed.is_empty() && is_current && history.may_forget() {
-                forgotten = store.forget(agreed).await?;
-                tracing::debug!(chunks = forgotten, "surplus chunks deleted");
+            if !agreed.is_empty() && is_current && history.may_delete() {
+                deleted = store.delete(agreed).await?;
+                tracing::debug!(chunks = deleted, "surplus chunks deleted");
             }
         }
         // Chunks in their grace period must not delay the chunks after them.
-        let is_skipping = asked.is_empty() && self.after.is_some();
-        if !is_skipping && (forgotten == 0 || self.after.is_none()) {
-            self.next = Instant::now() + self.look_every * LOOKS_AFTER_NOTHING;
+        let is_skipping = candidates.is_empty() && self.after.is_some();
+        if !is_skipping && (deleted == 0 || self.after.is_none()) {
+            self.next = Instant::now() + self.poll_every * IDLE_POLLS;
         }
-        Ok(forgotten > 0)
+        Ok(deleted > 0)
     }
 }
 
-async fn release_of(
+async fn request_release(
     members: &Members,
     cluster: &ClusterId,
     node: NodeId,
@@ -169,8 +169,8 @@ async fn release_of(
         let request = request.clone();
         async move { Ok(member.release_chunks(request).await?.into_inner()) }
     });
-    let answer = call.await?;
-    let release = checked(&answer, cluster, node, member);
+    let response = call.await?;
+    let release = verify_release(&response, cluster, node, member);
     if release.is_none() {
         tracing::warn!(member = %member.id, "a member sent a chunk release that failed verification");
     }
@@ -178,26 +178,26 @@ async fn release_of(
 }
 
 /// Returns the release if it is well-formed, signed by `member` and addressed to `node`.
-fn checked(
-    answer: &wire::ReleaseChunksResponse,
+fn verify_release(
+    response: &wire::ReleaseChunksResponse,
     cluster: &ClusterId,
     node: NodeId,
     member: &Member,
 ) -> Option<Release> {
-    let signature = Signature::from_bytes(answer.signature.as_ref().try_into().ok()?);
-    member.key.verify(Domain::Release, cluster, &answer.release, &signature).ok()?;
-    let release: Release = decode("release", &answer.release).ok()?;
-    let ascends = release.chunks.is_sorted_by(|before, after| before < after);
-    let is_good = (release.member, release.node) == (member.id, node)
-        && ascends
+    let signature = Signature::from_bytes(response.signature.as_ref().try_into().ok()?);
+    member.key.verify(Domain::Release, cluster, &response.release, &signature).ok()?;
+    let release: Release = decode("release", &response.release).ok()?;
+    let is_sorted = release.chunks.is_sorted_by(|before, after| before < after);
+    let is_valid = (release.member, release.node) == (member.id, node)
+        && is_sorted
         && release.chunks.len() <= RELEASE_CHUNKS_MAX;
-    is_good.then_some(release)
+    is_valid.then_some(release)
 }
 
-/// The chunks in `asked` that a majority released, each with the latest log time that a majority has reached.
-fn agreed(members: usize, releases: &[Release], asked: &[ChunkId]) -> Vec<(ChunkId, LogTime)> {
+/// The chunks in `candidates` that a majority released, each with the latest log time that a majority has reached.
+fn released_by_majority(members: usize, releases: &[Release], candidates: &[ChunkId]) -> Vec<(ChunkId, LogTime)> {
     let mut agreed = Vec::new();
-    for chunk in asked {
+    for chunk in candidates {
         let names = |release: &&Release| release.chunks.binary_search(chunk).is_ok();
         let mut times: Vec<_> = releases.iter().filter(names).map(|it| it.time).collect();
         times.sort_unstable_by(|earlier, later| later.cmp(earlier));

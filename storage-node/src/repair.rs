@@ -45,12 +45,12 @@ use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::disk::Disk;
-use crate::forget::Keep;
+use crate::gc::GracePeriod;
 use crate::history::History;
 use crate::index::QUARANTINED;
 use crate::members::{Connections, Failure, Members};
 use crate::run::ROLE;
-use crate::store::{Store, StoreError, off_the_async_threads};
+use crate::store::{Store, StoreError, run_blocking};
 
 /// Minimum retry interval after a failed report.
 const FIRST_REPORT_EVERY: Duration = Duration::from_millis(200);
@@ -63,7 +63,7 @@ const STREAMS_PER_SIBLING: usize = 2;
 /// Missing chunks listed per batch.
 const ROUND_CHUNKS: usize = 512;
 /// Each round scans at most this multiple of `ROUND_CHUNKS`.
-const ROUND_LOOKS: usize = 64;
+const ROUND_BATCHES_MAX: usize = 64;
 /// Cap on the reported counts of missing and surplus chunks.
 const COUNTED_MAX: usize = 1_000_000;
 /// Chunks with at least this many live holders have the lowest priority.
@@ -77,26 +77,26 @@ struct Sibling {
 }
 
 /// The background task that reports to the members and repairs replicas.
-pub(crate) struct Completer<D: Disk> {
+pub(crate) struct RepairWorker<D: Disk> {
     parts: Parts<D>,
     members: Members,
     connections: Connections,
     siblings: BTreeMap<NodeId, Sibling>,
-    turn: Turn,
+    cursor: Cursor,
     /// Chunks fetched since startup.
     fetched: u64,
     lost: Lost,
     /// The number of the last report, or a higher one that the members have seen.
     reported: u64,
     /// The latest descriptor number of a restored member, if one rejected the last report.
-    restored_knows: Option<u64>,
+    restored_descriptor: Option<u64>,
     /// The catch-up deadline; `None` until a member has responded.
     wait: Option<Wait>,
 }
 
 /// The position in the missing list at which the next round starts.
 #[derive(Clone, Copy, Debug, Default)]
-struct Turn {
+struct Cursor {
     /// Completed passes over the missing list.
     pass: usize,
     /// The current priority class: chunks with this many live holders.
@@ -171,18 +171,18 @@ impl Gauges {
     }
 }
 
-impl<D: Disk> Completer<D> {
+impl<D: Disk> RepairWorker<D> {
     pub(crate) fn new(parts: Parts<D>, tls: &Arc<LiveTls>) -> Self {
         Self {
             members: Members::new(Arc::clone(&parts.cluster), tls),
             parts,
             connections: Connections::new(tls),
             siblings: BTreeMap::new(),
-            turn: Turn::default(),
+            cursor: Cursor::default(),
             fetched: 0,
             lost: Lost::default(),
             reported: 0,
-            restored_knows: None,
+            restored_descriptor: None,
             wait: None,
         }
     }
@@ -205,7 +205,7 @@ impl<D: Disk> Completer<D> {
                     health.set_not_serving().await;
                     return node.cancel();
                 }
-                self.note_whether_known(&reported);
+                self.update_membership(&reported);
                 let pause = match reported {
                     Ok(()) => {
                         self.wait.get_or_insert_with(|| Wait::new(Instant::now()));
@@ -250,18 +250,18 @@ impl<D: Disk> Completer<D> {
     fn is_ready(&mut self) -> bool {
         let Parts { store, cluster, caught_up, .. } = &self.parts;
         let Some(wait) = &mut self.wait else { return false };
-        if !caught_up.is_so() && wait.is_over(self.fetched, Instant::now()) {
+        if !caught_up.is_set() && wait.is_over(self.fetched, Instant::now()) {
             tracing::warn!(
                 "reporting ready although some chunks missing at startup have not been fetched"
             );
             caught_up.note();
         }
-        caught_up.is_so() && store.poison().is_none() && !cluster.is_unknown()
+        caught_up.is_set() && store.poison().is_none() && !cluster.is_unknown()
     }
 
     /// Suspends serving while the members reject this node as unknown. Their unsigned claim does not remove the node,
     /// but it is the only way for a node that was offline to learn that it was replaced.
-    fn note_whether_known(&self, reported: &Result<(), Status>) {
+    fn update_membership(&self, reported: &Result<(), Status>) {
         let is_unknown = match reported {
             Ok(()) => false,
             Err(error) => {
@@ -306,7 +306,7 @@ impl<D: Disk> Completer<D> {
         let totals = store.totals();
         let missing = store.index().count_missing(COUNTED_MAX);
         let surplus = store.index().count_surplus(COUNTED_MAX);
-        let keep = Keep::now(config.keep_purged, cluster, self.parts.node, store);
+        let keep = GracePeriod::now(config.keep_purged, cluster, self.parts.node, store);
         let (surplus_bytes, surplus_held_until_ms) =
             store.index().measure_surplus(surplus, |chunk| keep.ms_of(chunk)).unwrap_or_default();
         // Keep entries whose lookup fails; the next report checks again.
@@ -355,12 +355,12 @@ impl<D: Disk> Completer<D> {
                 .clients
                 .as_ref()
                 .map_or(String::new(), |it| it.advertise.clone()),
-            process: Some(told(process.look())),
+            process: Some(status_to_proto(process.look())),
             mark: history.mark(),
-            other_log: history.is_other(),
+            other_log: history.has_diverged(),
             lost_chunks: lost,
             successors: self
-                .restored_knows
+                .restored_descriptor
                 .map(|known| cluster.successors(known))
                 .unwrap_or_default(),
             lost_chunk_ids: lost_ids
@@ -369,16 +369,16 @@ impl<D: Disk> Completer<D> {
                 .collect(),
         };
         // Collect these hints from every member's error, since only the last error is returned.
-        let (later, restored_knows) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-        let answer = self
+        let (later, restored_descriptor) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
+        let response = self
             .members
             .ask(|mut member| {
-                let (request, later, restored_knows) = (request.clone(), &later, &restored_knows);
+                let (request, later, restored_descriptor) = (request.clone(), &later, &restored_descriptor);
                 async move {
-                    let answer = member.report_node(request).await;
-                    answer.map(tonic::Response::into_inner).inspect_err(|error| {
+                    let response = member.report_node(request).await;
+                    response.map(tonic::Response::into_inner).inspect_err(|error| {
                         later.fetch_max(later_report(error).unwrap_or(0), Ordering::Relaxed);
-                        restored_knows.fetch_min(
+                        restored_descriptor.fetch_min(
                             number_in(error, Reason::Restored).unwrap_or(u64::MAX),
                             Ordering::Relaxed,
                         );
@@ -387,10 +387,10 @@ impl<D: Disk> Completer<D> {
             })
             .await;
         self.reported = self.reported.max(later.into_inner());
-        self.restored_knows = Some(restored_knows.into_inner()).filter(|number| *number < u64::MAX);
-        let answer = answer?;
-        let timeline = cluster.timeline_after(&answer.descriptors);
-        if answer.timeline < timeline {
+        self.restored_descriptor = Some(restored_descriptor.into_inner()).filter(|number| *number < u64::MAX);
+        let response = response?;
+        let timeline = cluster.timeline_after(&response.descriptors);
+        if response.timeline < timeline {
             return Err(Status::unavailable("the member is from before the latest recovery"));
         }
         if timeline > cluster.timeline() {
@@ -401,22 +401,22 @@ impl<D: Disk> Completer<D> {
                 "the cluster was recovered from an older state; comparing all chunks with it"
             );
         }
-        self.parts.clock.learn(LogTime::from_unix_ms(answer.log_time_ms));
+        self.parts.clock.learn(LogTime::from_unix_ms(response.log_time_ms));
         // Check the log before applying layouts, which enable reconciliation and garbage collection.
-        if let Err(error) = history.learn(&answer, store).await {
+        if let Err(error) = history.learn(&response, store).await {
             tracing::warn!(%error, "cannot save the metadata log position");
         }
         // Descriptors first: layouts are verified against the current administrators.
-        for learnt in [
-            cluster.learn_descriptors(&answer.descriptors),
-            cluster.learn_layouts(&answer.layout, &answer.former_layouts),
+        for result in [
+            cluster.learn_descriptors(&response.descriptors),
+            cluster.learn_layouts(&response.layout, &response.former_layouts),
         ] {
-            if let Err(error) = learnt {
+            if let Err(error) = result {
                 tracing::warn!(error = &error as &dyn std::error::Error, "ignoring a response");
             }
         }
         let view = cluster.view();
-        self.siblings = answer
+        self.siblings = response
             .nodes
             .into_iter()
             .filter_map(|node| {
@@ -437,42 +437,42 @@ impl<D: Disk> Completer<D> {
             limit: ROWS_PER_CALL,
             sessions: Vec::new(),
         };
-        let answer = self
+        let response = self
             .members
             .ask(|mut member| {
                 let request = request.clone();
                 async move { Ok(member.read_feed(request).await?.into_inner()) }
             })
             .await?;
-        self.parts.clock.learn(LogTime::from_unix_ms(answer.log_time_ms));
-        if answer.next < cursor {
-            self.parts.history.go_back(answer.next, &self.parts.store)?;
+        self.parts.clock.learn(LogTime::from_unix_ms(response.log_time_ms));
+        if response.next < cursor {
+            self.parts.history.handle_rollback(response.next, &self.parts.store)?;
             return Ok(true);
         }
-        if answer.next == cursor {
+        if response.next == cursor {
             return Ok(false);
         }
-        let rows: Vec<ChunkId> = answer
+        let rows: Vec<ChunkId> = response
             .rows
             .iter()
             .filter_map(|row| ChunkId::try_from(row.chunk_id.as_ref()).ok())
             .collect();
-        self.parts.store.take_up(&rows, &[], now_unix_ms(), Some(answer.next))?;
-        Ok(answer.more)
+        self.parts.store.record_expected(&rows, &[], now_unix_ms(), Some(response.next))?;
+        Ok(response.more)
     }
 
     /// Fetches a batch of missing chunks, and returns whether any arrived.
     async fn pull(&mut self) -> Result<bool, Failure> {
-        let Wanted { here, wanted, next } = self.list_wanted()?;
-        if !here.is_empty() {
+        let Wanted { unverified, wanted, next } = self.list_wanted()?;
+        if !unverified.is_empty() {
             let store = self.parts.store.clone();
-            off_the_async_threads(move || store.verify_missing(&here)).await??;
+            run_blocking(move || store.verify_missing(&unverified)).await??;
         }
         let view = self.parts.cluster.view();
-        let Plan { asked, rest } =
-            plan(view.layouts(), self.parts.node, &self.siblings, &wanted, self.turn.pass);
+        let Plan { pulls: asked, rest } =
+            plan(view.layouts(), self.parts.node, &self.siblings, &wanted, self.cursor.pass);
         // The next round resumes where this one ends.
-        self.turn = rest.map_or(next, |rest| Turn { from: Some(rest), ..self.turn });
+        self.cursor = rest.map_or(next, |rest| Cursor { from: Some(rest), ..self.cursor });
         let streams = asked.iter().flat_map(|(sibling, chunks)| {
             let part = chunks.len().div_ceil(STREAMS_PER_SIBLING).max(1);
             chunks.chunks(part).map(|part| (*sibling, part))
@@ -482,9 +482,9 @@ impl<D: Disk> Completer<D> {
         let (mut verified, mut failure) = (0, None);
         for (sibling, pulled) in join_all(pulls).await {
             match pulled {
-                Ok(of_stream) => {
-                    verified += of_stream.verified;
-                    self.lost.note(sibling, &of_stream.absent);
+                Ok(stream_result) => {
+                    verified += stream_result.verified;
+                    self.lost.note(sibling, &stream_result.absent);
                 }
                 Err(Failure::Call(error)) => {
                     tracing::debug!(%sibling, error = error.message(), "cannot fetch chunks from another node");
@@ -507,30 +507,30 @@ impl<D: Disk> Completer<D> {
         // Quarantined chunks already count towards the capacity, so they are fetched even when it is used up.
         let is_at_capacity = store.is_at_capacity();
         let (now, settle_ms) = (now_unix_ms(), as_ms(config.settle));
-        let (mut here, mut wanted) = (Vec::new(), Vec::new());
-        let mut next = self.turn;
-        for _ in 0..ROUND_LOOKS {
-            self.turn = next;
-            let listed = store.index().missing(self.turn.from.as_ref(), ROUND_CHUNKS)?;
-            next = self.turn.after(listed.get(ROUND_CHUNKS - 1).map(|(chunk, _)| *chunk));
+        let (mut unverified, mut wanted) = (Vec::new(), Vec::new());
+        let mut next = self.cursor;
+        for _ in 0..ROUND_BATCHES_MAX {
+            self.cursor = next;
+            let listed = store.index().missing(self.cursor.from.as_ref(), ROUND_CHUNKS)?;
+            next = self.cursor.after(listed.get(ROUND_CHUNKS - 1).map(|(chunk, _)| *chunk));
             for (chunk, noticed) in listed {
-                if live_holders(view.layouts(), *node, &self.siblings, &chunk) != self.turn.holders
+                if live_holders(view.layouts(), *node, &self.siblings, &chunk) != self.cursor.holders
                 {
                     continue;
                 }
                 if store.has(&chunk)? {
-                    here.push(chunk);
+                    unverified.push(chunk);
                 } else if is_settled(noticed, now, settle_ms)
                     && (noticed == QUARANTINED || !is_at_capacity)
                 {
                     wanted.push(chunk);
                 }
             }
-            if !wanted.is_empty() || !here.is_empty() || next.pass != self.turn.pass {
+            if !wanted.is_empty() || !unverified.is_empty() || next.pass != self.cursor.pass {
                 break;
             }
         }
-        Ok(Wanted { here, wanted, next })
+        Ok(Wanted { unverified, wanted, next })
     }
 
     /// Fetches those of `chunks` that one sibling has, in as many calls as needed.
@@ -545,35 +545,35 @@ impl<D: Disk> Completer<D> {
         while !left.is_empty() {
             let chunk_ids = left.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
             let request = wire::PullChunksRequest { chunk_ids, grant: Bytes::new() };
-            let answer = catch_decode_panic(client.pull_chunks(request)).await?.into_inner();
+            let response = catch_decode_panic(client.pull_chunks(request)).await?.into_inner();
             // Empty entries after the last returned chunk may only mean that the response was full.
-            let Some(last) = answer.chunks.iter().rposition(|bytes| !bytes.is_empty()) else {
+            let Some(last) = response.chunks.iter().rposition(|bytes| !bytes.is_empty()) else {
                 pulled.absent.extend(left);
                 break;
             };
             let (asked, rest) = left.split_at(left.len().min(last + 1));
             left = rest;
-            let absent = asked.iter().zip(&answer.chunks).filter(|(_, bytes)| bytes.is_empty());
+            let absent = asked.iter().zip(&response.chunks).filter(|(_, bytes)| bytes.is_empty());
             pulled.absent.extend(absent.map(|(chunk, _)| *chunk));
-            pulled.verified += self.keep(sibling, asked, answer.chunks).await?;
+            pulled.verified += self.store_fetched(sibling, asked, response.chunks).await?;
         }
         Ok(pulled)
     }
 
     /// Verifies and stores chunks from a sibling, and reads them back.
-    async fn keep(
+    async fn store_fetched(
         &self,
         sibling: NodeId,
         asked: &[ChunkId],
-        given: Vec<Bytes>,
+        received: Vec<Bytes>,
     ) -> Result<u64, Failure> {
-        let mut good = Vec::new();
-        for (id, bytes) in asked.iter().zip(given) {
+        let mut valid = Vec::new();
+        for (id, bytes) in asked.iter().zip(received) {
             if bytes.is_empty() {
                 continue;
             }
             match SealedChunk::check(*id, bytes) {
-                Ok(chunk) => good.push(chunk),
+                Ok(chunk) => valid.push(chunk),
                 Err(error) => {
                     tracing::warn!(%sibling, %error, "another storage node returned a corrupt chunk");
                     if let Some(audit) = &self.parts.audit {
@@ -582,21 +582,21 @@ impl<D: Disk> Completer<D> {
                 }
             }
         }
-        if good.is_empty() {
+        if valid.is_empty() {
             return Ok(0);
         }
-        let ids: Vec<ChunkId> = good.iter().map(SealedChunk::id).collect();
+        let ids: Vec<ChunkId> = valid.iter().map(SealedChunk::id).collect();
         let clock = &self.parts.clock;
         let keep_until = clock.now().unwrap_or(LogTime::ZERO).plus_ms(clock.hold_ms());
-        self.parts.store.put(good, keep_until).await?;
+        self.parts.store.put(valid, keep_until).await?;
         let store = self.parts.store.clone();
-        let verified = off_the_async_threads(move || store.verify_missing(&ids)).await??;
+        let verified = run_blocking(move || store.verify_missing(&ids)).await??;
         tracing::debug!(%sibling, chunks = verified, "copies fetched");
         Ok(verified)
     }
 }
 
-fn told(status: ProcessStatus) -> wire::ProcessStatus {
+fn status_to_proto(status: ProcessStatus) -> wire::ProcessStatus {
     wire::ProcessStatus {
         certificate_expiry_ms: status.certificate_expiry_ms,
         certificate_start_ms: status.certificate_start_ms,
@@ -618,13 +618,13 @@ struct Pulled {
 /// The missing chunks selected for one round.
 struct Wanted {
     /// Already stored, but not yet read back.
-    here: Vec<ChunkId>,
+    unverified: Vec<ChunkId>,
     wanted: Vec<ChunkId>,
     /// Where the next round starts.
-    next: Turn,
+    next: Cursor,
 }
 
-impl Turn {
+impl Cursor {
     /// The cursor after a batch that ended at `end`. `None` means that the priority class is exhausted.
     fn after(self, end: Option<ChunkId>) -> Self {
         match end {
@@ -645,16 +645,16 @@ fn is_settled(noticed_unix_ms: u64, now_unix_ms: u64, settle_ms: u64) -> bool {
 
 /// The newer report number in a `STALE_REPORT` error. Values in the upper half of the range are ignored, so that a
 /// member cannot exhaust the numbers.
-fn later_report(refusal: &Status) -> Option<u64> {
-    number_in(refusal, Reason::StaleReport).filter(|number| *number < u64::MAX / 2)
+fn later_report(error: &Status) -> Option<u64> {
+    number_in(error, Reason::StaleReport).filter(|number| *number < u64::MAX / 2)
 }
 
 /// The `number` in the metadata of an error with this reason code.
-fn number_in(refusal: &Status, code: Reason) -> Option<u64> {
-    reason_of(refusal).filter(|reason| reason.code == code)?.metadata.get("number")?.parse().ok()
+fn number_in(error: &Status, code: Reason) -> Option<u64> {
+    reason_of(error).filter(|reason| reason.code == code)?.metadata.get("number")?.parse().ok()
 }
 
-fn is_there(node: NodeId, siblings: &BTreeMap<NodeId, Sibling>, other: &NodeId) -> bool {
+fn is_reachable_sibling(node: NodeId, siblings: &BTreeMap<NodeId, Sibling>, other: &NodeId) -> bool {
     *other != node && siblings.get(other).is_some_and(|it| it.reachable)
 }
 

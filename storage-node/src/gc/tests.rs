@@ -26,7 +26,7 @@ fn release(number: u8, seconds: u64, chunks: &[u8]) -> Release {
 
 /// Half of the members cannot release a chunk, and a minority's later log time does not count.
 #[test]
-fn a_chunk_is_released_by_more_than_half_at_the_time_that_more_than_half_have_reached() {
+fn release_needs_majority_and_uses_majority_time() {
     let at = |seconds: u64| START.plus_ms(seconds * 1000);
     let asked = [id(1), id(2)];
     for (members, releases, expected) in [
@@ -50,12 +50,12 @@ fn a_chunk_is_released_by_more_than_half_at_the_time_that_more_than_half_have_re
         (1, vec![release(1, 5, &[3])], vec![]),
         (3, vec![], vec![]),
     ] {
-        assert_eq!(agreed(members, &releases, &asked), expected, "{releases:?} of {members}");
+        assert_eq!(released_by_majority(members, &releases, &asked), expected, "{releases:?} of {members}");
     }
 }
 
 #[test]
-fn a_release_counts_if_it_is_this_members_for_this_node_in_this_cluster() {
+fn release_must_match_member_node_and_cluster() {
     let signed = |release: &Release, key: u8, domain: Domain, cluster: &ClusterId| {
         let release = encode(release);
         let signature = Key::of(key).sign(domain, cluster, &release);
@@ -64,11 +64,11 @@ fn a_release_counts_if_it_is_this_members_for_this_node_in_this_cluster() {
             signature: Bytes::copy_from_slice(signature.as_bytes()),
         }
     };
-    let check = |answer: &wire::ReleaseChunksResponse| checked(answer, &CLUSTER, NODE, &member(1));
+    let check = |response: &wire::ReleaseChunksResponse| verify_release(response, &CLUSTER, NODE, &member(1));
     let good = release(1, 5, &[1, 2]);
     assert_eq!(check(&signed(&good, 1, Domain::Release, &CLUSTER)), Some(good.clone()));
     let other_cluster = ClusterId::from_bytes([9; 32]);
-    let of_another_node = Release { node: NodeId::from_bytes([9; 16]), ..good.clone() };
+    let other_node = Release { node: NodeId::from_bytes([9; 16]), ..good.clone() };
     let too_many = Release {
         chunks: (0..=u32::try_from(RELEASE_CHUNKS_MAX).unwrap())
             .map(|at| {
@@ -84,7 +84,7 @@ fn a_release_counts_if_it_is_this_members_for_this_node_in_this_cluster() {
         signed(&good, 1, Domain::ShareProof, &CLUSTER),
         signed(&good, 1, Domain::Release, &other_cluster),
         signed(&release(2, 5, &[1, 2]), 1, Domain::Release, &CLUSTER),
-        signed(&of_another_node, 1, Domain::Release, &CLUSTER),
+        signed(&other_node, 1, Domain::Release, &CLUSTER),
         signed(&release(1, 5, &[2, 1]), 1, Domain::Release, &CLUSTER),
         signed(&release(1, 5, &[1, 1]), 1, Domain::Release, &CLUSTER),
         signed(&too_many, 1, Domain::Release, &CLUSTER),

@@ -7,23 +7,23 @@ use std::ops::Bound;
 use coffer_model::id::{ChunkId, NodeId};
 
 /// Maximum chunks tracked at once. Others are tracked as these are recovered or purged.
-const WATCHED_MAX: usize = 4096;
+const TRACKED_MAX: usize = 4096;
 /// Chunk IDs per report. The next report continues after them.
-const NAMED_MAX: usize = 64;
+const REPORTED_MAX: usize = 64;
 
 /// For each missing chunk, the siblings that reported it absent.
 #[derive(Debug, Default)]
 pub(super) struct Lost {
     absent: BTreeMap<ChunkId, BTreeSet<NodeId>>,
     /// The last chunk ID included in a report.
-    named: Option<ChunkId>,
+    last_reported: Option<ChunkId>,
 }
 
 impl Lost {
     /// Records that `sibling` has none of `chunks`.
     pub(super) fn note(&mut self, sibling: NodeId, chunks: &[ChunkId]) {
         for chunk in chunks {
-            if self.absent.len() < WATCHED_MAX || self.absent.contains_key(chunk) {
+            if self.absent.len() < TRACKED_MAX || self.absent.contains_key(chunk) {
                 self.absent.entry(*chunk).or_default().insert(sibling);
             }
         }
@@ -43,14 +43,14 @@ impl Lost {
             let range = self.absent.range((from, Bound::Unbounded));
             range.filter(|(_, absent)| is_lost(absent)).map(|(chunk, _)| *chunk)
         };
-        let mut named: Vec<ChunkId> =
-            lost(self.named.map_or(Bound::Unbounded, Bound::Excluded)).take(NAMED_MAX).collect();
-        if named.is_empty() {
-            named = lost(Bound::Unbounded).take(NAMED_MAX).collect();
+        let mut reported: Vec<ChunkId> =
+            lost(self.last_reported.map_or(Bound::Unbounded, Bound::Excluded)).take(REPORTED_MAX).collect();
+        if reported.is_empty() {
+            reported = lost(Bound::Unbounded).take(REPORTED_MAX).collect();
         }
         let count = lost(Bound::Unbounded).count() as u64;
-        self.named = named.last().copied();
-        (count, named)
+        self.last_reported = reported.last().copied();
+        (count, reported)
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_is_lost_once_every_other_node_has_said_that_it_lacks_it() {
+    fn chunk_is_lost_when_all_siblings_lack_it() {
         let [two, three] = [2, 3].map(|number| NodeId::from_bytes([number; 16]));
         let all = BTreeSet::from([two, three]);
         let mut lost = Lost::default();
@@ -79,18 +79,18 @@ mod tests {
     }
 
     #[test]
-    fn reports_name_all_of_them_in_turns_and_memory_is_bounded() {
+    fn reports_cycle_through_bounded_lost_set() {
         let two = NodeId::from_bytes([2; 16]);
         let chunks: Vec<ChunkId> = (0..5000).map(chunk).collect();
         let mut lost = Lost::default();
         lost.note(two, &chunks);
         let mut seen = BTreeSet::new();
-        for _ in 0..WATCHED_MAX / NAMED_MAX {
-            let (count, named) = lost.count(&BTreeSet::from([two]));
-            assert_eq!((count, named.len()), (WATCHED_MAX as u64, NAMED_MAX));
-            seen.extend(named);
+        for _ in 0..TRACKED_MAX / REPORTED_MAX {
+            let (count, reported) = lost.count(&BTreeSet::from([two]));
+            assert_eq!((count, reported.len()), (TRACKED_MAX as u64, REPORTED_MAX));
+            seen.extend(reported);
         }
-        assert_eq!(seen.len(), WATCHED_MAX);
+        assert_eq!(seen.len(), TRACKED_MAX);
         assert_eq!(lost.count(&BTreeSet::from([two])).1[0], chunks[0], "it begins again");
     }
 }

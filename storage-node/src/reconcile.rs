@@ -33,28 +33,28 @@ use crate::catch_up::CaughtUp;
 use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::Cluster;
 use crate::disk::Disk;
-use crate::forget::Forgetter;
+use crate::gc::GarbageCollector;
 use crate::history::History;
 use crate::index::Proven;
 use crate::members::{Failure, Members};
-use crate::store::{Store, StoreError, off_the_async_threads};
+use crate::store::{Store, StoreError, run_blocking};
 
 /// Rows per `ReadRows` call.
 const ROWS_PER_CALL: u32 = 4096;
 /// Index entries compared per batch.
-const PIECE_CHUNKS: usize = if cfg!(test) { 4 } else { 4096 };
+const BATCH_CHUNKS: usize = if cfg!(test) { 4 } else { 4096 };
 /// Maximum missing chunks tracked for a proof. If there are more, they are fetched first and the sweep is repeated.
 const AWAITED_MAX: usize = if cfg!(test) { 64 } else { 65_536 };
 
 /// A nearly full node reconciles again after this many polling intervals (30 s by default).
-const LOOKS_WHEN_FULL: u32 = 60;
+const POLLS_WHEN_FULL: u32 = 60;
 /// A nearly full node spends at most 1/n of its time reconciling.
 const TIME_PART_WHEN_FULL: u32 = 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
     pub(crate) compare_every: Duration,
-    pub(crate) look_every: Duration,
+    pub(crate) poll_every: Duration,
     pub(crate) keep_purged: Duration,
 }
 
@@ -71,24 +71,24 @@ struct Page {
 
 impl Page {
     /// Returns `None` unless the response contains ascending rows after `after`.
-    fn parse(answer: &wire::ReadRowsResponse, after: Option<&ChunkId>) -> Option<Self> {
-        let end = match answer.next_chunk.as_ref() {
+    fn parse(response: &wire::ReadRowsResponse, after: Option<&ChunkId>) -> Option<Self> {
+        let end = match response.next_chunk.as_ref() {
             [] => None,
             chunk => Some(ChunkId::try_from(chunk).ok()?),
         };
-        let mut rows = Vec::with_capacity(answer.rows.len());
-        for row in &answer.rows {
+        let mut rows = Vec::with_capacity(response.rows.len());
+        for row in &response.rows {
             let chunk = ChunkId::try_from(row.chunk_id.as_ref()).ok()?;
             if rows.last().or(after).is_some_and(|before| *before >= chunk) {
                 return None;
             }
             rows.push(chunk);
         }
-        let goes_on = end.is_none_or(|end| {
+        let advances = end.is_none_or(|end| {
             after.is_none_or(|after| *after < end) && rows.last().is_none_or(|last| *last <= end)
         });
-        let (position, layout) = (answer.feed_position, answer.layout_version);
-        goes_on.then_some(Self { rows, end, position, layout })
+        let (position, layout) = (response.feed_position, response.layout_version);
+        advances.then_some(Self { rows, end, position, layout })
     }
 }
 
@@ -99,8 +99,8 @@ struct Sweep {
     began: Option<Proven>,
     /// The last chunk ID covered so far.
     after: Option<ChunkId>,
-    lacking: Vec<ChunkId>,
-    lacks_too_much: bool,
+    missing: Vec<ChunkId>,
+    too_many_missing: bool,
 }
 
 /// What to do with a page.
@@ -109,7 +109,7 @@ enum Step {
     /// The feed position is lower than on the first page: the members were rolled back, so restart.
     Behind,
     /// The layout has changed, so restart.
-    Anew,
+    LayoutChanged,
     Compare,
 }
 
@@ -118,7 +118,7 @@ impl Sweep {
         let now = Proven { layout: page.layout, position: page.position };
         let began = *self.began.get_or_insert(now);
         if page.layout != began.layout {
-            Step::Anew
+            Step::LayoutChanged
         } else if page.position < began.position {
             Step::Behind
         } else {
@@ -126,21 +126,21 @@ impl Sweep {
         }
     }
 
-    fn lacks(&mut self, chunks: &[ChunkId]) {
-        self.lacks_too_much |= self.lacking.len() + chunks.len() > AWAITED_MAX;
-        if self.lacks_too_much {
-            self.lacking = Vec::new();
+    fn add_missing(&mut self, chunks: &[ChunkId]) {
+        self.too_many_missing |= self.missing.len() + chunks.len() > AWAITED_MAX;
+        if self.too_many_missing {
+            self.missing = Vec::new();
         } else {
-            self.lacking.extend(chunks);
+            self.missing.extend(chunks);
         }
     }
 }
 
-/// A share to prove once all of `lacking` has been fetched and read back.
+/// A share to prove once all of `missing` has been fetched and read back.
 #[derive(Debug)]
 struct Claim {
     share: Proven,
-    lacking: Vec<ChunkId>,
+    missing: Vec<ChunkId>,
 }
 
 /// The reconciler's dependencies.
@@ -156,11 +156,11 @@ pub(crate) struct Parts<D: Disk> {
 }
 
 /// The background task that reconciles, proves the node's share and collects garbage.
-pub(crate) struct Comparer<D: Disk> {
+pub(crate) struct Reconciler<D: Disk> {
     parts: Parts<D>,
     schedule: Schedule,
     members: Members,
-    forgetter: Forgetter,
+    gc: GarbageCollector,
     sweep: Option<Sweep>,
     /// When the next sweep is due: immediately after every start, clean or not.
     due: Instant,
@@ -170,26 +170,26 @@ pub(crate) struct Comparer<D: Disk> {
     /// The layout version when the last sweep began.
     layout_version: u64,
     /// The history epoch when the last sweep began.
-    turn: u64,
+    epoch: u64,
     /// The last sweep found too many missing chunks. The next is due once most have been fetched.
-    lacks_too_much: bool,
+    too_many_missing: bool,
     claim: Option<Claim>,
 }
 
-impl<D: Disk> Comparer<D> {
+impl<D: Disk> Reconciler<D> {
     pub(crate) fn new(parts: Parts<D>, schedule: Schedule, members: Members) -> Self {
         Self {
             parts,
             schedule,
             members,
-            forgetter: Forgetter::new(schedule.look_every, schedule.keep_purged),
+            gc: GarbageCollector::new(schedule.poll_every, schedule.keep_purged),
             sweep: None,
             due: Instant::now(),
             due_when_full: Instant::now(),
             began: Instant::now(),
             layout_version: 0,
-            turn: 0,
-            lacks_too_much: false,
+            epoch: 0,
+            too_many_missing: false,
             claim: None,
         }
     }
@@ -198,14 +198,14 @@ impl<D: Disk> Comparer<D> {
         loop {
             let pause = match self.step().await {
                 Ok(true) => Duration::ZERO,
-                Ok(false) => self.schedule.look_every,
+                Ok(false) => self.schedule.poll_every,
                 Err(Failure::Call(error)) => {
                     tracing::debug!(error = error.message(), "reconciliation failed; will retry");
-                    self.schedule.look_every
+                    self.schedule.poll_every
                 }
                 Err(Failure::Store(error)) => {
                     tracing::warn!(%error, "cannot compare the store with the committed chunk references");
-                    self.schedule.look_every.max(FAILURE_PAUSE)
+                    self.schedule.poll_every.max(FAILURE_PAUSE)
                 }
             };
             tokio::select! {
@@ -221,10 +221,10 @@ impl<D: Disk> Comparer<D> {
         if layout_version == 0 {
             return Ok(false);
         }
-        let turn = self.parts.history.turn();
-        if turn != self.turn {
+        let epoch = self.parts.history.epoch();
+        if epoch != self.epoch {
             // Earlier results refer to a different log.
-            (self.turn, self.claim, self.sweep) = (turn, None, Some(Sweep::default()));
+            (self.epoch, self.claim, self.sweep) = (epoch, None, Some(Sweep::default()));
             self.began = Instant::now();
         }
         if layout_version != self.layout_version || self.is_due() {
@@ -232,31 +232,31 @@ impl<D: Disk> Comparer<D> {
             self.sweep = Some(Sweep::default());
         }
         if let Some(sweep) = self.sweep.take() {
-            return self.go_on(sweep).await;
+            return self.continue_sweep(sweep).await;
         }
         let proven = self.prove().await;
         // A failed proof must not block garbage collection.
         let Parts { cluster, node, store, clock, history, .. } = &self.parts;
-        let forgot =
-            self.forgetter.step(cluster, *node, store, clock, &self.members, history).await?;
+        let collected =
+            self.gc.step(cluster, *node, store, clock, &self.members, history).await?;
         proven?;
-        Ok(forgot)
+        Ok(collected)
     }
 
     fn is_due(&self) -> bool {
         if self.sweep.is_some() {
             return false;
         }
-        let most_came = || {
+        let mostly_fetched = || {
             let missing = self.parts.store.index().count_missing(AWAITED_MAX / 2).chunks;
             missing < (AWAITED_MAX / 2) as u64
         };
         let is_full = || Instant::now() >= self.due_when_full && self.parts.store.is_nearly_full();
-        Instant::now() >= self.due || is_full() || self.lacks_too_much && most_came()
+        Instant::now() >= self.due || is_full() || self.too_many_missing && mostly_fetched()
     }
 
     /// Compares the next page. After an error, the next step resumes the sweep.
-    async fn go_on(&mut self, mut sweep: Sweep) -> Result<bool, Failure> {
+    async fn continue_sweep(&mut self, mut sweep: Sweep) -> Result<bool, Failure> {
         let followed = self.parts.store.index().cursor().map_err(StoreError::from)?;
         let page = match self.page(sweep.after).await {
             Ok(page) => page,
@@ -267,11 +267,11 @@ impl<D: Disk> Comparer<D> {
         };
         if page.position < followed {
             // Reads are confirmed by a majority, so a lower position means a rollback, not a lagging member.
-            self.parts.history.go_back(page.position, &self.parts.store)?;
+            self.parts.history.handle_rollback(page.position, &self.parts.store)?;
             return Ok(true);
         }
         match sweep.step(&page) {
-            Step::Anew => {
+            Step::LayoutChanged => {
                 self.sweep = Some(Sweep::default());
                 return Ok(true);
             }
@@ -282,14 +282,14 @@ impl<D: Disk> Comparer<D> {
             Step::Compare => {}
         }
         let (store, after) = (self.parts.store.clone(), sweep.after);
-        let rest = if self.parts.history.may_forget() { Rest::Unneeded } else { Rest::Unknown };
-        let compared = off_the_async_threads(move || {
-            let lacking = compare(&store, after, &page, rest);
-            lacking.map(|lacking| (lacking, page.end))
+        let unreferenced = if self.parts.history.may_delete() { Unreferenced::Unneeded } else { Unreferenced::Unknown };
+        let compared = run_blocking(move || {
+            let missing = compare(&store, after, &page, unreferenced);
+            missing.map(|missing| (missing, page.end))
         });
         match compared.await.flatten() {
-            Ok((lacking, end)) => {
-                sweep.lacks(&lacking);
+            Ok((missing, end)) => {
+                sweep.add_missing(&missing);
                 if end.is_some() {
                     sweep.after = end;
                     self.sweep = Some(sweep);
@@ -311,27 +311,27 @@ impl<D: Disk> Comparer<D> {
             after_chunk: after.map_or(Bytes::new(), |it| Bytes::copy_from_slice(it.as_bytes())),
             limit: ROWS_PER_CALL,
         };
-        let answer = self
+        let response = self
             .members
             .ask(|mut member| {
                 let request = request.clone();
                 async move { Ok(member.read_rows(request).await?.into_inner()) }
             })
             .await?;
-        self.parts.clock.learn(LogTime::from_unix_ms(answer.log_time_ms));
-        let page = Page::parse(&answer, after.as_ref());
+        self.parts.clock.learn(LogTime::from_unix_ms(response.log_time_ms));
+        let page = Page::parse(&response, after.as_ref());
         page.ok_or_else(|| Status::internal("a member returned rows out of order"))
     }
 
     fn end(&mut self, sweep: Sweep) {
         self.due = Instant::now() + self.schedule.compare_every;
-        let pause = self.schedule.look_every * LOOKS_WHEN_FULL;
+        let pause = self.schedule.poll_every * POLLS_WHEN_FULL;
         self.due_when_full = Instant::now() + pause.max(self.began.elapsed() * TIME_PART_WHEN_FULL);
-        self.lacks_too_much = sweep.lacks_too_much;
-        let lacking = sweep.lacking;
-        tracing::debug!(lacking = lacking.len(), "reconciliation complete");
+        self.too_many_missing = sweep.too_many_missing;
+        let missing = sweep.missing;
+        tracing::debug!(missing = missing.len(), "reconciliation complete");
         self.claim =
-            sweep.began.filter(|_| !sweep.lacks_too_much).map(|share| Claim { share, lacking });
+            sweep.began.filter(|_| !sweep.too_many_missing).map(|share| Claim { share, missing });
     }
 
     /// Submits the share proof once all chunks are present. Retried until a member accepts it.
@@ -344,11 +344,11 @@ impl<D: Disk> Comparer<D> {
             self.parts.caught_up.note();
             return Ok(());
         }
-        while let Some(chunk) = claim.lacking.last() {
+        while let Some(chunk) = claim.missing.last() {
             if store.index().is_missing(chunk).map_err(StoreError::from)? {
                 return Ok(());
             }
-            claim.lacking.pop();
+            claim.missing.pop();
         }
         self.parts.caught_up.note();
         let share = claim.share;
@@ -365,11 +365,11 @@ impl<D: Disk> Comparer<D> {
                 proof: proof.into(),
                 signature: Bytes::copy_from_slice(signature.as_bytes()),
             };
-            let taken = self.members.ask(|mut member| {
+            let submitted = self.members.ask(|mut member| {
                 let request = request.clone();
                 async move { Ok(member.prove_share(request).await?.into_inner()) }
             });
-            taken.await?;
+            submitted.await?;
             tracing::info!(layout, position, "this node has proven its share");
             store.index().set_proven(&share).map_err(StoreError::from)?;
         }
@@ -383,7 +383,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
 /// How to treat missing chunks that no row references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rest {
+enum Unreferenced {
     /// Stop fetching them.
     Unneeded,
     /// Keep fetching them, because the members may have been rolled back.
@@ -396,27 +396,27 @@ fn compare<D: Disk>(
     store: &Store<D>,
     after: Option<ChunkId>,
     page: &Page,
-    rest: Rest,
+    unreferenced: Unreferenced,
 ) -> Result<Vec<ChunkId>, StoreError> {
-    let mut lacking = Vec::new();
+    let mut missing = Vec::new();
     let (mut from, mut rows) = (after, &page.rows[..]);
     loop {
-        let mut held = store.index().chunks_after(from.as_ref(), PIECE_CHUNKS)?;
-        let piece_end = held.get(PIECE_CHUNKS - 1).copied();
-        let is_last = piece_end.is_none() || page.end.is_some() && piece_end >= page.end;
-        let end = if is_last { page.end } else { piece_end };
+        let mut held = store.index().chunks_after(from.as_ref(), BATCH_CHUNKS)?;
+        let batch_end = held.get(BATCH_CHUNKS - 1).copied();
+        let is_last = batch_end.is_none() || page.end.is_some() && batch_end >= page.end;
+        let end = if is_last { page.end } else { batch_end };
         let is_within = |chunk: &ChunkId| end.is_none_or(|end| *chunk <= end);
         held.truncate(held.partition_point(is_within));
-        let (own, behind) = rows.split_at(rows.partition_point(is_within));
+        let (own, remaining) = rows.split_at(rows.partition_point(is_within));
         let surplus = missing_from(&held, own);
-        lacking.extend(store.take_up(own, &surplus, now_unix_ms(), None)?);
-        if rest == Rest::Unneeded {
-            store.need_no_more(from.as_ref(), end.as_ref(), own, page.position)?;
+        missing.extend(store.record_expected(own, &surplus, now_unix_ms(), None)?);
+        if unreferenced == Unreferenced::Unneeded {
+            store.drop_unneeded_missing(from.as_ref(), end.as_ref(), own, page.position)?;
         }
         if is_last {
-            return Ok(lacking);
+            return Ok(missing);
         }
-        (from, rows) = (end, behind);
+        (from, rows) = (end, remaining);
     }
 }
 
