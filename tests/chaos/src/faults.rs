@@ -1,6 +1,6 @@
 //! Fault injection for real processes: clock skew, a full, slow or failing disk, and network partitions.
 //!
-//! `faults.c` is preloaded and intercepts C library calls. A [`Panel`] switches faults on and off at run time.
+//! `faults.c` is preloaded and intercepts C library calls. A [`FaultControl`] switches faults on and off at run time.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 const SOURCE: &str = include_str!("faults.c");
 /// Size of the control file.
-const PANEL_BYTES: u64 = 32;
+const CONTROL_FILE_BYTES: u64 = 32;
 
 /// Environment variables for a process.
 pub type Settings = Vec<(String, String)>;
@@ -38,7 +38,7 @@ impl Machine {
             bail!("faults.c does not compile: {}", String::from_utf8_lossy(&output.stderr));
         }
         let machine = Self { dir };
-        Panel::make(&machine.switch())?;
+        FaultControl::make(&machine.control_file())?;
         Ok(machine)
     }
 
@@ -47,13 +47,13 @@ impl Machine {
         ("LD_PRELOAD".to_owned(), library.display().to_string())
     }
 
-    /// The path of the control file; see [`Panel`].
-    pub fn switch(&self) -> PathBuf {
+    /// The path of the control file; see [`FaultControl`].
+    pub fn control_file(&self) -> PathBuf {
         self.dir.path().join("switch")
     }
 
     /// Environment for servers that each have a control file in their own directory.
-    pub fn of_servers(&self) -> Settings {
+    pub fn server_env(&self) -> Settings {
         vec![self.preload()]
     }
 
@@ -67,15 +67,15 @@ impl Machine {
         vec![
             self.preload(),
             ("COFFER_FAULTS_FOLDER".to_owned(), folder.display().to_string()),
-            ("COFFER_FAULTS_SWITCH".to_owned(), self.switch().display().to_string()),
+            ("COFFER_FAULTS_SWITCH".to_owned(), self.control_file().display().to_string()),
         ]
     }
 
     /// Replaces the active disk faults with `how`; `None` clears them.
     pub fn fail(&self, how: Option<Failure>) -> Result<()> {
-        let panel = Panel::at(&self.switch())?;
-        panel.set(0, 0)?;
-        how.map_or(Ok(()), |how| panel.begin(how))
+        let control = FaultControl::at(&self.control_file())?;
+        control.set(0, 0)?;
+        how.map_or(Ok(()), |how| control.begin(how))
     }
 }
 
@@ -110,13 +110,13 @@ impl Failure {
 
 /// The control file that sets the injected faults of one process.
 #[derive(Debug)]
-pub struct Panel(File);
+pub struct FaultControl(File);
 
-impl Panel {
+impl FaultControl {
     /// Creates a control file with no active faults.
     pub fn make(path: &Path) -> Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
-        file.set_len(PANEL_BYTES)?;
+        file.set_len(CONTROL_FILE_BYTES)?;
         Ok(Self(file))
     }
 
@@ -155,7 +155,7 @@ impl Panel {
 
     /// Redirects loopback connections to 127.0.2.1, with the source address 127.0.1.`number`, so that a proxy there can
     /// forward or drop them.
-    pub fn connects_as(&self, number: u8) -> Result<()> {
+    pub fn set_source_address(&self, number: u8) -> Result<()> {
         self.set(24, u64::from(number))
     }
 }

@@ -26,8 +26,8 @@ pub mod mount;
 pub mod networks;
 
 /// Timeout of [`wait_for`].
-pub const PATIENCE: Duration = Duration::from_secs(90);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Long waits for an expensive condition, such as one that starts a process, back off to this interval.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
@@ -49,7 +49,7 @@ pub fn skip(name: &str, reason: &str) -> Result<()> {
 }
 
 /// Log lines that mark a server as ready.
-const SERVES: [&str; 3] = ["the member runs", "storage node serving", "gateway serving"];
+const READY_LINES: [&str; 3] = ["the member runs", "storage node serving", "gateway serving"];
 
 /// The build of `coffer` to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,9 +94,9 @@ pub struct Cluster {
     runtime: TempDir,
     dev: Option<Child>,
     /// Processes that are children of the test, not of `coffer dev`.
-    own: Mutex<BTreeMap<String, Child>>,
+    children: Mutex<BTreeMap<String, Child>>,
     /// For each of those processes, the number of ready lines in its log at its last start.
-    served: Mutex<BTreeMap<String, usize>>,
+    ready_counts: Mutex<BTreeMap<String, usize>>,
     build: Build,
     restart_after: u32,
     settings: Vec<(String, String)>,
@@ -113,25 +113,25 @@ impl Cluster {
 
     /// As [`Self::start`], but dead processes are restarted after `restart_after` seconds (0: never).
     pub fn start_with(restart_after: u32) -> Result<Self> {
-        Self::start_set(restart_after, &[])
+        Self::start_with_env(restart_after, &[])
     }
 
     /// As [`Self::start_with`], with environment variables for every process.
-    pub fn start_set(restart_after: u32, settings: &[(&str, &str)]) -> Result<Self> {
-        Self::found(Build::This, true, restart_after, settings)
+    pub fn start_with_env(restart_after: u32, settings: &[(&str, &str)]) -> Result<Self> {
+        Self::bootstrap(Build::This, true, restart_after, settings)
     }
 
     /// As [`Self::start`], with all servers in one process, so none can be killed or signalled alone.
     pub fn start_in_one_process() -> Result<Self> {
-        Self::found(Build::This, false, 0, &[])
+        Self::bootstrap(Build::This, false, 0, &[])
     }
 
     /// As [`Self::start`], with the given build.
-    pub fn start_of(build: Build) -> Result<Self> {
-        Self::found(build, true, 0, &[])
+    pub fn start_with_build(build: Build) -> Result<Self> {
+        Self::bootstrap(build, true, 0, &[])
     }
 
-    fn found(
+    fn bootstrap(
         build: Build,
         processes: bool,
         restart_after: u32,
@@ -146,8 +146,8 @@ impl Cluster {
             dir,
             runtime,
             dev: None,
-            own: Mutex::default(),
-            served: Mutex::default(),
+            children: Mutex::default(),
+            ready_counts: Mutex::default(),
             build,
             restart_after,
             settings,
@@ -159,7 +159,7 @@ impl Cluster {
     }
 
     /// Sets whether each server gets its own process at the next start.
-    pub fn in_processes(&mut self, processes: bool) {
+    pub fn set_separate_processes(&mut self, processes: bool) {
         self.processes = processes;
     }
 
@@ -224,16 +224,16 @@ impl Cluster {
     /// Names of all processes.
     pub fn processes(&self) -> Result<Vec<String>> {
         let text = fs::read(self.cluster_dir().join("cluster.json"))?;
-        let founded: Value = serde_json::from_slice(&text)?;
-        let processes = founded["processes"].as_array().context("cluster.json lists processes")?;
+        let cluster_json: Value = serde_json::from_slice(&text)?;
+        let processes = cluster_json["processes"].as_array().context("cluster.json lists processes")?;
         Ok(processes.iter().filter_map(|it| it["name"].as_str().map(str::to_owned)).collect())
     }
 
     /// Names of the metadata members, in the order of their ids.
     pub fn members(&self) -> Result<Vec<String>> {
         let text = fs::read(self.cluster_dir().join("cluster.json"))?;
-        let founded: Value = serde_json::from_slice(&text)?;
-        let processes = founded["processes"].as_array().context("cluster.json lists processes")?;
+        let cluster_json: Value = serde_json::from_slice(&text)?;
+        let processes = cluster_json["processes"].as_array().context("cluster.json lists processes")?;
         // IDs are fixed-length hexadecimal, so they sort correctly as text.
         let text =
             |process: &Value, key: &str| process[key].as_str().unwrap_or_default().to_owned();
@@ -264,8 +264,8 @@ impl Cluster {
         ensure!(self.restart_after == 0, "`coffer dev` would start {name} again");
         let pid = self.pid(name)?;
         kill_process(pid, Signal::TERM).with_context(|| format!("cannot stop {name}"))?;
-        let own = self.own().remove(name);
-        match own {
+        let children = self.children().remove(name);
+        match children {
             Some(mut child) => {
                 let status = wait_for(&format!("{name} to stop"), || Ok(child.try_wait()?));
                 let status = status.inspect_err(|_| drop(child.kill()))?;
@@ -278,11 +278,11 @@ impl Cluster {
 
     /// Starts a stopped process with this build. It dies with the calling thread.
     pub fn start_process(&self, name: &str, build: Build) -> Result<()> {
-        self.start_process_in(name, build, &[])
+        self.start_process_with_env(name, build, &[])
     }
 
     /// As [`Self::start_process`], with extra environment variables.
-    pub fn start_process_in(
+    pub fn start_process_with_env(
         &self,
         name: &str,
         build: Build,
@@ -290,7 +290,7 @@ impl Cluster {
     ) -> Result<()> {
         let (role, _) = name.split_once('-').unwrap_or((name, ""));
         let folder = self.cluster_dir().join(name);
-        self.lock_served().insert(name.to_owned(), self.times_served(name));
+        self.lock_ready_counts().insert(name.to_owned(), self.ready_count(name));
         let log = fs::File::options().create(true).append(true).open(folder.join("log"))?;
         let child = Command::new(build.binary()?)
             .arg(role)
@@ -305,7 +305,7 @@ impl Cluster {
             .spawn()
             .with_context(|| format!("cannot start {name}"))?;
         fs::write(folder.join("pid"), child.id().to_string())?;
-        if let Some(mut former) = self.own().insert(name.to_owned(), child) {
+        if let Some(mut former) = self.children().insert(name.to_owned(), child) {
             former.kill()?;
             former.wait()?;
             bail!("{name} was already running");
@@ -315,30 +315,30 @@ impl Cluster {
 
     /// Waits for a process that the test started to exit.
     pub fn wait_process(&self, name: &str) -> Result<ExitStatus> {
-        let mut child = self.own().remove(name).context("the test did not start this process")?;
+        let mut child = self.children().remove(name).context("the test did not start this process")?;
         let status = wait_for(&format!("{name} to end"), || Ok(child.try_wait()?));
         status.inspect_err(|_| drop(child.kill()))
     }
 
     /// The exit status of a process that the test started, if it has exited.
     pub fn ended(&self, name: &str) -> Result<Option<ExitStatus>> {
-        let mut own = self.own();
-        let child = own.get_mut(name).context("the test did not start this process")?;
+        let mut children = self.children();
+        let child = children.get_mut(name).context("the test did not start this process")?;
         let status = child.try_wait()?;
         if status.is_some() {
-            own.remove(name);
+            children.remove(name);
         }
         Ok(status)
     }
 
     /// Whether the test started this process and has not yet reaped it.
-    pub fn is_own(&self, name: &str) -> bool {
-        self.own().contains_key(name)
+    pub fn is_child(&self, name: &str) -> bool {
+        self.children().contains_key(name)
     }
 
     /// Sends SIGKILL to a process that the test started, and reaps it.
-    pub fn end_process(&self, name: &str) -> Result<()> {
-        let mut child = self.own().remove(name).context("the test did not start this process")?;
+    pub fn kill_child(&self, name: &str) -> Result<()> {
+        let mut child = self.children().remove(name).context("the test did not start this process")?;
         child.kill()?;
         child.wait()?;
         Ok(())
@@ -350,23 +350,23 @@ impl Cluster {
     }
 
     /// The number of ready lines in a process's log.
-    pub fn times_served(&self, name: &str) -> usize {
+    pub fn ready_count(&self, name: &str) -> usize {
         let log = self.log(name).unwrap_or_default();
-        log.lines().filter(|line| SERVES.iter().any(|says| line.contains(says))).count()
+        log.lines().filter(|line| READY_LINES.iter().any(|marker| line.contains(marker))).count()
     }
 
     /// Whether a process has logged a ready line since the test started it. True if the test did not start it.
-    pub fn serves(&self, name: &str) -> bool {
-        let before = self.lock_served().get(name).copied();
-        before.is_none_or(|before| self.times_served(name) > before)
+    pub fn is_serving(&self, name: &str) -> bool {
+        let before = self.lock_ready_counts().get(name).copied();
+        before.is_none_or(|before| self.ready_count(name) > before)
     }
 
-    fn lock_served(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        self.served.lock()
+    fn lock_ready_counts(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+        self.ready_counts.lock()
     }
 
-    fn own(&self) -> MutexGuard<'_, BTreeMap<String, Child>> {
-        self.own.lock()
+    fn children(&self) -> MutexGuard<'_, BTreeMap<String, Child>> {
+        self.children.lock()
     }
 
     /// Sends SIGKILL to every process, including `coffer dev`.
@@ -380,7 +380,7 @@ impl Cluster {
         let names = self.processes().unwrap_or_default().into_iter();
         let pids = names.filter_map(|name| self.pid(&name).ok());
         let pids: Vec<Pid> = pids.filter(is_ours).collect();
-        for (_, mut child) in std::mem::take(&mut *self.own()) {
+        for (_, mut child) in std::mem::take(&mut *self.children()) {
             child.kill()?;
             child.wait()?;
         }
@@ -399,9 +399,9 @@ impl Cluster {
     pub fn stop(&mut self) -> Result<()> {
         // Stop in the order of `coffer dev`: gateway, storage nodes, members. Names sort that way except for the
         // members.
-        let mut own: Vec<String> = self.own().keys().cloned().collect();
-        own.sort_by_key(|name| name.starts_with("metadata"));
-        for name in own {
+        let mut children: Vec<String> = self.children().keys().cloned().collect();
+        children.sort_by_key(|name| name.starts_with("metadata"));
+        for name in children {
             self.stop_process(&name)?;
         }
         let Some(mut dev) = self.dev.take() else { return Ok(()) };
@@ -418,7 +418,7 @@ impl Cluster {
     }
 
     /// As [`Self::run`], with extra environment variables.
-    pub fn run_in(
+    pub fn run_with_env(
         &self,
         user: &str,
         args: &[&str],
@@ -458,7 +458,7 @@ impl Cluster {
     }
 
     /// As [`Self::spawn_piped`], with standard input piped too.
-    pub fn spawn_fed(&self, user: &str, args: &[&str]) -> Result<Child> {
+    pub fn spawn_with_stdin(&self, user: &str, args: &[&str]) -> Result<Child> {
         let mut command = self.command(user, args)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().context("cannot run `coffer`")
@@ -466,10 +466,10 @@ impl Cluster {
 
     /// A `coffer` command with the environment for `user`.
     pub fn command(&self, user: &str, args: &[&str]) -> Result<Command> {
-        self.command_of(self.build, user, args)
+        self.command_with_build(self.build, user, args)
     }
 
-    fn command_of(&self, build: Build, user: &str, args: &[&str]) -> Result<Command> {
+    fn command_with_build(&self, build: Build, user: &str, args: &[&str]) -> Result<Command> {
         let runtime = self.runtime.path().join(user);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&runtime)?;
         let mut command = Command::new(build.binary()?);
@@ -485,12 +485,12 @@ impl Cluster {
 
     /// Runs `coffer` as `user` and returns its standard output. Fails on a non-zero exit status.
     pub fn coffer(&self, user: &str, args: &[&str]) -> Result<String> {
-        self.coffer_of(self.build, user, args)
+        self.coffer_with_build(self.build, user, args)
     }
 
     /// As [`Self::coffer`], with the given build.
-    pub fn coffer_of(&self, build: Build, user: &str, args: &[&str]) -> Result<String> {
-        let mut command = self.command_of(build, user, args)?;
+    pub fn coffer_with_build(&self, build: Build, user: &str, args: &[&str]) -> Result<String> {
+        let mut command = self.command_with_build(build, user, args)?;
         let output = command.stdin(Stdio::null()).output().context("cannot run `coffer`")?;
         if !output.status.success() {
             let (out, err) = (lossy(&output.stdout), lossy(&output.stderr));
@@ -506,11 +506,11 @@ impl Cluster {
 
     /// Waits until all members are reachable voters with a leader, all storage nodes are reachable, and no replica is
     /// missing.
-    pub fn wait_until_whole(&self, user: &str) -> Result<()> {
+    pub fn wait_until_healthy(&self, user: &str) -> Result<()> {
         // The status may not yet reflect a restart, so wait for the ready lines first.
-        let started: Vec<String> = self.own().keys().cloned().collect();
+        let started: Vec<String> = self.children().keys().cloned().collect();
         wait_for("restarted processes to be ready", || {
-            Ok(started.iter().all(|name| self.serves(name)).then_some(()))
+            Ok(started.iter().all(|name| self.is_serving(name)).then_some(()))
         })?;
         wait_for("the cluster to be healthy", || {
             let output = self.run(user, &["status", "--json"])?;
@@ -522,10 +522,10 @@ impl Cluster {
             else {
                 return Ok(None);
             };
-            let whole = members.iter().all(|it| it["reachable"] == true && it["voter"] == true)
+            let is_healthy = members.iter().all(|it| it["reachable"] == true && it["voter"] == true)
                 && members.iter().any(|it| it["leader"] == true)
                 && nodes.iter().all(|it| it["reachable"] == true && it["missing_chunks"] == 0);
-            Ok(whole.then_some(()))
+            Ok(is_healthy.then_some(()))
         })
     }
 
@@ -535,9 +535,9 @@ impl Cluster {
         let members = status["members"].as_array().context("status lists members")?;
         let leader = members.iter().find(|member| member["leader"] == true);
         let id = leader.and_then(|member| member["id"].as_str()).context("there is no leader")?;
-        let founded: Value =
+        let cluster_json: Value =
             serde_json::from_slice(&fs::read(self.cluster_dir().join("cluster.json"))?)?;
-        let processes = founded["processes"].as_array().context("cluster.json lists processes")?;
+        let processes = cluster_json["processes"].as_array().context("cluster.json lists processes")?;
         let process = processes.iter().find(|process| process["id"] == id);
         let name = process.and_then(|process| process["name"].as_str());
         Ok(name.context("the leader is one of our processes")?.to_owned())
@@ -596,7 +596,7 @@ pub fn peak_memory(pid: Pid) -> Result<u64> {
     Ok(kib * 1024)
 }
 
-/// Polls `condition` until it returns a value. Fails after [`PATIENCE`].
+/// Polls `condition` until it returns a value. Fails after [`WAIT_TIMEOUT`].
 pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let began = Instant::now();
     loop {
@@ -604,9 +604,9 @@ pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Result<Option<T>>)
         if let Some(value) = condition()? {
             return Ok(value);
         }
-        ensure!(began.elapsed() < PATIENCE, "waited {} s for {what}", PATIENCE.as_secs());
+        ensure!(began.elapsed() < WAIT_TIMEOUT, "waited {} s for {what}", WAIT_TIMEOUT.as_secs());
         let backoff = (began.elapsed() / 5).min(polled.elapsed() * 5);
-        thread::sleep(backoff.clamp(LOOK_EVERY, POLL_INTERVAL_MAX));
+        thread::sleep(backoff.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
 

@@ -24,11 +24,11 @@ impl Networks {
     /// Creates hosts on one network, with the addresses 10.88.0.1, 10.88.0.2 and so on.
     pub fn of(machines: &[&str]) -> Result<Self> {
         let mut networks = Self { holders: BTreeMap::new() };
-        networks.hold(SWITCH)?;
+        networks.create_namespace(SWITCH)?;
         networks.ip(SWITCH, "link add lan type bridge")?;
         networks.ip(SWITCH, "link set lan up")?;
         for (machine, number) in machines.iter().zip(1..) {
-            networks.hold(machine)?;
+            networks.create_namespace(machine)?;
             networks.connect(SWITCH, "lan", (machine, "eth0"), &format!("10.88.0.{number}/24"))?;
         }
         Ok(networks)
@@ -39,7 +39,7 @@ impl Networks {
         self.ip(machine, "link add docker0 type bridge")?;
         self.ip(machine, "address add 172.30.0.1/24 dev docker0")?;
         self.ip(machine, "link set docker0 up")?;
-        self.hold(name)?;
+        self.create_namespace(name)?;
         self.connect(machine, "docker0", (name, "eth0"), "172.30.0.2/24")
     }
 
@@ -50,7 +50,7 @@ impl Networks {
 
     /// Limits a host's bandwidth in both directions to a rate such as `2mbit`. Packets queued for over 300 ms are
     /// dropped.
-    pub fn slow_down(&self, machine: &str, rate: &str) -> Result<()> {
+    pub fn limit_bandwidth(&self, machine: &str, rate: &str) -> Result<()> {
         let limit = format!("root tbf rate {rate} burst 32k latency 300ms");
         self.run(machine, "tc", &format!("qdisc add dev eth0 {limit}"))?;
         self.run(SWITCH, "tc", &format!("qdisc add dev to-{machine} {limit}"))
@@ -61,8 +61,8 @@ impl Networks {
         let mut env = self.command(machine, "env")?;
         let path = format!("PATH={}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
         let output = env.arg(path).arg(program).args(args.split(' ')).output()?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.success(), "{program} {args} on {machine}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        ensure!(output.status.success(), "{program} {args} on {machine}: {stderr}");
         Ok(())
     }
 
@@ -80,7 +80,7 @@ impl Networks {
     }
 
     /// Creates a network namespace.
-    fn hold(&mut self, name: &str) -> Result<()> {
+    fn create_namespace(&mut self, name: &str) -> Result<()> {
         // Without root, this needs a user namespace. The switch's is shared by all hosts.
         let mut command = match self.holders.get(SWITCH) {
             Some(_) => {

@@ -7,11 +7,11 @@ mod api {
     mod access;
     pub(crate) mod audit;
     mod canary;
-    mod doors;
+    mod unauthenticated;
     pub(crate) mod encrypted;
     pub(crate) mod files;
     mod messages;
-    pub(crate) mod observed;
+    pub(crate) mod observability;
     mod passwords;
     mod queues;
     mod skew;

@@ -19,7 +19,7 @@ use crate::api::encrypted::channel;
 use crate::api::files::{get, list, put, register, with_token};
 
 /// How long to wait for a time-limited grant to expire.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Calls by the role that they need for the path that they name.
 const ROWS: &[(pb::AccessRole, &str, &[&str])] = &[
@@ -230,7 +230,7 @@ async fn attempt(
 }
 
 #[test]
-fn every_call_asks_for_the_role_it_needs() {
+fn every_call_requires_its_role() {
     let rows: BTreeMap<String, pb::AccessRole> = ROWS
         .iter()
         .flat_map(|(role, service, calls)| {
@@ -242,20 +242,20 @@ fn every_call_asks_for_the_role_it_needs() {
         .cloned()
         .chain(PATHLESS.iter().chain(FOR_OWNERS).map(|call| (*call).to_owned()))
         .collect();
-    let there: BTreeSet<String> = coffer_proto::methods()
+    let declared: BTreeSet<String> = coffer_proto::methods()
         .iter()
         .filter_map(|(path, _)| path.strip_prefix("/coffer.v1."))
         .filter(|call| call.starts_with("FilesService/") || call.starts_with("PermissionsService/"))
         .map(str::to_owned)
         .collect();
-    assert_eq!(known, there, "add each call's required role to ROWS");
+    assert_eq!(known, declared, "add each call's required role to ROWS");
 
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let channel = channel(&cluster, &cluster.address);
         let owner = register(&channel, "owner").await;
-        let mut people = Vec::new();
+        let mut callers = Vec::new();
         for (name, role) in [
             ("admin", Some(Admin)),
             ("writer", Some(Writer)),
@@ -264,7 +264,7 @@ fn every_call_asks_for_the_role_it_needs() {
             ("removed", None),
             ("stranger", None),
         ] {
-            people.push(Caller { name, role, token: register(&channel, name).await });
+            callers.push(Caller { name, role, token: register(&channel, name).await });
         }
         for name in ["guest", "host"] {
             register(&channel, name).await;
@@ -275,7 +275,7 @@ fn every_call_asks_for_the_role_it_needs() {
             let mut files = FilesServiceClient::new(channel.clone());
             files.make_directory(with_token(&owner, request)).await.unwrap();
         }
-        for caller in &people {
+        for caller in &callers {
             let Some(role) = caller.role else { continue };
             share(&channel, &owner, ("/owner/team", caller.name), role, None).await.unwrap();
         }
@@ -284,21 +284,21 @@ fn every_call_asks_for_the_role_it_needs() {
         let end = SystemTime::now() + Duration::from_secs(4);
         share(&channel, &owner, ("/owner/team", "late"), Admin, Some(end)).await.unwrap();
         share(&channel, &owner, ("/owner/team", "removed"), Admin, None).await.unwrap();
-        for caller in people.iter().filter(|caller| ["late", "removed"].contains(&caller.name)) {
+        for caller in callers.iter().filter(|caller| ["late", "removed"].contains(&caller.name)) {
             let text = get(&channel, &caller.token, "/owner/team/seen").await.unwrap();
             assert_eq!(text, "kept", "{}", caller.name);
         }
         unshare(&channel, &owner, "/owner/team", "removed").await.unwrap();
-        let late = people.iter().find(|caller| caller.name == "late").unwrap();
+        let late = callers.iter().find(|caller| caller.name == "late").unwrap();
         let began = Instant::now();
         while get(&channel, &late.token, "/owner/team/seen").await.is_ok() {
-            assert!(began.elapsed() < PATIENCE, "the grant did not expire");
+            assert!(began.elapsed() < WAIT_TIMEOUT, "the grant did not expire");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
 
         for (call, needed) in &rows {
             for (caller, directory) in
-                people.iter().flat_map(|it| [(it, "/owner/team"), (it, "/owner/private")])
+                callers.iter().flat_map(|it| [(it, "/owner/team"), (it, "/owner/private")])
             {
                 let file = format!("{}-{}", call.replace('/', "-"), caller.name);
                 let path = format!("{directory}/{file}");
@@ -307,16 +307,16 @@ fn every_call_asks_for_the_role_it_needs() {
                     share(&channel, &owner, (&path, "host"), Reader, None).await.unwrap();
                 }
                 let role = caller.role.filter(|_| directory == "/owner/team");
-                let may = role.is_some_and(|role| i32::from(role) >= i32::from(*needed));
-                let answer = attempt(&channel, caller, call, directory, &file).await;
-                let what = format!("{call} of {directory} by {}: {answer:?}", caller.name);
-                if may {
-                    assert!(answer.is_ok(), "{what}");
+                let is_allowed = role.is_some_and(|role| i32::from(role) >= i32::from(*needed));
+                let result = attempt(&channel, caller, call, directory, &file).await;
+                let what = format!("{call} of {directory} by {}: {result:?}", caller.name);
+                if is_allowed {
+                    assert!(result.is_ok(), "{what}");
                     continue;
                 }
-                let refused = answer.expect_err(&what);
-                assert_eq!(refused.code(), Code::PermissionDenied, "{what}");
-                assert_eq!(reason(&refused), "NOT_YOURS", "{what}");
+                let rejected = result.expect_err(&what);
+                assert_eq!(rejected.code(), Code::PermissionDenied, "{what}");
+                assert_eq!(reason(&rejected), "NOT_YOURS", "{what}");
                 assert_eq!(get(&channel, &owner, &path).await.unwrap(), "kept", "{what}");
                 let names = list(&channel, &owner, directory).await.unwrap();
                 assert!(!names.iter().any(|name| name.starts_with(&format!("{path}-"))), "{what}");
@@ -327,7 +327,7 @@ fn every_call_asks_for_the_role_it_needs() {
 
 /// Covers the permissions API's results and errors, and the access effects that the files API reports.
 #[test]
-fn the_permissions_api_tells_who_has_access_and_why() {
+fn permissions_api_reports_grants_and_errors() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("carol", &["register", "carol"]).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -344,12 +344,12 @@ fn the_permissions_api_tells_who_has_access_and_why() {
         put(&channel, &alice, plan, "kept").await.unwrap();
         share(&channel, &alice, ("/alice/team", "bob"), Writer, None).await.unwrap();
         let access = share(&channel, &alice, (plan, "carol"), Reader, None).await.unwrap();
-        let told = access
+        let entries = access
             .iter()
             .map(|it| (it.user.as_str(), it.role(), it.through.as_str(), it.owner, it.at_gateway));
-        let told: Vec<_> = told.collect();
+        let entries: Vec<_> = entries.collect();
         assert_eq!(
-            told,
+            entries,
             [
                 ("alice", Admin, "", true, true),
                 ("carol", Reader, "", false, false),
@@ -385,11 +385,11 @@ fn the_permissions_api_tells_who_has_access_and_why() {
             ("/alice/nothing", "bob", Reader, None, "FILE_NOT_FOUND"),
             ("alice", "bob", Reader, None, "PATH_INVALID"),
         ] {
-            let refused = share(&channel, &alice, (path, user), role, until).await.unwrap_err();
-            assert_eq!(reason(&refused), expected, "{path} {user} {role:?}");
+            let rejected = share(&channel, &alice, (path, user), role, until).await.unwrap_err();
+            assert_eq!(reason(&rejected), expected, "{path} {user} {role:?}");
         }
-        let refused = unshare(&channel, &alice, plan, "bob").await.unwrap_err();
-        assert_eq!(reason(&refused), "FILE_NOT_FOUND");
+        let rejected = unshare(&channel, &alice, plan, "bob").await.unwrap_err();
+        assert_eq!(reason(&rejected), "FILE_NOT_FOUND");
 
         Box::pin(placement::check(&channel, &alice, &bob)).await;
     });
@@ -397,17 +397,17 @@ fn the_permissions_api_tells_who_has_access_and_why() {
 
 /// Covers sharing, fingerprints, suspension and revocation.
 #[test]
-fn people_share_by_the_command_line() {
+fn cli_shares_and_revokes_access() {
     let cluster = Cluster::start().unwrap();
     for name in ["alice", "bob", "carol"] {
         cluster.coffer(name, &["register", name]).unwrap();
     }
-    let coffer = |who: &str, args: &[&str]| cluster.coffer(who, args).unwrap();
-    let refused = |who: &str, args: &[&str]| {
-        let output = cluster.run(who, args).unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success(), "{who} {args:?}");
-        (output.status.code(), said)
+    let coffer = |user: &str, args: &[&str]| cluster.coffer(user, args).unwrap();
+    let rejected = |user: &str, args: &[&str]| {
+        let output = cluster.run(user, args).unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success(), "{user} {args:?}");
+        (output.status.code(), stderr)
     };
     coffer("alice", &["mkdir", "/alice/team"]);
     coffer("alice", &["share", "/alice/team", "bob", "--role", "writer"]);
@@ -417,15 +417,15 @@ fn people_share_by_the_command_line() {
     assert!(coffer("carol", &["ls", "/alice/team"]).contains("plans"));
 
     // Both users see the same fingerprint.
-    for (who, whom) in [("alice", "bob"), ("bob", "alice"), ("carol", "alice")] {
-        let own = coffer(whom, &["fingerprint"]);
-        assert_eq!(coffer(who, &["fingerprint", whom]), own);
+    for (user, other) in [("alice", "bob"), ("bob", "alice"), ("carol", "alice")] {
+        let own = coffer(other, &["fingerprint"]);
+        assert_eq!(coffer(user, &["fingerprint", other]), own);
         assert_eq!(own.split_whitespace().count(), 16, "{own}");
     }
 
     // A reader's write is audited as denied, although the RPC itself succeeded.
-    let (code, said) = refused("carol", &["mkdir", "/alice/team/carols"]);
-    assert!(code == Some(6) && said.contains("permission denied"), "{code:?} {said}");
+    let (code, stderr) = rejected("carol", &["mkdir", "/alice/team/carols"]);
+    assert!(code == Some(6) && stderr.contains("permission denied"), "{code:?} {stderr}");
     let is_denied = |line: &str| {
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
         line["method"] == "/coffer.v1.DirectoryService/Submit"
@@ -444,20 +444,20 @@ fn people_share_by_the_command_line() {
         coffer("operator", &["order", what, "bob", "--dir", dir.to_str().unwrap()]);
     };
     order("suspend");
-    refused("bob", &["ls", "/bob"]);
-    refused("bob", &["ls", "/alice/team"]);
-    refused("bob", &["login", "bob"]);
+    rejected("bob", &["ls", "/bob"]);
+    rejected("bob", &["ls", "/alice/team"]);
+    rejected("bob", &["login", "bob"]);
     order("resume");
     coffer("bob", &["login", "bob"]);
     assert!(coffer("bob", &["ls", "/alice/team"]).contains("plans"));
 
     coffer("alice", &["unshare", "/alice/team", "bob"]);
-    refused("bob", &["ls", "/alice/team"]);
+    rejected("bob", &["ls", "/alice/team"]);
     assert!(coffer("carol", &["ls", "/alice/team"]).contains("plans"));
 
-    let json = |who: &str, line: &str| -> serde_json::Value {
+    let json = |user: &str, line: &str| -> serde_json::Value {
         let args: Vec<&str> = line.split(' ').chain(["--json"]).collect();
-        serde_json::from_str(&coffer(who, &args)).unwrap()
+        serde_json::from_str(&coffer(user, &args)).unwrap()
     };
     json("alice", "share /alice/team carol --role writer");
     let kept = json("alice", "share /alice/team carol --until 2w --keep");
@@ -471,13 +471,13 @@ fn people_share_by_the_command_line() {
         coffer("alice", &line.split(' ').collect::<Vec<_>>());
     }
     assert_eq!(json("bob", "group leave crew")["remaining_access"][0]["path"], "/crew/d");
-    refused("bob", &["mkdir", "/crew/e"]);
+    rejected("bob", &["mkdir", "/crew/e"]);
 }
 
 /// Makes the group calls as an admin, a member and an outsider, and accesses the group's shares.
 /// Proves S63, S64 of docs/semantics.md.
 #[test]
-fn groups_are_for_those_who_administer_them() {
+fn only_group_admins_change_membership() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -489,8 +489,8 @@ fn groups_are_for_those_who_administer_them() {
         }
         let create =
             |name: &str| pb::CreateGroupRequest { name: name.into(), ..Default::default() };
-        let made = permissions.create_group(with_token(&tokens["alice"], create("team"))).await;
-        assert_eq!(made.unwrap().into_inner().home, "/team");
+        let response = permissions.create_group(with_token(&tokens["alice"], create("team"))).await;
+        assert_eq!(response.unwrap().into_inner().home, "/team");
         for name in ["team", "bob"] {
             let taken = permissions.create_group(with_token(&tokens["carol"], create(name))).await;
             assert_eq!(reason(&taken.unwrap_err()), "NAME_TAKEN");
@@ -503,14 +503,14 @@ fn groups_are_for_those_who_administer_them() {
         let remove =
             |user: &str| pb::RemoveMemberRequest { group: "team".into(), user: user.into() };
         let members = permissions.add_member(with_token(&tokens["alice"], add("bob", false))).await;
-        let told: Vec<_> = members
+        let entries: Vec<_> = members
             .unwrap()
             .into_inner()
             .members
             .into_iter()
             .map(|it| (it.user, it.admin, it.at_gateway))
             .collect();
-        assert_eq!(told, [("alice".to_owned(), true, true), ("bob".to_owned(), false, true)]);
+        assert_eq!(entries, [("alice".to_owned(), true, true), ("bob".to_owned(), false, true)]);
 
         put(&channel, &tokens["alice"], "/alice/plan", "kept").await.unwrap();
         let token = &tokens["alice"];
@@ -520,14 +520,14 @@ fn groups_are_for_those_who_administer_them() {
         assert_eq!(get(&channel, &tokens["bob"], "/alice/plan").await.unwrap(), "kept");
         for name in ["bob", "carol"] {
             let token = &tokens[name];
-            let refused = permissions.add_member(with_token(token, add("dave", false))).await;
-            assert_eq!(reason(&refused.unwrap_err()), "NOT_YOURS", "{name}");
-            let refused = permissions.remove_member(with_token(token, remove("alice"))).await;
-            assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied, "{name}");
+            let rejected = permissions.add_member(with_token(token, add("dave", false))).await;
+            assert_eq!(reason(&rejected.unwrap_err()), "NOT_YOURS", "{name}");
+            let rejected = permissions.remove_member(with_token(token, remove("alice"))).await;
+            assert_eq!(rejected.unwrap_err().code(), Code::PermissionDenied, "{name}");
         }
         for path in ["/alice/plan", "/team/notes"] {
-            let refused = get(&channel, &tokens["carol"], path).await.unwrap_err();
-            assert_eq!(reason(&refused), "NOT_YOURS", "{path}");
+            let rejected = get(&channel, &tokens["carol"], path).await.unwrap_err();
+            assert_eq!(reason(&rejected), "NOT_YOURS", "{path}");
         }
         for (name, groups) in [("bob", 1), ("carol", 0)] {
             let request = with_token(&tokens[name], pb::ListGroupsRequest {});
@@ -582,8 +582,8 @@ fn groups_are_for_those_who_administer_them() {
         let removed = permissions.remove_member(with_token(token, remove("bob"))).await.unwrap();
         assert_eq!(removed.into_inner().remaining_access[0].path, "/team/own");
         for path in ["/alice/plan", "/team/notes"] {
-            let refused = get(&channel, &tokens["bob"], path).await.unwrap_err();
-            assert_eq!(reason(&refused), "NOT_YOURS", "{path}");
+            let rejected = get(&channel, &tokens["bob"], path).await.unwrap_err();
+            assert_eq!(reason(&rejected), "NOT_YOURS", "{path}");
         }
     });
 }
@@ -592,7 +592,7 @@ fn groups_are_for_those_who_administer_them() {
 /// from a group.
 /// Proves S59 of docs/semantics.md.
 #[test]
-fn a_running_transfer_ends_with_access() {
+fn revocation_stops_running_download() {
     const BYTES: usize = 192 << 20;
     let cluster = Cluster::start().unwrap();
     for user in ["alice", "bob", "carol"] {

@@ -34,7 +34,7 @@ async fn records(
     }
 }
 
-fn of_actions(actions: &[&str]) -> pb::ListEventsRequest {
+fn request_for_actions(actions: &[&str]) -> pb::ListEventsRequest {
     pb::ListEventsRequest {
         actions: actions.iter().map(ToString::to_string).collect(),
         ..Default::default()
@@ -58,11 +58,11 @@ pub(crate) fn change_leader(cluster: &Cluster, user: &str) {
     wait_for("another leader", || Ok(cluster.leader(user).ok().filter(|it| *it != leader)))
         .unwrap();
     cluster.start_process(&leader, Build::This).unwrap();
-    cluster.wait_until_whole(user).unwrap();
+    cluster.wait_until_healthy(user).unwrap();
 }
 
 #[test]
-fn a_token_reads_the_log_of_all_members_with_paths_and_without_delay() {
+fn token_reads_merged_audit_log() {
     let (cluster, runtime) = (Cluster::start().unwrap(), Runtime::new().unwrap());
     let bob = |args: &[&str]| cluster.coffer("bob", args).unwrap();
     bob(&["register", "bob"]);
@@ -75,10 +75,10 @@ fn a_token_reads_the_log_of_all_members_with_paths_and_without_delay() {
     };
     let read = |request| runtime.block_on(records(&gateway, &alice, request));
     write(0..5);
-    assert_eq!(read(of_actions(&["create"])).len(), 5);
+    assert_eq!(read(request_for_actions(&["create"])).len(), 5);
     change_leader(&cluster, "bob");
     write(5..10);
-    let created = read(pb::ListEventsRequest { page_size: 3, ..of_actions(&["create"]) });
+    let created = read(pb::ListEventsRequest { page_size: 3, ..request_for_actions(&["create"]) });
     let paths: Vec<String> = created.iter().flat_map(|record| record.paths.clone()).collect();
     assert_eq!(paths, (0..10).map(|number| format!("/alice/{number}")).collect::<Vec<_>>());
     assert!(
@@ -87,11 +87,11 @@ fn a_token_reads_the_log_of_all_members_with_paths_and_without_delay() {
     );
 
     runtime.block_on(get(&gateway, &alice, "/alice/3")).unwrap();
-    let of_file =
-        read(pb::ListEventsRequest { path: "/alice/3".to_owned(), ..of_actions(&["read"]) });
-    assert_eq!(of_file.len(), 1, "{of_file:?}");
+    let file_events =
+        read(pb::ListEventsRequest { path: "/alice/3".to_owned(), ..request_for_actions(&["read"]) });
+    assert_eq!(file_events.len(), 1, "{file_events:?}");
     assert_eq!(
-        of_file[0].address, "127.0.0.1",
+        file_events[0].address, "127.0.0.1",
         "the caller's address, and not the gateway's connection"
     );
     let share = pb::ShareRequest {
@@ -133,9 +133,9 @@ fn a_token_reads_the_log_of_all_members_with_paths_and_without_delay() {
 }
 
 #[test]
-fn the_gateway_reports_ransomware_and_decoys_for_token_users() {
+fn gateway_reports_ransomware_and_decoys() {
     let cluster =
-        Cluster::start_set(0, &[("COFFER_METADATA__DETECTION__AGED_AFTER", "0s")]).unwrap();
+        Cluster::start_with_env(0, &[("COFFER_METADATA__DETECTION__AGED_AFTER", "0s")]).unwrap();
     Runtime::new().unwrap().block_on(async {
         let gateway = channel(&cluster, &cluster.address);
         let (alice, bob) = (register(&gateway, "alice").await, register(&gateway, "bob").await);
@@ -180,7 +180,7 @@ fn the_gateway_reports_ransomware_and_decoys_for_token_users() {
             ..Default::default()
         };
         files(&gateway).r#move(with_token(&alice, request)).await.unwrap();
-        let request = with_token(&alice, of_actions(&["commit", "rename"]));
+        let request = with_token(&alice, request_for_actions(&["commit", "rename"]));
         let events = AuditServiceClient::new(gateway.clone())
             .list_events(request)
             .await

@@ -31,7 +31,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use crate::api::encrypted::channel;
-use crate::api::observed::scrape;
+use crate::api::observability::scrape;
 
 /// An OTLP collector that keeps the raw traces and logs.
 #[derive(Clone, Default)]
@@ -81,7 +81,7 @@ impl LogsService for Collector {
 #[derive(Default)]
 struct Canaries {
     /// The encoded secrets, indexed by their first two bytes.
-    forms: BTreeMap<[u8; 2], Vec<(Vec<u8>, String)>>,
+    encodings: BTreeMap<[u8; 2], Vec<(Vec<u8>, String)>>,
 }
 
 impl Canaries {
@@ -89,34 +89,34 @@ impl Canaries {
         let canary = canary.as_ref();
         assert!(canary.len() >= 12, "the canary is too short to be unique");
         let what = String::from_utf8_lossy(canary).into_owned();
-        self.form(canary.to_vec(), &what);
+        self.add_encoding(canary.to_vec(), &what);
         let hex: String = canary.iter().map(|byte| format!("{byte:02x}")).collect();
-        self.form(hex.to_uppercase().into_bytes(), &what);
-        self.form(hex.into_bytes(), &what);
+        self.add_encoding(hex.to_uppercase().into_bytes(), &what);
+        self.add_encoding(hex.into_bytes(), &what);
         for alphabet in [b"+/", b"-_"] {
             for before in 0..3 {
-                self.form(base64_inside(canary, before, alphabet), &what);
+                self.add_encoding(base64_inside(canary, before, alphabet), &what);
             }
         }
     }
 
-    fn form(&mut self, form: Vec<u8>, what: &str) {
-        let forms = self.forms.entry([form[0], form[1]]).or_default();
-        forms.push((form, what.to_owned()));
+    fn add_encoding(&mut self, encoding: Vec<u8>, what: &str) {
+        let encodings = self.encodings.entry([encoding[0], encoding[1]]).or_default();
+        encodings.push((encoding, what.to_owned()));
     }
 
     fn found_in(&self, bytes: &[u8]) -> Option<&str> {
         // A lookup table rules out most offsets quickly.
         let mut begins = [[false; 256]; 256];
-        for [first, second] in self.forms.keys() {
+        for [first, second] in self.encodings.keys() {
             begins[*first as usize][*second as usize] = true;
         }
         // Iterators are several times slower in an unoptimised build, and this scans every byte of every volume.
         let mut rest = bytes;
         while let [first, second, ..] = *rest {
             if begins[first as usize][second as usize] {
-                let mut forms = self.forms[&[first, second]].iter();
-                if let Some((_, what)) = forms.find(|(form, _)| rest.starts_with(form)) {
+                let mut encodings = self.encodings[&[first, second]].iter();
+                if let Some((_, what)) = encodings.find(|(encoding, _)| rest.starts_with(encoding)) {
                     return Some(what);
                 }
             }
@@ -126,11 +126,11 @@ impl Canaries {
         None
     }
 
-    fn check(&self, place: &str, bytes: &[u8]) {
+    fn check(&self, location: &str, bytes: &[u8]) {
         // Skip trailing zeros, the preallocated part of a file.
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
         let found = self.found_in(&bytes[..end]);
-        assert!(found.is_none(), "{} found in {place}", found.unwrap_or_default());
+        assert!(found.is_none(), "{} found in {location}", found.unwrap_or_default());
     }
 }
 
@@ -138,17 +138,17 @@ impl Canaries {
 fn base64_inside(bytes: &[u8], before: usize, last_two: &[u8; 2]) -> Vec<u8> {
     let mut alphabet: Vec<u8> = (b'A'..=b'Z').chain(b'a'..=b'z').chain(b'0'..=b'9').collect();
     alphabet.extend(last_two);
-    let whole = [vec![0; before], bytes.to_vec()].concat();
+    let padded = [vec![0; before], bytes.to_vec()].concat();
     let digit = |at: usize| {
-        let bit = |number: usize| whole[number / 8] >> (7 - number % 8) & 1;
+        let bit = |number: usize| padded[number / 8] >> (7 - number % 8) & 1;
         let value = (at * 6..at * 6 + 6).fold(0, |value, number| value << 1 | bit(number));
         alphabet[usize::from(value)]
     };
-    ((before * 8).div_ceil(6)..whole.len() * 8 / 6).map(digit).collect()
+    ((before * 8).div_ceil(6)..padded.len() * 8 / 6).map(digit).collect()
 }
 
 #[test]
-fn canaries_are_found_in_every_form() {
+fn canaries_are_found_in_every_encoding() {
     let mut canaries = Canaries::default();
     canaries.add("canary-of-the-test");
     // Generated independently: `printf 'xcanary-of-the-test.' | base64`, and so on.
@@ -201,8 +201,8 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     fs::copy(&large, tree.join("canary-other-name-0c1d.bin")).unwrap();
     symlink("canary-link-target-4b1f", tree.join("canary-link-name-c0c0")).unwrap();
     let tree = tree.to_str().unwrap();
-    let there = "/alice/canary-directory-7f3a";
-    coffer(&["put", "-r", tree, there]);
+    let remote = "/alice/canary-directory-7f3a";
+    coffer(&["put", "-r", tree, remote]);
     for content in ["canary-first-version-18d0", "canary-second-version-2e99"] {
         let file = write("versions", content.as_bytes());
         coffer(&["put", &file, "/alice/canary-versions-6a51"]);
@@ -210,7 +210,7 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     }
     coffer(&["versions", "/alice/canary-versions-6a51"]);
     coffer(&["restore", "--version", "1", "/alice/canary-versions-6a51"]);
-    coffer(&["mv", there, "/alice/canary-moved-b7b7"]);
+    coffer(&["mv", remote, "/alice/canary-moved-b7b7"]);
     coffer(&["cp", "-r", "/alice/canary-moved-b7b7", "/alice/canary-copied-d4d4"]);
     coffer(&["find", "/alice", "--name", "canary-name-5*"]);
     coffer(&["ls", "/alice/canary-copied-d4d4"]);
@@ -233,15 +233,15 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     canaries.add(&second);
     canaries.add(second.replace('-', ""));
     let wrong = write("wrong", b"canary-wrong-password-ef56");
-    let refused = |user: &str, args: &[&str]| {
+    let rejected = |user: &str, args: &[&str]| {
         let output = cluster.run(user, args).unwrap();
         assert!(!output.status.success(), "{args:?}");
         [output.stdout, output.stderr].concat()
     };
-    refused("thief", &["login", "alice", "--password-file", &wrong]);
-    refused("alice", &["cat", "/alice/canary-missing-6666"]);
-    refused("alice", &["put", &small, "/alice/canary-versions-6a51", "--if-version", "9"]);
-    refused("alice", &["mv", "/alice/canary-versions-6a51", "/bobby/canary-foreign-1a1a"]);
+    rejected("thief", &["login", "alice", "--password-file", &wrong]);
+    rejected("alice", &["cat", "/alice/canary-missing-6666"]);
+    rejected("alice", &["put", &small, "/alice/canary-versions-6a51", "--if-version", "9"]);
+    rejected("alice", &["mv", "/alice/canary-versions-6a51", "/bobby/canary-foreign-1a1a"]);
     for canary in [
         "canary-small-content-91c5",
         "canary-large-content-e0d2",
@@ -265,7 +265,7 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     // Another user's errors must reveal nothing of Alice's.
     [["ls", "/alice"], ["ls", "/alice/a"], ["cat", "/alice/a"], ["tree", "/alice"]]
         .iter()
-        .map(|args| refused("bobby", args))
+        .map(|args| rejected("bobby", args))
         .collect()
 }
 
@@ -276,7 +276,7 @@ fn with_token<M>(token: &str, message: M) -> Request<M> {
     request
 }
 
-fn said(status: &Status) -> Vec<u8> {
+fn error_bytes(status: &Status) -> Vec<u8> {
     [status.message().as_bytes(), status.details()].concat()
 }
 
@@ -291,10 +291,10 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
         password: password.clone(),
         invite: String::new(),
     };
-    let made = client.register(request).await.unwrap().into_inner();
-    let registered = made.session.unwrap().token;
-    canaries.add(&made.recovery_code);
-    canaries.add(made.recovery_code.replace('-', ""));
+    let response = client.register(request).await.unwrap().into_inner();
+    let registered = response.session.unwrap().token;
+    canaries.add(&response.recovery_code);
+    canaries.add(response.recovery_code.replace('-', ""));
     let login = pb::LoginRequest { name: name.clone(), password };
     let logged_in = client.login(login).await.unwrap().into_inner().session.unwrap().token;
     for token in [&registered, &logged_in] {
@@ -329,15 +329,15 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
     client.write_upload(with_token(token, write)).await.unwrap();
     let finish = pb::FinishUploadRequest { upload_id, length: None };
     client.finish_upload(with_token(token, finish)).await.unwrap();
-    let given_up = start("/gwen/canary-given-up-3c3c");
-    let given_up = client.start_upload(with_token(token, given_up)).await.unwrap().into_inner();
+    let aborted = start("/gwen/canary-given-up-3c3c");
+    let aborted = client.start_upload(with_token(token, aborted)).await.unwrap().into_inner();
     let write = pb::WriteUploadRequest {
-        upload_id: given_up.upload_id.clone(),
+        upload_id: aborted.upload_id.clone(),
         offset: 0,
         data: Bytes::from("canary-given-up-content-4d4d ".repeat(60_000)),
     };
     client.write_upload(with_token(token, write)).await.unwrap();
-    let abort = pb::AbortUploadRequest { upload_id: given_up.upload_id };
+    let abort = pb::AbortUploadRequest { upload_id: aborted.upload_id };
     client.abort_upload(with_token(token, abort)).await.unwrap();
     use pb::put_stream_request::Part;
     let parts = [
@@ -395,21 +395,21 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
 
     // Rejected requests of every kind, with canaries in them.
     let mut errors = Vec::new();
-    let mut refused = |answer: Result<(), Status>| errors.push(said(&answer.unwrap_err()));
+    let mut rejected = |result: Result<(), Status>| errors.push(error_bytes(&result.unwrap_err()));
     let wrong = "canary-files-wrong-password-6e6e".to_owned();
-    refused(client.login(pb::LoginRequest { name, password: wrong }).await.map(drop));
+    rejected(client.login(pb::LoginRequest { name, password: wrong }).await.map(drop));
     let (path, password) = (
         "/gwen/canary-nothing-here-2727".to_owned(),
         "canary-files-wrong-password-6e6e".to_owned(),
     );
     let purge = pb::PurgeRequest { path, password, ..Default::default() };
-    refused(client.purge(with_token(token, purge)).await.map(drop));
+    rejected(client.purge(with_token(token, purge)).await.map(drop));
     let missing = get("/gwen/canary-nothing-here-2727");
-    refused(client.get(with_token(token, missing)).await.map(drop));
+    rejected(client.get(with_token(token, missing)).await.map(drop));
     let foreign = get("/alice/canary-not-yours-4949");
-    refused(client.get(with_token(token, foreign)).await.map(drop));
+    rejected(client.get(with_token(token, foreign)).await.map(drop));
     for path in ["/gwen/canary-dots-5f5f/../x", "canary-relative-1b1b", "/gwen/canary-nul-3e3e\0"] {
-        refused(client.put(put(path, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
+        rejected(client.put(put(path, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
     }
     let stale = pb::PutRequest {
         path: "/gwen/canary-renamed-a9a9/canary-notes-5d1f.txt".to_owned(),
@@ -417,19 +417,19 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
         if_version: Some(99),
         ..Default::default()
     };
-    refused(client.put(with_token(token, stale)).await.map(drop));
+    rejected(client.put(with_token(token, stale)).await.map(drop));
     let below = format!("{notes}/canary-below-a-file-9a9a");
-    refused(client.put(put(&below, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
-    let odd = with_token("canary-token-that-is-none-7c7c", get("/gwen/canary-odd-token-5858"));
-    refused(client.get(odd).await.map(drop));
-    let unwise = pb::RegisterRequest {
+    rejected(client.put(put(&below, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
+    let bad_token = with_token("canary-token-that-is-none-7c7c", get("/gwen/canary-odd-token-5858"));
+    rejected(client.get(bad_token).await.map(drop));
+    let invalid = pb::RegisterRequest {
         name: "Canary Name That Is None 6060".to_owned(),
         password: "canary-unused-password-7171".to_owned(),
         invite: "canary-no-invite-9393".to_owned(),
     };
-    refused(client.register(unwise).await.map(drop));
+    rejected(client.register(invalid).await.map(drop));
     client.logout(with_token(token, pb::LogoutRequest {})).await.unwrap();
-    refused(client.get(with_token(token, get("/gwen/canary-logged-out-0404"))).await.map(drop));
+    rejected(client.get(with_token(token, get("/gwen/canary-logged-out-0404"))).await.map(drop));
     for canary in [
         "canary-files-password-31d6",
         "canary-folder-07aa",
@@ -503,62 +503,62 @@ fn administrate(cluster: &Cluster, canaries: &mut Canaries) {
 /// hexadecimal and base64, in all server files, metrics, exported telemetry and errors. A user name, which must be
 /// found, is the positive control.
 #[test]
-fn secrets_are_nowhere_in_any_server() {
+fn servers_leak_no_secrets() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (collector, address) = runtime.block_on(Collector::serve());
     let settings = [("OTEL_EXPORTER_OTLP_ENDPOINT", address.as_str()), ("COFFER_LOG", "debug")];
-    let mut cluster = Cluster::start_set(0, &settings).unwrap();
+    let mut cluster = Cluster::start_with_env(0, &settings).unwrap();
     let mut canaries = Canaries::default();
-    let mut places: Vec<(String, Vec<u8>)> = Vec::new();
+    let mut locations: Vec<(String, Vec<u8>)> = Vec::new();
     for error in use_the_command_line(&cluster, &mut canaries) {
-        places.push(("what the command line was told".to_owned(), error));
+        locations.push(("what the command line was told".to_owned(), error));
     }
     let errors = runtime.block_on(async {
         use_the_files_api(&channel(&cluster, &cluster.address), &mut canaries).await
     });
     for error in errors {
-        places.push(("an error of the files API".to_owned(), error));
+        locations.push(("an error of the files API".to_owned(), error));
     }
     administrate(&cluster, &mut canaries);
-    let founded = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
-    let founded: serde_json::Value = serde_json::from_slice(&founded).unwrap();
-    for process in founded["processes"].as_array().unwrap() {
+    let cluster_json = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
+    let cluster_json: serde_json::Value = serde_json::from_slice(&cluster_json).unwrap();
+    for process in cluster_json["processes"].as_array().unwrap() {
         let page = scrape(process["health"].as_str().unwrap());
-        places.push((format!("the metrics of {}", process["name"]), page.into_bytes()));
+        locations.push((format!("the metrics of {}", process["name"]), page.into_bytes()));
     }
     let status = cluster.coffer("bobby", &["status", "--json"]).unwrap();
-    places.push(("the cluster's status".to_owned(), status.into_bytes()));
+    locations.push(("the cluster's status".to_owned(), status.into_bytes()));
     cluster.stop().unwrap();
     let exported = std::mem::take(&mut *collector.0.lock());
     assert!(exported.len() > 10_000, "the collector got {} bytes", exported.len());
-    places.push(("what was exported".to_owned(), exported));
+    locations.push(("what was exported".to_owned(), exported));
 
-    let (mut kept, mut knows_users, mut audited) = (0, 0, false);
+    let (mut stored_bytes, mut knows_users, mut audited) = (0, 0, false);
     for name in cluster.processes().unwrap() {
         let mut found = Vec::new();
         all_files(&cluster.cluster_dir().join(&name), &mut found);
         for path in found {
-            let shown = path.display().to_string();
+            let display_path = path.display().to_string();
             let bytes = fs::read(&path).unwrap();
-            kept += bytes.len();
+            stored_bytes += bytes.len();
             if path.starts_with(cluster.cluster_dir().join(&name).join("data")) {
                 // Flushed tables are compressed and cannot be searched, so all data must still be in the write-ahead
                 // log.
                 let flushed =
                     ["sst", "blob"].iter().any(|end| path.extension().is_some_and(|it| it == *end));
-                assert!(!flushed || name.starts_with("storage"), "{shown} is compressed");
+                assert!(!flushed || name.starts_with("storage"), "{display_path} is compressed");
                 let mut user = Canaries::default();
-                user.form(b"gwen".to_vec(), "a user's name");
+                user.add_encoding(b"gwen".to_vec(), "a user's name");
                 knows_users += usize::from(user.found_in(&bytes).is_some());
             }
-            audited |= shown.ends_with("audit.jsonl") && !bytes.is_empty();
-            places.push((shown, bytes));
+            audited |= display_path.ends_with("audit.jsonl") && !bytes.is_empty();
+            locations.push((display_path, bytes));
         }
     }
-    for (place, bytes) in &places {
-        canaries.check(place, bytes);
+    for (location, bytes) in &locations {
+        canaries.check(location, bytes);
     }
-    assert!(kept > 3 * 2_600_000, "the servers do not even keep three copies");
+    assert!(stored_bytes > 3 * 2_600_000, "the servers do not even keep three copies");
     assert!(knows_users >= 3, "positive control failed: the user name was not found");
     assert!(audited, "there is no audit log");
 }

@@ -55,23 +55,23 @@ pub(crate) async fn cluster_id(channel: &Channel) -> ClusterId {
 /// A session proof signed by an uncertified key.
 pub(crate) fn proof(key: &SessionKey, audience: ClusterId, expires_unix_ms: u64) -> Vec<u8> {
     let certificate = CertificateHash::from_hash(coffer_model::hash::payload_hash(b"nobody's"));
-    let key_of = key.public_key();
-    SessionProof { audience, certificate, key: key_of, expires_unix_ms }.sign(key)
+    let public_key = key.public_key();
+    SessionProof { audience, certificate, key: public_key, expires_unix_ms }.sign(key)
 }
 
 #[test]
-fn what_the_gateway_refuses() {
+fn gateway_rejects_invalid_requests() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let channel = channel(&cluster, &cluster.address);
         let id = cluster_id(&channel).await;
         let key = SessionKey::generate();
-        let stranger = proof(&key, id, now_ms() + 50_000);
+        let unknown_proof = proof(&key, id, now_ms() + 50_000);
 
         // Invalid session proofs.
-        let elsewhere = ClusterId::from_bytes([1; 32]);
-        let (bytes, _): (Vec<u8>, [u8; 64]) = decode("proof", &stranger).unwrap();
+        let other_cluster = ClusterId::from_bytes([1; 32]);
+        let (bytes, _): (Vec<u8>, [u8; 64]) = decode("proof", &unknown_proof).unwrap();
         let forged = coffer_model::encoding::encode(&(bytes, [7u8; 64]));
         let rows = [
             ("rubbish", vec![1, 2, 3], "SESSION_PROOF_INVALID"),
@@ -81,10 +81,10 @@ fn what_the_gateway_refuses() {
             ("an hour fast", proof(&key, id, now_ms() + 3_600_000), "SESSION_PROOF_EXPIRED"),
             (
                 "of another cluster",
-                proof(&key, elsewhere, now_ms() + 50_000),
+                proof(&key, other_cluster, now_ms() + 50_000),
                 "SESSION_PROOF_INVALID",
             ),
-            ("of a session nobody opened", stranger.clone(), "SESSION_CLOSED"),
+            ("of a session nobody opened", unknown_proof.clone(), "SESSION_CLOSED"),
         ];
         let mut directory = DirectoryServiceClient::new(channel.clone());
         for (what, proof, expected) in rows {
@@ -92,9 +92,9 @@ fn what_the_gateway_refuses() {
                 pb::IssueWriteTicketRequest { inode: Bytes::from_static(&[1; 16]), bytes: 1 },
                 &proof,
             );
-            let refused = directory.issue_write_ticket(request).await.unwrap_err();
+            let rejected = directory.issue_write_ticket(request).await.unwrap_err();
             assert_eq!(
-                (refused.code(), reason(&refused).as_str()),
+                (rejected.code(), reason(&rejected).as_str()),
                 (Code::Unauthenticated, expected),
                 "{what}"
             );
@@ -103,8 +103,8 @@ fn what_the_gateway_refuses() {
             inode: Bytes::from_static(&[1; 16]),
             bytes: 1,
         });
-        let refused = directory.issue_write_ticket(bare).await.unwrap_err();
-        assert_eq!(reason(&refused), "SESSION_PROOF_INVALID");
+        let rejected = directory.issue_write_ticket(bare).await.unwrap_err();
+        assert_eq!(reason(&rejected), "SESSION_PROOF_INVALID");
 
         // Oversized requests and invalid chunk IDs.
         let mut chunks = ChunkServiceClient::new(channel.clone())
@@ -112,34 +112,34 @@ fn what_the_gateway_refuses() {
         let put = |chunks: Vec<Bytes>| {
             with_proof(
                 pb::PutChunksRequest { ticket: Bytes::new(), chunks, layout_version: 0 },
-                &stranger,
+                &unknown_proof,
             )
         };
-        let refused =
+        let rejected =
             chunks.put_chunks(put(vec![Bytes::from(vec![0; 2 * MESSAGE_BYTES_MAX])])).await;
-        assert_eq!(refused.unwrap_err().code(), Code::OutOfRange);
-        let refused =
+        assert_eq!(rejected.unwrap_err().code(), Code::OutOfRange);
+        let rejected =
             chunks.put_chunks(put(vec![Bytes::from(vec![0; 5 << 20])])).await.unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
-        let refused = chunks.put_chunks(put(vec![Bytes::new(); CHUNKS_PER_CALL + 1])).await;
-        assert_eq!(reason(&refused.unwrap_err()), "TOO_MANY_CHUNKS");
+        assert_eq!(rejected.code(), Code::InvalidArgument, "{rejected:?}");
+        let rejected = chunks.put_chunks(put(vec![Bytes::new(); CHUNKS_PER_CALL + 1])).await;
+        assert_eq!(reason(&rejected.unwrap_err()), "TOO_MANY_CHUNKS");
         let get = |ids: Vec<Bytes>| {
-            with_proof(pb::GetChunksRequest { ticket: Bytes::new(), chunk_ids: ids }, &stranger)
+            with_proof(pb::GetChunksRequest { ticket: Bytes::new(), chunk_ids: ids }, &unknown_proof)
         };
-        let refused = chunks.get_chunks(get(vec![Bytes::from_static(b"short")])).await;
-        assert_eq!(reason(&refused.unwrap_err()), "CHUNK_ID_INVALID");
+        let rejected = chunks.get_chunks(get(vec![Bytes::from_static(b"short")])).await;
+        assert_eq!(reason(&rejected.unwrap_err()), "CHUNK_ID_INVALID");
         let ids = vec![Bytes::from_static(&[0; 32]); RENEWALS_PER_CALL + 1];
         let renew = pb::RenewReceiptsRequest { ticket: Bytes::new(), chunk_ids: ids };
-        let refused = chunks.renew_receipts(with_proof(renew, &stranger)).await;
-        assert_eq!(reason(&refused.unwrap_err()), "TOO_MANY_CHUNKS");
+        let rejected = chunks.renew_receipts(with_proof(renew, &unknown_proof)).await;
+        assert_eq!(reason(&rejected.unwrap_err()), "TOO_MANY_CHUNKS");
         // An invalid ticket, which reaches a real storage node.
-        let refused = chunks.get_chunks(get(vec![Bytes::from_static(&[0; 32])])).await.unwrap_err();
-        assert!(reason(&refused).contains("TICKET"), "{refused:?}");
+        let rejected = chunks.get_chunks(get(vec![Bytes::from_static(&[0; 32])])).await.unwrap_err();
+        assert!(reason(&rejected).contains("TICKET"), "{rejected:?}");
 
         // An invalid submission.
         let submission = Bytes::from(vec![7; 1000]);
-        let refused = directory.submit(Request::new(pb::SubmitRequest { submission })).await;
-        assert_eq!(reason(&refused.unwrap_err()), "BUNDLE_REJECTED");
+        let rejected = directory.submit(Request::new(pb::SubmitRequest { submission })).await;
+        assert_eq!(reason(&rejected.unwrap_err()), "BUNDLE_REJECTED");
 
         // The gateway still works.
         assert_eq!(cluster_id(&channel).await, id);
@@ -148,43 +148,43 @@ fn what_the_gateway_refuses() {
 }
 
 #[test]
-fn members_and_storage_nodes_talk_to_the_cluster_only() {
+fn internal_ports_require_client_certificate() {
     let cluster = Cluster::start().unwrap();
     let status: serde_json::Value =
         serde_json::from_str(&cluster.coffer("alice", &["status", "--json"]).unwrap()).unwrap();
     let address = |of: &serde_json::Value| of["address"].as_str().unwrap().to_owned();
     let member = address(&status["members"][0]);
     let node = address(&status["nodes"][0]);
-    let for_clients = status["nodes"][0]["client_address"].as_str().unwrap().to_owned();
+    let client_address = status["nodes"][0]["client_address"].as_str().unwrap().to_owned();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         // Without a client certificate, neither server completes the TLS handshake.
         let mut client = ClusterServiceClient::new(channel(&cluster, &member));
-        let refused = client.get_status(pb::GetStatusRequest {}).await.unwrap_err();
-        let is_broken = |refused: &Status| std::error::Error::source(refused).is_some();
-        assert!(is_broken(&refused), "expected a connection error: {refused:?}");
+        let rejected = client.get_status(pb::GetStatusRequest {}).await.unwrap_err();
+        let is_broken = |rejected: &Status| std::error::Error::source(rejected).is_some();
+        assert!(is_broken(&rejected), "expected a connection error: {rejected:?}");
         let get = async |address: &str| {
             let ids = vec![Bytes::from_static(&[0; 32])];
             let get = pb::GetChunksRequest { ticket: Bytes::new(), chunk_ids: ids };
             let mut client = ChunkServiceClient::new(channel(&cluster, address));
             client.get_chunks(get).await.unwrap_err()
         };
-        let refused = get(&node).await;
-        assert!(is_broken(&refused), "expected a connection error: {refused:?}");
+        let rejected = get(&node).await;
+        assert!(is_broken(&rejected), "expected a connection error: {rejected:?}");
         // A storage node's client port requires a ticket.
-        let refused = get(&for_clients).await;
-        assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
+        let rejected = get(&client_address).await;
+        assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
         // No TLS at all.
         for address in [member, node] {
             let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
-            let refused = match endpoint.unwrap().connect().await {
+            let rejected = match endpoint.unwrap().connect().await {
                 Ok(plain) => {
                     let mut client = ClusterServiceClient::new(plain);
                     client.get_status(pb::GetStatusRequest {}).await.unwrap_err().to_string()
                 }
                 Err(error) => error.to_string(),
             };
-            assert!(!refused.is_empty());
+            assert!(!rejected.is_empty());
         }
     });
 }

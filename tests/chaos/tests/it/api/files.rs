@@ -19,7 +19,7 @@ use tonic::{Code, Request, Status};
 use crate::api::encrypted::channel;
 
 /// Timeout for a gateway to start or respond.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn files(channel: &Channel) -> FilesServiceClient<Channel> {
     FilesServiceClient::new(channel.clone())
@@ -41,9 +41,9 @@ pub(crate) fn reason(status: &Status) -> String {
 pub(crate) async fn register(channel: &Channel, name: &str) -> String {
     let password = format!("canary-password-of-{name}-31d6");
     let request = pb::RegisterRequest { name: name.to_owned(), password, invite: String::new() };
-    let made = files(channel).register(request).await.unwrap().into_inner();
-    assert_eq!(made.recovery_code.len(), 44);
-    let session = made.session.unwrap();
+    let response = files(channel).register(request).await.unwrap().into_inner();
+    assert_eq!(response.recovery_code.len(), 44);
+    let session = response.session.unwrap();
     assert_eq!(session.idle_timeout.unwrap().seconds, 900);
     session.token
 }
@@ -93,11 +93,11 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     fn start(cluster: &Cluster) -> Self {
-        Self::start_set(cluster, &[])
+        Self::start_with_env(cluster, &[])
     }
 
     /// Starts it with extra environment variables. Its standard error goes to `second-gateway-errors`.
-    pub(crate) fn start_set(cluster: &Cluster, settings: &[(&str, &str)]) -> Self {
+    pub(crate) fn start_with_env(cluster: &Cluster, settings: &[(&str, &str)]) -> Self {
         let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let (address, dir) = (free(), cluster.cluster_dir());
         let child = Command::new(coffer_binary().unwrap())
@@ -123,17 +123,17 @@ impl Drop for Gateway {
     }
 }
 
-pub(crate) async fn wait_until_served(channel: &Channel) {
+pub(crate) async fn wait_for_gateway(channel: &Channel) {
     let began = Instant::now();
     let mut client = ClusterServiceClient::new(channel.clone());
     while client.get_status(pb::GetStatusRequest {}).await.is_err() {
-        assert!(began.elapsed() < PATIENCE, "the gateway does not serve");
+        assert!(began.elapsed() < WAIT_TIMEOUT, "the gateway does not serve");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[test]
-fn a_user_in_gateway_custody_has_files_with_versions() {
+fn file_lifecycle_in_gateway_custody() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -148,7 +148,7 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         assert_eq!(put(&channel, &token, "/alice/a/b/notes", "first").await.unwrap(), 1);
         assert_eq!(put(&channel, &token, "/alice/a/b/notes", "second").await.unwrap(), 2);
         assert_eq!(get(&channel, &token, "/alice/a/b/notes").await.unwrap(), "second");
-        let named = pb::PutRequest {
+        let idempotent = pb::PutRequest {
             path: "/alice/a/once".to_owned(),
             content: Some(pb::put_request::Content::Data(Bytes::from_static(&[0xff, 0]))),
             if_version: Some(0),
@@ -156,12 +156,12 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
             ..Default::default()
         };
         for _ in 0..2 {
-            let put = client.put(with_token(&token, named.clone())).await.unwrap();
+            let put = client.put(with_token(&token, idempotent.clone())).await.unwrap();
             assert_eq!(put.into_inner().file.unwrap().version, 1, "a retry returns the same version");
         }
-        let stale = pb::PutRequest { if_version: Some(7), request_id: String::new(), ..named };
-        let refused = client.put(with_token(&token, stale)).await.unwrap_err();
-        assert_eq!(reason(&refused), "VERSION_CONFLICT");
+        let stale = pb::PutRequest { if_version: Some(7), request_id: String::new(), ..idempotent };
+        let rejected = client.put(with_token(&token, stale)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "VERSION_CONFLICT");
 
         // Versions, deleting, restoring.
         let versions = pb::FilesServiceListVersionsRequest {
@@ -178,8 +178,8 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         assert_eq!(page.into_inner().versions[0].version, 1);
         let foreign =
             pb::FilesServiceListVersionsRequest { path: "/alice/a/once".to_owned(), ..next };
-        let refused = client.list_versions(with_token(&token, foreign)).await.unwrap_err();
-        assert_eq!(reason(&refused), "PAGE_TOKEN_INVALID");
+        let rejected = client.list_versions(with_token(&token, foreign)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "PAGE_TOKEN_INVALID");
         let first = pb::RestoreRequest {
             path: "/alice/a/b/notes".to_owned(),
             version: 1,
@@ -188,12 +188,12 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         let restored = client.restore(with_token(&token, first)).await.unwrap().into_inner();
         assert_eq!(restored.file.unwrap().version, 3);
         assert_eq!(get(&channel, &token, "/alice/a/b/notes").await.unwrap(), "first");
-        let whole = pb::RemoveRequest {
+        let request_all = pb::RemoveRequest {
             path: "/alice/a".to_owned(),
             recursive: true,
             ..pb::RemoveRequest::default()
         };
-        client.remove(with_token(&token, whole)).await.unwrap();
+        client.remove(with_token(&token, request_all)).await.unwrap();
         let gone = get(&channel, &token, "/alice/a/b/notes").await.unwrap_err();
         assert_eq!((gone.code(), reason(&gone)), (Code::NotFound, "FILE_NOT_FOUND".to_owned()));
         let back = pb::RestoreRequest {
@@ -248,15 +248,15 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         assert_eq!(second.next_page_token, "");
         for other in ["/alice/a", "/"] {
             page.path = other.to_owned();
-            let refused = client.list(with_token(&token, page.clone())).await.unwrap_err();
-            assert_eq!(reason(&refused), "PAGE_TOKEN_INVALID", "{other}");
+            let rejected = client.list(with_token(&token, page.clone())).await.unwrap_err();
+            assert_eq!(reason(&rejected), "PAGE_TOKEN_INVALID", "{other}");
         }
     });
 }
 
 /// Every kind of upload keeps `modified_at` and returns the SHA-256 of the content.
 #[test]
-fn a_file_keeps_its_time_and_can_be_compared() {
+fn uploads_keep_mtime_and_return_digest() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -328,24 +328,24 @@ fn a_file_keeps_its_time_and_can_be_compared() {
             pb::MakeSymlinkRequest { path: path.clone(), target: target.clone(), base: None };
         client.make_symlink(with_token(&token, link.clone())).await.unwrap();
         let stat = pb::StatRequest { path, ..Default::default() };
-        let made = client.stat(with_token(&token, stat)).await.unwrap().into_inner().file.unwrap();
-        assert_eq!((made.kind(), made.link_target), (pb::FileKind::Symlink, target));
-        let refused = client.make_symlink(with_token(&token, link)).await.unwrap_err();
-        assert_eq!(reason(&refused), "FILE_EXISTS");
+        let response = client.stat(with_token(&token, stat)).await.unwrap().into_inner().file.unwrap();
+        assert_eq!((response.kind(), response.link_target), (pb::FileKind::Symlink, target));
+        let rejected = client.make_symlink(with_token(&token, link)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "FILE_EXISTS");
 
         // Errors carry the details needed to retry.
         let stale = pb::PutRequest { if_version: Some(7), ..put.clone() };
-        let refused = client.put(with_token(&token, stale)).await.unwrap_err();
-        let told = reason_of(&refused).unwrap();
-        assert_eq!((&*told.code, &*told.metadata["current_version"]), ("VERSION_CONFLICT", "1"));
-        let lost =
+        let rejected = client.put(with_token(&token, stale)).await.unwrap_err();
+        let details = reason_of(&rejected).unwrap();
+        assert_eq!((&*details.code, &*details.metadata["current_version"]), ("VERSION_CONFLICT", "1"));
+        let no_parent =
             pb::PutRequest { path: "/alice/no/file".to_owned(), parents: false, ..put.clone() };
-        let refused = client.put(with_token(&token, lost)).await.unwrap_err();
-        let told = reason_of(&refused).unwrap();
-        assert_eq!((&*told.code, &*told.metadata["missing"]), ("FILE_NOT_FOUND", "directory"));
-        let odd = pb::PutRequest { mode: Some(99_999), ..put };
-        let refused = client.put(with_token(&token, odd)).await.unwrap_err();
-        assert_eq!(reason(&refused), "ARGUMENT_INVALID");
+        let rejected = client.put(with_token(&token, no_parent)).await.unwrap_err();
+        let details = reason_of(&rejected).unwrap();
+        assert_eq!((&*details.code, &*details.metadata["missing"]), ("FILE_NOT_FOUND", "directory"));
+        let bad_mode = pb::PutRequest { mode: Some(99_999), ..put };
+        let rejected = client.put(with_token(&token, bad_mode)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "ARGUMENT_INVALID");
     });
 }
 
@@ -356,39 +356,39 @@ fn hex(digits: &str) -> Vec<u8> {
 
 /// The caller gets a new session, and all earlier ones end.
 #[test]
-fn a_password_is_changed_by_who_knows_it() {
+fn password_change_ends_other_sessions() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let channel = channel(&cluster, &cluster.address);
         let token = register(&channel, "alice").await;
         let old_password = "canary-password-of-alice-31d6".to_owned();
-        let elsewhere = login(&channel, "alice", &old_password).await.unwrap();
+        let other_token = login(&channel, "alice", &old_password).await.unwrap();
         put(&channel, &token, "/alice/file", "content").await.unwrap();
         let change = |old_password: &str| pb::ChangePasswordRequest {
             old_password: old_password.to_owned(),
             new_password: "another one".to_owned(),
             keep_sessions: false,
         };
-        let refused = files(&channel).change_password(with_token(&token, change("wrong"))).await;
-        assert_eq!(reason(&refused.unwrap_err()), "WRONG_PASSWORD");
+        let rejected = files(&channel).change_password(with_token(&token, change("wrong"))).await;
+        assert_eq!(reason(&rejected.unwrap_err()), "WRONG_PASSWORD");
         let change = with_token(&token, change(&old_password));
         let changed = files(&channel).change_password(change).await.unwrap().into_inner();
         let session = changed.session.unwrap();
         assert_eq!(get(&channel, &session.token, "/alice/file").await.unwrap(), "content");
-        for ended in [&token, &elsewhere] {
-            let refused = get(&channel, ended, "/alice/file").await.unwrap_err();
-            assert_eq!(refused.code(), Code::Unauthenticated);
+        for ended in [&token, &other_token] {
+            let rejected = get(&channel, ended, "/alice/file").await.unwrap_err();
+            assert_eq!(rejected.code(), Code::Unauthenticated);
         }
-        let refused = login(&channel, "alice", &old_password).await.unwrap_err();
-        assert_eq!(reason(&refused), "WRONG_PASSWORD");
+        let rejected = login(&channel, "alice", &old_password).await.unwrap_err();
+        assert_eq!(reason(&rejected), "WRONG_PASSWORD");
         login(&channel, "alice", "another one").await.unwrap();
     });
 }
 
 /// Proves S34 of docs/semantics.md: a multipart or streamed upload stores exactly the bytes sent, or nothing.
 #[test]
-fn large_files_come_in_pieces_and_go_as_streams() {
+fn multipart_and_streamed_uploads_round_trip() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -415,8 +415,8 @@ fn large_files_come_in_pieces_and_go_as_streams() {
             at = next as usize;
         }
         let gap = pb::WriteUploadRequest { offset: content.len() as u64 + 1, ..piece(0, 1) };
-        let refused = client.write_upload(with_token(&token, gap)).await.unwrap_err();
-        assert_eq!(reason(&refused), "UPLOAD_GAP");
+        let rejected = client.write_upload(with_token(&token, gap)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "UPLOAD_GAP");
         let nothing = get(&channel, &token, "/alice/pieces").await.unwrap_err();
         assert_eq!(nothing.code(), Code::NotFound, "not there before it is finished");
         let finish = |length: usize| pb::FinishUploadRequest {
@@ -444,8 +444,8 @@ fn large_files_come_in_pieces_and_go_as_streams() {
         client.write_upload(with_token(&token, some.clone())).await.unwrap();
         let abort = pb::AbortUploadRequest { upload_id };
         client.abort_upload(with_token(&token, abort)).await.unwrap();
-        let refused = client.write_upload(with_token(&token, some)).await.unwrap_err();
-        assert_eq!(reason(&refused), "UPLOAD_UNKNOWN");
+        let rejected = client.write_upload(with_token(&token, some)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "UPLOAD_UNKNOWN");
 
         // Streamed upload and download.
         use pb::put_stream_request::Part;
@@ -462,8 +462,8 @@ fn large_files_come_in_pieces_and_go_as_streams() {
         let stream = |parts: Vec<pb::PutStreamRequest>| {
             with_token(&token, futures_util::stream::iter(parts))
         };
-        let refused = client.put_stream(stream(broken)).await.unwrap_err();
-        assert_eq!(reason(&refused), "STREAM_MALFORMED");
+        let rejected = client.put_stream(stream(broken)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "STREAM_MALFORMED");
         let put = client.put_stream(stream(parts)).await.unwrap().into_inner().file.unwrap();
         assert_eq!((put.version, put.length), (1, content.len() as u64));
         for (path, offset, length) in [
@@ -492,10 +492,10 @@ fn large_files_come_in_pieces_and_go_as_streams() {
             let to = if length == 0 { content.len() } else { (offset + length) as usize };
             assert!(bytes == content[offset as usize..to], "{path} {offset}");
         }
-        let whole = pb::GetRequest { path: "/alice/pieces".to_owned(), ..Default::default() };
-        let refused = client.get(with_token(&token, whole.clone())).await.unwrap_err();
-        assert_eq!(reason(&refused), "CONTENT_TOO_LARGE");
-        let part = pb::GetRequest { offset: 1_048_570, length: 100, ..whole };
+        let request_all = pb::GetRequest { path: "/alice/pieces".to_owned(), ..Default::default() };
+        let rejected = client.get(with_token(&token, request_all.clone())).await.unwrap_err();
+        assert_eq!(reason(&rejected), "CONTENT_TOO_LARGE");
+        let part = pb::GetRequest { offset: 1_048_570, length: 100, ..request_all };
         let got = client.get(with_token(&token, part)).await.unwrap().into_inner();
         let data =
             pb::get_response::Content::Data(Bytes::copy_from_slice(&content[1_048_570..1_048_670]));
@@ -505,7 +505,7 @@ fn large_files_come_in_pieces_and_go_as_streams() {
 
 /// Proves S32, S33 of docs/semantics.md.
 #[test]
-fn a_token_opens_its_session_at_any_gateway_until_logout() {
+fn token_works_on_any_gateway_until_logout() {
     let mut cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (token, second) = runtime.block_on(async {
@@ -514,7 +514,7 @@ fn a_token_opens_its_session_at_any_gateway_until_logout() {
         put(&first, &token, "/alice/file", "content").await.unwrap();
         let gateway = Gateway::start(&cluster);
         let other = channel(&cluster, &gateway.address);
-        wait_until_served(&other).await;
+        wait_for_gateway(&other).await;
         assert_eq!(get(&other, &token, "/alice/file").await.unwrap(), "content");
 
         // Each login has its own session, and ending one does not affect the other.
@@ -530,15 +530,15 @@ fn a_token_opens_its_session_at_any_gateway_until_logout() {
         assert_eq!(get(&first, &token, "/alice/file").await.unwrap(), "content");
         let gateway = Gateway::start(&cluster);
         let other = channel(&cluster, &gateway.address);
-        wait_until_served(&other).await;
+        wait_for_gateway(&other).await;
         assert_eq!(get(&other, &token, "/alice/file").await.unwrap(), "content");
 
         files(&other).logout(with_token(&token, pb::LogoutRequest {})).await.unwrap();
         // One gateway has evicted the session. The other still caches it, but the cluster rejects it.
         for channel in [&other, &first, &first] {
-            let refused = get(channel, &token, "/alice/file").await.unwrap_err();
-            assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
-            let reason = reason(&refused);
+            let rejected = get(channel, &token, "/alice/file").await.unwrap_err();
+            assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
+            let reason = reason(&rejected);
             assert!(["TOKEN_UNKNOWN", "SESSION_ENDED"].contains(&reason.as_str()), "{reason}");
         }
         assert_eq!(get(&first, &second, "/alice/file").await.unwrap(), "content");
@@ -546,7 +546,7 @@ fn a_token_opens_its_session_at_any_gateway_until_logout() {
 }
 
 #[test]
-fn what_the_files_api_refuses() {
+fn files_api_rejects_invalid_requests() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("carol", &["register", "carol"]).unwrap();
     let dir = cluster.cluster_dir();
@@ -570,14 +570,14 @@ fn what_the_files_api_refuses() {
             ("rubbish", "TOKEN_MALFORMED"),
         ];
         for (token, expected) in rows {
-            let refused = get(&channel, token, "/alice/private").await.unwrap_err();
-            assert_eq!(refused.code(), Code::Unauthenticated);
-            assert_eq!(reason(&refused), expected);
+            let rejected = get(&channel, token, "/alice/private").await.unwrap_err();
+            assert_eq!(rejected.code(), Code::Unauthenticated);
+            assert_eq!(reason(&rejected), expected);
         }
         let request =
             pb::StatRequest { path: "/alice/private".to_owned(), ..pb::StatRequest::default() };
-        let refused = files(&channel).stat(request).await.unwrap_err();
-        assert_eq!(reason(&refused), "TOKEN_REQUIRED");
+        let rejected = files(&channel).stat(request).await.unwrap_err();
+        assert_eq!(reason(&rejected), "TOKEN_REQUIRED");
 
         // Logins: a wrong password, an unknown user, and a user in local custody.
         for (name, password, expected) in [
@@ -587,16 +587,16 @@ fn what_the_files_api_refuses() {
             ("carol", "the password of carol", "LOCAL_CUSTODY"),
             ("Not A Name", "x", "NAME_INVALID"),
         ] {
-            let refused = login(&channel, name, password).await.unwrap_err();
-            assert_eq!(reason(&refused), expected, "{name}");
+            let rejected = login(&channel, name, password).await.unwrap_err();
+            assert_eq!(reason(&rejected), expected, "{name}");
         }
         let again = pb::RegisterRequest {
             name: "alice".to_owned(),
             password: "another".to_owned(),
             invite: String::new(),
         };
-        let refused = files(&channel).register(again).await.unwrap_err();
-        assert_eq!(reason(&refused), "NAME_TAKEN");
+        let rejected = files(&channel).register(again).await.unwrap_err();
+        assert_eq!(reason(&rejected), "NAME_TAKEN");
 
         // Registration is open. An invite is accepted as `coffer order invite` prints it.
         for (name, invite, expected) in
@@ -607,8 +607,8 @@ fn what_the_files_api_refuses() {
                 password: "another".to_owned(),
                 invite: invite.to_owned(),
             };
-            let refused = files(&channel).register(request).await.err();
-            assert_eq!(refused.as_ref().map(reason).as_deref(), expected, "{name}");
+            let rejected = files(&channel).register(request).await.err();
+            assert_eq!(rejected.as_ref().map(reason).as_deref(), expected, "{name}");
         }
 
         // Paths, and other people's files.
@@ -621,31 +621,31 @@ fn what_the_files_api_refuses() {
             ("/bob/x", "NOT_YOURS"),
             ("/carol", "NOT_YOURS"),
         ] {
-            let refused = put(&channel, &alice, path, "x").await.unwrap_err();
-            assert_eq!(reason(&refused), expected, "{path:?}");
-            assert!(path.len() < 3 || !refused.message().contains(path), "{refused:?}");
+            let rejected = put(&channel, &alice, path, "x").await.unwrap_err();
+            assert_eq!(reason(&rejected), expected, "{path:?}");
+            assert!(path.len() < 3 || !rejected.message().contains(path), "{rejected:?}");
         }
         for path in ["/alice/private", "/alice"] {
-            let refused = get(&channel, &bob, path).await.unwrap_err();
+            let rejected = get(&channel, &bob, path).await.unwrap_err();
             assert_eq!(
-                (refused.code(), reason(&refused)),
+                (rejected.code(), reason(&rejected)),
                 (Code::PermissionDenied, "NOT_YOURS".to_owned())
             );
-            let refused = list(&channel, &bob, path).await.unwrap_err();
-            assert_eq!(reason(&refused), "NOT_YOURS");
+            let rejected = list(&channel, &bob, path).await.unwrap_err();
+            assert_eq!(reason(&rejected), "NOT_YOURS");
         }
         // Only the session that started an upload can use it.
         let start = pb::StartUploadRequest { path: "/alice/up".to_owned(), ..Default::default() };
         let upload = files(&channel).start_upload(with_token(&alice, start)).await.unwrap();
         let abort = pb::AbortUploadRequest { upload_id: upload.into_inner().upload_id };
-        let refused = files(&channel).abort_upload(with_token(&bob, abort)).await.unwrap_err();
-        assert_eq!(reason(&refused), "UPLOAD_UNKNOWN");
+        let rejected = files(&channel).abort_upload(with_token(&bob, abort)).await.unwrap_err();
+        assert_eq!(reason(&rejected), "UPLOAD_UNKNOWN");
     });
 }
 
 /// Four users stall their maximum number of downloads. They, and a fifth user, can still read other files.
 #[test]
-fn slow_downloads_lock_nobody_out() {
+fn slow_downloads_do_not_block_others() {
     use pb::put_stream_request::Part;
     const STREAMS: usize = 16;
     let cluster = Cluster::start().unwrap();
@@ -677,8 +677,8 @@ fn slow_downloads_lock_nobody_out() {
                 held.push(stream);
             }
             let request = pb::GetStreamRequest { path, ..Default::default() };
-            let refused = files(&slow).get_stream(with_token(&token, request)).await.unwrap_err();
-            assert_eq!(reason(&refused), "OVERLOADED");
+            let rejected = files(&slow).get_stream(with_token(&token, request)).await.unwrap_err();
+            assert_eq!(reason(&rejected), "OVERLOADED");
             tokens.push((name, token));
         }
         let other = channel(&cluster, &cluster.address);
@@ -687,7 +687,7 @@ fn slow_downloads_lock_nobody_out() {
         tokens.push(("eve", eve));
         for (name, token) in &tokens {
             let path = format!("/{name}/small");
-            let got = tokio::time::timeout(PATIENCE, get(&other, token, &path)).await;
+            let got = tokio::time::timeout(WAIT_TIMEOUT, get(&other, token, &path)).await;
             assert_eq!(got.expect("the read must not time out").unwrap(), "small");
         }
         drop(held);
@@ -702,7 +702,7 @@ fn all_files(dir: &Path, found: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn plaintext_of_gateway_custody_is_in_no_file_of_any_server() {
+fn servers_store_no_plaintext() {
     let mut cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let text = "canary-text-2b7e ".repeat(30);

@@ -13,7 +13,7 @@ use crate::api::encrypted::channel;
 use crate::api::files::{files, get, put, reason, register, with_token};
 
 #[test]
-fn the_cli_and_the_api_have_the_same_effects() {
+fn cli_and_api_messaging_interoperate() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();

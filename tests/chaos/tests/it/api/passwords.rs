@@ -17,15 +17,15 @@ use crate::api::encrypted::{channel, cluster_id};
 /// Fetches Alice's encrypted keyring and its owner, which needs no authentication.
 async fn copy_of_keyring(gateway: &Channel, cluster: ClusterId) -> (SealedKeyring, KeyringOwner) {
     let request = pb::GetKeyringRequest { name: "alice".to_owned() };
-    let answer = LoginServiceClient::new(gateway.clone()).get_keyring(request).await.unwrap();
-    let answer = answer.into_inner();
-    let proof: OpProof = decode("user record", &answer.user_proof).unwrap();
+    let response = LoginServiceClient::new(gateway.clone()).get_keyring(request).await.unwrap();
+    let response = response.into_inner();
+    let proof: OpProof = decode("user record", &response.user_proof).unwrap();
     let principal = proof.verify(&cluster, |_, _| false).unwrap().header.principal;
-    (SealedKeyring::decode(&answer.keyring).unwrap(), KeyringOwner { cluster, principal })
+    (SealedKeyring::decode(&response.keyring).unwrap(), KeyringOwner { cluster, principal })
 }
 
 /// Whether a copy of the keyring can be decrypted with this password and a fresh, unauthenticated `StartLogin`.
-async fn opens(
+async fn can_decrypt(
     gateway: &Channel,
     (keyring, owner): &(SealedKeyring, KeyringOwner),
     password: &str,
@@ -33,15 +33,15 @@ async fn opens(
     let password = Password::new(password).unwrap();
     let (state, message) = login_start(&password).unwrap();
     let request = pb::StartLoginRequest { name: "alice".to_owned(), message: message.into() };
-    let answer = LoginServiceClient::new(gateway.clone()).start_login(request).await.unwrap();
+    let response = LoginServiceClient::new(gateway.clone()).start_login(request).await.unwrap();
     let identity = LoginIdentity { cluster: owner.cluster, name: "alice".parse().unwrap() };
-    let finished = login_finish(state, &password, &answer.into_inner().message, &identity);
+    let finished = login_finish(state, &password, &response.into_inner().message, &identity);
     finished.is_ok_and(|(_, export_key)| keyring.open_with_password(owner, &export_key).is_ok())
 }
 
 /// The old password does not decrypt a copy of the keyring that was fetched before the change.
 #[test]
-fn a_changed_password_opens_no_copy_from_before() {
+fn old_password_cannot_decrypt_saved_keyring() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -49,13 +49,13 @@ fn a_changed_password_opens_no_copy_from_before() {
     let id = runtime.block_on(cluster_id(&gateway));
     let old = password("alice");
     let copy = runtime.block_on(copy_of_keyring(&gateway, id));
-    assert!(runtime.block_on(opens(&gateway, &copy, &old)), "before the change");
+    assert!(runtime.block_on(can_decrypt(&gateway, &copy, &old)), "before the change");
 
     let new = cluster.work_dir().unwrap().join("new-password");
     fs::write(&new, "another long password\n").unwrap();
     cluster.coffer("alice", &["passwd", "--new-password-file", new.to_str().unwrap()]).unwrap();
-    assert!(!runtime.block_on(opens(&gateway, &copy, &old)));
+    assert!(!runtime.block_on(can_decrypt(&gateway, &copy, &old)));
     let latest = runtime.block_on(copy_of_keyring(&gateway, id));
-    assert!(!runtime.block_on(opens(&gateway, &latest, &old)));
-    assert!(runtime.block_on(opens(&gateway, &latest, "another long password")));
+    assert!(!runtime.block_on(can_decrypt(&gateway, &latest, &old)));
+    assert!(runtime.block_on(can_decrypt(&gateway, &latest, "another long password")));
 }

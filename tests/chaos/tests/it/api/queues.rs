@@ -14,7 +14,7 @@ const PUTS: usize = 200;
 const LOGINS: usize = 9;
 
 #[test]
-fn two_hundred_puts_at_once_all_succeed() {
+fn concurrent_puts_succeed_without_starving_others() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -28,18 +28,18 @@ fn two_hundred_puts_at_once_all_succeed() {
             assert_eq!(put(&busy, &alice, &format!("/alice/{number}"), "x").await.unwrap(), 1);
             done.fetch_add(1, Ordering::Relaxed);
         });
-        let of_other = async {
+        let other_read = async {
             assert_eq!(get(&other, &bob, "/bob/file").await.unwrap(), "content");
             done.load(Ordering::Relaxed)
         };
-        let (_, done_before) = tokio::join!(join_all(puts), of_other);
+        let (_, done_before) = tokio::join!(join_all(puts), other_read);
         assert!(done_before < PUTS / 2, "bob was served after {done_before} puts of alice");
         assert_eq!(list(&busy, &alice, "/alice").await.unwrap().len(), PUTS);
     });
 }
 
 #[test]
-fn logins_at_once_all_succeed() {
+fn concurrent_logins_all_succeed() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {

@@ -16,7 +16,7 @@ use crate::api::encrypted::channel;
 
 /// A `PutRequest` from a future release.
 #[derive(Clone, PartialEq, Message)]
-struct LaterPut {
+struct FuturePut {
     #[prost(string, tag = "1")]
     path: String,
     #[prost(bytes = "bytes", optional, tag = "2")]
@@ -31,7 +31,7 @@ struct LaterPut {
 
 /// An unknown kind of stream part.
 #[derive(Clone, PartialEq, Message)]
-struct LaterPart {
+struct FuturePart {
     #[prost(bytes = "bytes", tag = "1001")]
     sparse: Bytes,
 }
@@ -63,8 +63,8 @@ async fn register(channel: &Channel) -> String {
         password: "a password".to_owned(),
         invite: String::new(),
     };
-    let made = FilesServiceClient::new(channel.clone()).register(request).await.unwrap();
-    made.into_inner().session.unwrap().token
+    let response = FilesServiceClient::new(channel.clone()).register(request).await.unwrap();
+    response.into_inner().session.unwrap().token
 }
 
 async fn content(channel: &Channel, token: &str, path: &str) -> Vec<u8> {
@@ -79,14 +79,14 @@ async fn content(channel: &Channel, token: &str, path: &str) -> Vec<u8> {
 /// Unknown extra fields are ignored. Unknown content kinds, methods and services are rejected with a useful error, and
 /// change nothing.
 #[test]
-fn a_later_client_is_understood_or_refused() {
+fn newer_client_is_served_or_rejected() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let channel = channel(&cluster, &cluster.address);
         let token = register(&channel).await;
         let method = "/coffer.v1.FilesService/Put";
-        let later = LaterPut {
+        let later = FuturePut {
             path: "/alice/file".to_owned(),
             data: Some(Bytes::from_static(b"what was put")),
             torrent: None,
@@ -96,31 +96,31 @@ fn a_later_client_is_understood_or_refused() {
         assert_eq!(put.file.unwrap().version, 1);
         assert_eq!(content(&channel, &token, "/alice/file").await, b"what was put");
 
-        let strange = LaterPut { data: None, torrent: Some("magnet:".to_owned()), ..later };
-        let refused =
-            call::<_, pb::PutResponse>(&channel, &token, method, strange).await.unwrap_err();
-        check_refused(&refused, Code::InvalidArgument, "CONTENT_MISSING", "`data` or `text`");
+        let unknown_content = FuturePut { data: None, torrent: Some("magnet:".to_owned()), ..later };
+        let rejected =
+            call::<_, pb::PutResponse>(&channel, &token, method, unknown_content).await.unwrap_err();
+        assert_rejected(&rejected, Code::InvalidArgument, "CONTENT_MISSING", "`data` or `text`");
         let read = pb::Query { query: None };
         let read = pb::ReadRequest { queries: vec![read], min_revision: 0 };
         let mut part = Vec::new();
-        LaterPart { sparse: Bytes::from_static(b"holes") }.encode(&mut part).unwrap();
+        FuturePart { sparse: Bytes::from_static(b"holes") }.encode(&mut part).unwrap();
         let part = pb::PutStreamRequest::decode(&part[..]).unwrap();
         let start = pb::StartUploadRequest { path: "/alice/file".to_owned(), ..Default::default() };
         let start = Some(pb::put_stream_request::Part::Start(start));
         let parts = vec![pb::PutStreamRequest { part: start }, part];
         let stream = with_token(&token, futures_util::stream::iter(parts));
-        let refused =
+        let rejected =
             FilesServiceClient::new(channel.clone()).put_stream(stream).await.unwrap_err();
-        check_refused(&refused, Code::InvalidArgument, "STREAM_MALFORMED", "only data");
+        assert_rejected(&rejected, Code::InvalidArgument, "STREAM_MALFORMED", "only data");
         // The rejected calls did not change the file.
         assert_eq!(content(&channel, &token, "/alice/file").await, b"what was put");
 
         for method in ["/coffer.v1.FilesService/Share", "/coffer.v2.FilesService/Put"] {
-            let answer = call::<_, pb::PutResponse>(&channel, &token, method, read.clone()).await;
-            assert_eq!(answer.unwrap_err().code(), Code::Unimplemented, "{method}");
+            let result = call::<_, pb::PutResponse>(&channel, &token, method, read.clone()).await;
+            assert_eq!(result.unwrap_err().code(), Code::Unimplemented, "{method}");
         }
         // Explicitly empty content creates an empty file.
-        let empty = LaterPut {
+        let empty = FuturePut {
             path: "/alice/empty".to_owned(),
             data: Some(Bytes::new()),
             ..Default::default()
@@ -130,8 +130,8 @@ fn a_later_client_is_understood_or_refused() {
     });
 }
 
-fn check_refused(refused: &Status, code: Code, expected: &str, says: &str) {
-    let reason = reason_of(refused).map(|reason| reason.code);
-    assert_eq!((refused.code(), reason.as_deref()), (code, Some(expected)), "{refused:?}");
-    assert!(refused.message().contains(says), "{refused:?}");
+fn assert_rejected(rejected: &Status, code: Code, expected: &str, message: &str) {
+    let reason = reason_of(rejected).map(|reason| reason.code);
+    assert_eq!((rejected.code(), reason.as_deref()), (code, Some(expected)), "{rejected:?}");
+    assert!(rejected.message().contains(message), "{rejected:?}");
 }

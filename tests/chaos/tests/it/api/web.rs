@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::api::encrypted::channel;
-use crate::api::files::{Gateway, wait_until_served};
+use crate::api::files::{Gateway, wait_for_gateway};
 
 const PAGE: &str = "https://files.example.org";
 const SETTING: &str = "COFFER_GATEWAY__WEB_ORIGINS";
@@ -37,32 +37,32 @@ async fn register(cluster: &Cluster, address: &str, name: &str) -> std::io::Resu
     );
     let sent = [head.as_bytes(), &[0], &length.to_be_bytes(), &message].concat();
     stream.write_all(&sent).await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 #[test]
-fn a_page_calls_the_gateway_that_names_its_origin() {
+fn configured_origin_can_use_grpc_web() {
     let cluster = Cluster::start().unwrap();
-    let for_pages = Gateway::start_set(&cluster, &[(SETTING, PAGE)]);
+    let web_gateway = Gateway::start_with_env(&cluster, &[(SETTING, PAGE)]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        wait_until_served(&channel(&cluster, &for_pages.address)).await;
-        let answer = register(&cluster, &for_pages.address, "alice").await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        assert!(answer.contains(&format!("access-control-allow-origin: {PAGE}")), "{answer}");
-        assert!(answer.contains("coffer_") && answer.contains("grpc-status:0"), "{answer}");
-        let answer = register(&cluster, &cluster.address, "bob").await;
-        assert!(answer.is_err(), "the other gateway speaks gRPC alone: {answer:?}");
+        wait_for_gateway(&channel(&cluster, &web_gateway.address)).await;
+        let response = register(&cluster, &web_gateway.address, "alice").await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(response.contains(&format!("access-control-allow-origin: {PAGE}")), "{response}");
+        assert!(response.contains("coffer_") && response.contains("grpc-status:0"), "{response}");
+        let response = register(&cluster, &cluster.address, "bob").await;
+        assert!(response.is_err(), "the other gateway speaks gRPC alone: {response:?}");
     });
 }
 
 #[test]
-fn a_wrong_origin_is_refused_at_the_start() {
+fn invalid_origin_fails_startup() {
     let cluster = Cluster::start().unwrap();
-    let mut gateway = Gateway::start_set(&cluster, &[(SETTING, "https://files.example.org/app")]);
+    let mut gateway = Gateway::start_with_env(&cluster, &[(SETTING, "https://files.example.org/app")]);
     assert!(!gateway.child.wait().unwrap().success());
-    let said = fs::read_to_string(cluster.cluster_dir().join("second-gateway-errors")).unwrap();
-    assert!(said.contains("web_origins") && said.contains("without a path"), "{said}");
+    let stderr = fs::read_to_string(cluster.cluster_dir().join("second-gateway-errors")).unwrap();
+    assert!(stderr.contains("web_origins") && stderr.contains("without a path"), "{stderr}");
 }

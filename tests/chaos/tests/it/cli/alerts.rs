@@ -26,7 +26,7 @@ fn admin(cluster: &Cluster) -> String {
 }
 
 #[test]
-fn a_decoy_in_a_group_home_outlives_a_rename_and_the_leader() {
+fn decoy_survives_rename_and_leader_change() {
     let mut cluster = Cluster::start().unwrap();
     let (admin, work) = (admin(&cluster), cluster.work_dir().unwrap());
     let (file, evidence) = (work.join("file"), work.join("evidence.jsonl"));
@@ -60,10 +60,10 @@ fn a_decoy_in_a_group_home_outlives_a_rename_and_the_leader() {
     assert!(findings[0]["network"].is_null(), "only administrators see other users' addresses");
     assert_eq!(listed(&json(&cluster, "bob", &["alerts"])), [""; 0]);
     let id = findings[0]["id"].as_str().unwrap();
-    let shown = alice(&["alerts", id, "--save", evidence.to_str().unwrap()]);
+    let output = alice(&["alerts", id, "--save", evidence.to_str().unwrap()]);
     assert!(
-        shown.contains("file      /team/passwords") && shown.contains("bob            read"),
-        "{shown}"
+        output.contains("file      /team/passwords") && output.contains("bob            read"),
+        "{output}"
     );
     assert_eq!(fs::read_to_string(&evidence).unwrap().lines().count(), 1);
     assert_eq!(code("bob", &["alerts", id]), 3);
@@ -121,7 +121,7 @@ fn a_decoy_in_a_group_home_outlives_a_rename_and_the_leader() {
 }
 
 #[test]
-fn the_command_that_sync_prints_undoes_ransomware() {
+fn printed_restore_command_undoes_ransomware() {
     let cluster = Cluster::start().unwrap();
     let folder = cluster.work_dir().unwrap().join("docs");
     fs::create_dir(&folder).unwrap();
@@ -170,7 +170,7 @@ fn the_command_that_sync_prints_undoes_ransomware() {
 }
 
 #[test]
-fn client_reports_a_rolled_back_cluster() {
+fn client_reports_rolled_back_cluster() {
     let mut cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let (dir, copy) = (cluster.cluster_dir(), cluster.work_dir().unwrap().join("copy"));
@@ -184,8 +184,8 @@ fn client_reports_a_rolled_back_cluster() {
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&copy, &dir).unwrap();
     cluster.start_again().unwrap();
-    let refused = cluster.run("alice", &["ls", "/alice"]).unwrap();
-    assert_eq!(refused.status.code(), Some(10));
+    let rejected = cluster.run("alice", &["ls", "/alice"]).unwrap();
+    assert_eq!(rejected.status.code(), Some(10));
     let findings = wait_for("the finding", || {
         let findings =
             listed(&json(&cluster, "operator", &["alerts", "--admin-key", &admin(&cluster)]));
@@ -193,7 +193,7 @@ fn client_reports_a_rolled_back_cluster() {
     });
     assert_eq!(findings.unwrap(), ["rolled_back user alice active"]);
 
-    let message = String::from_utf8(refused.stderr).unwrap();
+    let message = String::from_utf8(rejected.stderr).unwrap();
     let file = message.split("(evidence: ").nth(1).and_then(|rest| rest.split(')').next());
     let file = file.unwrap_or_else(|| panic!("{message}"));
     let proven = json(&cluster, "anybody", &["proof", "show", file]);
@@ -205,6 +205,6 @@ fn client_reports_a_rolled_back_cluster() {
 
     assert_eq!(cluster.run("alice", &["verify", "/alice"]).unwrap().status.code(), Some(10));
     cluster.coffer("alice", &["proof", "dismiss"]).unwrap();
-    cluster.wait_until_whole("alice").unwrap();
+    cluster.wait_until_healthy("alice").unwrap();
     assert_eq!(json(&cluster, "alice", &["verify", "/alice"])["confirmed_by_all"], true);
 }

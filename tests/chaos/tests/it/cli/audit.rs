@@ -25,15 +25,15 @@ fn admin(cluster: &Cluster) -> String {
 }
 
 /// Polls the audit log until a row matches `is_expected`. Events take about a second to arrive.
-fn rows(
+fn wait_for_rows(
     cluster: &Cluster,
     user: &str,
     args: &[&str],
-    is_there: impl Fn(&Value) -> bool,
+    is_expected: impl Fn(&Value) -> bool,
 ) -> Vec<Value> {
     wait_for("lines of the audit log", || {
         let rows = json(cluster, user, args);
-        Ok(rows.iter().any(&is_there).then_some(rows))
+        Ok(rows.iter().any(&is_expected).then_some(rows))
     })
     .unwrap()
 }
@@ -41,7 +41,7 @@ fn rows(
 /// The owner of a home sees who deleted a file, with a signature. An administrator also sees the address, and other
 /// users see nothing.
 #[test]
-fn the_owner_learns_who_deleted_a_file() {
+fn owner_sees_who_deleted_file() {
     let cluster = Cluster::start().unwrap();
     let note = cluster.work_dir().unwrap().join("note");
     fs::write(&note, "kept").unwrap();
@@ -55,39 +55,39 @@ fn the_owner_learns_who_deleted_a_file() {
     assert!(!cluster.run("carol", &["ls", "/alice/team"]).unwrap().status.success());
 
     let is_bobs = |row: &Value| row["action"] == "deleted" && !row["event"].is_null();
-    let told = rows(&cluster, "alice", &["/alice/team/plan"], is_bobs);
-    let deleted = told.iter().find(|row| row["action"] == "deleted").unwrap();
+    let events = wait_for_rows(&cluster, "alice", &["/alice/team/plan"], is_bobs);
+    let deleted = events.iter().find(|row| row["action"] == "deleted").unwrap();
     assert_eq!((&deleted["user"], &deleted["signed"]), (&"bob".into(), &true.into()));
     assert!(deleted["from"].is_null() && deleted["program"].is_null(), "{deleted}");
-    let written = told.iter().find(|row| row["action"] == "written").unwrap();
+    let written = events.iter().find(|row| row["action"] == "written").unwrap();
     assert_eq!(written["from"], "127.0.0.1");
     assert!(written["program"].as_str().unwrap().starts_with("coffer/"));
 
     let admin = admin(&cluster);
-    let all = rows(&cluster, "alice", &["/alice/team/plan", "--admin", &admin], is_bobs);
+    let all = wait_for_rows(&cluster, "alice", &["/alice/team/plan", "--admin", &admin], is_bobs);
     let deleted = all.iter().find(|row| row["action"] == "deleted").unwrap();
     assert_eq!(deleted["from"], "127.0.0.1");
 
     // A user can see that an administrator has read their events.
     json(&cluster, "alice", &["--admin", &admin, "--user", "bob"]);
-    rows(&cluster, "bob", &["--action", "list_events"], |row| row["event"]["object"] == "user bob");
+    wait_for_rows(&cluster, "bob", &["--action", "list_events"], |row| row["event"]["object"] == "user bob");
     assert!(json(&cluster, "carol", &["--all"]).iter().all(|row| row["user"] != "bob"));
-    let refused = cluster.run("carol", &["audit", "log", "/alice/team/plan"]).unwrap();
-    assert!(!refused.status.success(), "{refused:?}");
+    let rejected = cluster.run("carol", &["audit", "log", "/alice/team/plan"]).unwrap();
+    assert!(!rejected.status.success(), "{rejected:?}");
 }
 
 /// All processes log the events of one command under the same trace ID.
 #[test]
-fn lines_of_one_command_are_joined() {
+fn events_of_one_command_share_trace_id() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let file = cluster.work_dir().unwrap().join("file");
     fs::write(&file, vec![3; 200_000]).unwrap();
     let put = ["--verbose", "--path", "gateway", "put", file.to_str().unwrap(), "/alice/file"];
-    let told = String::from_utf8(cluster.run("alice", &put).unwrap().stderr).unwrap();
-    let trace = told.lines().find_map(|line| line.strip_prefix("trace ")).unwrap().to_owned();
-    let made = rows(&cluster, "alice", &["--trace", &trace], |row| row["action"] == "create");
-    assert!(made.iter().all(|row| row["event"]["trace_id"] == *trace), "{made:?}");
+    let stderr = String::from_utf8(cluster.run("alice", &put).unwrap().stderr).unwrap();
+    let trace = stderr.lines().find_map(|line| line.strip_prefix("trace ")).unwrap().to_owned();
+    let created = wait_for_rows(&cluster, "alice", &["--trace", &trace], |row| row["action"] == "create");
+    assert!(created.iter().all(|row| row["event"]["trace_id"] == *trace), "{created:?}");
     let has_line = |process: &&str| {
         let path = cluster.cluster_dir().join(process).join("audit.jsonl");
         fs::read_to_string(path).unwrap().contains(&trace)
@@ -101,7 +101,7 @@ fn lines_of_one_command_are_joined() {
 
 /// Runs every kind of op except `stage`, which needs a very large file.
 #[test]
-fn every_kind_of_change_is_written_down() {
+fn every_op_kind_is_audited() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     let (note, password) = (work.join("note"), work.join("password"));
@@ -147,15 +147,15 @@ fn every_kind_of_change_is_written_down() {
         let content = Some(pb::put_request::Content::Text("one".to_owned()));
         let path = "/carol/a".to_owned();
         let put = pb::PutRequest { path: path.clone(), content, ..Default::default() };
-        let made = files.put(with_token(&token, put)).await.unwrap().into_inner().file.unwrap();
-        let remove = pb::RemoveRequest { path, if_etag: Some(made.etag), ..Default::default() };
+        let created = files.put(with_token(&token, put)).await.unwrap().into_inner().file.unwrap();
+        let remove = pb::RemoveRequest { path, if_etag: Some(created.etag), ..Default::default() };
         files.remove(with_token(&token, remove)).await.unwrap();
     });
 
     let admin = admin(&cluster);
     let missing = |rows: &[Value]| -> BTreeSet<&str> {
-        let is_there = |verb: &&str| rows.iter().any(|row| row["action"] == **verb);
-        Op::VERBS.into_iter().filter(|verb| *verb != "stage" && !is_there(verb)).collect()
+        let is_logged = |verb: &&str| rows.iter().any(|row| row["action"] == **verb);
+        Op::VERBS.into_iter().filter(|verb| *verb != "stage" && !is_logged(verb)).collect()
     };
     let mut last = BTreeSet::new();
     let found = wait_for("a line of each kind of change", || {
@@ -175,19 +175,19 @@ fn every_kind_of_change_is_written_down() {
 fn incomplete_audit_results_are_reported() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    for (option, value, told) in [
+    for (option, value, expected) in [
         ("--action", "delete", "unknown audit action `delete`"),
         ("--trace", "7", "invalid trace ID `7`"),
         ("--until", "1990-01-01", "--until must be later than --since"),
     ] {
-        let refused = cluster.run("alice", &["audit", "log", option, value]).unwrap();
-        let text = String::from_utf8(refused.stderr).unwrap();
-        assert!(!refused.status.success() && text.contains(told), "{text}");
+        let rejected = cluster.run("alice", &["audit", "log", option, value]).unwrap();
+        let text = String::from_utf8(rejected.stderr).unwrap();
+        assert!(!rejected.status.success() && text.contains(expected), "{text}");
     }
 
     let path = "/alice/a  from 192.0.2.1";
     cluster.coffer("alice", &["mkdir", path]).unwrap();
-    rows(&cluster, "alice", &[], |row| row["about"][0] == path);
+    wait_for_rows(&cluster, "alice", &[], |row| row["about"][0] == path);
     let lines = cluster.coffer("alice", &["audit", "log"]).unwrap();
     assert!(lines.contains(&format!("\"{path}\"  from 127.0.0.1")), "{lines}");
 
@@ -206,13 +206,13 @@ fn incomplete_audit_results_are_reported() {
 
 /// Verification detects a changed or removed line in a member's audit file.
 #[test]
-fn changed_lines_are_found() {
+fn verify_detects_tampered_events() {
     let mut cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     cluster.coffer("alice", &["mkdir", "/alice/secret-plans"]).unwrap();
     let admin = admin(&cluster);
-    let is_made = |row: &Value| row["action"] == "create";
-    rows(&cluster, "alice", &["--admin", &admin], is_made);
+    let is_create = |row: &Value| row["action"] == "create";
+    wait_for_rows(&cluster, "alice", &["--admin", &admin], is_create);
     // Each member appends a hash of its events when it stops.
     cluster.stop().unwrap();
     let files: Vec<PathBuf> = cluster
@@ -256,7 +256,7 @@ fn changed_lines_are_found() {
 
 /// Access changes are described, and denials are distinct from failures, as soon as a command returns.
 #[test]
-fn changes_of_access_and_denials_stand_out() {
+fn access_changes_and_denials_are_distinguished() {
     let cluster = Cluster::start().unwrap();
     let note = cluster.work_dir().unwrap().join("note");
     fs::write(&note, "text").unwrap();
@@ -271,10 +271,10 @@ fn changes_of_access_and_denials_stand_out() {
     cluster.coffer("bob", &["cat", "/alice/d/f"]).unwrap();
     alice(&["unshare", "/alice/d", "bob"]);
     let shares = alice(&["audit", "log", "--action", "share"]);
-    for (line, told) in
+    for (line, expected) in
         shares.lines().zip([", bob as reader ", ", bob as writer until 2", ", revoked bob "])
     {
-        assert!(line.contains(told), "{shares}");
+        assert!(line.contains(expected), "{shares}");
     }
     assert_eq!(shares.lines().count(), 3, "{shares}");
     assert_eq!(json(&cluster, "alice", &["--action", "unshare"])[0]["revoked"][0], "bob");
@@ -288,7 +288,7 @@ fn changes_of_access_and_denials_stand_out() {
         .unwrap();
     peer.kill().unwrap();
     peer.wait().unwrap();
-    let watched = rows(&cluster, "bob", &["--all"], |row| row["action"] == "watch_peers");
+    let watched = wait_for_rows(&cluster, "bob", &["--all"], |row| row["action"] == "watch_peers");
     assert!(
         watched.iter().all(|row| row["action"] != "watch_peers" || row["decision"] == "allowed"),
         "{watched:?}"
@@ -303,10 +303,10 @@ fn changes_of_access_and_denials_stand_out() {
             .status
             .success()
     );
-    for (option, told) in
+    for (option, expected) in
         [("--denied", " denied (DENIED)"), ("--failed", " failed (QUOTA_EXCEEDED)")]
     {
         let lines = alice(&["audit", "log", option]);
-        assert!(!lines.is_empty() && lines.lines().all(|line| line.contains(told)), "{lines}");
+        assert!(!lines.is_empty() && lines.lines().all(|line| line.contains(expected)), "{lines}");
     }
 }

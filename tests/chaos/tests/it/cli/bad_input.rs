@@ -12,7 +12,7 @@ fn error_of(output: &Output) -> String {
 }
 
 #[test]
-fn what_the_command_line_refuses() {
+fn invalid_commands_return_stable_exit_codes() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     let file = work.join("file");
@@ -77,7 +77,7 @@ fn what_the_command_line_refuses() {
 }
 
 #[test]
-fn passwords_users_and_sessions() {
+fn account_errors_return_stable_exit_codes() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -102,7 +102,7 @@ fn passwords_users_and_sessions() {
 }
 
 #[test]
-fn a_configuration_with_three_faults_reports_all_three() {
+fn all_configuration_errors_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("config.toml");
     fs::write(
@@ -126,7 +126,7 @@ fn a_configuration_with_three_faults_reports_all_three() {
 }
 
 #[test]
-fn a_volume_of_another_cluster_is_refused() {
+fn foreign_volume_is_rejected() {
     let mut first = Cluster::start().unwrap();
     let mut second = Cluster::start().unwrap();
     first.stop().unwrap();

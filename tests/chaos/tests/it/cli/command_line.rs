@@ -7,7 +7,7 @@ use coffer_chaos::Cluster;
 
 /// Proves S5, S15, S17 of docs/semantics.md.
 #[test]
-fn a_day_with_coffer() {
+fn basic_commands_work_end_to_end() {
     let mut cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     let code = cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -82,7 +82,7 @@ fn a_day_with_coffer() {
 }
 
 #[test]
-fn looking_through_a_tree() {
+fn tree_find_du_and_df_report_contents() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -110,22 +110,22 @@ fn looking_through_a_tree() {
     assert_eq!(lines(&["find", "--type", "l"]), ["/alice/tree/zlink"]);
     assert_eq!(lines(&["find", "--min-size", "71"]), both[..1]);
     assert_eq!(lines(&["find", "--type", "f", "--max-size", "7"]), ["/alice/tree/notes.txt"]);
-    let refused = cluster.run("alice", &["find", "--name", "[a"]).unwrap();
-    assert_eq!(refused.status.code(), Some(11), "{refused:?}");
+    let rejected = cluster.run("alice", &["find", "--name", "[a"]).unwrap();
+    assert_eq!(rejected.status.code(), Some(11), "{rejected:?}");
 
     assert_eq!(lines(&["du", "-s", "/alice/tree"]), ["5086  /alice/tree"]);
     let sums = ["5070  /alice/tree/photos/2026", "5070  /alice/tree/photos", "5086  /alice/tree"];
     assert_eq!(lines(&["du", "/alice/tree"]), sums);
     assert_eq!(lines(&["du", "/alice/tree/notes.txt"]), ["7  /alice/tree/notes.txt"]);
-    let room: serde_json::Value = serde_json::from_str(&coffer(&["df", "--json"])).unwrap();
-    let nodes = room["nodes"].as_array().unwrap();
+    let space: serde_json::Value = serde_json::from_str(&coffer(&["df", "--json"])).unwrap();
+    let nodes = space["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 3);
-    assert!(nodes.iter().all(|node| node["capacity_bytes"].as_u64() > Some(0)), "{room}");
+    assert!(nodes.iter().all(|node| node["capacity_bytes"].as_u64() > Some(0)), "{space}");
 }
 
 /// Proves S30 of docs/semantics.md.
 #[test]
-fn a_lost_password_is_replaced_with_the_recovery_code() {
+fn recovery_code_resets_password() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     let file = |name: &str, text: &str| {
@@ -183,7 +183,7 @@ fn a_lost_password_is_replaced_with_the_recovery_code() {
 /// leaves them open.
 /// Proves S30, S65 of docs/semantics.md.
 #[test]
-fn new_keys_end_other_sessions_and_nothing_else() {
+fn new_keys_end_only_other_sessions() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     let file = |name: &str, text: &str| {
@@ -209,9 +209,9 @@ fn new_keys_end_other_sessions_and_nothing_else() {
     let before = cluster.coffer("bob", &["fingerprint", "alice"]).unwrap();
     let args =
         ["passwd", "--new-keys", "--json", "--password-file", &new, "--new-password-file", &newer];
-    let told: serde_json::Value =
+    let output: serde_json::Value =
         serde_json::from_str(&cluster.coffer("alice", &args).unwrap()).unwrap();
-    assert!(told["recovery_code"].is_string(), "{told}");
+    assert!(output["recovery_code"].is_string(), "{output}");
     assert_eq!(read("elsewhere").status.code(), Some(8));
     for user in ["alice", "bob"] {
         assert_eq!(read(user).stdout, b"kept", "{user}");
@@ -224,7 +224,7 @@ fn new_keys_end_other_sessions_and_nothing_else() {
 }
 
 #[test]
-fn a_password_is_changed_and_the_old_one_opens_nothing() {
+fn old_password_fails_after_change() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -236,8 +236,8 @@ fn a_password_is_changed_and_the_old_one_opens_nothing() {
     fs::write(&note, "kept").unwrap();
     cluster.coffer("alice", &["put", note.to_str().unwrap(), "/alice/note"]).unwrap();
 
-    let refused = ["passwd", "--password-file", wrong, "--new-password-file", new];
-    assert_eq!(cluster.run("alice", &refused).unwrap().status.code(), Some(7));
+    let rejected = ["passwd", "--password-file", wrong, "--new-password-file", new];
+    assert_eq!(cluster.run("alice", &rejected).unwrap().status.code(), Some(7));
     cluster.coffer("alice", &["passwd", "--new-password-file", new]).unwrap();
     // The current session continues, and new logins need the new password.
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/note"]).unwrap(), "kept");

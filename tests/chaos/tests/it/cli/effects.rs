@@ -15,7 +15,7 @@ fn commands_announce_who_gains_access() {
         assert!(output.status.success(), "{line}: {stderr}");
         (stdout, stderr)
     };
-    let told = |line: &str| -> Value {
+    let json_of = |line: &str| -> Value {
         serde_json::from_str(run(&format!("{line} --json")).0.lines().last().unwrap()).unwrap()
     };
     cluster.coffer("bob", &["register", "bob"]).unwrap();
@@ -29,20 +29,20 @@ fn commands_announce_who_gains_access() {
         ("mv /alice/p/hr/b /alice/p", "/alice/p/b"),
         ("restore /alice/p/hr/c --to /alice/p", "/alice/p/c"),
     ] {
-        let planned = told(&format!("{line} --dry-run"));
+        let planned = json_of(&format!("{line} --dry-run"));
         assert_eq!(planned["access"], json!([{ "path": to, "gained": ["bob"], "lost": [] }]));
         assert!(cluster.coffer("alice", &["stat", to]).is_err());
         assert!(run(line).1.contains(&format!("{to}: bob will gain access")));
     }
-    assert_eq!(told("cp -r /alice/p/hr /alice/p/hr2")["restricted"], json!(["/alice/p/hr2"]));
+    assert_eq!(json_of("cp -r /alice/p/hr /alice/p/hr2")["restricted"], json!(["/alice/p/hr2"]));
 
-    let rollback = format!("restore --at @{} /alice/p", told("status")["revision"]);
+    let rollback = format!("restore --at @{} /alice/p", json_of("status")["revision"]);
     run("mv /alice/p/a /alice/p/hr/moved");
-    assert_eq!(told(&format!("{rollback} --yes --dry-run"))["access"][0]["gained"][0], "bob");
-    let (_, said) = run(&format!("{rollback} --yes"));
-    assert!(said.find("bob will gain access").unwrap() < said.find("revision before").unwrap());
+    assert_eq!(json_of(&format!("{rollback} --yes --dry-run"))["access"][0]["gained"][0], "bob");
+    let (_, messages) = run(&format!("{rollback} --yes"));
+    assert!(messages.find("bob will gain access").unwrap() < messages.find("revision before").unwrap());
     run("mkdir /alice/p/later");
-    run(said.split("to undo: coffer ").nth(1).unwrap().trim());
+    run(messages.split("to undo: coffer ").nth(1).unwrap().trim());
     run("stat /alice/p/hr/moved");
     run("stat /alice/p/later");
 }

@@ -17,7 +17,7 @@ use serde_json::Value;
 /// One failing operand does not stop the others, directories keep their names, a file over quota is not uploaded, and a
 /// password file may have a BOM and CRLF.
 #[test]
-fn commands_take_what_people_type() {
+fn commands_accept_common_input() {
     let cluster = Cluster::start_in_one_process().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();
@@ -64,22 +64,22 @@ fn commands_take_what_people_type() {
     let users = ["--json", "users", "--dir", dir.to_str().unwrap()];
     let users: Vec<Value> =
         serde_json::from_str(&cluster.coffer("operator", &users).unwrap()).unwrap();
-    let told = |user: &Value| (user["name"].clone(), user["quota_bytes"].clone());
+    let printed = |user: &Value| (user["name"].clone(), user["quota_bytes"].clone());
     let expected = [("alice".into(), (1 << 20).into()), ("carol".into(), Value::Null)];
-    assert_eq!(users.iter().map(told).collect::<Vec<_>>(), expected);
+    assert_eq!(users.iter().map(printed).collect::<Vec<_>>(), expected);
     assert!(users[0]["used_bytes"].as_u64() > users[1]["used_bytes"].as_u64(), "{users:?}");
     fs::write(work.join("big"), noise(1, 8 << 20)).unwrap();
     let big = ["--verbose", "--json", "put", &at("big"), "/alice/big"];
     let output = cluster.run("alice", &big).unwrap();
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(6), "{told}");
-    let ways = told.lines().find(|line| line.contains("fallen_back")).unwrap();
-    let ways: Value = serde_json::from_str(ways).unwrap();
-    assert_eq!((&ways["direct"]["bytes"], &ways["gateway"]["bytes"]), (&0.into(), &0.into()));
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(6), "{printed}");
+    let routes = printed.lines().find(|line| line.contains("fallen_back")).unwrap();
+    let routes: Value = serde_json::from_str(routes).unwrap();
+    assert_eq!((&routes["direct"]["bytes"], &routes["gateway"]["bytes"]), (&0.into(), &0.into()));
 
     fs::write(work.join("password"), "\u{feff}four plain words\r\n").unwrap();
-    let of_file = ["register", "bob", "--password-file", &at("password")];
-    cluster.coffer("bob", &of_file).unwrap();
+    let register_args = ["register", "bob", "--password-file", &at("password")];
+    cluster.coffer("bob", &register_args).unwrap();
     let mut typed = cluster.command("bob", &["login", "bob"]).unwrap();
     let typed = typed.env("COFFER_PASSWORD", "four plain words").output().unwrap();
     assert!(typed.status.success(), "{typed:?}");
@@ -92,15 +92,15 @@ fn commands_take_what_people_type() {
     let open = wait_for("all three sessions", || {
         let open = cluster.coffer("elsewhere", &["--json", "session", "list"])?;
         let open: Vec<Value> = serde_json::from_str(&open)?;
-        let is_told = open.iter().all(|session| session["program"].is_string());
-        Ok((is_told && open.len() >= 3).then_some(open.len()))
+        let has_details = open.iter().all(|session| session["program"].is_string());
+        Ok((has_details && open.len() >= 3).then_some(open.len()))
     });
     assert_eq!(open.unwrap(), 3);
 }
 
 /// Includes a directory whose configuration has absolute paths.
 #[test]
-fn the_folder_of_a_cluster_can_be_moved() {
+fn cluster_directory_can_be_moved() {
     let work = tempfile::tempdir().unwrap();
     let start_and_stop = |name: &str| {
         let mut dev = Command::new(coffer_binary().unwrap());
@@ -112,8 +112,8 @@ fn the_folder_of_a_cluster_can_be_moved() {
         let is_ready = lines.any(|line| line.unwrap().starts_with("Ctrl-C"));
         let mut second = Command::new(coffer_binary().unwrap());
         let second = second.args(["dev", "--dir"]).arg(work.path().join(name)).output().unwrap();
-        let told = String::from_utf8(second.stderr).unwrap();
-        assert!(told.contains("another `coffer dev` is already running in"), "{told}");
+        let printed = String::from_utf8(second.stderr).unwrap();
+        assert!(printed.contains("another `coffer dev` is already running in"), "{printed}");
         let pid = Pid::from_raw(i32::try_from(dev.id()).unwrap()).unwrap();
         // It may have exited already.
         let _ = kill_process(pid, Signal::INT);
@@ -162,7 +162,7 @@ fn closed_output_pipes_do_not_crash_commands() {
 
 /// Such names round-trip, and listings escape them, so they cannot inject terminal sequences or lines.
 #[test]
-fn names_with_control_characters() {
+fn control_characters_in_names_round_trip() {
     let cluster = Cluster::start_in_one_process().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();
@@ -195,22 +195,22 @@ fn names_with_control_characters() {
 }
 
 #[test]
-fn programs_are_told_in_json() {
+fn results_and_errors_are_json() {
     let cluster = Cluster::start_in_one_process().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();
     fs::write(work.join("file"), "content").unwrap();
     let file = work.join("file").to_str().unwrap().to_owned();
-    let told = |args: &[&str]| -> Value {
+    let json_of = |args: &[&str]| -> Value {
         let output = cluster.coffer("alice", &[&["--json"], args].concat()).unwrap();
         serde_json::from_str(&output).unwrap()
     };
-    assert_eq!(told(&["mkdir", "/alice/a"])["path"], "/alice/a");
-    assert_eq!(told(&["put", &file, "/alice/a/"])["path"], "/alice/a/file");
-    assert_eq!(told(&["cp", "/alice/a/file", "/alice/b"])["path"], "/alice/b");
-    let moved = told(&["mv", "/alice/b", "/alice/a"]);
+    assert_eq!(json_of(&["mkdir", "/alice/a"])["path"], "/alice/a");
+    assert_eq!(json_of(&["put", &file, "/alice/a/"])["path"], "/alice/a/file");
+    assert_eq!(json_of(&["cp", "/alice/a/file", "/alice/b"])["path"], "/alice/b");
+    let moved = json_of(&["mv", "/alice/b", "/alice/a"]);
     assert_eq!((&moved["from"], &moved["path"]), (&"/alice/b".into(), &"/alice/a/b".into()));
-    assert_eq!(told(&["rm", "/alice/a/b"])["path"], "/alice/a/b");
+    assert_eq!(json_of(&["rm", "/alice/a/b"])["path"], "/alice/a/b");
 
     let fails = |args: &[&str]| -> (i32, Vec<Value>) {
         let output = cluster.run("alice", &[&["--json"], args].concat()).unwrap();
@@ -243,7 +243,7 @@ fn programs_are_told_in_json() {
 
 /// A successful sync exits with 0, reports skipped items and leaves excluded ones alone.
 #[test]
-fn nightly_runs_tell_what_they_pass_over() {
+fn sync_reports_skipped_and_keeps_excluded() {
     let cluster = Cluster::start_in_one_process().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();
@@ -255,7 +255,7 @@ fn nightly_runs_tell_what_they_pass_over() {
     let _socket = UnixListener::bind(home.join("socket")).unwrap();
     symlink("docs/build/file", home.join("link")).unwrap();
     let source = home.to_str().unwrap();
-    let chosen = ["--exclude", "cache", "--exclude", "/docs/build", "-x"];
+    let filters = ["--exclude", "cache", "--exclude", "/docs/build", "-x"];
     let sync = |args: &[&str]| {
         let output =
             cluster.run("alice", &[&["sync", "--yes", "--delete"], args].concat()).unwrap();
@@ -263,8 +263,8 @@ fn nightly_runs_tell_what_they_pass_over() {
         String::from_utf8(output.stdout).unwrap() + &String::from_utf8(output.stderr).unwrap()
     };
     cluster.coffer("alice", &["mkdir", "-p", "/alice/home/cache"]).unwrap();
-    let told = sync(&[&[source, "/alice/home"], &chosen[..]].concat());
-    assert!(told.contains("socket: skipped"), "{told}");
+    let printed = sync(&[&[source, "/alice/home"], &filters[..]].concat());
+    assert!(printed.contains("socket: skipped"), "{printed}");
     let stored = cluster.coffer("alice", &["find", "/alice/home"]).unwrap();
     let expected = ["", "/cache", "/docs", "/link"].map(|path| format!("/alice/home{path}"));
     let stored: BTreeSet<&str> = stored.lines().collect();
@@ -274,7 +274,7 @@ fn nightly_runs_tell_what_they_pass_over() {
         "what is excluded is not deleted"
     );
     // The reverse sync deletes no excluded item either.
-    sync(&[&["/alice/home", source], &chosen[..]].concat());
+    sync(&[&["/alice/home", source], &filters[..]].concat());
     assert!(home.join("socket").exists() && home.join("docs/cache/file").exists());
     cluster
         .coffer("alice", &["get", "/alice/home/link", work.join("one").to_str().unwrap()])
@@ -301,17 +301,17 @@ fn nightly_runs_tell_what_they_pass_over() {
 }
 
 #[test]
-fn a_file_that_changes_while_it_is_read_is_named() {
+fn put_warns_about_changing_file() {
     let cluster = Cluster::start_in_one_process().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let path = cluster.work_dir().unwrap().join("database");
     fs::write(&path, noise(1, 8 << 20)).unwrap();
     let put = || cluster.run("alice", &["put", path.to_str().unwrap(), "/alice/database"]).unwrap();
-    let told = |output: &std::process::Output| {
+    let has_warning = |output: &std::process::Output| {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stderr).contains("changed while it was being read")
     };
-    assert!(!told(&put()));
+    assert!(!has_warning(&put()));
     let is_stored = AtomicBool::new(false);
     let output = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -325,7 +325,7 @@ fn a_file_that_changes_while_it_is_read_is_named() {
         is_stored.store(true, Ordering::Relaxed);
         output
     });
-    assert!(told(&output), "{output:?}");
+    assert!(has_warning(&output), "{output:?}");
 }
 
 /// A waiting command prints the server's address, and `doctor` explains a revoked session.
@@ -345,11 +345,11 @@ fn waits_and_ended_sessions_are_explained() {
     });
     let other = other.unwrap();
     cluster.coffer("alice", &["session", "end", &other["id"].as_str().unwrap()[..8]]).unwrap();
-    let refused = cluster.run("elsewhere", &["ls", "/alice"]).unwrap();
-    assert_eq!(refused.status.code(), Some(8), "{refused:?}");
-    let looked = cluster.run("elsewhere", &["doctor"]).unwrap();
-    let told = String::from_utf8(looked.stdout).unwrap();
-    assert!(told.contains("rejected the session of alice"), "{told}");
+    let rejected = cluster.run("elsewhere", &["ls", "/alice"]).unwrap();
+    assert_eq!(rejected.status.code(), Some(8), "{rejected:?}");
+    let doctor = cluster.run("elsewhere", &["doctor"]).unwrap();
+    let printed = String::from_utf8(doctor.stdout).unwrap();
+    assert!(printed.contains("rejected the session of alice"), "{printed}");
     assert!(cluster.run("alice", &["ls", "/alice"]).unwrap().status.success());
 
     cluster.stop().unwrap();
@@ -367,7 +367,7 @@ fn waits_and_ended_sessions_are_explained() {
 
 /// An untrusted gateway alone fails immediately. If another listed gateway is still starting, the client waits for it.
 #[test]
-fn a_gateway_that_is_not_trusted_ends_no_wait_for_another() {
+fn untrusted_gateway_does_not_prevent_failover() {
     let cluster = Cluster::start().unwrap();
     let foreign = Cluster::start_in_one_process().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -376,18 +376,18 @@ fn a_gateway_that_is_not_trusted_ends_no_wait_for_another() {
         command.env("COFFER_SERVER", servers).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().unwrap()
     };
-    let refused = list(&foreign.address).wait_with_output().unwrap();
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && told.contains("the cluster's CA certificate"), "{told}");
+    let rejected = list(&foreign.address).wait_with_output().unwrap();
+    let printed = String::from_utf8(rejected.stderr).unwrap();
+    assert!(!rejected.status.success() && printed.contains("the cluster's CA certificate"), "{printed}");
 
     cluster.stop_process("gateway").unwrap();
     let mut waiting = list(&format!("{},{}", foreign.address, cluster.address));
-    let mut told = BufReader::new(waiting.stderr.take().unwrap()).lines();
-    let first = told.next().unwrap().unwrap();
+    let mut printed = BufReader::new(waiting.stderr.take().unwrap()).lines();
+    let first = printed.next().unwrap().unwrap();
     assert!(first.starts_with("waiting for "), "{first}");
     cluster.start_process("gateway", Build::This).unwrap();
     let listed = waiting.wait_with_output().unwrap();
-    let told: Vec<String> = told.map_while(Result::ok).collect();
-    assert!(listed.status.success(), "{told:?}");
+    let printed: Vec<String> = printed.map_while(Result::ok).collect();
+    assert!(listed.status.success(), "{printed:?}");
     assert_eq!(String::from_utf8(listed.stdout).unwrap(), "alice/\n");
 }

@@ -19,7 +19,7 @@ fn hide_all_names(cluster: &Cluster, member: &str) {
     db.delete_range_cf(&db.cf_handle("core.entries").unwrap(), &[0][..], &[u8::MAX; 64]).unwrap();
     drop(db);
     cluster.start_process(member, Build::This).unwrap();
-    cluster.wait_until_whole("alice").unwrap();
+    cluster.wait_until_healthy("alice").unwrap();
 }
 
 /// Repeats a call until it fails with `DATA_TAMPERED`. Until then, it may get a true or a false answer.
@@ -33,7 +33,7 @@ fn until_tampered(mut call: impl FnMut() -> Result<(), Status>) {
 
 /// Proves S76 of docs/semantics.md.
 #[test]
-fn commands_the_files_api_and_the_mount_report_a_member_that_hides_files() {
+fn all_clients_detect_member_hiding_files() {
     let (cluster, runtime) = (Cluster::start().unwrap(), tokio::runtime::Runtime::new().unwrap());
     let local = cluster.work_dir().unwrap().join("file");
     fs::write(&local, "content").unwrap();
@@ -47,16 +47,16 @@ fn commands_the_files_api_and_the_mount_report_a_member_that_hides_files() {
     cluster.coffer("alice", &["verify", "/alice"]).unwrap();
     hide_all_names(&cluster, "metadata-2");
 
-    let refused = cluster.run("alice", &["verify", "/alice"]).unwrap();
-    let message = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!(refused.status.code(), Some(10), "{message}");
+    let rejected = cluster.run("alice", &["verify", "/alice"]).unwrap();
+    let message = String::from_utf8(rejected.stderr).unwrap();
+    assert_eq!(rejected.status.code(), Some(10), "{message}");
     let file = message.split("Evidence: ").nth(1).and_then(|rest| rest.lines().next());
     let shown = cluster.coffer("anybody", &["--json", "proof", "show", file.expect(&message)]);
     let proven: serde_json::Value = serde_json::from_str(&shown.unwrap()).unwrap();
-    let [named] = &proven["suspects"].as_array().unwrap()[..] else { panic!("{proven}") };
-    let founded = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
-    let founded: serde_json::Value = serde_json::from_slice(&founded).unwrap();
-    let member = founded["processes"].as_array().unwrap().iter().find(|it| it["id"] == *named);
+    let [suspect] = &proven["suspects"].as_array().unwrap()[..] else { panic!("{proven}") };
+    let cluster_json = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
+    let cluster_json: serde_json::Value = serde_json::from_slice(&cluster_json).unwrap();
+    let member = cluster_json["processes"].as_array().unwrap().iter().find(|it| it["id"] == *suspect);
     assert_eq!(member.unwrap()["name"], "metadata-2");
 
     until_tampered(|| runtime.block_on(get(&channel, &token, "/bob/file")).map(drop));

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use coffer_chaos::faults::{Machine, Panel};
+use coffer_chaos::faults::{Machine, FaultControl};
 use coffer_chaos::mount::Mount;
 use coffer_chaos::{Cluster, noise, password, wait_for};
 use rustix::process::Signal;
@@ -42,7 +42,7 @@ fn cluster_with(users: &[&str]) -> Option<Cluster> {
 
 /// Proves S72 of docs/semantics.md.
 #[test]
-fn two_machines_work_on_one_home() {
+fn two_mounts_stay_consistent() {
     let Some(cluster) = cluster_with(&["alice"]) else { return };
     let work = cluster.work_dir().unwrap();
     let (a, _b) = ["a", "b"].map(|name| Mount::start(&cluster, "alice", name, &[]).unwrap()).into();
@@ -226,7 +226,7 @@ fn acknowledged_writes_survive_killed_processes() {
 }
 
 #[test]
-fn a_hangup_stores_open_files_unless_it_is_ignored() {
+fn sighup_commits_open_files_unless_ignored() {
     let Some(cluster) = cluster_with(&["alice"]) else { return };
     let work = cluster.work_dir().unwrap();
     let [mut default, mut ignoring] = ["default", "ignore"].map(|action| {
@@ -250,7 +250,7 @@ fn a_hangup_stores_open_files_unless_it_is_ignored() {
 }
 
 #[test]
-fn ransomware_in_the_mount_is_reported_and_undone() {
+fn ransomware_in_mount_is_reported_and_undone() {
     let Some(cluster) = cluster_with(&["alice"]) else { return };
     let fill = "mkdir docs; for i in $(seq 24); do seq $i 500 >docs/$i; done; cat docs/* | cksum";
     let work = cluster.work_dir().unwrap();
@@ -274,7 +274,7 @@ fn ransomware_in_the_mount_is_reported_and_undone() {
 }
 
 #[test]
-fn a_password_file_renews_the_login_until_it_is_revoked() {
+fn password_file_renews_login_until_revoked() {
     const HOUR_MS: i64 = 3_600_000;
     if !Mount::is_possible().unwrap() {
         return;
@@ -284,10 +284,10 @@ fn a_password_file_renews_the_login_until_it_is_revoked() {
     let clock = machine.volume(Path::new("/nonexistent"));
     let settings: Vec<_> =
         clock.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let cluster = Cluster::start_set(0, &settings).unwrap();
-    let alice = |args: &[&str]| cluster.run_in("alice", args, &clock).unwrap();
+    let cluster = Cluster::start_with_env(0, &settings).unwrap();
+    let alice = |args: &[&str]| cluster.run_with_env("alice", args, &clock).unwrap();
     let advance_to =
-        |hours: i64| Panel::at(&machine.switch()).unwrap().clock(hours * HOUR_MS).unwrap();
+        |hours: i64| FaultControl::at(&machine.control_file()).unwrap().clock(hours * HOUR_MS).unwrap();
     assert!(alice(&["register", "alice"]).status.success());
     let work = cluster.work_dir().unwrap();
     fs::write(work.join("password"), password("alice")).unwrap();

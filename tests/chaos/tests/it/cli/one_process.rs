@@ -6,7 +6,7 @@ use coffer_chaos::{Cluster, wait_for};
 
 /// A cluster directory can be restarted in single-process and multi-process mode alternately.
 #[test]
-fn a_cluster_in_one_process_keeps_everything() {
+fn data_survives_switching_process_mode() {
     let mut cluster = Cluster::start_in_one_process().unwrap();
     let work = cluster.work_dir().unwrap();
     let (file, copy) = (work.join("file"), work.join("copy"));
@@ -21,7 +21,7 @@ fn a_cluster_in_one_process_keeps_everything() {
     }
     for processes in [false, true, false] {
         cluster.stop().unwrap();
-        cluster.in_processes(processes);
+        cluster.set_separate_processes(processes);
         cluster.start_again().unwrap();
         let _ = fs::remove_file(&copy);
         // The session may not have survived the restart.
@@ -37,13 +37,13 @@ fn a_cluster_in_one_process_keeps_everything() {
 
 /// Registration fails before taking the name if the session directory is not on a memory file system.
 #[test]
-fn nobody_is_registered_who_cannot_keep_a_session() {
+fn registration_checks_session_directory_first() {
     let cluster = Cluster::start_in_one_process().unwrap();
     let on_disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut command = cluster.command("alice", &["register", "alice"]).unwrap();
-    let refused = command.env("XDG_RUNTIME_DIR", on_disk.path()).output().unwrap();
-    assert!(!refused.status.success());
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(told.contains("memory file system"), "{told}");
+    let rejected = command.env("XDG_RUNTIME_DIR", on_disk.path()).output().unwrap();
+    assert!(!rejected.status.success());
+    let stderr = String::from_utf8(rejected.stderr).unwrap();
+    assert!(stderr.contains("memory file system"), "{stderr}");
     cluster.coffer("alice", &["register", "alice"]).unwrap();
 }

@@ -10,40 +10,40 @@ fn order(cluster: &Cluster, args: &[&str]) -> String {
 }
 
 /// Returns the exit code and standard error.
-fn refused(cluster: &Cluster, user: &str, args: &[&str]) -> (Option<i32>, String) {
+fn code_and_stderr(cluster: &Cluster, user: &str, args: &[&str]) -> (Option<i32>, String) {
     let output = cluster.run(user, args).unwrap();
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
 /// Proves S31, S52 of docs/semantics.md.
 #[test]
-fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
+fn invites_and_quotas_are_enforced() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     // Orders require an administrator key.
-    let (code, said) = refused(&cluster, "mallory", &["order", "retention", "0s"]);
-    assert!(code == Some(1) && said.contains("an administrator key is required"), "{said}");
+    let (code, stderr) = code_and_stderr(&cluster, "mallory", &["order", "retention", "0s"]);
+    assert!(code == Some(1) && stderr.contains("an administrator key is required"), "{stderr}");
 
     // Each order applies to the very next registration.
     for early in ["dan", "eve", "fay"] {
         order(&cluster, &["registration", "invited"]);
-        let (code, said) = refused(&cluster, "bob", &["register", "bob"]);
-        assert!(code == Some(6) && said.contains("invite"), "{code:?} {said}");
+        let (code, stderr) = code_and_stderr(&cluster, "bob", &["register", "bob"]);
+        assert!(code == Some(6) && stderr.contains("invite"), "{code:?} {stderr}");
         order(&cluster, &["registration", "open"]);
         cluster.coffer(early, &["register", early]).unwrap();
     }
     order(&cluster, &["registration", "invited"]);
     let invite = order(&cluster, &["invite"]);
     let invite = invite.trim();
-    let (code, said) = refused(&cluster, "bob", &["register", "bob", "--invite", "zz"]);
-    assert!(code == Some(11) && said.contains("hexadecimal"), "{code:?} {said}");
+    let (code, stderr) = code_and_stderr(&cluster, "bob", &["register", "bob", "--invite", "zz"]);
+    assert!(code == Some(11) && stderr.contains("hexadecimal"), "{code:?} {stderr}");
     let other = "00".repeat(24);
-    let (code, said) = refused(&cluster, "bob", &["register", "bob", "--invite", &other]);
-    assert!(code == Some(6) && said.contains("invite"), "{code:?} {said}");
+    let (code, stderr) = code_and_stderr(&cluster, "bob", &["register", "bob", "--invite", &other]);
+    assert!(code == Some(6) && stderr.contains("invite"), "{code:?} {stderr}");
     cluster.coffer("bob", &["register", "bob", "--invite", invite]).unwrap();
     // An invite is single-use.
-    let (code, said) = refused(&cluster, "carol", &["register", "carol", "--invite", invite]);
-    assert!(code == Some(6) && said.contains("invite"), "{code:?} {said}");
+    let (code, stderr) = code_and_stderr(&cluster, "carol", &["register", "carol", "--invite", invite]);
+    assert!(code == Some(6) && stderr.contains("invite"), "{code:?} {stderr}");
 
     let file = |name: &str, bytes: usize| {
         let path = cluster.work_dir().unwrap().join(name);
@@ -53,20 +53,20 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
     let (small, large) = (file("small", 300_000), file("large", 3 << 20));
     cluster.coffer("alice", &["put", &small, "/alice/small"]).unwrap();
     order(&cluster, &["quota", "--user", "alice", "1M"]);
-    let (code, said) = refused(&cluster, "alice", &["put", &large, "/alice/large"]);
-    assert!(code == Some(6) && said.contains("quota"), "{code:?} {said}");
+    let (code, stderr) = code_and_stderr(&cluster, "alice", &["put", &large, "/alice/large"]);
+    assert!(code == Some(6) && stderr.contains("quota"), "{code:?} {stderr}");
     // The error has the same figures as `coffer quota`.
     let table = cluster.coffer("alice", &["quota"]).unwrap();
     assert!(table.contains("1 MiB (1048576 bytes)") && table.contains("30 d"), "{table}");
-    let told = cluster.coffer("alice", &["quota", "--json"]).unwrap();
-    let told: Value = serde_json::from_str(&told).unwrap();
-    assert_eq!(told["quota_bytes"], 1 << 20, "{told}");
-    let used = told["used_bytes"].as_u64().unwrap();
-    assert!((300_000..400_000).contains(&used), "{told}");
+    let usage = cluster.coffer("alice", &["quota", "--json"]).unwrap();
+    let usage: Value = serde_json::from_str(&usage).unwrap();
+    assert_eq!(usage["quota_bytes"], 1 << 20, "{usage}");
+    let used = usage["used_bytes"].as_u64().unwrap();
+    assert!((300_000..400_000).contains(&used), "{usage}");
     // Two inodes, the home and the file, and one chunk.
-    assert_eq!((&told["used_inodes"], &told["used_rows"]), (&2.into(), &1.into()), "{told}");
-    assert!(said.contains(&format!("({used} bytes) of 1 MiB (1048576 bytes)")), "{said}");
-    assert!(said.contains("ask an administrator"), "{said}");
+    assert_eq!((&usage["used_inodes"], &usage["used_rows"]), (&2.into(), &1.into()), "{usage}");
+    assert!(stderr.contains(&format!("({used} bytes) of 1 MiB (1048576 bytes)")), "{stderr}");
+    assert!(stderr.contains("ask an administrator"), "{stderr}");
     cluster.coffer("alice", &["put", &small, "/alice/again"]).unwrap();
     // Bob has no quota.
     cluster.coffer("bob", &["put", &large, "/bob/large"]).unwrap();
@@ -78,8 +78,8 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
         ("bob", &["put", &small, "/bob/small"]),
         ("alice", &["put", &large, "/alice/large"]),
     ] {
-        let (code, said) = refused(&cluster, user, args);
-        assert!(code == Some(6) && said.contains("quota"), "{args:?} {code:?} {said}");
+        let (code, stderr) = code_and_stderr(&cluster, user, args);
+        assert!(code == Some(6) && stderr.contains("quota"), "{args:?} {code:?} {stderr}");
     }
     cluster.coffer("bob", &["cat", "/bob/large"]).unwrap();
     cluster.coffer("bob", &["rm", "/bob/large"]).unwrap();
@@ -88,7 +88,7 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
 }
 
 #[test]
-fn quotas_and_suspensions_name_the_group_they_affect() {
+fn quota_and_suspension_messages_name_group() {
     let cluster = Cluster::start_in_one_process().unwrap();
     let run =
         |user, line: &str| cluster.coffer(user, &line.split(' ').collect::<Vec<_>>()).unwrap();
@@ -110,32 +110,32 @@ fn quotas_and_suspensions_name_the_group_they_affect() {
     let quota: Value = serde_json::from_str(&run("bob", "quota team --json")).unwrap();
     assert_eq!(quota["quota_bytes"], 1 << 20, "{quota}");
     for (user, other) in [("carol", "team"), ("bob", "alice")] {
-        assert_eq!(refused(&cluster, user, &["quota", other]).0, Some(6));
+        assert_eq!(code_and_stderr(&cluster, user, &["quota", other]).0, Some(6));
     }
     let tree = cluster.work_dir().unwrap();
     let file = tree.join("large");
     std::fs::write(&file, noise(1, 2 << 20)).unwrap();
     let put = ["put", file.to_str().unwrap(), "/team/open/large"];
-    let (code, said) = refused(&cluster, "bob", &put);
-    assert!(code == Some(6) && said.contains("group team") && said.contains("of 1 MiB"), "{said}");
+    let (code, stderr) = code_and_stderr(&cluster, "bob", &put);
+    assert!(code == Some(6) && stderr.contains("group team") && stderr.contains("of 1 MiB"), "{stderr}");
     // A tree whose last file does not fit is a partial result.
-    let (code, said) =
-        refused(&cluster, "bob", &["put", "-r", tree.to_str().unwrap(), "/team/tree"]);
-    assert!(code == Some(14) && said.contains("quota") && !said.contains("of 5 MiB"), "{said}");
-    let (code, said) = refused(&cluster, "carol", &put);
-    assert!(code == Some(6) && said.contains("quota of team") && !said.contains("MiB"), "{said}");
+    let (code, stderr) =
+        code_and_stderr(&cluster, "bob", &["put", "-r", tree.to_str().unwrap(), "/team/tree"]);
+    assert!(code == Some(14) && stderr.contains("quota") && !stderr.contains("of 5 MiB"), "{stderr}");
+    let (code, stderr) = code_and_stderr(&cluster, "carol", &put);
+    assert!(code == Some(6) && stderr.contains("quota of team") && !stderr.contains("MiB"), "{stderr}");
 
     let dir = cluster.cluster_dir();
     for (user, expected) in
         [("carol", [false, false]), ("alice", [true, false]), ("bob", [false, true])]
     {
-        let (code, said) = refused(
+        let (code, stderr) = code_and_stderr(
             &cluster,
             "operator",
             &["order", "suspend", user, "--dir", dir.to_str().unwrap()],
         );
         let warned =
-            ["team", "pair"].map(|group| said.contains(&format!("{group} has no active admin")));
-        assert_eq!((code, warned), (Some(0), expected), "{user}: {said}");
+            ["team", "pair"].map(|group| stderr.contains(&format!("{group} has no active admin")));
+        assert_eq!((code, warned), (Some(0), expected), "{user}: {stderr}");
     }
 }

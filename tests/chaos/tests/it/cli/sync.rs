@@ -8,7 +8,7 @@ use coffer_chaos::Cluster;
 
 /// Proves S29 of docs/semantics.md.
 #[test]
-fn trees_are_made_the_same_in_both_directions() {
+fn sync_mirrors_trees_in_both_directions() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -66,7 +66,7 @@ fn trees_are_made_the_same_in_both_directions() {
     {
         assert!(lines(&delete).is_empty());
     }
-    same(&tree, &copy);
+    assert_same_tree(&tree, &copy);
 
     // A file that sync deleted can be restored.
     cluster.coffer("alice", &["restore", "/alice/tree/gone"]).unwrap();
@@ -75,7 +75,7 @@ fn trees_are_made_the_same_in_both_directions() {
     assert_eq!(both.status.code(), Some(11), "{both:?}");
 }
 
-fn same(one: &Path, other: &Path) {
+fn assert_same_tree(one: &Path, other: &Path) {
     for name in ["docs", "docs/note", "docs/large", "docs/empty"] {
         let (old, new) = (one.join(name), other.join(name));
         if old.is_file() {

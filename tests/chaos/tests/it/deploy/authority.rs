@@ -40,15 +40,15 @@ impl Release {
             .collect();
         let release = Self { work, runtime, ports, running: BTreeMap::new() };
         // Use `coffer found` only to generate the keys and the login secret.
-        let founded = release.dir().join("founded");
+        let bootstrap_dir = release.dir().join("founded");
         let output = Command::new(coffer_binary().unwrap())
             .args(["found", "--machine", "a=127.0.0.1", "--machine", "b=127.0.0.2", "--dir"])
-            .arg(&founded)
+            .arg(&bootstrap_dir)
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
         let secrets = release.dir().join("secrets");
-        fs::rename(founded.join("secret"), &secrets).unwrap();
+        fs::rename(bootstrap_dir.join("secret"), &secrets).unwrap();
         let token = JoinToken::random().unwrap();
         fs::write(secrets.join("join-token"), token.to_text().as_bytes()).unwrap();
         for name in release.ports.keys() {
@@ -117,8 +117,8 @@ impl Release {
              dir = \"data/enrolled\"\nnames = [\"localhost\"]\n",
             self.address("authority"),
         );
-        let place = format!("address = {:?}\n", self.address(name));
-        let enrol = if name == "gateway" { enrol } else { enrol + &place };
+        let address_line = format!("address = {:?}\n", self.address(name));
+        let enrol = if name == "gateway" { enrol } else { enrol + &address_line };
         fs::write(folder.join("enrol.toml"), enrol).unwrap();
     }
 
@@ -158,7 +158,7 @@ impl Release {
     }
 
     /// Kills a process and removes its volume.
-    fn lose(&mut self, name: &str) {
+    fn lose_volume(&mut self, name: &str) {
         self.kill(name);
         fs::rename(self.volume(name), self.dir().join(format!("{name}-lost"))).unwrap();
     }
@@ -174,7 +174,7 @@ impl Release {
         .unwrap();
     }
 
-    fn wait_for_end(&mut self, name: &str) -> ExitStatus {
+    fn wait_for_exit(&mut self, name: &str) -> ExitStatus {
         let mut child = self.running.remove(name).expect("it runs");
         wait_for(&format!("{name} to end"), || Ok(child.try_wait()?)).unwrap()
     }
@@ -204,13 +204,13 @@ impl Release {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn wait_until_well(&self) {
-        let mut told = String::new();
-        let well = wait_for("the cluster to be healthy", || {
-            told = String::from_utf8_lossy(&self.run(&["status"]).stdout).into_owned();
-            Ok(told.starts_with("healthy: ").then_some(()))
+    fn wait_until_healthy(&self) {
+        let mut output = String::new();
+        let healthy = wait_for("the cluster to be healthy", || {
+            output = String::from_utf8_lossy(&self.run(&["status"]).stdout).into_owned();
+            Ok(output.starts_with("healthy: ").then_some(()))
         });
-        well.unwrap_or_else(|error| panic!("{error}: {told}"));
+        healthy.unwrap_or_else(|error| panic!("{error}: {output}"));
     }
 
     fn file(&self, name: &str, content: &[u8]) -> String {
@@ -219,7 +219,7 @@ impl Release {
         path.to_str().unwrap().to_owned()
     }
 
-    fn is_still(&self, remote: &str, content: &[u8]) {
+    fn assert_content(&self, remote: &str, content: &[u8]) {
         let output = self.run(&["get", remote, "-"]);
         assert!(output.status.success(), "{remote}: {output:?}");
         assert_eq!(output.stdout, content, "{remote}");
@@ -242,7 +242,7 @@ impl Drop for Release {
 /// Servers that start in any order, even before the authority, form one cluster unattended. It survives the loss of a
 /// node's, the first member's and the authority's volume.
 #[test]
-fn a_cluster_founds_itself_and_outlives_lost_volumes() {
+fn cluster_bootstraps_and_survives_lost_volumes() {
     let mut release = Release::new();
     for name in MEMBERS.iter().chain(&NODES[..2]).chain(&["gateway"]) {
         release.start(name);
@@ -257,8 +257,8 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     release.kill("authority");
     release.start("authority");
     release.start("storage-2");
-    release.wait_until_well();
-    let founded = release.cluster();
+    release.wait_until_healthy();
+    let cluster_record = release.cluster();
     release.coffer(&["register", "alice"]);
     let content = noise(1, 3_000_000);
     let file = release.file("file", &content);
@@ -270,8 +270,8 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
         release.kill(name);
         release.start(name);
     }
-    release.wait_until_well();
-    release.is_still("/alice/one", &content);
+    release.wait_until_healthy();
+    release.assert_content("/alice/one", &content);
 
     // After losing its volume, the authority recovers its records from an enrolling server.
     fs::rename(release.volume("authority"), release.dir().join("authority-lost")).unwrap();
@@ -279,46 +279,46 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     release.kill("storage-1");
     release.start("storage-1");
     release.wait_for_log("authority", "lost records from an enrolling server");
-    assert_eq!(release.cluster(), founded, "the cluster must not be bootstrapped again");
+    assert_eq!(release.cluster(), cluster_record, "the cluster must not be bootstrapped again");
 
     // Lost volumes are replaced under the signed policy, including the first member's.
-    release.lose("storage-2");
+    release.lose_volume("storage-2");
     release.start("storage-2");
     release.wait_for_log("storage-2", "this process has the place of a lost volume");
-    release.lose("metadata-0");
-    let unreached = format!("address={:?}", release.address("metadata-0"));
+    release.lose_volume("metadata-0");
+    let address_field = format!("address={:?}", release.address("metadata-0"));
     wait_for("another member to log the unreachable address", || {
-        let told = release.log("metadata-1");
-        let mut lines = told.lines().filter(|line| line.contains("a member is unreachable"));
-        Ok(lines.any(|line| line.contains(&unreached)).then_some(()))
+        let output = release.log("metadata-1");
+        let mut lines = output.lines().filter(|line| line.contains("a member is unreachable"));
+        Ok(lines.any(|line| line.contains(&address_field)).then_some(()))
     })
     .unwrap();
     release.start("metadata-0");
     release.wait_for_log("metadata-0", "this process has the place of a lost volume");
-    release.wait_until_well();
+    release.wait_until_healthy();
     release.coffer(&["put", &file, "/alice/two"]);
-    release.is_still("/alice/one", &content);
-    release.is_still("/alice/two", &content);
-    assert_eq!(release.cluster(), founded, "the cluster must not be bootstrapped again");
+    release.assert_content("/alice/one", &content);
+    release.assert_content("/alice/two", &content);
+    assert_eq!(release.cluster(), cluster_record, "the cluster must not be bootstrapped again");
 }
 
 /// Certificates are renewed and the CA is rotated (docs/operations.md) without restarts. Certificates last 40 s, less
 /// than the test, and a client with the original pin works throughout.
 #[test]
-fn another_authority_takes_over_while_all_goes_on() {
+fn ca_rotates_without_downtime() {
     let mut release = Release::new();
     let path = release.config("authority");
     let config = fs::read_to_string(&path).unwrap();
     fs::write(&path, format!("certificate_life = \"40s\"\n{config}")).unwrap();
     release.start_all();
-    release.wait_until_well();
+    release.wait_until_healthy();
     release.coffer(&["register", "alice"]);
     let content = noise(2, 500_000);
     let file = release.file("file", &content);
     let work = |release: &Release, number: u32| {
         let remote = format!("/alice/file-{number}");
         release.coffer(&["put", &file, &remote]);
-        release.is_still(&remote, &content);
+        release.assert_content(&remote, &content);
     };
     work(&release, 0);
     let secrets = release.dir().join("secrets");
@@ -374,13 +374,13 @@ fn another_authority_takes_over_while_all_goes_on() {
     work(&release, 1_001);
 
     // The authority and the gateway lose their volumes. Servers that have run since bootstrap supply the records.
-    let founded = release.cluster();
-    release.lose("authority");
-    release.lose("gateway");
+    let cluster_record = release.cluster();
+    release.lose_volume("authority");
+    release.lose_volume("gateway");
     release.start("authority");
     release.start("gateway");
-    release.wait_until_well();
-    assert_eq!(release.cluster(), founded, "the cluster must not be bootstrapped again");
+    release.wait_until_healthy();
+    assert_eq!(release.cluster(), cluster_record, "the cluster must not be bootstrapped again");
     work(&release, 1_002);
 
     // A server whose certificate expired while it was down gets a new one.
@@ -394,7 +394,7 @@ fn another_authority_takes_over_while_all_goes_on() {
     let end = LiveTls::load(files, ClientAuth::Required).unwrap().expires().unwrap();
     wait_for("a certificate to end", || Ok((SystemTime::now() > end).then_some(()))).unwrap();
     release.start("storage-0");
-    release.wait_until_well();
+    release.wait_until_healthy();
     for name in MEMBERS.iter().chain(&NODES) {
         assert!(!release.log(name).contains("panicked"), "{name}");
     }
@@ -403,19 +403,19 @@ fn another_authority_takes_over_while_all_goes_on() {
 /// Enrolment is rejected, logged and audited for a wrong join token, a name outside the role, another server's ID and
 /// another cluster's volume.
 #[test]
-fn who_must_not_have_a_certificate_gets_none() {
+fn invalid_enrolments_are_rejected() {
     let mut release = Release::new();
     let mut other = Release::new();
     other.start_all();
-    other.wait_until_well();
+    other.wait_until_healthy();
     other.kill("storage-0");
     release.start_all();
-    release.wait_until_well();
+    release.wait_until_healthy();
 
     // A wrong join token.
     let folder = release.dir().join("storage-0");
     let enrol = fs::read_to_string(folder.join("enrol.toml")).unwrap();
-    release.lose("storage-0");
+    release.lose_volume("storage-0");
     let token = JoinToken::random().unwrap();
     fs::write(folder.join("token"), token.to_text().as_bytes()).unwrap();
     fs::write(folder.join("enrol.toml"), enrol.replace("../secrets/join-token", "token")).unwrap();
@@ -441,16 +441,16 @@ fn who_must_not_have_a_certificate_gets_none() {
     })
     .unwrap();
     release.kill("storage-0");
-    let taken = fs::read(release.volume("storage-1").join("node/identity")).unwrap();
+    let other_identity = fs::read(release.volume("storage-1").join("node/identity")).unwrap();
     let path = release.volume("storage-0").join("node/identity");
     let mut own = fs::read(&path).unwrap();
-    own[44..60].copy_from_slice(&taken[44..60]);
+    own[44..60].copy_from_slice(&other_identity[44..60]);
     let checksum = blake3::hash(&own[..156]);
     own[156..].copy_from_slice(checksum.as_bytes());
     fs::write(&path, own).unwrap();
     let _ = fs::remove_dir_all(release.volume("storage-0").join("enrolled"));
     release.start("storage-0");
-    assert!(!release.wait_for_end("storage-0").success());
+    assert!(!release.wait_for_exit("storage-0").success());
     assert!(release.log("storage-0").contains("ID_TAKEN"), "{}", release.log("storage-0"));
 
     // Another cluster's volume, which must stay unchanged.
@@ -459,7 +459,7 @@ fn who_must_not_have_a_certificate_gets_none() {
     let _ = fs::remove_dir_all(release.volume("storage-0").join("enrolled"));
     let before = fs::read(&path).unwrap();
     release.start("storage-0");
-    assert_eq!(release.wait_for_end("storage-0").code(), Some(18));
+    assert_eq!(release.wait_for_exit("storage-0").code(), Some(18));
     assert!(release.log("storage-0").contains("FOREIGN_VOLUME"), "{}", release.log("storage-0"));
     assert_eq!(fs::read(&path).unwrap(), before, "the volume is as it was");
 
@@ -473,5 +473,5 @@ fn who_must_not_have_a_certificate_gets_none() {
     release.coffer(&["register", "alice"]);
     let file = release.file("file", b"content");
     release.coffer(&["put", &file, "/alice/one"]);
-    release.is_still("/alice/one", b"content");
+    release.assert_content("/alice/one", b"content");
 }

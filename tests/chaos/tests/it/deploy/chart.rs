@@ -16,7 +16,7 @@ use coffer_chaos::{coffer_binary, noise, skip, wait_for};
 use coffer_client::{Authority, Endpoint, Engine, Session, StateDir};
 use tempfile::TempDir;
 
-use crate::faults::moving::{Worked, Worker, path};
+use crate::faults::moving::{WorkerReport, Worker, path};
 
 use kubernetes::Kubernetes;
 use rendered::Rendered;
@@ -31,8 +31,8 @@ mod rendered;
 /// Install values, with a short delay before a lost volume is replaced.
 const VALUES: [&str; 1] = ["authority.replaceAfter=5s"];
 /// Upgrade values: one that affects every pod, and two that affect only gateways and storage nodes.
-const FOR_ALL: &str = "logLevel=debug";
-const FOR_SOME: [&str; 2] =
+const UPGRADE_ALL_PODS: &str = "logLevel=debug";
+const UPGRADE_SOME_PODS: [&str; 2] =
     ["gateway.resources.limits.memory=768Mi", "storage.compactDeadPercent=40"];
 /// The gateway's Service, and a name in its certificate.
 const GATEWAY: &str = "coffer-gateway";
@@ -42,13 +42,13 @@ const PASSWORD: &str = "a password of five words";
 const WORKER_PAUSE: Duration = Duration::from_millis(50);
 
 /// A user of the release inside the Kubernetes cluster.
-struct Alice {
+struct TestUser {
     work: PathBuf,
     runtime: TempDir,
     server: String,
 }
 
-impl Alice {
+impl TestUser {
     /// Registers, as NOTES.txt says.
     fn register(kubernetes: &Kubernetes) -> Self {
         let alice = Self {
@@ -97,13 +97,13 @@ impl Alice {
         self.coffer(&["put", file.to_str().unwrap(), remote]);
     }
 
-    fn is_still(&self, remote: &str, content: &[u8]) {
+    fn assert_content(&self, remote: &str, content: &[u8]) {
         let output = self.run(&["get", remote, "-"]);
         assert!(output.status.success(), "{remote}: {output:?}");
         assert!(output.stdout == content, "{remote} is not what was put");
     }
 
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.run(&["status"]).stdout.starts_with(b"healthy: ")
     }
 
@@ -143,37 +143,37 @@ impl Release {
 
     fn settle(&mut self, what: &str) {
         let took = self.kubernetes.settle(what).unwrap();
-        say(&format!("{:.1?}: {what} took {took:.1?}", self.began.elapsed()));
+        report(&format!("{:.1?}: {what} took {took:.1?}", self.began.elapsed()));
     }
 
     /// Runs the controllers until the cluster is healthy.
-    fn wait_until_well(&mut self, alice: &Alice) {
+    fn wait_until_healthy(&mut self, alice: &TestUser) {
         let began = Instant::now();
         wait_for("the cluster to be healthy", || {
             self.kubernetes.step()?;
-            Ok(alice.is_well().then_some(()))
+            Ok(alice.is_healthy().then_some(()))
         })
         .unwrap();
-        say(&format!("  healthy {:.1?} later", began.elapsed()));
+        report(&format!("  healthy {:.1?} later", began.elapsed()));
     }
 
     /// Waits until `kubectl exec deployment/coffer-gateway -- coffer status`, as in the README, reports a healthy
     /// cluster.
-    fn wait_until_well_inside(&mut self) {
+    fn wait_until_healthy_via_exec(&mut self) {
         wait_for("the cluster to be healthy, seen from within a gateway", || {
             self.kubernetes.step()?;
-            let told = self.kubernetes.pod(GATEWAY)?.exec(&["status"])?;
-            Ok(told.stdout.starts_with(b"healthy: ").then_some(()))
+            let output = self.kubernetes.pod(GATEWAY)?.exec(&["status"])?;
+            Ok(output.stdout.starts_with(b"healthy: ").then_some(()))
         })
         .unwrap();
     }
 
     /// Upgrades, and returns the workloads whose pods were all replaced. Asserts that the others kept all theirs.
     fn upgrade(&mut self, values: &[&str]) -> BTreeSet<String> {
-        let before = self.kubernetes.numbers();
+        let before = self.kubernetes.pod_numbers();
         self.apply(values, "pre-upgrade");
         self.settle(&format!("the upgrade to {}", values.join(" ")));
-        let after = self.kubernetes.numbers();
+        let after = self.kubernetes.pod_numbers();
         let mut replaced = BTreeSet::new();
         for (owner, before) in before {
             if after[&owner].is_disjoint(&before) {
@@ -186,24 +186,24 @@ impl Release {
     }
 
     /// Asserts that an upgrade is rejected without changing any pod, and returns the error.
-    fn is_refused(&mut self, values: &[&str]) -> String {
-        let before = self.kubernetes.numbers();
+    fn rejected_upgrade(&mut self, values: &[&str]) -> String {
+        let before = self.kubernetes.pod_numbers();
         let values: Vec<&str> = VALUES.iter().chain(values).copied().collect();
         let rendered = Rendered::of(&self.helm, &values).unwrap();
-        let refused = self.kubernetes.apply(rendered, "pre-upgrade").unwrap_err().to_string();
+        let error = self.kubernetes.apply(rendered, "pre-upgrade").unwrap_err().to_string();
         self.settle("nothing to be changed");
-        assert_eq!(self.kubernetes.numbers(), before);
-        refused
+        assert_eq!(self.kubernetes.pod_numbers(), before);
+        error
     }
 
     /// Values that would have no effect are rejected, also with a used confirmation or on a reinstall.
-    fn check_ineffective_values(&mut self, alice: &Alice) {
+    fn check_ineffective_values(&mut self, alice: &TestUser) {
         let admin = alice.work.join("admin");
         let order =
             |who| alice.coffer(&["order", "registration", who, "--admin", admin.to_str().unwrap()]);
         let confirmed = "upgrade.confirmed={authority.openRegistration=false,storage.weight=7}";
         order("open");
-        let rejected = self.is_refused(&[confirmed]);
+        let rejected = self.rejected_upgrade(&[confirmed]);
         assert!(rejected.contains("registration is open in the cluster"), "{rejected}");
         order("invited");
         assert_eq!(self.upgrade(&[VALUES[0], confirmed]), BTreeSet::new());
@@ -211,7 +211,7 @@ impl Release {
         let changed = [VALUES[0], confirmed, "storage.weight=7"];
         let reinstall = Rendered::of(&self.helm, &changed).unwrap();
         let on_reinstall = self.kubernetes.check_reinstall(&reinstall).unwrap_err().to_string();
-        for rejected in [on_reinstall, self.is_refused(&changed)] {
+        for rejected in [on_reinstall, self.rejected_upgrade(&changed)] {
             assert!(rejected.contains("upgrade.confirmed={storage.weight=7@2}"), "{rejected}");
         }
     }
@@ -219,11 +219,11 @@ impl Release {
     /// Simulates `helm test`.
     fn test(&mut self) {
         let job = self.kubernetes.rendered.hook("test").unwrap().clone();
-        say(self.kubernetes.run(&job).unwrap().trim());
+        report(self.kubernetes.run(&job).unwrap().trim());
     }
 }
 
-fn say(what: &str) {
+fn report(what: &str) {
     eprintln!("{what}");
 }
 
@@ -234,7 +234,7 @@ fn the_rendered_chart_runs() {
     let Some(helm) = rendered::helm() else {
         return skip("chart-pods", "helm is not installed").unwrap();
     };
-    if let Some(why) = kubernetes::lacking() {
+    if let Some(why) = kubernetes::missing_prerequisite() {
         return skip("chart-pods", &why).unwrap();
     }
     let mut release = Release::install(helm);
@@ -243,20 +243,20 @@ fn the_rendered_chart_runs() {
         skip("pod-limits", "cannot set cgroup limits; the pods run without them").unwrap();
     }
     release.test();
-    release.wait_until_well_inside();
-    let alice = Alice::register(&release.kubernetes);
+    release.wait_until_healthy_via_exec();
+    let alice = TestUser::register(&release.kubernetes);
     let content = noise(1, 3_000_000);
     alice.put("/alice/installed", &content);
     let handle = release.kubernetes.node.runtime.handle().clone();
     let session = handle.block_on(alice.session("worker"));
     let worker = handle.block_on(async { Worker::with_pause(session, WORKER_PAUSE) });
 
-    let refused = release.is_refused(&["metadata.members=1", "authority.openRegistration=true"]);
-    assert!(refused.contains("coffer-metadata-1, coffer-metadata-2"), "{refused}");
-    assert!(refused.contains("coffer cluster set registration open"), "{refused}");
+    let error = release.rejected_upgrade(&["metadata.members=1", "authority.openRegistration=true"]);
+    assert!(error.contains("coffer-metadata-1, coffer-metadata-2"), "{error}");
+    assert!(error.contains("coffer cluster set registration open"), "{error}");
     let secret = release.kubernetes.api.swap_secret("coffer-secrets", None);
-    let refused = release.is_refused(&[]);
-    assert!(refused.contains("the Secret coffer-secrets is missing"), "{refused}");
+    let error = release.rejected_upgrade(&[]);
+    assert!(error.contains("the Secret coffer-secrets is missing"), "{error}");
     assert!(release.kubernetes.api.swap_secret("coffer-secrets", secret).is_none());
     release.check_ineffective_values(&alice);
 
@@ -265,21 +265,21 @@ fn the_rendered_chart_runs() {
         release.kubernetes.restart(owner);
         release.settle(&format!("each pod of {owner} to be replaced"));
     }
-    release.wait_until_well(&alice);
-    alice.is_still("/alice/installed", &content);
+    release.wait_until_healthy(&alice);
+    alice.assert_content("/alice/installed", &content);
 
-    let all: Vec<&str> = VALUES.into_iter().chain([FOR_ALL]).collect();
+    let all: Vec<&str> = VALUES.into_iter().chain([UPGRADE_ALL_PODS]).collect();
     assert_eq!(release.upgrade(&all), owners.iter().cloned().collect());
-    let some: Vec<&str> = all.into_iter().chain(FOR_SOME).collect();
+    let some: Vec<&str> = all.into_iter().chain(UPGRADE_SOME_PODS).collect();
     let replaced = ["Deployment coffer-gateway", "StatefulSet coffer-storage"];
     assert_eq!(release.upgrade(&some), replaced.map(str::to_owned).into());
-    release.wait_until_well(&alice);
+    release.wait_until_healthy(&alice);
     alice.put("/alice/upgraded", &content);
 
     for pod in ["coffer-storage-1", "coffer-metadata-0"] {
-        release.kubernetes.lose(pod).unwrap();
+        release.kubernetes.lose_volume(pod).unwrap();
         release.settle(&format!("{pod} to restart without its volume"));
-        release.wait_until_well(&alice);
+        release.wait_until_healthy(&alice);
         let log = release.kubernetes.pod(pod).unwrap().log();
         assert!(log.contains("this process has the place of a lost volume"), "{pod}: {log}");
     }
@@ -295,11 +295,11 @@ fn the_rendered_chart_runs() {
     })
     .unwrap();
     for remote in ["/alice/installed", "/alice/upgraded", "/alice/replaced"] {
-        alice.is_still(remote, &content);
+        alice.assert_content(remote, &content);
     }
     release.test();
 
-    let Worked { failures, content } = handle.block_on(worker.stop());
+    let WorkerReport { failures, content } = handle.block_on(worker.stop());
     assert_eq!(failures, Vec::<String>::new());
     let session = handle.block_on(alice.session("reader"));
     for (file, expected) in &content {
@@ -308,6 +308,6 @@ fn the_rendered_chart_runs() {
     }
     release.kubernetes.check().unwrap();
     for (pod, work, known) in release.kubernetes.start_times() {
-        say(&format!("{pod} was ready after {work:.1?}, and its probes reported it after {known:.1?}"));
+        report(&format!("{pod} was ready after {work:.1?}, and its probes reported it after {known:.1?}"));
     }
 }

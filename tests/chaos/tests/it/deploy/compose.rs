@@ -48,7 +48,7 @@ impl Compose {
     }
 
     /// The host path for a path in a container, by the longest matching mount.
-    fn outside(&self, service: &Value, path: &str) -> Option<PathBuf> {
+    fn host_path(&self, service: &Value, path: &str) -> Option<PathBuf> {
         let mounts = service["volumes"].as_sequence().unwrap().iter().map(|it| {
             let mut parts = it.as_str().unwrap().split(':');
             (parts.next().unwrap().to_owned(), parts.next().unwrap().to_owned())
@@ -68,7 +68,7 @@ impl Compose {
     fn run(&self, service: &Value) -> bool {
         let args = service["command"].as_sequence().unwrap().iter().map(|arg| {
             let arg = arg.as_str().unwrap();
-            let path = arg.starts_with('/').then(|| self.outside(service, arg).unwrap());
+            let path = arg.starts_with('/').then(|| self.host_path(service, arg).unwrap());
             path.map_or_else(|| arg.into(), PathBuf::into_os_string)
         });
         let output = Command::new(coffer_binary().unwrap()).args(args).output().unwrap();
@@ -91,7 +91,7 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
 
 /// Least privilege: each server has exactly the secret files that its configuration names.
 #[test]
-fn a_container_has_the_secrets_it_uses_and_no_others() {
+fn containers_get_only_secrets_they_use() {
     let compose = Compose::read();
     for name in ["secrets", "authority-secrets", "member-secrets", "process-secrets"] {
         assert!(compose.run(compose.service(name)), "{name}");
@@ -106,15 +106,15 @@ fn a_container_has_the_secrets_it_uses_and_no_others() {
         servers += 1;
         let mut named = BTreeSet::new();
         for config in command.iter().filter(|arg| arg.starts_with('/')) {
-            let text = fs::read_to_string(compose.outside(service, config).unwrap()).unwrap();
+            let text = fs::read_to_string(compose.host_path(service, config).unwrap()).unwrap();
             for path in text.split('"').filter(|it| it.starts_with(SECRETS)) {
-                let path = compose.outside(service, path).unwrap();
+                let path = compose.host_path(service, path).unwrap();
                 named.extend(if path.is_dir() { files(&path) } else { [path].into() });
             }
         }
         assert!(!named.is_empty(), "{name}");
-        let given = files(&compose.outside(service, SECRETS).unwrap());
-        assert_eq!(given, named, "{name}");
+        let mounted = files(&compose.host_path(service, SECRETS).unwrap());
+        assert_eq!(mounted, named, "{name}");
     }
     assert_eq!(servers, 10);
 }
@@ -122,12 +122,12 @@ fn a_container_has_the_secrets_it_uses_and_no_others() {
 /// After the secrets volume is lost, regenerated secrets must not overwrite the login secret, on which all passwords
 /// depend.
 #[test]
-fn secrets_that_are_made_anew_do_not_replace_those_in_use() {
+fn regenerated_secrets_do_not_overwrite_existing() {
     let compose = Compose::read();
     let [secrets, member] = ["secrets", "member-secrets"].map(|name| compose.service(name));
     assert!(compose.run(secrets) && compose.run(member));
     assert!(compose.run(secrets) && compose.run(member), "a second start changes nothing");
-    let kept = compose.outside(member, "/data/cluster/opaque.setup").unwrap();
+    let kept = compose.host_path(member, "/data/cluster/opaque.setup").unwrap();
     let before = fs::read(&kept).unwrap();
     fs::remove_dir_all(compose.volumes.path().join("secrets")).unwrap();
     assert!(compose.run(secrets));
@@ -137,7 +137,7 @@ fn secrets_that_are_made_anew_do_not_replace_those_in_use() {
 
 /// `COFFER_BIND` and `COFFER_NAMES` expose the gateways under the host's name.
 #[test]
-fn gateways_can_be_reached_from_elsewhere() {
+fn gateways_can_be_exposed_externally() {
     let name = "files.example.org";
     let compose = Compose::with(&[("COFFER_BIND", "0.0.0.0"), ("COFFER_NAMES", name)]);
     let variable = |service: &str, name: &str| {
@@ -156,7 +156,7 @@ fn gateways_can_be_reached_from_elsewhere() {
 
 /// Every service has log rotation, and `coffer` works in a gateway's container without options.
 #[test]
-fn logs_have_a_bound_and_a_gateway_knows_its_cluster() {
+fn log_limits_and_client_defaults_are_set() {
     let compose = Compose::read();
     for name in ["secrets", "process-secrets"] {
         assert!(compose.run(compose.service(name)), "{name}");
@@ -169,7 +169,7 @@ fn logs_have_a_bound_and_a_gateway_knows_its_cluster() {
         let gateway = compose.service(name);
         let variable = |key: &str| gateway["environment"][key].as_str().unwrap();
         assert_eq!(variable("COFFER_SERVER"), "localhost:7420");
-        assert!(compose.outside(gateway, variable("COFFER_CA")).unwrap().is_file(), "{name}");
-        assert!(compose.outside(gateway, variable("HOME")).is_some(), "the root is read-only");
+        assert!(compose.host_path(gateway, variable("COFFER_CA")).unwrap().is_file(), "{name}");
+        assert!(compose.host_path(gateway, variable("HOME")).is_some(), "the root is read-only");
     }
 }

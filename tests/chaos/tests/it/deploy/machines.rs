@@ -1,4 +1,4 @@
-//! `coffer found`: a cluster on several machines, each simulated by a loopback address.
+//! `coffer bootstrap`: a cluster on several machines, each simulated by a loopback address.
 
 use std::fs;
 use std::io::Write as _;
@@ -32,7 +32,7 @@ pub(crate) struct Machines {
 }
 
 impl Machines {
-    pub(crate) fn found() -> Self {
+    pub(crate) fn bootstrap() -> Self {
         let work = tempfile::tempdir().unwrap();
         let runtime = tempfile::tempdir_in("/dev/shm").unwrap();
         let machines = Self {
@@ -47,8 +47,8 @@ impl Machines {
         for (name, address) in NAMES.iter().zip(machines.addresses) {
             command.arg("--machine").arg(format!("{name}={address}"));
         }
-        let founded = command.output().unwrap();
-        assert!(founded.status.success(), "{founded:?}");
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
         for name in NAMES {
             fs::rename(machines.dir().join(name), machines.home(name)).unwrap();
         }
@@ -107,13 +107,13 @@ impl Machines {
     /// Sends SIGKILL to a machine, a role or one process; `None` selects all.
     pub(crate) fn kill(&mut self, which: Option<&str>) {
         self.running.retain_mut(|(name, child)| {
-            let dies = which
+            let is_selected = which
                 .is_none_or(|which| name == which || name.split('-').any(|part| part == which));
-            if dies {
+            if is_selected {
                 child.kill().unwrap();
                 child.wait().unwrap();
             }
-            !dies
+            !is_selected
         });
     }
 
@@ -150,10 +150,10 @@ impl Machines {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    pub(crate) fn wait_until_well(&self) {
+    pub(crate) fn wait_until_healthy(&self) {
         wait_for("the cluster to be healthy", || {
-            let told = self.run(&["status"]);
-            Ok(String::from_utf8_lossy(&told.stdout).starts_with("healthy: ").then_some(()))
+            let output = self.run(&["status"]);
+            Ok(String::from_utf8_lossy(&output.stdout).starts_with("healthy: ").then_some(()))
         })
         .unwrap();
     }
@@ -189,14 +189,14 @@ pub(crate) fn copy_over(from: &Path, to: &Path) {
 /// The cluster runs without the administrator's secrets, and serves while the machine that formed the Raft group is
 /// down.
 #[test]
-fn any_one_of_three_machines_may_be_lost() {
-    let mut machines = Machines::found();
+fn cluster_survives_loss_of_one_machine() {
+    let mut machines = Machines::bootstrap();
     let secret = machines.dir().join("secret");
     fs::rename(&secret, machines.work.path().join("in-a-safe")).unwrap();
     for name in NAMES {
         machines.start(name);
     }
-    machines.wait_until_well();
+    machines.wait_until_healthy();
     machines.coffer(&["register", "alice"]);
     let file = machines.work.path().join("file");
     let content: Vec<u8> = (0..4_000_000_u32).map(|at| (at % 249) as u8).collect();
@@ -219,18 +219,18 @@ fn any_one_of_three_machines_may_be_lost() {
         assert!(fs::read(&copy).unwrap() == content, "{path}");
     }
     machines.start("one");
-    machines.wait_until_well();
+    machines.wait_until_healthy();
 }
 
 /// Follows docs/machines.md, reusing the lost machine's address. Losing another machine then shows that the new one is
 /// part of the quorum.
 #[test]
-fn a_lost_machine_is_replaced_by_a_new_one() {
-    let mut machines = Machines::found();
+fn lost_machine_can_be_replaced() {
+    let mut machines = Machines::bootstrap();
     for name in NAMES {
         machines.start(name);
     }
-    machines.wait_until_well();
+    machines.wait_until_healthy();
     machines.coffer(&["register", "alice"]);
     let file = machines.work.path().join("file");
     let content: Vec<u8> = (0..4_000_000_u32).map(|at| (at % 251) as u8).collect();
@@ -252,7 +252,7 @@ fn a_lost_machine_is_replaced_by_a_new_one() {
     machines.coffer(&["node", "add", "four", "--no-layout", "--dir", folder]);
     machines.coffer(&["node", "drain", "two", "--wait", "--dir", folder]);
     machines.coffer(&["node", "remove", "two", "--dir", folder]);
-    machines.wait_until_well();
+    machines.wait_until_healthy();
 
     machines.kill(Some("one"));
     machines.coffer(&["put", file, "/alice/after"]);
@@ -266,12 +266,12 @@ fn a_lost_machine_is_replaced_by_a_new_one() {
 /// All machines change address and port while down, and recover by docs/machines.md. They also restart after the new
 /// addresses are signed.
 #[test]
-fn machines_that_have_all_moved_find_each_other() {
-    let mut machines = Machines::found();
+fn cluster_recovers_after_all_addresses_change() {
+    let mut machines = Machines::bootstrap();
     for name in NAMES {
         machines.start(name);
     }
-    machines.wait_until_well();
+    machines.wait_until_healthy();
     machines.coffer(&["register", "alice"]);
     let file = machines.work.path().join("file");
     fs::write(&file, b"from the former office").unwrap();
@@ -311,7 +311,7 @@ fn machines_that_have_all_moved_find_each_other() {
     for name in NAMES {
         machines.start(name);
     }
-    machines.wait_until_well();
+    machines.wait_until_healthy();
     assert_eq!(machines.coffer(&["cat", "/alice/file"]), "from the former office");
 
     for (name, to) in &pairs {
@@ -323,18 +323,18 @@ fn machines_that_have_all_moved_find_each_other() {
     for name in NAMES {
         machines.start(name);
     }
-    machines.wait_until_well();
+    machines.wait_until_healthy();
     assert_eq!(machines.coffer(&["cat", "/alice/file"]), "from the former office");
     let members = machines.coffer(&["member", "list"]);
     assert!(pairs.iter().all(|(_, to)| members.contains(&format!("{to}:8421"))), "{members}");
-    let refused = machines.run(&["member", "set", "one", "--address", "10.1.0.1", "--dir", folder]);
-    let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && told.contains("expected host:port"), "{told}");
+    let rejected = machines.run(&["member", "set", "one", "--address", "10.1.0.1", "--dir", folder]);
+    let stderr = String::from_utf8(rejected.stderr).unwrap();
+    assert!(!rejected.status.success() && stderr.contains("expected host:port"), "{stderr}");
 }
 
 /// Invalid arguments and an existing cluster are rejected before anything is written.
 #[test]
-fn a_cluster_that_cannot_be_is_not_founded() {
+fn invalid_bootstrap_arguments_are_rejected() {
     let work = tempfile::tempdir().unwrap();
     let dir = work.path().join("cluster");
     let found = |machines: &[&str]| {
@@ -356,16 +356,16 @@ fn a_cluster_that_cannot_be_is_not_founded() {
         (&["secret=10.0.0.1", "two=10.0.0.2"], "invalid or reserved machine name"),
         (&["one=10.0.0.1/8", "two=10.0.0.2"], "not a valid host name or IP address"),
     ] {
-        let (founded, told) = found(machines);
-        assert!(!founded && told.contains(reason), "{machines:?}: {told}");
+        let (succeeded, stderr) = found(machines);
+        assert!(!succeeded && stderr.contains(reason), "{machines:?}: {stderr}");
         assert!(!dir.exists(), "{machines:?}");
     }
-    let (founded, told) = found(&["one=fd00::1", "two=two.example", "three=10.0.0.3"]);
-    assert!(founded, "{told}");
-    let (founded, told) = found(&["four=10.0.0.4", "five=10.0.0.5"]);
-    assert!(!founded && told.contains("already contains a cluster"), "{told}");
+    let (succeeded, stderr) = found(&["one=fd00::1", "two=two.example", "three=10.0.0.3"]);
+    assert!(succeeded, "{stderr}");
+    let (succeeded, stderr) = found(&["four=10.0.0.4", "five=10.0.0.5"]);
+    assert!(!succeeded && stderr.contains("already contains a cluster"), "{stderr}");
     // Invalid `--renew` and `--add` calls are rejected too.
-    let asked = |dir: &Path, args: &[&str]| {
+    let run_found = |dir: &Path, args: &[&str]| {
         let mut command = Command::new(coffer_binary().unwrap());
         let output = command.arg("found").arg("--dir").arg(dir).args(args).output().unwrap();
         (output.status.success(), String::from_utf8(output.stderr).unwrap())
@@ -378,17 +378,17 @@ fn a_cluster_that_cannot_be_is_not_founded() {
         (&dir, &["--add", "layout=10.0.0.4"], "invalid or reserved machine name"),
         (&dir, &["--add", "two=10.0.0.4"], "choose a new name"),
     ] {
-        let (done, told) = asked(dir, args);
-        assert!(!done && told.contains(reason), "{args:?}: {told}");
+        let (done, stderr) = run_found(dir, args);
+        assert!(!done && stderr.contains(reason), "{args:?}: {stderr}");
     }
     // `coffer dev` does not overwrite the cluster either.
     let descriptor = fs::read(dir.join("descriptor")).unwrap();
     let mut dev = Command::new(coffer_binary().unwrap());
     let dev = dev.args(["dev", "--listen", "127.0.0.1:0", "--dir"]).arg(&dir).output().unwrap();
-    let told = String::from_utf8(dev.stderr).unwrap();
+    let stderr = String::from_utf8(dev.stderr).unwrap();
     assert!(
-        !dev.status.success() && told.contains("contains a cluster from `coffer cluster init`"),
-        "{told}"
+        !dev.status.success() && stderr.contains("contains a cluster from `coffer cluster init`"),
+        "{stderr}"
     );
     assert!(fs::read(dir.join("descriptor")).unwrap() == descriptor);
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::machines::{Machines, NAMES};
 use crate::api::encrypted::channel_to;
 use crate::api::files as api;
-use crate::api::observed::{metric, scrape};
+use crate::api::observability::{metric, scrape};
 
 /// Paths and their content.
 type Files = BTreeMap<String, Vec<u8>>;
@@ -26,8 +26,8 @@ const NEW_CONFIG: &str = "--config var-lib-r/metadata/config.toml";
 
 impl Machines {
     /// A running cluster with alice and bob, and fast garbage collection.
-    fn in_use() -> Self {
-        let mut machines = Self::found();
+    fn start_with_users() -> Self {
+        let mut machines = Self::bootstrap();
         let fast = [
             ("HOLD", "8s"),
             ("REPORT_EVERY", "200ms"),
@@ -38,7 +38,7 @@ impl Machines {
         machines.settings =
             fast.map(|(key, value)| (format!("COFFER_STORAGE__{key}"), value.to_owned())).into();
         NAMES.iter().for_each(|name| machines.start(name));
-        machines.wait_until_well();
+        machines.wait_until_healthy();
         machines.ok("alice", "register alice");
         machines.ok("bob", "register bob");
         machines
@@ -72,8 +72,8 @@ impl Machines {
     }
 
     fn fails(&self, line: &str, code: i32, reason: &str) {
-        let (ended, told) = self.try_line("alice", line);
-        assert!(ended == Some(code) && told.contains(reason), "{line}: {ended:?} {told}");
+        let (ended, output) = self.try_line("alice", line);
+        assert!(ended == Some(code) && output.contains(reason), "{line}: {ended:?} {output}");
     }
 
     fn put(&self, user: &str, path: &str, seed: u64, length: usize) -> (String, Vec<u8>) {
@@ -157,9 +157,9 @@ impl Machines {
 
     fn log_in(&self) -> String {
         self.ok("bob", "login bob");
-        let (code, told) = self.try_line("alice", "login alice");
-        assert_eq!(code, Some(0), "{told}");
-        told
+        let (code, output) = self.try_line("alice", "login alice");
+        assert_eq!(code, Some(0), "{output}");
+        output
     }
 
     /// Waits until the status has no problem; a recovery's warning may remain.
@@ -179,7 +179,7 @@ impl Machines {
         status.unwrap_or_else(|_| panic!("{}", self.try_line("admin", "status").1))
     }
 
-    fn lost(&self, user: &str) -> Vec<String> {
+    fn lost_changes(&self, user: &str) -> Vec<String> {
         let lost = self.json(user, "proof lost");
         assert_eq!(lost["complete"], true, "{lost}");
         let text = |change: &Value, key: &str| change[key].as_str().unwrap_or("?").to_owned();
@@ -199,7 +199,7 @@ fn code_of(restored: &Value) -> &str {
 /// Proves S80, S81 of docs/semantics.md.
 #[test]
 fn metadata_restore_loses_only_later_changes() {
-    let mut machines = Machines::in_use();
+    let mut machines = Machines::start_with_users();
     let [first, ..] = machines.addresses;
     let key = machines.ok("admin", "backup key backup.key");
     assert_eq!(machines.ok("admin", "backup key backup.key"), key, "a key is never overwritten");
@@ -304,9 +304,9 @@ fn metadata_restore_loses_only_later_changes() {
     machines.admin(&format!("member accept {}", code_of(&restored)));
     machines.fails("ls /alice", 8, "recovered");
     assert!(machines.log_in().contains("2 changes from this machine are lost"));
-    assert_eq!(machines.lost("alice"), ["create /alice/late", "remove /alice/large"]);
+    assert_eq!(machines.lost_changes("alice"), ["create /alice/late", "remove /alice/large"]);
     assert_eq!(
-        machines.lost("bob"),
+        machines.lost_changes("bob"),
         ["commit /alice/shared/file", "create ?"][..1 + usize::from(has_mount)]
     );
     files.extend([machines.put("bob", "/alice/shared/after", 8, 3 << 20)]);
@@ -352,13 +352,13 @@ fn metadata_restore_loses_only_later_changes() {
 
 /// Proves S80 of docs/semantics.md.
 #[test]
-fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
-    let mut machines = Machines::in_use();
+fn cluster_is_rebuilt_from_bucket() {
+    let mut machines = Machines::start_with_users();
     let garage = Garage::start(machines.work.path(), machines.addresses[0]).unwrap();
-    let place = if garage.is_some() { "s3://backups/coffer" } else { "backup" };
+    let destination = if garage.is_some() { "s3://backups/coffer" } else { "backup" };
     machines.settings.extend(garage.iter().flat_map(|garage| garage.environment.clone()));
     let key = machines.ok("admin", "backup key backup.key");
-    let backup = format!("backup {place} --chunks --to {} {CONFIG}", key.trim());
+    let backup = format!("backup {destination} --chunks --to {} {CONFIG}", key.trim());
     // More than one part of an S3 upload.
     let mut files = Files::from([machines.put("alice", "/alice/first", 9, 17 << 20)]);
     assert!(machines.json("admin", &backup)["chunk_bytes"].as_u64() > Some(17 << 20));
@@ -382,34 +382,34 @@ fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
     }
     let restored = machines.json(
         "admin",
-        &format!("member restore {NEW_CONFIG} --from {place} --key backup.key --until chunks"),
+        &format!("member restore {NEW_CONFIG} --from {destination} --key backup.key --until chunks"),
     );
     ["r", "s", "t"].iter().for_each(|name| machines.start(name));
     machines.admin(&format!("member accept {} --replace-nodes --yes", code_of(&restored)));
     let uploaded = machines
-        .json("admin", &format!("backup restore-chunks {place} --key backup.key {NEW_CONFIG}"));
+        .json("admin", &format!("backup restore-chunks {destination} --key backup.key {NEW_CONFIG}"));
     assert_eq!(uploaded["lost_chunks"], 0);
     machines.admin("member add s");
     machines.admin("member add t");
     machines.wait_until_recovered(3);
     machines.admin("cluster set retention 30d");
-    machines.wait_until_well();
+    machines.wait_until_healthy();
 
     machines.kill(Some("r"));
     machines.log_in();
     assert_eq!(
-        (machines.lost("alice"), machines.lost("bob")),
+        (machines.lost_changes("alice"), machines.lost_changes("bob")),
         (vec!["create /alice/late".to_owned()], vec![])
     );
     files.extend([machines.put("bob", "/team/after", 8, 100)]);
     machines.assert_has(&files);
-    let (_, told) = machines.try_line("carol", "register carol");
-    assert!(told.contains("invite"), "{told}");
+    let (_, output) = machines.try_line("carol", "register carol");
+    assert!(output.contains("invite"), "{output}");
 }
 
 #[test]
-fn the_one_surviving_member_continues_after_two_administrators_have_signed() {
-    let mut machines = Machines::in_use();
+fn sole_survivor_recovers_with_two_signatures() {
+    let mut machines = Machines::start_with_users();
     let file = machines.put("alice", "/alice/file", 1, 100_000);
     let other = machines.json("admin", "admin key other-admin");
     machines.admin(&format!("admin add {} --quorum 2", other["public_key"].as_str().unwrap()));
@@ -443,7 +443,7 @@ fn the_one_surviving_member_continues_after_two_administrators_have_signed() {
 
 #[test]
 fn mostly_purged_pack_is_rewritten() {
-    let machines = Machines::in_use();
+    let machines = Machines::start_with_users();
     let key = machines.ok("admin", "backup key backup.key");
     let backup = format!("backup backup --chunks --keep 1m --to {} {CONFIG}", key.trim());
     machines.admin("cluster set purge-hold 0s");
@@ -468,8 +468,8 @@ fn mostly_purged_pack_is_rewritten() {
 
 /// The fixture has a state, changes and a pack in format 1, with their key and the login secret.
 #[test]
-fn a_backup_of_the_first_format_is_still_readable() {
-    let machines = Machines::found();
+fn format_1_backup_is_readable() {
+    let machines = Machines::bootstrap();
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/backup-1.tar.xz");
     assert!(
         std::process::Command::new("tar")

@@ -1,4 +1,4 @@
-//! Certificate renewal without an authority server: by `coffer found --renew`, or by `coffer dev` itself. Servers keep
+//! Certificate renewal without an authority server: by `coffer bootstrap --renew`, or by `coffer dev` itself. Servers keep
 //! running.
 
 use std::fs;
@@ -14,10 +14,10 @@ use crate::deploy::machines::{Machines, NAMES, copy_over};
 const ROLES: [&str; 3] = ["metadata", "storage", "gateway"];
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
 /// How far certificates are backdated, to allow for clock skew.
-const SLOW_CLOCKS: Duration = Duration::from_secs(3600);
+const BACKDATING: Duration = Duration::from_secs(3600);
 
 /// Reissues a certificate for the same process and key, to expire after `life`.
-fn shorten(authority: &BuiltinCa, certificate: &Path, life: Duration) {
+fn reissue_with_lifetime(authority: &BuiltinCa, certificate: &Path, life: Duration) {
     let present = CurrentCertificate::read(certificate).unwrap();
     fs::write(certificate, authority.renew(&present, life).unwrap()).unwrap();
 }
@@ -37,8 +37,8 @@ fn files(folder: &Path, found: &mut Vec<String>) {
 /// Expired certificates are replaced without restarts. The administrator has one machine's whole directory, as an
 /// earlier release left it, only the certificates of another, and nothing of the third, which causes a warning.
 #[test]
-fn ended_certificates_are_renewed_while_the_servers_run() {
-    let mut machines = Machines::found();
+fn expired_certificates_renew_without_restart() {
+    let mut machines = Machines::bootstrap();
     let dir = machines.dir();
     let kept = dir.join("certificates");
     let authority = BuiltinCa::load(&dir.join("secret")).unwrap();
@@ -48,7 +48,7 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
     copy_over(&machines.home("one"), &dir.join("one"));
     for name in NAMES {
         for role in ROLES {
-            shorten(&authority, &certificate(&machines.home(name), role), Duration::ZERO);
+            reissue_with_lifetime(&authority, &certificate(&machines.home(name), role), Duration::ZERO);
         }
         machines.start(name);
     }
@@ -61,8 +61,8 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
         assert!(renewed.status.success(), "{renewed:?}");
         String::from_utf8(renewed.stderr).unwrap()
     };
-    let told = renew();
-    assert!(told.contains("not renewed: no certificate found for machine three"), "{told}");
+    let stderr = renew();
+    assert!(stderr.contains("not renewed: no certificate found for machine three"), "{stderr}");
     for role in ROLES {
         let to = certificate(&kept.join("three"), role);
         fs::create_dir_all(to.parent().unwrap()).unwrap();
@@ -77,12 +77,12 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
     for name in NAMES {
         copy_over(&kept.join(name), &machines.home(name));
     }
-    machines.wait_until_well();
+    machines.wait_until_healthy();
 }
 
 /// `coffer dev` renews certificates at half their lifetime: expired ones at startup, and the gateway's while running.
 #[test]
-fn a_cluster_on_one_machine_renews_its_certificates() {
+fn dev_cluster_renews_its_certificates() {
     let mut cluster = Cluster::start().unwrap();
     cluster.stop().unwrap();
     let dir = cluster.cluster_dir();
@@ -90,8 +90,8 @@ fn a_cluster_on_one_machine_renews_its_certificates() {
     let certificate = |name: &str| dir.join(name).join("tls").join(CERTIFICATE_FILE);
     for name in cluster.processes().unwrap() {
         let life =
-            if name == "gateway" { SLOW_CLOCKS + Duration::from_secs(60) } else { Duration::ZERO };
-        shorten(&authority, &certificate(&name), life);
+            if name == "gateway" { BACKDATING + Duration::from_secs(60) } else { Duration::ZERO };
+        reissue_with_lifetime(&authority, &certificate(&name), life);
     }
     cluster.start_again().unwrap();
     wait_for("the gateway's certificate to be renewed", || {

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 /// SIGHUP is logged and stops no server. Each server reopens a moved audit log, even without the signal.
 #[test]
-fn servers_outlive_a_hangup_and_follow_their_audit_log() {
+fn servers_survive_sighup_and_reopen_audit_log() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let names = cluster.processes().unwrap();
@@ -24,9 +24,9 @@ fn servers_outlive_a_hangup_and_follow_their_audit_log() {
             Ok(file(name).exists().then_some(()))
         })
         .unwrap();
-        let told = || cluster.log(name).unwrap().matches("SIGHUP: ").count();
+        let sighup_count = || cluster.log(name).unwrap().matches("SIGHUP: ").count();
         wait_for(&format!("{name} to log the signal"), || {
-            Ok((told() == usize::from(name != "gateway")).then_some(()))
+            Ok((sighup_count() == usize::from(name != "gateway")).then_some(()))
         })
         .unwrap();
     }

@@ -94,7 +94,7 @@ impl Store {
         serde_json::from_str(&self.coffer("alice", &format!("--json {line}"))).unwrap()
     }
 
-    fn reads(&self, user: &str, what: &str, content: &str) {
+    fn assert_reads(&self, user: &str, what: &str, content: &str) {
         assert_eq!(self.coffer(user, &format!("cat {what}")), content, "{user}: {what}");
     }
 
@@ -104,11 +104,11 @@ impl Store {
     }
 
     /// Writes a chunked file, which alice then reads.
-    fn writes(&self, user: &str, path: &str) {
+    fn assert_writes(&self, user: &str, path: &str) {
         let content = format!("{user} {path} {}", digits(2000));
         fs::write(self.dir.path().join("content"), &content).unwrap();
         self.coffer(user, &format!("put content {path}"));
-        self.reads("alice", path, &content);
+        self.assert_reads("alice", path, &content);
     }
 }
 
@@ -129,7 +129,7 @@ pub(super) fn check_files(store: &Store) {
     assert_eq!(store.json("verify /alice")["members"], 3);
     // This proof needs the part of the log's tree that the earlier release did not keep.
     assert!(store.coffer("alice", "proof checkpoint --since 1").starts_with("old 1\n"));
-    store.reads("alice", "/alice/chunked", &digits(2001));
+    store.assert_reads("alice", "/alice/chunked", &digits(2001));
     let trash = store.json("trash /alice");
     let deleted = |path: &str| trash.as_array().unwrap().iter().find(|item| item["path"] == path);
     assert!(deleted("/alice/directory").is_some(), "{trash}");
@@ -137,25 +137,25 @@ pub(super) fn check_files(store: &Store) {
     store.coffer("alice", &format!("restore --version @{revision} /alice/removed"));
     store.coffer("alice", "restore /alice/directory");
     for name in ["inline", "removed", "directory/file"] {
-        store.reads("alice", &format!("/alice/{name}"), &format!("second {name}"));
-        store.reads("alice", &format!("--version 1 /alice/{name}"), &format!("first {name}"));
+        store.assert_reads("alice", &format!("/alice/{name}"), &format!("second {name}"));
+        store.assert_reads("alice", &format!("--version 1 /alice/{name}"), &format!("first {name}"));
     }
-    store.reads("alice", "/alice/replaced", "spare");
+    store.assert_reads("alice", "/alice/replaced", "spare");
     let versions = store.json("versions /alice/replaced");
     let revision = &versions.as_array().unwrap().last().unwrap()["revision"];
     store.coffer("alice", &format!("restore --version @{revision} /alice/replaced"));
-    store.reads("alice", "/alice/replaced", "first replaced");
+    store.assert_reads("alice", "/alice/replaced", "first replaced");
     for path in ["/alice/inline", "/alice/chunked", "/alice/directory/new"] {
-        store.writes("alice", path);
+        store.assert_writes("alice", path);
     }
-    store.reads("alice", "--version 1 /alice/chunked", &digits(2000));
+    store.assert_reads("alice", "--version 1 /alice/chunked", &digits(2000));
 }
 
 #[test]
-fn a_store_of_core_version_3_opens() {
+fn core_version_3_store_opens() {
     let store = Store::open("dc4152db67e1", &["alice"]);
     // Version numbers keep the meaning they had in that release.
-    store.reads("alice", "--version 1 /alice/replaced", "spare");
+    store.assert_reads("alice", "--version 1 /alice/replaced", "spare");
     check_files(&store);
     check_purge(&store);
 }
@@ -183,22 +183,22 @@ fn check_purge(store: &Store) {
 }
 
 #[test]
-fn a_store_of_core_version_7_opens() {
+fn core_version_7_store_opens() {
     check_sharing("71323e64ff66");
 }
 
 #[test]
-fn a_store_of_core_version_8_opens() {
+fn core_version_8_store_opens() {
     check_sharing("14f6e99929c3");
 }
 
 #[test]
-fn a_store_of_core_version_9_opens() {
+fn core_version_9_store_opens() {
     check_sharing("f3401c00682e");
 }
 
 #[test]
-fn a_store_of_core_version_10_opens() {
+fn core_version_10_store_opens() {
     check_sharing("90ba2068eba5");
 }
 
@@ -220,7 +220,7 @@ fn check_sharing(commit: &str) {
         ("alice bob", "/team/after", "after"),
         ("alice dave", "/alice/public/talk/file", "talk"),
     ] {
-        users.split(' ').for_each(|user| store.reads(user, what, content));
+        users.split(' ').for_each(|user| store.assert_reads(user, what, content));
     }
     store.cannot_read("bob", "/alice/project/restricted/file");
     store.cannot_read("dave", "/alice/project/file");
@@ -242,16 +242,16 @@ fn check_sharing(commit: &str) {
     wait_for("the purge", || Ok((store.json("purge --list") == json!([])).then_some(()))).unwrap();
     check_files(&store);
 
-    store.writes("carol", "/alice/project/nested/file");
-    store.writes("carol", "/alice/project/delegated/file");
-    store.writes("bob", "/alice/for-team/file");
-    store.writes("alice", "/alice/new-name/file");
+    store.assert_writes("carol", "/alice/project/nested/file");
+    store.assert_writes("carol", "/alice/project/delegated/file");
+    store.assert_writes("bob", "/alice/for-team/file");
+    store.assert_writes("alice", "/alice/new-name/file");
     store.coffer("alice", "unshare /alice/project bob");
-    store.writes("alice", "/alice/project/delegated/file");
+    store.assert_writes("alice", "/alice/project/delegated/file");
     store.cannot_read("bob", "/alice/project/delegated/file");
     store.coffer("alice", "group add team carol");
-    store.reads("carol", "/team/before", "before");
-    store.writes("carol", "/team/before");
+    store.assert_reads("carol", "/team/before", "before");
+    store.assert_writes("carol", "/team/before");
     store.coffer("bob", "send alice --text again");
     check_purge(&store);
 }

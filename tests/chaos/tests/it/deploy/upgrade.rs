@@ -18,9 +18,9 @@ fn is_available(old: Build) -> bool {
 }
 
 /// Stops the clients on drop, even if the test panics.
-struct Stopping<'a>(&'a AtomicBool);
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for Stopping<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -40,22 +40,22 @@ fn with_clients(
     thread::scope(|scope| {
         let clients: Vec<_> = [("old", old), ("new", Build::This)]
             .into_iter()
-            .map(|(word, build)| {
-                let (stop, done, local) = (&stop, &done, work.join(word));
+            .map(|(label, build)| {
+                let (stop, done, local) = (&stop, &done, work.join(label));
                 scope.spawn(move || {
                     let mut files = Vec::new();
                     for number in 0.. {
                         if stop.load(Ordering::Relaxed) {
                             break;
                         }
-                        let content = format!("{prefix} {word} {number} ").repeat(800);
+                        let content = format!("{prefix} {label} {number} ").repeat(800);
                         fs::write(&local, &content).unwrap();
-                        let first = format!("/alice/{prefix}-{word}-{number}-first");
-                        let path = format!("/alice/{prefix}-{word}-{number}");
+                        let first = format!("/alice/{prefix}-{label}-{number}-first");
+                        let path = format!("/alice/{prefix}-{label}-{number}");
                         let coffer = |args: &[&str]| {
-                            cluster.coffer_of(build, "alice", args).unwrap_or_else(|error| {
+                            cluster.coffer_with_build(build, "alice", args).unwrap_or_else(|error| {
                                 stop.store(true, Ordering::Relaxed);
-                                panic!("the {word} client: {error}");
+                                panic!("the {label} client: {error}");
                             })
                         };
                         coffer(&["put", local.to_str().unwrap(), &first]);
@@ -68,15 +68,15 @@ fn with_clients(
                 })
             })
             .collect();
-        let stopping = Stopping(&stop);
+        let guard = StopGuard(&stop);
         during(&done);
-        drop(stopping);
+        drop(guard);
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     })
 }
 
 /// Waits until the clients have written four more files.
-fn progress(done: &AtomicUsize) {
+fn wait_for_progress(done: &AtomicUsize) {
     let wanted = done.load(Ordering::Relaxed) + 4;
     wait_for("clients to make progress", || Ok((done.load(Ordering::Relaxed) >= wanted).then_some(())))
         .unwrap();
@@ -94,7 +94,7 @@ fn run_on(cluster: &Cluster, machine: &str, args: &[&str]) -> Output {
     command.env("COFFER_PASSWORD", password("alice")).args(args).output().unwrap()
 }
 
-fn insists_on_signed_answers(cluster: &Cluster, new_machine: &str, flags: &[&str]) {
+fn assert_requires_signed_answers(cluster: &Cluster, new_machine: &str, flags: &[&str]) {
     let output = run_on(cluster, new_machine, &[&["login", "alice"], flags].concat());
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(10), "{message}");
@@ -109,15 +109,15 @@ fn warns_of_unsigned_answers(cluster: &Cluster) -> bool {
 
 /// Checks that clients of both builds read back all files exactly.
 fn check_all(cluster: &Cluster, old: Build, files: &[(String, String)]) {
-    for (word, build) in [("old", old), ("new", Build::This)] {
-        let back = cluster.work_dir().unwrap().join(format!("back-{word}"));
+    for (label, build) in [("old", old), ("new", Build::This)] {
+        let back = cluster.work_dir().unwrap().join(format!("back-{label}"));
         cluster
-            .coffer_of(build, "alice", &["get", "-r", "/alice", back.to_str().unwrap()])
+            .coffer_with_build(build, "alice", &["get", "-r", "/alice", back.to_str().unwrap()])
             .unwrap();
         assert_eq!(fs::read_dir(&back).unwrap().count(), files.len());
         for (path, content) in files {
             let local = back.join(path.strip_prefix("/alice/").unwrap());
-            assert!(&fs::read_to_string(local).unwrap() == content, "{path} by the {word} client");
+            assert!(&fs::read_to_string(local).unwrap() == content, "{path} by the {label} client");
         }
     }
 }
@@ -128,19 +128,19 @@ fn check_users(cluster: &Cluster, old: Build) {
     fs::write(&new, "another long password\n").unwrap();
     let passwd = ["passwd", "--new-password-file", new.to_str().unwrap()];
     for (user, made_by, used_by) in [("bob", old, Build::This), ("carol", Build::This, old)] {
-        cluster.coffer_of(made_by, user, &["register", user]).unwrap();
+        cluster.coffer_with_build(made_by, user, &["register", user]).unwrap();
         for build in [used_by, made_by] {
-            cluster.coffer_of(build, user, &["login", user]).unwrap();
-            cluster.coffer_of(build, user, &["ls", "-l", &format!("/{user}")]).unwrap();
+            cluster.coffer_with_build(build, user, &["login", user]).unwrap();
+            cluster.coffer_with_build(build, user, &["ls", "-l", &format!("/{user}")]).unwrap();
         }
-        cluster.coffer_of(used_by, user, &passwd).unwrap();
+        cluster.coffer_with_build(used_by, user, &passwd).unwrap();
     }
 }
 
 /// Creates overwritten, removed and replaced files as dave, with the old build.
-fn leave_history(cluster: &Cluster, old: Build) {
+fn create_history(cluster: &Cluster, old: Build) {
     let work = cluster.work_dir().unwrap();
-    let dave = |args: &[&str]| cluster.coffer_of(old, "dave", args).unwrap();
+    let dave = |args: &[&str]| cluster.coffer_with_build(old, "dave", args).unwrap();
     dave(&["register", "dave"]);
     dave(&["mkdir", "/dave/directory"]);
     for name in ["written-over", "removed", "replaced", "directory/file"] {
@@ -158,7 +158,7 @@ fn leave_history(cluster: &Cluster, old: Build) {
 
 /// Checks that the new build lists and restores that history.
 fn check_history(cluster: &Cluster) {
-    let dave = |args: &[&str]| cluster.coffer_of(Build::This, "dave", args).unwrap();
+    let dave = |args: &[&str]| cluster.coffer_with_build(Build::This, "dave", args).unwrap();
     let trash = dave(&["trash", "/dave"]);
     assert!(trash.contains("/dave/removed") && trash.contains("/dave/directory"), "{trash}");
     let items: Value = serde_json::from_str(&dave(&["--json", "trash", "/dave"])).unwrap();
@@ -185,41 +185,41 @@ fn check_history(cluster: &Cluster) {
 }
 
 /// Upgrades every process from a build of the given core version to this one, in this order, under load.
-fn roll((old, old_version): (Build, u64), order: &[&str]) {
+fn rolling_upgrade((old, old_version): (Build, u64), order: &[&str]) {
     if !is_available(old) {
         check_files(&Store::open(&old.commit().unwrap()[..12], &["alice"]));
         let reason = "the previous release is not in this clone's history; upgraded its stored fixture instead";
         return skip("rolling-upgrade", reason).unwrap();
     }
-    let mut cluster = Cluster::start_of(old).unwrap();
+    let mut cluster = Cluster::start_with_build(old).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    let mut files = with_clients(&cluster, old, "before", progress);
+    let mut files = with_clients(&cluster, old, "before", wait_for_progress);
     wait_for("the state machine's version to be that of the previous build", || {
         Ok((core_version(&cluster) == old_version).then_some(()))
     })
     .unwrap();
-    leave_history(&cluster, old);
+    create_history(&cluster, old);
     let is_unsigned = old_version < CORE_VERSION_SIGNED.into();
     assert_eq!(warns_of_unsigned_answers(&cluster), is_unsigned);
     if is_unsigned {
-        insists_on_signed_answers(&cluster, "laptop", &["--require-signed"]);
+        assert_requires_signed_answers(&cluster, "laptop", &["--require-signed"]);
     }
     files.extend(with_clients(&cluster, old, "during", |done| {
         let mut old_members = order.iter().filter(|name| name.starts_with("metadata")).count();
         let replace = |name: &str, build| {
             cluster.stop_process(name).unwrap();
             cluster.start_process(name, build).unwrap();
-            cluster.wait_until_whole("alice").unwrap();
-            progress(done);
+            cluster.wait_until_healthy("alice").unwrap();
+            wait_for_progress(done);
         };
-        for (place, name) in order.iter().enumerate() {
+        for (index, name) in order.iter().enumerate() {
             replace(name, Build::This);
-            if place == 0 {
+            if index == 0 {
                 // The first process can be downgraded again.
                 replace(name, old);
                 replace(name, Build::This);
             }
-            if is_unsigned && order[place + 1..].contains(&"gateway") {
+            if is_unsigned && order[index + 1..].contains(&"gateway") {
                 assert!(
                     core_version(&cluster) < CORE_VERSION_SIGNED.into(),
                     "with {name} replaced"
@@ -234,7 +234,7 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
             Ok((core_version(&cluster) == u64::from(CORE_VERSION_MAX)).then_some(()))
         })
         .unwrap();
-        progress(done);
+        wait_for_progress(done);
     }));
     check_all(&cluster, old, &files);
     assert!(!warns_of_unsigned_answers(&cluster));
@@ -246,8 +246,8 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
         assert!(run_on(&cluster, "alice", &["login", "alice"]).status.success());
         cluster.stop_process("gateway").unwrap();
         cluster.start_process("gateway", old).unwrap();
-        wait_for("the gateway", || Ok(cluster.serves("gateway").then_some(()))).unwrap();
-        insists_on_signed_answers(&cluster, "desktop", &[]);
+        wait_for("the gateway", || Ok(cluster.is_serving("gateway").then_some(()))).unwrap();
+        assert_requires_signed_answers(&cluster, "desktop", &[]);
     }
 
     // Check again after a full restart.
@@ -255,8 +255,8 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
     cluster.set_build(Build::This);
     cluster.start_again().unwrap();
     let work = cluster.work_dir().unwrap();
-    for word in ["old", "new"] {
-        fs::remove_dir_all(work.join(format!("back-{word}"))).unwrap();
+    for label in ["old", "new"] {
+        fs::remove_dir_all(work.join(format!("back-{label}"))).unwrap();
     }
     check_all(&cluster, old, &files);
 }
@@ -265,8 +265,8 @@ fn roll((old, old_version): (Build, u64), order: &[&str]) {
 /// may fail.
 /// Proves S47 of docs/semantics.md.
 #[test]
-fn a_cluster_is_upgraded_under_load_members_first() {
-    roll(
+fn rolling_upgrade_members_first() {
+    rolling_upgrade(
         (Build::Unsigned, 7),
         &[
             "metadata-1",
@@ -283,8 +283,8 @@ fn a_cluster_is_upgraded_under_load_members_first() {
 /// The same upgrade in reverse order, from the previous release.
 /// Proves S47 of docs/semantics.md.
 #[test]
-fn a_cluster_is_upgraded_under_load_gateway_first() {
-    roll(
+fn rolling_upgrade_gateway_first() {
+    rolling_upgrade(
         (Build::Previous, 10),
         &[
             "gateway",

@@ -28,12 +28,12 @@ const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 /// Concurrent workers.
 const WORKERS: u64 = 6;
 /// Live files per worker.
-const KEPT: u64 = 8;
+const LIVE_FILES: u64 = 8;
 /// One file in this many is too large to be stored inline.
 const CHUNKED_EVERY: u64 = 4;
 const CHUNKED_BYTES: usize = 48 << 10;
 /// Default duration.
-const CHURN: Duration = Duration::from_secs(30);
+const DEFAULT_DURATION: Duration = Duration::from_secs(30);
 
 /// Limits that the test configures.
 const SEGMENT_BYTES: u64 = 4 * MIB;
@@ -57,7 +57,7 @@ const FILES_MAX: usize = 600;
 fn churn_time() -> Duration {
     let minutes = std::env::var("COFFER_CHURN_MINUTES").ok();
     let minutes: Option<u64> = minutes.map(|text| text.parse().expect("a number of minutes"));
-    minutes.map_or(CHURN, |minutes| Duration::from_secs(minutes * 60))
+    minutes.map_or(DEFAULT_DURATION, |minutes| Duration::from_secs(minutes * 60))
 }
 
 /// Creates, overwrites, renames and removes files until stopped, then removes everything. Counts ops in `done`.
@@ -69,11 +69,11 @@ async fn work(
     done: Arc<AtomicU64>,
 ) {
     let options = PutOptions::standard();
-    let note = |ops| done.fetch_add(ops, Ordering::Relaxed);
+    let count_ops = |ops| done.fetch_add(ops, Ordering::Relaxed);
     let home = format!("/alice/{worker}-{round}");
     let path = |name: &str| format!("{home}/{name}").parse().unwrap();
     session.mkdir(&home.parse().unwrap(), false).await.unwrap();
-    note(1);
+    count_ops(1);
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
@@ -82,38 +82,38 @@ async fn work(
         let name = path(&format!("file-{number}"));
         session.put_bytes(&noise(seed, bytes), &name, &options).await.unwrap();
         session.put_bytes(&noise(!seed, bytes), &name, &options).await.unwrap();
-        note(2);
+        count_ops(2);
         let moved = path(&format!("moved-{number}"));
         session.rename(&name, &moved).await.unwrap();
-        note(1);
-        if number.is_multiple_of(KEPT) {
+        count_ops(1);
+        if number.is_multiple_of(LIVE_FILES) {
             let directory = path(&format!("directory-{number}"));
             session.mkdir(&directory, false).await.unwrap();
             let below = format!("{directory}/below").parse().unwrap();
             session.put_bytes(b"below", &below, &options).await.unwrap();
             session.remove(&directory, true).await.unwrap();
-            note(3);
+            count_ops(3);
         }
-        if number > KEPT {
-            session.remove(&path(&format!("moved-{}", number - KEPT)), false).await.unwrap();
-            note(1);
+        if number > LIVE_FILES {
+            session.remove(&path(&format!("moved-{}", number - LIVE_FILES)), false).await.unwrap();
+            count_ops(1);
         }
     }
     session.remove(&home.parse().unwrap(), true).await.unwrap();
-    note(1);
+    count_ops(1);
 }
 
 /// A cluster under the churn workload.
-struct Churned {
+struct ChurnCluster {
     cluster: Cluster,
     runtime: Runtime,
     session: Session,
     rounds: u64,
 }
 
-impl Churned {
+impl ChurnCluster {
     fn start() -> Self {
-        let cluster = Cluster::start_set(
+        let cluster = Cluster::start_with_env(
             0,
             &[
                 ("COFFER_METADATA__LOG__ENTRIES_MAX", &LOG_ENTRIES_MAX.to_string()),
@@ -165,7 +165,7 @@ impl Churned {
 
     /// Waits for purging and garbage collection, and returns each member's disk usage. Restarts the members first,
     /// which empties their write-ahead logs.
-    fn settled(&self) -> BTreeMap<&'static str, u64> {
+    fn settled_disk_usage(&self) -> BTreeMap<&'static str, u64> {
         wait_for("what was removed to be purged", || {
             Ok((self.status().deleted_inodes == 0).then_some(()))
         })
@@ -177,7 +177,7 @@ impl Churned {
         for member in MEMBERS {
             self.cluster.stop_process(member).unwrap();
             self.cluster.start_process(member, Build::This).unwrap();
-            self.cluster.wait_until_whole("alice").unwrap();
+            self.cluster.wait_until_healthy("alice").unwrap();
         }
         MEMBERS.into_iter().map(|member| (member, self.steady_disk(member))).collect()
     }
@@ -200,12 +200,12 @@ impl Churned {
     }
 
     /// The resource usage of every process.
-    fn taken(&self) -> BTreeMap<String, Taken> {
+    fn resource_usage(&self) -> BTreeMap<String, ResourceUsage> {
         let names = self.cluster.processes().unwrap();
-        names.into_iter().map(|name| (name.clone(), self.taken_by(&name))).collect()
+        names.into_iter().map(|name| (name.clone(), self.resource_usage_of(&name))).collect()
     }
 
-    fn taken_by(&self, name: &str) -> Taken {
+    fn resource_usage_of(&self, name: &str) -> ResourceUsage {
         let pid = self.cluster.pid(name).unwrap().as_raw_nonzero();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
@@ -216,13 +216,13 @@ impl Churned {
         let targets = targets.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
         let (files, others): (Vec<_>, Vec<_>) =
             targets.partition(|target| target.starts_with(&volume));
-        Taken { memory: kib * KIB, files: files.len(), others: others.len() }
+        ResourceUsage { memory: kib * KIB, files: files.len(), others: others.len() }
     }
 }
 
 /// Memory and descriptors of a process.
 #[derive(Clone, Copy, Debug)]
-struct Taken {
+struct ResourceUsage {
     memory: u64,
     /// Open files of its volume.
     files: usize,
@@ -262,19 +262,19 @@ fn disk_bytes(dir: &Path) -> u64 {
 #[test]
 fn a_churn_of_everything_leaves_no_growth() {
     let time = churn_time();
-    let mut churned = Churned::start();
-    churned.churn(time / 3, &Arc::default());
-    let before = churned.settled();
+    let mut fixture = ChurnCluster::start();
+    fixture.churn(time / 3, &Arc::default());
+    let before = fixture.settled_disk_usage();
 
-    let (done, revision) = (Arc::new(AtomicU64::new(0)), churned.status().revision);
-    churned.churn(time / 3, &done);
-    let warm = churned.taken();
-    churned.churn(time / 3, &done);
-    let end = churned.taken();
-    let after = churned.settled();
+    let (done, revision) = (Arc::new(AtomicU64::new(0)), fixture.status().revision);
+    fixture.churn(time / 3, &done);
+    let warm = fixture.resource_usage();
+    fixture.churn(time / 3, &done);
+    let end = fixture.resource_usage();
+    let after = fixture.settled_disk_usage();
 
     // Bundles and system entries.
-    let entries = churned.status().revision - revision;
+    let entries = fixture.status().revision - revision;
     let ops = done.load(Ordering::Relaxed);
     let log_bytes = entries * ENTRY_BYTES + ops * OP_BYTES;
     eprintln!("{ops} ops, {entries} entries of the log");
@@ -287,10 +287,10 @@ fn a_churn_of_everything_leaves_no_growth() {
     for node in NODES {
         // Nothing is live, but the active segments remain.
         wait_for("segments to be reclaimed", || {
-            Ok((churned.disk(node, "segments") <= 3 * SEGMENT_BYTES).then_some(()))
+            Ok((fixture.disk(node, "segments") <= 3 * SEGMENT_BYTES).then_some(()))
         })
         .unwrap();
-        let (segments, all) = (churned.disk(node, "segments"), churned.disk(node, ""));
+        let (segments, all) = (fixture.disk(node, "segments"), fixture.disk(node, ""));
         eprintln!("{node}: {segments} bytes in segments, {all} in all");
         assert!(all <= segments + INDEX_BYTES_MAX, "{node}: {all} of which {segments}");
     }
@@ -303,7 +303,7 @@ fn a_churn_of_everything_leaves_no_growth() {
         assert!(end.files <= FILES_MAX, "{name}: {end:?}");
     }
     // A legitimate workload causes no denials.
-    let (calls, denied) = audited(&churned.cluster);
+    let (calls, denied) = audited(&fixture.cluster);
     assert!(calls as u64 > ops, "{calls} calls are in the audit logs");
     assert!(denied.is_empty(), "{} calls were denied: {:?}", denied.len(), denied.first());
 }

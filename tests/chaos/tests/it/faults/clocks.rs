@@ -4,17 +4,17 @@ use coffer_chaos::faults::{Machine, Settings};
 use coffer_chaos::{Build, Cluster};
 use coffer_service::clock::now_ms;
 
-use crate::faults::crashes::{check_all, lead, progress, with_writers};
+use crate::faults::crashes::{check_all, force_leadership, wait_for_progress, with_writers};
 
 const HOUR_MS: i64 = 3_600_000;
 /// Tolerance for log time on a busy machine.
-const NEARLY_MS: u64 = 60_000;
+const TOLERANCE_MS: u64 = 60_000;
 
 /// With a client clock an hour ahead or behind, commands change nothing and report the skew. The session works again
 /// with a correct clock.
 /// Proves S48 of docs/semantics.md.
 #[test]
-fn a_client_an_hour_off_is_told_so() {
+fn client_clock_skew_is_reported() {
     let machine = Machine::new().unwrap();
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -30,21 +30,21 @@ fn a_client_an_hour_off_is_told_so() {
             &["rm", "/alice/before"],
         ];
         for args in commands {
-            let output = cluster.run_in("alice", args, &machine.clock(off_ms)).unwrap();
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert_eq!(output.status.code(), Some(13), "{args:?}: {said}");
+            let output = cluster.run_with_env("alice", args, &machine.clock(off_ms)).unwrap();
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert_eq!(output.status.code(), Some(13), "{args:?}: {stderr}");
             // Allow for the call's duration and for rounding.
-            let told = (58..=62).any(|minutes| {
-                said.contains(&format!("this machine's clock is {minutes} minutes {direction}"))
+            let is_reported = (58..=62).any(|minutes| {
+                stderr.contains(&format!("this machine's clock is {minutes} minutes {direction}"))
             });
-            assert!(told && said.contains("correct the clock"), "{args:?}: {said}");
+            assert!(is_reported && stderr.contains("correct the clock"), "{args:?}: {stderr}");
         }
         assert_eq!(cluster.coffer("alice", &["ls", "/alice"]).unwrap(), "before\n");
     }
 }
 
 /// With one skewed member, as follower and as leader, no call fails, log time stays correct, and nothing expires early.
-fn a_member_is_off(off_ms: i64) {
+fn check_skewed_member(off_ms: i64) {
     let machine = Machine::new().unwrap();
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -59,26 +59,26 @@ fn a_member_is_off(off_ms: i64) {
     let log_time = || cluster.status("alice").unwrap()["log_time_ms"].as_u64().unwrap();
     let before = log_time();
 
-    let ill = &cluster.members().unwrap()[0];
-    cluster.stop_process(ill).unwrap();
-    let settings = |name: &str| match name == ill {
+    let skewed = &cluster.members().unwrap()[0];
+    cluster.stop_process(skewed).unwrap();
+    let settings = |name: &str| match name == skewed {
         true => machine.clock(off_ms),
         false => Settings::new(),
     };
-    cluster.start_process_in(ill, Build::This, &settings(ill)).unwrap();
-    cluster.wait_until_whole("alice").unwrap();
+    cluster.start_process_with_env(skewed, Build::This, &settings(skewed)).unwrap();
+    cluster.wait_until_healthy("alice").unwrap();
     let mut files = Vec::new();
     for leads in [false, true] {
-        lead(&cluster, ill, leads, &settings);
+        force_leadership(&cluster, skewed, leads, &settings);
         files.extend(with_writers(&cluster, &format!("led-{leads}"), |acknowledged| {
-            progress(acknowledged, 12);
+            wait_for_progress(acknowledged, 12);
         }));
         let now = log_time();
-        assert!(now >= before && now <= now_ms() + NEARLY_MS, "log time is {now}");
+        assert!(now >= before && now <= now_ms() + TOLERANCE_MS, "log time is {now}");
         // Log time also keeps advancing with the correct clocks.
-        assert!(now + NEARLY_MS >= now_ms(), "log time stays behind: {now}");
+        assert!(now + TOLERANCE_MS >= now_ms(), "log time stays behind: {now}");
     }
-    let log = cluster.log(ill).unwrap();
+    let log = cluster.log(skewed).unwrap();
     assert!(log.contains("this member's clock differs from the other members'"), "{log}");
     // The 30-minute retention has not expired, and the receipts of the puts were valid.
     cluster.coffer("alice", &["restore", remote]).unwrap();
@@ -88,12 +88,12 @@ fn a_member_is_off(off_ms: i64) {
 
 /// Proves S48 of docs/semantics.md.
 #[test]
-fn a_member_an_hour_ahead_changes_nothing() {
-    a_member_is_off(HOUR_MS);
+fn member_clock_ahead_is_harmless() {
+    check_skewed_member(HOUR_MS);
 }
 
 /// Proves S48 of docs/semantics.md.
 #[test]
-fn a_member_an_hour_behind_changes_nothing() {
-    a_member_is_off(-HOUR_MS);
+fn member_clock_behind_is_harmless() {
+    check_skewed_member(-HOUR_MS);
 }

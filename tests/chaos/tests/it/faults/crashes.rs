@@ -8,10 +8,10 @@ use coffer_chaos::faults::{Failure, Machine, Settings};
 use coffer_chaos::{Build, Cluster, wait_for};
 use rustix::process::Signal;
 
-/// Runs `during` while four writers put numbered files whose names start with `word`. Returns the acknowledged files.
+/// Runs `during` while four writers put numbered files whose names start with `prefix`. Returns the acknowledged files.
 pub(crate) fn with_writers(
     cluster: &Cluster,
-    word: &str,
+    prefix: &str,
     during: impl FnOnce(&AtomicUsize),
 ) -> Vec<(String, String)> {
     let stop = AtomicBool::new(false);
@@ -30,7 +30,7 @@ pub(crate) fn with_writers(
                         let content = format!("writer {writer} file {number} ").repeat(500);
                         let local = work.join(format!("w{writer}"));
                         fs::write(&local, &content).unwrap();
-                        let remote = format!("/alice/{word}-w{writer}-{number}");
+                        let remote = format!("/alice/{prefix}-w{writer}-{number}");
                         // No put may fail: the client retries through the fault.
                         cluster
                             .coffer("alice", &["put", local.to_str().unwrap(), &remote])
@@ -49,7 +49,7 @@ pub(crate) fn with_writers(
 }
 
 /// Waits until `more` further files were acknowledged.
-pub(crate) fn progress(acknowledged: &AtomicUsize, more: usize) {
+pub(crate) fn wait_for_progress(acknowledged: &AtomicUsize, more: usize) {
     let wanted = acknowledged.load(Ordering::Relaxed) + more;
     wait_for("writers to make progress", || {
         Ok((acknowledged.load(Ordering::Relaxed) >= wanted).then_some(()))
@@ -74,10 +74,10 @@ fn killed_leader_loses_no_acknowledged_write() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let files = with_writers(&cluster, "file", |acknowledged| {
-        progress(acknowledged, 8);
+        wait_for_progress(acknowledged, 8);
         let leader = cluster.leader("alice").unwrap();
         cluster.kill(&leader).unwrap();
-        progress(acknowledged, 16);
+        wait_for_progress(acknowledged, 16);
     });
     check_all(&cluster, &files);
 }
@@ -88,9 +88,9 @@ fn killed_storage_node_catches_up() {
     let mut cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let files = with_writers(&cluster, "file", |acknowledged| {
-        progress(acknowledged, 8);
+        wait_for_progress(acknowledged, 8);
         cluster.kill("storage-1").unwrap();
-        progress(acknowledged, 16);
+        wait_for_progress(acknowledged, 16);
     });
     check_all(&cluster, &files);
 
@@ -117,10 +117,10 @@ fn killed_storage_node_catches_up() {
 
 /// Proves S18, S19 of docs/semantics.md.
 #[test]
-fn everything_is_killed_at_once_and_everything_acknowledged_is_there() {
+fn full_crash_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    let files = with_writers(&cluster, "file", |acknowledged| progress(acknowledged, 30));
+    let files = with_writers(&cluster, "file", |acknowledged| wait_for_progress(acknowledged, 30));
     cluster.kill_everything().unwrap();
     cluster.start_again().unwrap();
     check_all(&cluster, &files);
@@ -128,13 +128,13 @@ fn everything_is_killed_at_once_and_everything_acknowledged_is_there() {
 
 /// Proves S23 of docs/semantics.md.
 #[test]
-fn a_storage_node_that_hangs_holds_nobody_up() {
+fn hung_storage_node_does_not_block_writes() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let files = with_writers(&cluster, "file", |acknowledged| {
-        progress(acknowledged, 4);
+        wait_for_progress(acknowledged, 4);
         cluster.signal("storage-3", Signal::STOP).unwrap();
-        progress(acknowledged, 20);
+        wait_for_progress(acknowledged, 20);
         cluster.signal("storage-3", Signal::CONT).unwrap();
     });
     check_all(&cluster, &files);
@@ -144,16 +144,16 @@ fn a_storage_node_that_hangs_holds_nobody_up() {
 ///
 /// Proves S4 of docs/semantics.md.
 #[test]
-fn an_interrupted_put_goes_on_where_it_stopped() {
-    let cluster = Cluster::start_set(0, &[("COFFER_STORAGE__REPORT_EVERY", "50ms")]).unwrap();
+fn interrupted_put_resumes() {
+    let cluster = Cluster::start_with_env(0, &[("COFFER_STORAGE__REPORT_EVERY", "50ms")]).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let interrupted =
-        [24, 48, 96, 192, 384].into_iter().any(|mib| is_interrupted_and_goes_on(&cluster, mib));
+        [24, 48, 96, 192, 384].into_iter().any(|mib| interrupt_and_resume_put(&cluster, mib));
     assert!(interrupted, "every put was done before it could be killed");
 }
 
 /// Kills a put of `mib` MiB and repeats it. Returns whether it was interrupted before its commit, and resumed.
-fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
+fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
     let work = cluster.work_dir().unwrap();
     let (file, back) = (work.join("file"), work.join("back"));
     let content: Vec<u8> =
@@ -190,16 +190,16 @@ fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
     fs::remove_file(&back).unwrap();
     // If the first put completed, the second creates version 2. If it was killed just after its commit, nothing is left
     // to send. Otherwise the second put resumes it.
-    let goes_on = killed && version == 1 && sent + skipped > 0;
-    if version == 2 || goes_on {
+    let resumed = killed && version == 1 && sent + skipped > 0;
+    if version == 2 || resumed {
         assert_eq!(sent + skipped, u64::from(mib), "{report}");
     }
-    if goes_on {
+    if resumed {
         assert!(skipped > 0, "what was durable was sent again: {report}");
     }
     let copies = |stored: &[u64]| stored.iter().sum::<u64>();
     assert!(copies(&chunks_stored()) <= copies(&before) + version * 3 * u64::from(mib));
-    goes_on
+    resumed
 }
 
 /// A stopping leader hands over to the up-to-date member with the lowest ID. On a busy machine that can vary, so allow
@@ -207,7 +207,7 @@ fn is_interrupted_and_goes_on(cluster: &Cluster, mib: u32) -> bool {
 const ELECTIONS_MAX: usize = 30;
 
 /// Restarts the leader until `member`, which has the lowest ID, is the leader or is not, as `leads` says.
-pub(crate) fn lead(
+pub(crate) fn force_leadership(
     cluster: &Cluster,
     member: &str,
     leads: bool,
@@ -219,15 +219,15 @@ pub(crate) fn lead(
             return;
         }
         cluster.stop_process(&leader).unwrap();
-        cluster.start_process_in(&leader, Build::This, &settings(&leader)).unwrap();
-        cluster.wait_until_whole("alice").unwrap();
+        cluster.start_process_with_env(&leader, Build::This, &settings(&leader)).unwrap();
+        cluster.wait_until_healthy("alice").unwrap();
     }
     panic!("after {ELECTIONS_MAX} elections the wrong member still leads");
 }
 
 /// Fails a member's disk under load. The member logs the error and exits, no client call fails, and it rejoins once the
 /// disk works.
-fn a_members_volume_fails(how: Failure, leads: bool, says: &str) {
+fn check_member_disk_failure(how: Failure, leads: bool, expected_error: &str) {
     let machine = Machine::new().unwrap();
     machine.fail(None).unwrap();
     let mut cluster = Cluster::start().unwrap();
@@ -235,40 +235,40 @@ fn a_members_volume_fails(how: Failure, leads: bool, says: &str) {
     // Open files are matched by their canonical path.
     let folder = |name: &str| cluster.cluster_dir().canonicalize().unwrap().join(name).join("data");
     let members = cluster.members().unwrap();
-    let [ill, other, ..] = members.as_slice() else { panic!("{members:?}") };
+    let [faulty, other, ..] = members.as_slice() else { panic!("{members:?}") };
     // Only one member has the faulty disk.
-    let settings = |name: &str| match name == ill {
+    let settings = |name: &str| match name == faulty {
         true => machine.volume(&folder(name)),
         false => Settings::new(),
     };
-    cluster.stop_process(ill).unwrap();
-    cluster.start_process_in(ill, Build::This, &settings(ill)).unwrap();
-    cluster.wait_until_whole("alice").unwrap();
-    lead(&cluster, ill, leads, &settings);
+    cluster.stop_process(faulty).unwrap();
+    cluster.start_process_with_env(faulty, Build::This, &settings(faulty)).unwrap();
+    cluster.wait_until_healthy("alice").unwrap();
+    force_leadership(&cluster, faulty, leads, &settings);
 
     let files = with_writers(&cluster, "file", |acknowledged| {
-        progress(acknowledged, 8);
+        wait_for_progress(acknowledged, 8);
         machine.fail(Some(how)).unwrap();
-        let ended = cluster.wait_process(ill).unwrap();
-        assert!(!ended.success(), "{ended}");
-        let log = cluster.log(ill).unwrap();
+        let exit_status = cluster.wait_process(faulty).unwrap();
+        assert!(!exit_status.success(), "{exit_status}");
+        let log = cluster.log(faulty).unwrap();
         let last: Vec<&str> = log.lines().rev().take(20).collect();
-        let told = last.iter().any(|line| line.contains("poisoned") && line.contains(says));
-        assert!(told, "it does not say what failed: {last:#?}");
-        progress(acknowledged, 16);
+        let is_logged = last.iter().any(|line| line.contains("poisoned") && line.contains(expected_error));
+        assert!(is_logged, "it does not say what failed: {last:#?}");
+        wait_for_progress(acknowledged, 16);
         // While the fault lasts, a restart fails without affecting clients.
-        cluster.start_process_in(ill, Build::This, &settings(ill)).unwrap();
-        assert!(!cluster.wait_process(ill).unwrap().success());
-        progress(acknowledged, 8);
+        cluster.start_process_with_env(faulty, Build::This, &settings(faulty)).unwrap();
+        assert!(!cluster.wait_process(faulty).unwrap().success());
+        wait_for_progress(acknowledged, 8);
     });
     check_all(&cluster, &files);
 
     machine.fail(None).unwrap();
-    cluster.start_process(ill, Build::This).unwrap();
-    cluster.wait_until_whole("alice").unwrap();
+    cluster.start_process(faulty, Build::This).unwrap();
+    cluster.wait_until_healthy("alice").unwrap();
     // It has caught up: with another member down, the majority depends on it.
     cluster.kill(other).unwrap();
-    let more = with_writers(&cluster, "more", |acknowledged| progress(acknowledged, 8));
+    let more = with_writers(&cluster, "more", |acknowledged| wait_for_progress(acknowledged, 8));
     check_all(&cluster, &more);
     cluster.kill_everything().unwrap();
     cluster.start_again().unwrap();
@@ -278,14 +278,14 @@ fn a_members_volume_fails(how: Failure, leads: bool, says: &str) {
 /// A follower with a full disk exits, loses nothing, and rejoins when there is space.
 /// Proves S49 of docs/semantics.md.
 #[test]
-fn a_member_whose_volume_is_full_steps_aside() {
-    a_members_volume_fails(Failure::Full, false, "No space left on device");
+fn member_with_full_disk_exits_and_rejoins() {
+    check_member_disk_failure(Failure::Full, false, "No space left on device");
 }
 
 /// A leader whose sync fails does not acknowledge the write, and exits. All acknowledged writes survive a later crash
 /// of the whole cluster.
 /// Proves S49 of docs/semantics.md.
 #[test]
-fn a_leader_whose_sync_fails_steps_aside() {
-    a_members_volume_fails(Failure::Sync, true, "Input/output error");
+fn leader_with_failed_sync_exits_and_rejoins() {
+    check_member_disk_failure(Failure::Sync, true, "Input/output error");
 }

@@ -10,22 +10,22 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 /// More than one address may have (`connections_per_address_max`).
-const CROWD: usize = 1100;
+const FLOOD_CONNECTIONS: usize = 1100;
 /// Connections per batch. Connecting faster than the process accepts would only test the kernel's backlog.
-const AT_ONCE: usize = 50;
-const LONG: Duration = Duration::from_secs(30);
+const CONNECT_BATCH: usize = 50;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Opens idle connections from one source address.
-async fn silent(to: SocketAddr, from: Ipv4Addr) -> Vec<TcpStream> {
-    let mut streams = Vec::with_capacity(CROWD);
-    while streams.len() < CROWD {
-        let mut wave = Vec::new();
-        for _ in 0..AT_ONCE {
+async fn open_idle_connections(to: SocketAddr, from: Ipv4Addr) -> Vec<TcpStream> {
+    let mut streams = Vec::with_capacity(FLOOD_CONNECTIONS);
+    while streams.len() < FLOOD_CONNECTIONS {
+        let mut batch = Vec::new();
+        for _ in 0..CONNECT_BATCH {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind((from, 0).into()).unwrap();
-            wave.push(tokio::spawn(timeout(LONG, socket.connect(to))));
+            batch.push(tokio::spawn(timeout(CONNECT_TIMEOUT, socket.connect(to))));
         }
-        for connecting in wave {
+        for connecting in batch {
             streams.push(connecting.await.unwrap().unwrap().unwrap());
         }
     }
@@ -34,7 +34,7 @@ async fn silent(to: SocketAddr, from: Ipv4Addr) -> Vec<TcpStream> {
 
 /// One address holds its maximum of idle connections at every server, while a user registers, puts and gets.
 #[test]
-fn crowds_at_every_door_keep_no_user_out() {
+fn connection_flood_does_not_block_users() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     let file = work.join("file");
@@ -45,14 +45,14 @@ fn crowds_at_every_door_keep_no_user_out() {
         let all = status[what].as_array().unwrap();
         all.iter().map(|it| it["address"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
-    let doors = [vec![cluster.address.clone()], of("members"), of("nodes")].concat();
+    let addresses = [vec![cluster.address.clone()], of("members"), of("nodes")].concat();
     let names = cluster.processes().unwrap();
     let before: Vec<u64> = names.iter().map(|name| cluster.peak_memory(name).unwrap()).collect();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let mut crowds = Vec::new();
-    for door in &doors {
+    let mut floods = Vec::new();
+    for address in &addresses {
         let from = Ipv4Addr::new(127, 0, 0, 2);
-        crowds.push(runtime.block_on(silent(door.parse().unwrap(), from)));
+        floods.push(runtime.block_on(open_idle_connections(address.parse().unwrap(), from)));
     }
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     cluster.coffer("alice", &["put", file.to_str().unwrap(), "/alice/file"]).unwrap();
@@ -64,6 +64,6 @@ fn crowds_at_every_door_keep_no_user_out() {
         // The bound includes the memory for the user's own calls.
         assert!(grown < 256 << 20, "{name} has grown by {grown} bytes");
     }
-    drop(crowds);
+    drop(floods);
     cluster.coffer("alice", &["ls", "/alice"]).unwrap();
 }

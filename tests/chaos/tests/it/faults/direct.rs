@@ -50,21 +50,21 @@ fn bytes_of_clients(cluster: &Cluster, what: &str) -> u64 {
 fn ways(cluster: &Cluster, args: &[&str]) -> Value {
     let args = [&["--verbose", "--json"], args].concat();
     let output = cluster.run("alice", &args).unwrap();
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{args:?}: {told}");
-    let last = told.lines().rev().find(|line| line.contains("fallen_back")).unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{args:?}: {stderr}");
+    let last = stderr.lines().rev().find(|line| line.contains("fallen_back")).unwrap();
     serde_json::from_str(last).unwrap()
 }
 
-fn calls(ways: &Value, which: &str) -> u64 {
-    ways[which]["calls"].as_u64().unwrap()
+fn calls(routes: &Value, which: &str) -> u64 {
+    routes[which]["calls"].as_u64().unwrap()
 }
 
 /// Proves S68 of docs/semantics.md.
 ///
 /// Checks the direct, automatic and gateway routes against the servers' metrics.
 #[test]
-fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
+fn chunks_follow_selected_route() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -90,7 +90,7 @@ fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
     // The client sends the third replica only if that node keeps up.
     assert!(put >= 2 * content.len() as u64, "each chunk goes to two nodes at least: {put}");
     assert!(get >= content.len() as u64, "{get}");
-    cluster.wait_until_whole("alice").unwrap();
+    cluster.wait_until_healthy("alice").unwrap();
 
     // The automatic route finds the nodes, but does not wait long for them.
     wait_for("a get by the direct route", || {
@@ -112,7 +112,7 @@ fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
 ///
 /// The nodes restart without their client port during a put, which continues through the gateway.
 #[test]
-fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
+fn put_falls_back_to_gateway_midway() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -121,10 +121,10 @@ fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
 
     // The test controls standard input, so the put stays in flight as long as needed.
     let args = ["--verbose", "--json", "put", "-", "/alice/cut"];
-    let mut put = cluster.spawn_fed("alice", &args).unwrap();
+    let mut put = cluster.spawn_with_stdin("alice", &args).unwrap();
     let mut input = put.stdin.take().unwrap();
     let mut content = Vec::new();
-    let mut give = |content: &mut Vec<u8>, blocks: u64| {
+    let mut feed = |content: &mut Vec<u8>, blocks: u64| {
         for _ in 0..blocks {
             let block = noise(content.len() as u64, MIB + 3);
             input.write_all(&block).unwrap();
@@ -132,29 +132,29 @@ fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
         }
     };
     wait_for("chunks to come straight to the nodes", || {
-        give(&mut content, 1);
+        feed(&mut content, 1);
         Ok((bytes_of_clients(&cluster, "put") > 0).then_some(()))
     })
     .unwrap();
     for node in NODES {
-        shut_for_clients(&cluster, node);
+        disable_client_port(&cluster, node);
     }
     wait_for("the nodes to be there again", || {
         let status = cluster.status("alice")?;
         let nodes = status["nodes"].as_array().unwrap();
-        let shut = |node: &Value| node["reachable"] == true && node["client_address"] == "";
-        Ok(nodes.iter().all(shut).then_some(()))
+        let has_no_client_port = |node: &Value| node["reachable"] == true && node["client_address"] == "";
+        Ok(nodes.iter().all(has_no_client_port).then_some(()))
     })
     .unwrap();
     let before = gateway_calls(&cluster);
-    give(&mut content, 12);
+    feed(&mut content, 12);
     drop(input);
     let output = put.wait_with_output().unwrap();
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{told}");
-    let last = told.lines().rev().find(|line| line.contains("fallen_back")).unwrap();
-    let ways_of_put: Value = serde_json::from_str(last).unwrap();
-    assert!(calls(&ways_of_put, "direct") > 0 && calls(&ways_of_put, "gateway") > 0, "{told}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{stderr}");
+    let last = stderr.lines().rev().find(|line| line.contains("fallen_back")).unwrap();
+    let put_routes: Value = serde_json::from_str(last).unwrap();
+    assert!(calls(&put_routes, "direct") > 0 && calls(&put_routes, "gateway") > 0, "{stderr}");
     assert!(gateway_calls(&cluster) > before);
 
     // A new client finds no direct route, and reads the same bytes.
@@ -166,7 +166,7 @@ fn the_direct_way_is_cut_in_the_middle_and_all_goes_on() {
 }
 
 /// Restarts a node without its `[clients]` section.
-fn shut_for_clients(cluster: &Cluster, node: &str) {
+fn disable_client_port(cluster: &Cluster, node: &str) {
     let path = cluster.cluster_dir().join(node).join("config.toml");
     let text = std::fs::read_to_string(&path).unwrap();
     let (head, rest) = text.split_once("[clients]").unwrap();
@@ -188,7 +188,7 @@ fn unresponsive_node_causes_no_error() {
     let file = work.join("file");
     std::fs::write(&file, &content).unwrap();
     cluster.coffer("alice", &["put", file.to_str().unwrap(), "/alice/file"]).unwrap();
-    cluster.wait_until_whole("alice").unwrap();
+    cluster.wait_until_healthy("alice").unwrap();
 
     // `cat` blocks until its output is read, so the download is still in flight.
     let mut command = cluster.command("alice", &["cat", "/alice/file"]).unwrap();
@@ -208,11 +208,11 @@ fn unresponsive_node_causes_no_error() {
 ///
 /// After a logout, the nodes reject a running put within seconds, although its tickets are still valid.
 #[test]
-fn a_closed_session_is_refused_by_the_nodes() {
+fn nodes_reject_closed_session() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let mut put =
-        cluster.spawn_fed("alice", &["--path", "direct", "put", "-", "/alice/late"]).unwrap();
+        cluster.spawn_with_stdin("alice", &["--path", "direct", "put", "-", "/alice/late"]).unwrap();
     let mut input = put.stdin.take().unwrap();
     input.write_all(&noise(4, 8 * MIB)).unwrap();
     wait_for("chunks to come straight to the nodes", || {
@@ -227,8 +227,8 @@ fn a_closed_session_is_refused_by_the_nodes() {
         sent += 1;
         let _ = input.write_all(&block);
         let name = "coffer_refused_total{reason=\"SESSION_CLOSED\"}";
-        let refused: u64 = NODES.iter().filter_map(|node| metric(&cluster, node, name)).sum();
-        Ok((refused > 0).then_some(()))
+        let rejections: u64 = NODES.iter().filter_map(|node| metric(&cluster, node, name)).sum();
+        Ok((rejections > 0).then_some(()))
     })
     .unwrap();
     drop(input);

@@ -44,9 +44,9 @@ async fn write(session: Session, writer: usize) -> Vec<u64> {
         let own = format!("/alice/hot/own-{writer}");
         let version = put(&session, &own, format!("{writer}/{round}")).await.unwrap();
         assert_eq!(version, round as u64 + 1);
-        let passing = format!("/alice/hot/passing-{writer}-{round}");
-        put(&session, &passing, "gone soon".to_owned()).await.unwrap();
-        session.remove(&path(&passing), false).await.unwrap();
+        let temporary = format!("/alice/hot/passing-{writer}-{round}");
+        put(&session, &temporary, "gone soon".to_owned()).await.unwrap();
+        session.remove(&path(&temporary), false).await.unwrap();
         let version =
             put(&session, "/alice/hot/shared", format!("{writer}/{round}")).await.unwrap();
         shared_versions.push(version);
@@ -56,7 +56,7 @@ async fn write(session: Session, writer: usize) -> Vec<u64> {
 
 /// Proves S1, S9, S11, S12, S14 of docs/semantics.md.
 #[test]
-fn two_clients_with_64_writers_lose_nothing_and_see_no_half_rename() {
+fn concurrent_writes_and_renames_are_atomic() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -72,7 +72,7 @@ fn two_clients_with_64_writers_lose_nothing_and_see_no_half_rename() {
         let watcher = tokio::spawn({
             let (session, done) = (sessions[1].clone(), Arc::clone(&done));
             async move {
-                let mut looks = 0;
+                let mut listings = 0;
                 while !done.load(Ordering::Relaxed) {
                     let names = names(&session).await;
                     for writer in 0..WRITERS {
@@ -80,9 +80,9 @@ fn two_clients_with_64_writers_lose_nothing_and_see_no_half_rename() {
                             ["a", "b"].map(|end| names.contains(&format!("token-{writer}-{end}")));
                         assert!(at[0] != at[1], "token {writer} is at {at:?}");
                     }
-                    looks += 1;
+                    listings += 1;
                 }
-                looks
+                listings
             }
         });
         let writers: Vec<_> = (0..WRITERS)
@@ -123,7 +123,7 @@ fn two_clients_with_64_writers_lose_nothing_and_see_no_half_rename() {
 ///
 /// Proves S9 of docs/semantics.md.
 #[test]
-fn what_is_there_throughout_is_on_exactly_one_page_of_a_long_listing() {
+fn paged_listing_returns_stable_entries_once() {
     let measured = Command::new(coffer_binary().unwrap())
         .args(["bench", "listing", "--entries", "20000", "--json"])
         .output()

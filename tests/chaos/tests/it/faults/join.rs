@@ -13,62 +13,62 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::faults::moving::{Worked, Worker, content_of, get, is_proven, operate, path};
+use crate::faults::moving::{WorkerReport, Worker, content_of, get, is_proven, run_as_operator, path};
 
 /// How long a server must be unreachable before it is replaced.
-const SILENT: &str = "5s";
+const REPLACE_AFTER: &str = "5s";
 
 /// A cluster with a join policy, whose processes restart automatically.
 fn with_policy() -> Cluster {
-    let cluster = Cluster::start_set(1, &[("COFFER_STORAGE__REPORT_EVERY", "500ms")]).unwrap();
+    let cluster = Cluster::start_with_env(1, &[("COFFER_STORAGE__REPORT_EVERY", "500ms")]).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    operate(&cluster, &["join", "policy", "--silent", SILENT]);
+    run_as_operator(&cluster, &["join", "policy", "--silent", REPLACE_AFTER]);
     cluster
 }
 
 /// A volume that was taken from its process, with its ID.
-struct Old {
+struct LostVolume {
     folder: PathBuf,
     id: String,
 }
 
 /// Stops a process, moves its volume away and kills it.
-fn lose(cluster: &Cluster, name: &str) -> Old {
+fn lose_volume(cluster: &Cluster, name: &str) -> LostVolume {
     let id = id_of(cluster, name);
-    let (there, folder) =
+    let (server_dir, folder) =
         (cluster.cluster_dir().join(name), cluster.work_dir().unwrap().join(name));
     fs::create_dir_all(folder.join("tls")).unwrap();
-    for file in fs::read_dir(there.join("tls")).unwrap() {
+    for file in fs::read_dir(server_dir.join("tls")).unwrap() {
         let file = file.unwrap();
         fs::copy(file.path(), folder.join("tls").join(file.file_name())).unwrap();
     }
     cluster.signal(name, Signal::STOP).unwrap();
-    fs::rename(there.join("data"), folder.join("data")).unwrap();
-    fs::copy(there.join("config.toml"), folder.join("config.toml")).unwrap();
+    fs::rename(server_dir.join("data"), folder.join("data")).unwrap();
+    fs::copy(server_dir.join("config.toml"), folder.join("config.toml")).unwrap();
     cluster.kill(name).unwrap();
-    Old { folder, id }
+    LostVolume { folder, id }
 }
 
 fn id_of(cluster: &Cluster, name: &str) -> String {
-    let founded = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
-    let founded: Value = serde_json::from_slice(&founded).unwrap();
-    let processes = founded["processes"].as_array().unwrap();
+    let cluster_json = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
+    let cluster_json: Value = serde_json::from_slice(&cluster_json).unwrap();
+    let processes = cluster_json["processes"].as_array().unwrap();
     let process = processes.iter().find(|process| process["name"] == name).unwrap();
     process["id"].as_str().unwrap().to_owned()
 }
 
 /// A server outside the control of `coffer dev`, killed on drop.
-struct Stray(Child);
+struct UnmanagedServer(Child);
 
-impl Stray {
+impl UnmanagedServer {
     /// Starts it from a copy of a server's directory, on other ports and with a join token.
     fn start(cluster: &Cluster, role: &str, folder: &Path, token: &Path) -> Self {
         let name = folder.file_name().unwrap().to_str().unwrap();
         let text = fs::read_to_string(folder.join("config.toml")).unwrap();
-        let there = cluster.cluster_dir().join(name);
+        let server_dir = cluster.cluster_dir().join(name);
         // Make the relative paths absolute.
         let text = text.replace("\"../", &format!("\"{}/", cluster.cluster_dir().display()));
-        let text = text.replace(there.to_str().unwrap(), folder.to_str().unwrap());
+        let text = text.replace(server_dir.to_str().unwrap(), folder.to_str().unwrap());
         // Drop `[clients]`, whose port the running server uses.
         let text = match text.split_once("[clients]") {
             Some((head, rest)) => format!("{head}[tls]{}", rest.split_once("[tls]").unwrap().1),
@@ -93,7 +93,7 @@ impl Stray {
     }
 }
 
-impl Drop for Stray {
+impl Drop for UnmanagedServer {
     fn drop(&mut self) {
         // It may have exited already.
         let _ = self.0.kill();
@@ -102,7 +102,7 @@ impl Drop for Stray {
 }
 
 /// The members' audit events that reject process `id` for this reason.
-fn refused(cluster: &Cluster, reason: &str, id: &str) -> Vec<Value> {
+fn rejections(cluster: &Cluster, reason: &str, id: &str) -> Vec<Value> {
     let members = (1..=3).map(|number| format!("metadata-{number}"));
     let logs = members.map(|name| cluster.cluster_dir().join(name).join("audit.jsonl"));
     let text: String = logs.filter_map(|log| fs::read_to_string(log).ok()).collect();
@@ -125,7 +125,7 @@ fn tokens(cluster: &Cluster) -> (PathBuf, PathBuf) {
 }
 
 /// Prepares a new volume, a certificate and a copy of the configuration of `like`.
-fn newcomer(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, String) {
+fn prepare_new_server(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, String) {
     let folder = cluster.work_dir().unwrap().join("newcomer").join(like);
     fs::create_dir_all(&folder).unwrap();
     let data = folder.join("data");
@@ -141,15 +141,15 @@ fn newcomer(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, String) {
     (folder, id)
 }
 
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     runtime: Runtime,
     watcher: Session,
     worker: Worker,
 }
 
-impl Scene {
-    fn set() -> Self {
+impl Fixture {
+    fn new() -> Self {
         let cluster = with_policy();
         // Replacement needs this core version, which is activated only while all members are up.
         wait_for("the version of the state machine that has replacements", || {
@@ -174,7 +174,7 @@ impl Scene {
     /// Stops the workload, and checks that nothing failed and all data reads back.
     fn check(self) {
         let Self { cluster, runtime, worker, .. } = self;
-        let Worked { failures, content } = runtime.block_on(worker.stop());
+        let WorkerReport { failures, content } = runtime.block_on(worker.stop());
         assert_eq!(failures, Vec::<String>::new());
         let session = runtime.block_on(cluster.log_in("alice", "reader")).unwrap();
         for (file, expected) in &content {
@@ -192,43 +192,43 @@ impl Scene {
 /// A storage node that restarts on an empty volume takes over its predecessor's partitions without an administrator.
 /// The old volume, and a server with a wrong token, are rejected.
 #[test]
-fn a_lost_node_is_replaced_under_load() {
-    let scene = Scene::set();
-    let cluster = &scene.cluster;
+fn lost_node_is_replaced_under_load() {
+    let fixture = Fixture::new();
+    let cluster = &fixture.cluster;
     let (token, other) = tokens(cluster);
 
     // A server with a wrong token is never admitted.
-    let (folder, id) = newcomer(cluster, "storage", "storage-2");
-    let stranger = Stray::start(cluster, "storage", &folder, &other);
+    let (folder, id) = prepare_new_server(cluster, "storage", "storage-2");
+    let stranger = UnmanagedServer::start(cluster, "storage", &folder, &other);
     wait_for("the stranger to be refused", || {
-        Ok((!refused(cluster, "WRONG_TOKEN", &id).is_empty()).then_some(()))
+        Ok((!rejections(cluster, "WRONG_TOKEN", &id).is_empty()).then_some(()))
     })
     .unwrap();
 
-    let old = lose(cluster, "storage-2");
+    let old = lose_volume(cluster, "storage-2");
     wait_for("the new volume to have proven the share of the old one", || {
-        let status = scene.status();
+        let status = fixture.status();
         let is_new = status.nodes.iter().all(|node| node.id != old.id);
         Ok((is_new && is_proven(&status)).then_some(()))
     })
     .unwrap();
-    let status = scene.status();
+    let status = fixture.status();
     assert_eq!(status.nodes.len(), 3);
     let new = id_of(cluster, "storage-2");
     let node = status.nodes.iter().find(|node| node.id == new).unwrap();
     assert!(node.in_layout && node.chunks > 0, "{node:#?}");
     assert!(status.nodes.iter().all(|node| node.id != id), "the stranger got in");
     drop(stranger);
-    let allowed = fs::read_to_string(cluster.cluster_dir().join("storage-2/log")).unwrap();
-    assert!(allowed.contains("this process has the place of a lost volume"), "{allowed}");
+    let log = fs::read_to_string(cluster.cluster_dir().join("storage-2/log")).unwrap();
+    assert!(log.contains("this process has the place of a lost volume"), "{log}");
 
-    let _old = Stray::start(cluster, "storage", &old.folder, &token);
+    let _old = UnmanagedServer::start(cluster, "storage", &old.folder, &token);
     wait_for("the old volume to be refused", || {
-        Ok((!refused(cluster, "NOT_IN_DESCRIPTOR", &old.id).is_empty()).then_some(()))
+        Ok((!rejections(cluster, "NOT_IN_DESCRIPTOR", &old.id).is_empty()).then_some(()))
     })
     .unwrap();
-    assert!(scene.status().nodes.iter().all(|node| node.id != old.id));
-    scene.check();
+    assert!(fixture.status().nodes.iter().all(|node| node.id != old.id));
+    fixture.check();
 }
 
 /// Proves S41 of docs/semantics.md.
@@ -236,22 +236,22 @@ fn a_lost_node_is_replaced_under_load() {
 /// A leader that loses its volume is replaced, and the old volume is rejected. Stopping another member shows that the
 /// new one is part of the quorum.
 #[test]
-fn a_lost_member_that_led_is_replaced_under_load() {
-    let scene = Scene::set();
-    let cluster = &scene.cluster;
+fn lost_leader_is_replaced_under_load() {
+    let fixture = Fixture::new();
+    let cluster = &fixture.cluster;
     let (token, _) = tokens(cluster);
     let lost = cluster.leader("alice").unwrap();
-    let old = lose(cluster, &lost);
+    let old = lose_volume(cluster, &lost);
     wait_for("the new member to become a voter", || {
-        let Ok(status) = scene.runtime.block_on(scene.watcher.status()) else { return Ok(None) };
+        let Ok(status) = fixture.runtime.block_on(fixture.watcher.status()) else { return Ok(None) };
         let members = &status.members;
-        let there = members.iter().all(|it| it.reachable && it.voter && it.id != old.id);
-        Ok((members.len() == 3 && there).then_some(()))
+        let all_voters = members.iter().all(|it| it.reachable && it.voter && it.id != old.id);
+        Ok((members.len() == 3 && all_voters).then_some(()))
     })
     .unwrap();
 
-    let mut back = Stray::start(cluster, "metadata", &old.folder, &token);
-    let ended = wait_for("the old member to end", || Ok(back.0.try_wait()?)).unwrap();
+    let mut old_member = UnmanagedServer::start(cluster, "metadata", &old.folder, &token);
+    let ended = wait_for("the old member to end", || Ok(old_member.0.try_wait()?)).unwrap();
     assert!(!ended.success());
 
     let processes = cluster.processes().unwrap();
@@ -262,5 +262,5 @@ fn a_lost_member_that_led_is_replaced_under_load() {
     cluster.coffer("alice", &["put", file.to_str().unwrap(), "/alice/after"]).unwrap();
     cluster.signal(other, Signal::CONT).unwrap();
     assert_eq!(get(cluster, "/alice/after"), content_of(99));
-    scene.check();
+    fixture.check();
 }

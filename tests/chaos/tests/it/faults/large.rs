@@ -14,7 +14,7 @@ const MEMORY_MAX: u64 = 300 * MIB;
 const FILE_BYTES: u64 = 400 * MIB;
 
 #[test]
-fn a_large_file_needs_little_memory_and_a_small_change_costs_little() {
+fn large_file_has_bounded_memory_and_update_cost() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();

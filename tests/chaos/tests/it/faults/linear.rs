@@ -57,12 +57,12 @@ async fn client(
     values: Arc<AtomicU64>,
 ) -> Vec<Operation> {
     let now = || u64::try_from(clock.elapsed().as_nanos()).unwrap();
-    let mut numbers = Numbers::of(seed ^ (number as u64) << 32);
+    let mut rng = Numbers::of(seed ^ (number as u64) << 32);
     let mut done = Vec::with_capacity(OPERATIONS);
     for _ in 0..OPERATIONS {
-        let register = numbers.below(REGISTERS as u64) as usize;
+        let register = rng.below(REGISTERS as u64) as usize;
         let began = now();
-        let (ended, action) = if numbers.below(2) == 0 {
+        let (ended, action) = if rng.below(2) == 0 {
             let value = values.fetch_add(1, Ordering::Relaxed);
             match write(&session, register, value).await {
                 Ok(version) => (Some(now()), Action::Write { value, version: Some(version) }),
@@ -86,34 +86,34 @@ async fn client(
 }
 
 /// Kills or pauses one process at a time until `done`. Returns the number of faults.
-fn disturb(cluster: &Cluster, seed: u64, done: &AtomicBool) -> usize {
-    let mut numbers = Numbers::of(!seed);
+fn inject_faults(cluster: &Cluster, seed: u64, done: &AtomicBool) -> usize {
+    let mut rng = Numbers::of(!seed);
     let victims = ["metadata-1", "metadata-2", "metadata-3", "storage-1", "storage-2", "storage-3"];
-    let mut disturbed = 0;
+    let mut fault_count = 0;
     while !done.load(Ordering::Relaxed) {
-        let victim = victims[numbers.below(victims.len() as u64) as usize];
-        let pause = Duration::from_millis(300 + numbers.below(900));
-        if numbers.below(2) == 0 {
-            let before = cluster.times_served(victim);
+        let victim = victims[rng.below(victims.len() as u64) as usize];
+        let pause = Duration::from_millis(300 + rng.below(900));
+        if rng.below(2) == 0 {
+            let before = cluster.ready_count(victim);
             cluster.kill(victim).unwrap();
             wait_for("what was killed to serve again", || {
-                Ok((cluster.times_served(victim) > before).then_some(()))
+                Ok((cluster.ready_count(victim) > before).then_some(()))
             })
             .unwrap();
         } else if cluster.signal(victim, Signal::STOP).is_ok() {
             thread::sleep(pause);
             let _ = cluster.signal(victim, Signal::CONT);
         }
-        disturbed += 1;
+        fault_count += 1;
         // Allow recovery, so that faults do not overlap.
         thread::sleep(pause + Duration::from_secs(2));
     }
-    disturbed
+    fault_count
 }
 
 /// Proves S6, S7, S12, S23 of docs/semantics.md.
 #[test]
-fn what_clients_see_under_faults_is_linearizable() {
+fn history_is_linearizable_under_faults() {
     let seed = seed();
     println!("COFFER_CHAOS_SEED={seed}");
     let cluster = Cluster::start_with(1).unwrap();
@@ -138,8 +138,8 @@ fn what_clients_see_under_faults_is_linearizable() {
         sessions
     });
     let ended = AtomicBool::new(false);
-    let disturbed = thread::scope(|scope| {
-        let disturbing = scope.spawn(|| disturb(&cluster, seed, &ended));
+    let fault_count = thread::scope(|scope| {
+        let injector = scope.spawn(|| inject_faults(&cluster, seed, &ended));
         runtime.block_on(async {
             let clients: Vec<_> = (0..CLIENTS)
                 .map(|number| {
@@ -152,7 +152,7 @@ fn what_clients_see_under_faults_is_linearizable() {
             }
         });
         ended.store(true, Ordering::Relaxed);
-        disturbing.join().unwrap()
+        injector.join().unwrap()
     });
 
     // Read the final state with a fresh client.
@@ -179,5 +179,5 @@ fn what_clients_see_under_faults_is_linearizable() {
     let unknown = operations.iter().filter(|operation| operation.ended.is_none()).count();
     let expected = CLIENTS * OPERATIONS + REGISTERS;
     assert_eq!((operations.len(), unknown), (expected, 0), "COFFER_CHAOS_SEED={seed}");
-    assert!(disturbed > 0);
+    assert!(fault_count > 0);
 }

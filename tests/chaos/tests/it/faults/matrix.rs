@@ -1,6 +1,6 @@
 //! The fault matrix: every fault on every applicable role, alone and in pairs, with one workload and one oracle.
 //!
-//! A [`Shot`] is a fault and a role. A run is a list of steps, each with one or two of them, and the cluster recovers
+//! A [`Injection`] is a fault and a role. A run is a list of steps, each with one or two of them, and the cluster recovers
 //! between steps. The seed selects the faults, their targets and durations, the damaged bytes and the client
 //! operations, but not the interleaving of processes. `docs/reliability.md` has the table.
 
@@ -14,11 +14,11 @@ use coffer_chaos::wait_for;
 use coffer_client::ChunkRoute;
 use coffer_history::Numbers;
 
-use damage::{How, Part};
-use fault::{Active, Fault, Role, Shot, length};
-use ledger::{Ledger, Way};
-use stage::Stage;
-use work::{CLIENTS, Client};
+use damage::{Corruption, Part};
+use fault::{ActiveFault, Fault, Role, Injection, length};
+use ledger::{Ledger, ClientRoute};
+use testbed::Testbed;
+use workload::{CLIENTS, Client};
 
 mod content;
 mod custody;
@@ -28,56 +28,56 @@ mod gateways;
 mod ledger;
 mod net;
 mod oracle;
-mod stage;
-mod work;
+mod testbed;
+mod workload;
 
 /// Operations that succeed before the first fault, and after each.
-const BEFORE: u64 = 30;
-const BETWEEN: u64 = 10;
+const OPS_BEFORE_FAULTS: u64 = 30;
+const OPS_BETWEEN_FAULTS: u64 = 10;
 /// Deadline for all required operations while one process is faulty, allowing for a busy machine.
-const DONE_WITHIN: Duration = Duration::from_secs(90);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Scrub intervals. Each pass reads every chunk, so only runs that damage files scrub often.
 const SCRUB_OFTEN: &str = "2s";
 const SCRUB_RARELY: &str = "20s";
 
 /// Executes one run and checks it with the oracle.
-fn play(stage: &mut Stage, seed: u64, steps: &[Vec<Shot>]) -> Result<()> {
+fn run_scenario(testbed: &mut Testbed, seed: u64, steps: &[Vec<Injection>]) -> Result<()> {
     let began = Instant::now();
-    let mut numbers = Numbers::of(seed);
+    let mut rng = Numbers::of(seed);
     let is_filled = |role: fn(Role) -> bool| {
-        steps.iter().flatten().any(|shot| shot.fault == Fault::Full && role(shot.role))
+        steps.iter().flatten().any(|injection| injection.fault == Fault::Full && role(injection.role))
     };
     let mut small = Vec::new();
-    if stage.can_mount() {
+    if testbed.can_mount() {
         let members = is_filled(|role| matches!(role, Role::Leader | Role::Follower));
         let nodes = is_filled(|role| role == Role::Storage);
         let is_small = |name: &str| {
             members && name.starts_with("metadata") || nodes && name.starts_with("storage")
         };
-        small.extend(stage.processes.iter().map(|it| it.name.clone()).filter(|it| is_small(it)));
+        small.extend(testbed.processes.iter().map(|it| it.name.clone()).filter(|it| is_small(it)));
     }
-    stage.set_up(&small)?;
+    testbed.set_up(&small)?;
     let up = began.elapsed();
     let ledger = Ledger::new();
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
-        let (way, path) = match number % 2 {
-            0 => (Way::Gateway, ChunkRoute::Gateway),
-            _ => (Way::Nodes, ChunkRoute::Auto),
+        let (route, path) = match number % 2 {
+            0 => (ClientRoute::Gateway, ChunkRoute::Gateway),
+            _ => (ClientRoute::Nodes, ChunkRoute::Auto),
         };
-        let session = stage.session(&format!("client-{number}"), path)?;
-        let client = Client::new(session, way, number, seed, &ledger)?;
-        clients.push(stage.runtime.spawn(client.run()));
+        let session = testbed.session(&format!("client-{number}"), path)?;
+        let client = Client::new(session, route, number, seed, &ledger)?;
+        clients.push(testbed.runtime.spawn(client.run()));
     }
-    clients.push(stage.runtime.spawn(stage.custody(CLIENTS, &ledger).run()));
-    let worked = work_through(stage, steps, &mut numbers, &ledger);
+    clients.push(testbed.runtime.spawn(testbed.custody(CLIENTS, &ledger).run()));
+    let result = run_steps(testbed, steps, &mut rng, &ledger);
     ledger.is_over.store(true, Ordering::Relaxed);
     for client in clients {
-        stage.runtime.block_on(client).context("a client panicked")?;
+        testbed.runtime.block_on(client).context("a client panicked")?;
     }
-    worked.with_context(|| stage.logs())?;
-    oracle::judge(stage, &ledger, seed).with_context(|| stage.logs())?;
+    result.with_context(|| testbed.logs())?;
+    oracle::check_invariants(testbed, &ledger, seed).with_context(|| testbed.logs())?;
     println!(
         "  {} operations, {} failed, {} events; up after {:.1} s, {:.1} s in all",
         ledger.done.load(Ordering::Relaxed),
@@ -86,55 +86,55 @@ fn play(stage: &mut Stage, seed: u64, steps: &[Vec<Shot>]) -> Result<()> {
         up.as_secs_f64(),
         began.elapsed().as_secs_f64()
     );
-    stage.clear()
+    testbed.clear()
 }
 
-fn progress(ledger: &Ledger, more: u64) -> Result<()> {
+fn wait_for_progress(ledger: &Ledger, more: u64) -> Result<()> {
     let wanted = ledger.done.load(Ordering::Relaxed) + more;
     wait_for("clients to make progress", || {
         Ok((ledger.done.load(Ordering::Relaxed) >= wanted).then_some(()))
     })
 }
 
-fn work_through(
-    stage: &Stage,
-    steps: &[Vec<Shot>],
-    numbers: &mut Numbers,
+fn run_steps(
+    testbed: &Testbed,
+    steps: &[Vec<Injection>],
+    rng: &mut Numbers,
     ledger: &Ledger,
 ) -> Result<()> {
-    progress(ledger, BEFORE)?;
-    for shots in steps {
-        let mut chosen: Vec<(Shot, String)> = Vec::new();
-        for shot in shots {
+    wait_for_progress(ledger, OPS_BEFORE_FAULTS)?;
+    for injections in steps {
+        let mut chosen: Vec<(Injection, String)> = Vec::new();
+        for injection in injections {
             let taken: Vec<String> = chosen.iter().map(|it| it.1.clone()).collect();
-            let name = shot.role.choose(stage, &taken, numbers)?;
-            chosen.extend(name.map(|name| (*shot, name)));
+            let name = injection.role.choose(testbed, &taken, rng)?;
+            chosen.extend(name.map(|name| (*injection, name)));
         }
-        ensure!(!chosen.is_empty(), "no process matches {shots:?}");
-        let others_go_on = chosen.len() == 1 && chosen[0].0.leaves_others_at_work();
+        ensure!(!chosen.is_empty(), "no process matches {injections:?}");
+        let stays_available = chosen.len() == 1 && chosen[0].0.keeps_cluster_available();
         let mut active = Vec::new();
-        for (shot, name) in chosen {
-            active.push(Active::begin(stage, shot, name, numbers)?);
+        for (injection, name) in chosen {
+            active.push(ActiveFault::begin(testbed, injection, name, rng)?);
         }
         let began = ledger.now();
-        ledger.ask_for_everything(numbers);
+        ledger.queue_all_tasks(rng);
         // The minimum duration of the fault.
-        std::thread::sleep(length(numbers));
-        if others_go_on {
-            everything_is_done(ledger, began).with_context(|| format!("{shots:?}"))?;
+        std::thread::sleep(length(rng));
+        if stays_available {
+            wait_for_required_ops(ledger, began).with_context(|| format!("{injections:?}"))?;
         }
         for active in active {
-            active.end(stage)?;
+            active.end(testbed)?;
         }
-        let took = stage.wait_until_green()?;
+        let took = testbed.wait_until_healthy()?;
         println!("  green after {:.1} s", took.as_secs_f64());
-        progress(ledger, BETWEEN)?;
+        wait_for_progress(ledger, OPS_BETWEEN_FAULTS)?;
     }
     Ok(())
 }
 
 /// Waits until the clients have completed all required operations. None that began after the fault may fail.
-fn everything_is_done(ledger: &Ledger, began: u64) -> Result<()> {
+fn wait_for_required_ops(ledger: &Ledger, began: u64) -> Result<()> {
     let since = Instant::now();
     loop {
         let failed = ledger.failed().into_iter().find(|it| it.began >= began && !it.is_conflict());
@@ -146,39 +146,39 @@ fn everything_is_done(ledger: &Ledger, began: u64) -> Result<()> {
             return Ok(());
         }
         ensure!(
-            since.elapsed() < DONE_WITHIN,
+            since.elapsed() < COMPLETION_TIMEOUT,
             "with one faulty process, these operations are stuck: {left:?}"
         );
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Runs the steps on a new cluster.
-fn play_all(seed: u64, scrub_every: &str, steps: &[Vec<Shot>]) {
-    let mut stage = Stage::found(scrub_every).unwrap();
+fn run_on_new_cluster(seed: u64, scrub_every: &str, steps: &[Vec<Injection>]) {
+    let mut testbed = Testbed::bootstrap(scrub_every).unwrap();
     println!("seed {seed}");
-    play(&mut stage, seed, steps).unwrap();
+    run_scenario(&mut testbed, seed, steps).unwrap();
 }
 
-fn one_by_one(shots: &[(Fault, Role)]) -> Vec<Vec<Shot>> {
-    shots.iter().map(|(fault, role)| vec![Shot { fault: *fault, role: *role }]).collect()
+fn one_by_one(injections: &[(Fault, Role)]) -> Vec<Vec<Injection>> {
+    injections.iter().map(|(fault, role)| vec![Injection { fault: *fault, role: *role }]).collect()
 }
 
 /// The steps of a soak run for this seed: one fault, or a pair.
-fn drawn(seed: u64) -> Vec<Vec<Shot>> {
-    let mut numbers = Numbers::of(!seed);
-    let all = Shot::all();
-    let mut draw = || all[usize::try_from(numbers.below(all.len() as u64)).unwrap()];
+fn random_steps(seed: u64) -> Vec<Vec<Injection>> {
+    let mut rng = Numbers::of(!seed);
+    let all = Injection::all();
+    let mut draw = || all[usize::try_from(rng.below(all.len() as u64)).unwrap()];
     let first = draw();
     let second = draw();
-    let is_pair = seed % 2 == 1 && first.goes_with(second);
+    let is_pair = seed % 2 == 1 && first.can_pair_with(second);
     vec![if is_pair { vec![first, second] } else { vec![first] }]
 }
 
 /// Killed, paused and partitioned processes lose no acknowledged write.
 #[test]
-fn what_stops_or_is_cut_off_loses_nothing() {
-    play_all(
+fn crashes_and_partitions_lose_nothing() {
+    run_on_new_cluster(
         1,
         SCRUB_RARELY,
         &one_by_one(&[
@@ -194,8 +194,8 @@ fn what_stops_or_is_cut_off_loses_nothing() {
 
 /// Full, slow and failing disks, clock skew, and exhausted descriptors or memory.
 #[test]
-fn a_machine_that_fails_its_process_loses_nothing() {
-    play_all(
+fn disk_clock_and_resource_faults_lose_nothing() {
+    run_on_new_cluster(
         2,
         SCRUB_RARELY,
         &one_by_one(&[
@@ -214,45 +214,45 @@ fn a_machine_that_fails_its_process_loses_nothing() {
     );
 }
 
-const fn stopped(part: Part, how: How, role: Role) -> (Fault, Role) {
+const fn stopped(part: Part, how: Corruption, role: Role) -> (Fault, Role) {
     (Fault::DamageStopped(part, how), role)
 }
 
-const fn running(part: Part, how: How, role: Role) -> (Fault, Role) {
+const fn running(part: Part, how: Corruption, role: Role) -> (Fault, Role) {
     (Fault::DamageRunning(part, how), role)
 }
 
 /// Corruption in a node's segments or index is rejected or repaired.
 #[test]
-fn damaged_chunk_files_are_refused_or_mended() {
-    play_all(
+fn corrupt_chunk_files_are_rejected_or_repaired() {
+    run_on_new_cluster(
         3,
         SCRUB_OFTEN,
         &one_by_one(&[
-            running(Part::Segment, How::Flip, Role::Storage),
-            stopped(Part::Segment, How::Truncate, Role::Storage),
-            stopped(Part::Segment, How::Zero, Role::Storage),
-            stopped(Part::Index, How::Flip, Role::Storage),
-            running(Part::Index, How::Truncate, Role::Storage),
+            running(Part::Segment, Corruption::Flip, Role::Storage),
+            stopped(Part::Segment, Corruption::Truncate, Role::Storage),
+            stopped(Part::Segment, Corruption::Zero, Role::Storage),
+            stopped(Part::Index, Corruption::Flip, Role::Storage),
+            running(Part::Index, Corruption::Truncate, Role::Storage),
         ]),
     );
 }
 
 /// Corruption in a server's other files, which are not scrubbed, is rejected or repaired.
 #[test]
-fn other_damaged_files_are_refused_or_mended() {
-    play_all(
+fn other_corrupt_files_are_rejected_or_repaired() {
+    run_on_new_cluster(
         3,
         SCRUB_RARELY,
         &one_by_one(&[
-            stopped(Part::Store, How::Flip, Role::Follower),
-            stopped(Part::Log, How::Flip, Role::Follower),
-            stopped(Part::Log, How::Truncate, Role::Follower),
-            running(Part::Log, How::Zero, Role::Leader),
-            stopped(Part::Identity, How::Flip, Role::Storage),
-            stopped(Part::Identity, How::Truncate, Role::Follower),
-            stopped(Part::Config, How::Zero, Role::Gateway),
-            stopped(Part::Certificate, How::Flip, Role::Follower),
+            stopped(Part::Store, Corruption::Flip, Role::Follower),
+            stopped(Part::Log, Corruption::Flip, Role::Follower),
+            stopped(Part::Log, Corruption::Truncate, Role::Follower),
+            running(Part::Log, Corruption::Zero, Role::Leader),
+            stopped(Part::Identity, Corruption::Flip, Role::Storage),
+            stopped(Part::Identity, Corruption::Truncate, Role::Follower),
+            stopped(Part::Config, Corruption::Zero, Role::Gateway),
+            stopped(Part::Certificate, Corruption::Flip, Role::Follower),
         ]),
     );
 }
@@ -269,16 +269,16 @@ fn pairs_of_faults_lose_nothing() {
             (first..first + runs.unwrap_or(1)).collect()
         }
     };
-    let mut stage = Stage::found(SCRUB_OFTEN).unwrap();
+    let mut testbed = Testbed::bootstrap(SCRUB_OFTEN).unwrap();
     let mut failed = Vec::new();
     for seed in &seeds {
-        let steps = drawn(*seed);
+        let steps = random_steps(*seed);
         println!("seed {seed}: {steps:?}");
-        if let Err(error) = play(&mut stage, *seed, &steps) {
+        if let Err(error) = run_scenario(&mut testbed, *seed, &steps) {
             println!("FAILED: seed {seed}: {error:?}");
             println!("again: COFFER_SEED={seed} scripts/check/soak-processes 1");
             failed.push(*seed);
-            stage.clear().unwrap();
+            testbed.clear().unwrap();
         }
     }
     println!("{} passed, {} failed", seeds.len() - failed.len(), failed.len());

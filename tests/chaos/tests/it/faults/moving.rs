@@ -18,12 +18,12 @@ const FILES: u64 = 20;
 /// A background workload of continuous writes and reads.
 pub(crate) struct Worker {
     stop: Arc<AtomicBool>,
-    done: tokio::task::JoinHandle<Worked>,
+    done: tokio::task::JoinHandle<WorkerReport>,
 }
 
 /// A worker's failures, and the expected content of each file.
 #[derive(Default)]
-pub(crate) struct Worked {
+pub(crate) struct WorkerReport {
     pub(crate) failures: Vec<String>,
     pub(crate) content: BTreeMap<u64, Vec<u8>>,
 }
@@ -50,7 +50,7 @@ impl Worker {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let done = tokio::spawn(async move {
-            let mut worked = Worked::default();
+            let mut report = WorkerReport::default();
             let mut round = 0;
             // A slow machine takes longer, but does the same minimum of work.
             while !stopped.load(Ordering::Relaxed) || round < ROUNDS_MIN {
@@ -61,35 +61,35 @@ impl Worker {
                 let name = Path::new("content");
                 match session.put(Box::new(source), name, &path(file), &options, &NoProgress).await {
                     Ok(_) => {
-                        worked.content.insert(file, content);
+                        report.content.insert(file, content);
                     }
-                    Err(error) => worked.failures.push(format!("put in round {round}: {error}")),
+                    Err(error) => report.failures.push(format!("put in round {round}: {error}")),
                 }
                 // Read a file from an earlier round.
                 let other = (round * 7) % FILES;
-                if let Some(expected) = worked.content.get(&other) {
+                if let Some(expected) = report.content.get(&other) {
                     match session.read_range(&path(other), None, 0, u64::MAX).await {
                         Ok(found) if found == *expected => {}
-                        Ok(_) => worked.failures.push(format!("round {round}: other content")),
+                        Ok(_) => report.failures.push(format!("round {round}: other content")),
                         Err(error) => {
-                            worked.failures.push(format!("get in round {round}: {error}"))
+                            report.failures.push(format!("get in round {round}: {error}"))
                         }
                     }
                 }
                 tokio::time::sleep(pause).await;
             }
-            worked
+            report
         });
         Self { stop, done }
     }
 
-    pub(crate) async fn stop(self) -> Worked {
+    pub(crate) async fn stop(self) -> WorkerReport {
         self.stop.store(true, Ordering::Relaxed);
         self.done.await.unwrap()
     }
 }
 
-pub(crate) fn operate(cluster: &Cluster, args: &[&str]) -> String {
+pub(crate) fn run_as_operator(cluster: &Cluster, args: &[&str]) -> String {
     let dir = cluster.cluster_dir();
     let args = [args, &["--dir", dir.to_str().unwrap()]].concat();
     cluster.coffer("operator", &args).unwrap()
@@ -103,7 +103,7 @@ pub(crate) fn is_proven(status: &GetStatusResponse) -> bool {
 
 /// Proves S25 of docs/semantics.md.
 #[test]
-fn storage_nodes_come_and_go_under_load() {
+fn nodes_are_added_and_removed_under_load() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -113,35 +113,35 @@ fn storage_nodes_come_and_go_under_load() {
     let worker = runtime.block_on(async { Worker::start(session) });
 
     // Add a node, then remove one.
-    operate(&cluster, &["node", "add", "--wait"]);
+    run_as_operator(&cluster, &["node", "add", "--wait"]);
     assert!(is_proven(&status()));
-    let refused = cluster.run(
+    let rejected = cluster.run(
         "operator",
         &["node", "remove", "storage-1", "--dir", cluster.cluster_dir().to_str().unwrap()],
     );
-    let refused = String::from_utf8(refused.unwrap().stderr).unwrap();
-    assert!(refused.contains("coffer node drain storage-1"), "{refused}");
-    operate(&cluster, &["node", "drain", "storage-1", "--wait"]);
-    operate(&cluster, &["node", "remove", "storage-1"]);
+    let rejected = String::from_utf8(rejected.unwrap().stderr).unwrap();
+    assert!(rejected.contains("coffer node drain storage-1"), "{rejected}");
+    run_as_operator(&cluster, &["node", "drain", "storage-1", "--wait"]);
+    run_as_operator(&cluster, &["node", "remove", "storage-1"]);
     // A node is lost permanently, and its partitions move to a new one.
     cluster.kill("storage-2").unwrap();
-    operate(&cluster, &["node", "add", "--no-layout"]);
-    operate(&cluster, &["node", "drain", "storage-2", "--wait"]);
-    operate(&cluster, &["node", "remove", "storage-2"]);
+    run_as_operator(&cluster, &["node", "add", "--no-layout"]);
+    run_as_operator(&cluster, &["node", "drain", "storage-2", "--wait"]);
+    run_as_operator(&cluster, &["node", "remove", "storage-2"]);
 
     let now = status();
     assert!(is_proven(&now), "{now:#?}");
     assert_eq!(now.nodes.len(), 3);
     assert!(now.nodes.iter().all(|node| node.reachable), "{now:#?}");
-    let worked = runtime.block_on(worker.stop());
-    assert_eq!(worked.failures, Vec::<String>::new());
+    let report = runtime.block_on(worker.stop());
+    assert_eq!(report.failures, Vec::<String>::new());
     wait_for("the last third copies", || {
         Ok(status().nodes.iter().all(|node| node.missing_chunks == 0).then_some(()))
     })
     .unwrap();
     // All data is readable without the two removed nodes.
     let session = runtime.block_on(cluster.log_in("alice", "reader")).unwrap();
-    for (file, expected) in &worked.content {
+    for (file, expected) in &report.content {
         let found = runtime.block_on(session.read_range(&path(*file), None, 0, u64::MAX)).unwrap();
         assert_eq!(&found, expected, "file {file}");
     }
@@ -149,16 +149,16 @@ fn storage_nodes_come_and_go_under_load() {
 
 /// Proves S26 of docs/semantics.md.
 #[test]
-fn a_zone_is_lost_and_nobody_notices() {
+fn zone_loss_causes_no_errors() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     for _ in 0..3 {
-        operate(&cluster, &["node", "add", "--no-layout"]);
+        run_as_operator(&cluster, &["node", "add", "--no-layout"]);
     }
     for (number, zone) in (1..).zip(["a", "a", "b", "b", "c", "c"]) {
-        operate(&cluster, &["node", "set", &format!("storage-{number}"), "--zone", zone]);
+        run_as_operator(&cluster, &["node", "set", &format!("storage-{number}"), "--zone", zone]);
     }
-    operate(&cluster, &["layout", "apply", "--wait"]);
+    run_as_operator(&cluster, &["layout", "apply", "--wait"]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let session = runtime.block_on(cluster.log_in("alice", "worker")).unwrap();
     let watcher = runtime.block_on(cluster.log_in("alice", "watcher")).unwrap();
@@ -179,8 +179,8 @@ fn a_zone_is_lost_and_nobody_notices() {
     for path in ["/alice/before", "/alice/after"] {
         assert_eq!(get(&cluster, path), content_of(99), "{path}");
     }
-    let worked = runtime.block_on(worker.stop());
-    assert_eq!(worked.failures, Vec::<String>::new());
+    let report = runtime.block_on(worker.stop());
+    assert_eq!(report.failures, Vec::<String>::new());
 }
 
 pub(crate) fn get(cluster: &Cluster, path: &str) -> Vec<u8> {
@@ -192,7 +192,7 @@ pub(crate) fn get(cluster: &Cluster, path: &str) -> Vec<u8> {
 
 /// Proves S27 of docs/semantics.md.
 #[test]
-fn a_member_whose_volume_is_lost_is_replaced() {
+fn member_with_lost_volume_is_replaced() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let file = cluster.work_dir().unwrap().join("file");
@@ -202,12 +202,12 @@ fn a_member_whose_volume_is_lost_is_replaced() {
     cluster.kill(&lost).unwrap();
     std::fs::remove_dir_all(cluster.cluster_dir().join(&lost).join("data")).unwrap();
 
-    operate(&cluster, &["member", "replace", &lost]);
+    run_as_operator(&cluster, &["member", "replace", &lost]);
     wait_for("the new member to become a voter", || {
         let status = cluster.status("alice")?;
         let members = status["members"].as_array().unwrap().clone();
-        let there = members.iter().all(|it| it["reachable"] == true && it["voter"] == true);
-        Ok((members.len() == 3 && there).then_some(()))
+        let all_voters = members.iter().all(|it| it["reachable"] == true && it["voter"] == true);
+        Ok((members.len() == 3 && all_voters).then_some(()))
     })
     .unwrap();
     cluster.coffer("alice", &["put", file.to_str().unwrap(), "/alice/two"]).unwrap();
@@ -222,8 +222,8 @@ fn a_member_whose_volume_is_lost_is_replaced() {
     }
     // Without a majority, reads and writes fail.
     cluster.kill(others[1]).unwrap();
-    let refused = cluster.run("alice", &["cat", "/alice/one"]).unwrap();
-    assert_eq!(refused.status.code(), Some(9), "{}", String::from_utf8_lossy(&refused.stderr));
-    let refused = cluster.run("alice", &["mkdir", "/alice/new"]).unwrap();
-    assert_eq!(refused.status.code(), Some(9), "{}", String::from_utf8_lossy(&refused.stderr));
+    let rejected = cluster.run("alice", &["cat", "/alice/one"]).unwrap();
+    assert_eq!(rejected.status.code(), Some(9), "{}", String::from_utf8_lossy(&rejected.stderr));
+    let rejected = cluster.run("alice", &["mkdir", "/alice/new"]).unwrap();
+    assert_eq!(rejected.status.code(), Some(9), "{}", String::from_utf8_lossy(&rejected.stderr));
 }

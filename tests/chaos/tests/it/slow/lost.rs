@@ -26,21 +26,21 @@ fn segments(cluster: &Cluster) -> Vec<(PathBuf, Vec<u8>)> {
 /// All replicas of one file's chunk are corrupted. `status` reports the loss, `check` names only that file, and the
 /// audit log names its owner.
 #[test]
-fn lost_chunks_are_told_and_lead_to_their_file() {
+fn lost_chunks_are_reported_with_their_file() {
     let settings = [("COFFER_STORAGE__REPORT_EVERY", "200ms")];
-    let cluster = Cluster::start_set(0, &settings).unwrap();
+    let cluster = Cluster::start_with_env(0, &settings).unwrap();
     let work = cluster.work_dir().unwrap();
     let coffer = |args: &[&str]| cluster.coffer("alice", args).unwrap();
     let put = |name: &str, seed| {
         let file = work.join(name);
         fs::write(&file, noise(seed, 100_000)).unwrap();
         coffer(&["put", file.to_str().unwrap(), &format!("/alice/{name}")]);
-        cluster.wait_until_whole("alice").unwrap();
+        cluster.wait_until_healthy("alice").unwrap();
     };
     coffer(&["register", "alice"]);
     put("good", 1);
-    let told: Value = serde_json::from_str(&coffer(&["check", "/alice", "--json"])).unwrap();
-    assert_eq!((&told["files"], &told["failed"]), (&1.into(), &0.into()), "{told}");
+    let report: Value = serde_json::from_str(&coffer(&["check", "/alice", "--json"])).unwrap();
+    assert_eq!((&report["files"], &report["failed"]), (&1.into(), &0.into()), "{report}");
 
     let before = segments(&cluster);
     put("bad", 2);
@@ -59,11 +59,11 @@ fn lost_chunks_are_told_and_lead_to_their_file() {
     assert_eq!(damaged, NODES.len());
 
     let checked = cluster.run("alice", &["check", "/alice", "/alice/good", "--json"]).unwrap();
-    let told: Value = serde_json::from_slice(&checked.stdout).unwrap();
-    assert_eq!(checked.status.code(), Some(14), "{told}");
-    assert_eq!((&told["files"], &told["failed"]), (&2.into(), &1.into()), "{told}");
-    assert_eq!(told["damaged"][0]["path"], "/alice/bad", "{told}");
-    assert!(told["damaged"][0]["reason"].as_str().unwrap().contains("chunk "), "{told}");
+    let report: Value = serde_json::from_slice(&checked.stdout).unwrap();
+    assert_eq!(checked.status.code(), Some(14), "{report}");
+    assert_eq!((&report["files"], &report["failed"]), (&2.into(), &1.into()), "{report}");
+    assert_eq!(report["damaged"][0]["path"], "/alice/bad", "{report}");
+    assert!(report["damaged"][0]["reason"].as_str().unwrap().contains("chunk "), "{report}");
 
     let page = wait_for("the loss to be reported", || {
         let page = cluster.coffer("alice", &["status"])?;
@@ -83,6 +83,6 @@ fn lost_chunks_are_told_and_lead_to_their_file() {
     let admin = cluster.cluster_dir().join("secret");
     let event = &log(&["--admin", admin.to_str().unwrap()])["event"];
     assert_eq!(event["object"], "user alice", "{event}");
-    let reason = told["damaged"][0]["reason"].as_str().unwrap();
+    let reason = report["damaged"][0]["reason"].as_str().unwrap();
     assert!(reason.contains(event["detail"].as_str().unwrap()), "{event} is not of: {reason}");
 }

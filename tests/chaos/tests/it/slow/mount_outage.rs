@@ -11,7 +11,7 @@ use coffer_chaos::{Cluster, wait_for};
 use rustix::process::Signal;
 
 #[test]
-fn an_outage_is_an_error_and_never_an_empty_folder() {
+fn outage_returns_errors_not_empty_listings() {
     if !Mount::is_possible().unwrap() {
         return;
     }

@@ -4,22 +4,22 @@ use coffer_chaos::{Cluster, wait_for};
 use serde_json::Value;
 
 /// The check of `doctor --json` with this name.
-fn check<'a>(told: &'a Value, name: &str) -> &'a Value {
-    let checks = told["checks"].as_array().unwrap();
+fn check<'a>(report: &'a Value, name: &str) -> &'a Value {
+    let checks = report["checks"].as_array().unwrap();
     checks.iter().find(|check| check["check"] == name).unwrap()
 }
 
 #[test]
-fn a_lost_node_is_seen_and_named() {
+fn diagnostics_report_unreachable_node() {
     let cluster = Cluster::start().unwrap();
     let coffer = |args: &[&str]| cluster.coffer("alice", args).unwrap();
     // `doctor` needs no login.
-    let well = coffer(&["doctor"]);
-    assert!(well.contains("no problems found"), "{well}");
+    let output = coffer(&["doctor"]);
+    assert!(output.contains("no problems found"), "{output}");
     coffer(&["register", "alice"]);
-    let told: Value = serde_json::from_str(&coffer(&["doctor", "--json"])).unwrap();
-    assert_eq!(told["well"], true, "{told}");
-    assert!(check(&told, "session")["detail"].as_str().unwrap().starts_with("alice, until"));
+    let report: Value = serde_json::from_str(&coffer(&["doctor", "--json"])).unwrap();
+    assert_eq!(report["well"], true, "{report}");
+    assert!(check(&report, "session")["detail"].as_str().unwrap().starts_with("alice, until"));
     let page = coffer(&["status"]);
     assert!(page.starts_with("healthy: "), "{page}");
     let status = cluster.status("alice").unwrap();
@@ -38,19 +38,19 @@ fn a_lost_node_is_seen_and_named() {
     assert!(version.starts_with("coffer ") && version.contains("\ncluster "), "{version}");
 
     cluster.kill("storage-2").unwrap();
-    let told: Value = wait_for("the node to be missed", || {
-        let told = cluster.run("alice", &["doctor", "--json"])?;
-        let value: Value = serde_json::from_slice(&told.stdout)?;
-        Ok((told.status.code() == Some(15)).then_some(value))
+    let report: Value = wait_for("the node to be missed", || {
+        let report = cluster.run("alice", &["doctor", "--json"])?;
+        let value: Value = serde_json::from_slice(&report.stdout)?;
+        Ok((report.status.code() == Some(15)).then_some(value))
     })
     .unwrap();
-    assert_eq!(told["well"], false, "{told}");
-    let nodes = check(&told, "storage nodes");
-    assert_eq!(nodes["state"], "problem", "{told}");
+    assert_eq!(report["well"], false, "{report}");
+    let nodes = check(&report, "storage nodes");
+    assert_eq!(nodes["state"], "problem", "{report}");
     let problem = &nodes["problems"][0];
-    assert!(problem["what"].as_str().unwrap().contains("is unreachable"), "{told}");
-    assert!(problem["fix"].as_str().unwrap().contains("coffer storage"), "{told}");
-    assert_eq!(check(&told, "metadata members")["state"], "ok", "{told}");
+    assert!(problem["what"].as_str().unwrap().contains("is unreachable"), "{report}");
+    assert!(problem["fix"].as_str().unwrap().contains("coffer storage"), "{report}");
+    assert_eq!(check(&report, "metadata members")["state"], "ok", "{report}");
     let page = coffer(&["status"]);
     // A machine whose disk is nearly full adds warnings.
     let (first, rest) = page.split_once('\n').unwrap();
@@ -58,8 +58,8 @@ fn a_lost_node_is_seen_and_named() {
 
     // If the cluster is unreachable, the root cause is reported and dependent checks are skipped.
     let lost = cluster.run("bob", &["doctor", "--json", "--server", "127.0.0.1:9"]).unwrap();
-    let told: Value = serde_json::from_slice(&lost.stdout).unwrap();
-    assert_eq!(lost.status.code(), Some(15), "{told}");
-    assert_eq!(check(&told, "connection")["state"], "problem", "{told}");
-    assert_eq!(check(&told, "storage nodes")["state"], "skipped", "{told}");
+    let report: Value = serde_json::from_slice(&lost.stdout).unwrap();
+    assert_eq!(lost.status.code(), Some(15), "{report}");
+    assert_eq!(check(&report, "connection")["state"], "problem", "{report}");
+    assert_eq!(check(&report, "storage nodes")["state"], "skipped", "{report}");
 }

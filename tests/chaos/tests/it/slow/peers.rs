@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_chaos::networks::Networks;
-use coffer_chaos::{Cluster, PATIENCE, coffer_binary, noise, password, wait_for};
+use coffer_chaos::{Cluster, WAIT_TIMEOUT, coffer_binary, noise, password, wait_for};
 use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
@@ -65,11 +65,11 @@ impl Drop for Peer {
 }
 
 /// Runs a command with `--verbose --json`, and returns the bytes that it got from peers.
-fn from_peers(mut command: Command) -> u64 {
+fn bytes_from_peers(mut command: Command) -> u64 {
     let output = command.stdin(Stdio::null()).output().unwrap();
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{told}");
-    let last = told.lines().rev().find(|line| line.contains("fallen_back")).unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{stderr}");
+    let last = stderr.lines().rev().find(|line| line.contains("fallen_back")).unwrap();
     serde_json::from_str::<Value>(last).unwrap()["peers"]["bytes"].as_u64().unwrap()
 }
 
@@ -107,15 +107,15 @@ fn peer_serves_only_authorised_readers() {
     let to = to.to_str().unwrap();
     wait_for("the file to come from alice's machine", || {
         let args = ["--verbose", "--json", "get", "--force", "/alice/d/short", to];
-        Ok((from_peers(cluster.command("bob", &args)?) >= 2 * MIB as u64).then_some(()))
+        Ok((bytes_from_peers(cluster.command("bob", &args)?) >= 2 * MIB as u64).then_some(()))
     })
     .unwrap();
     assert!(fs::read(to).unwrap() == content[..2 * MIB]);
 
     let args = ["get", "--bwlimit", "2M", "--force", "/alice/d/film", to];
     let mut get = cluster.command("bob", &args).unwrap().stderr(Stdio::piped()).spawn().unwrap();
-    let mut said = BufReader::new(get.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let progress = said.find(|line| line.starts_with("get: ")).unwrap();
+    let mut stderr = BufReader::new(get.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let progress = stderr.find(|line| line.starts_with("get: ")).unwrap();
     assert!(progress.contains("MiB from peers"), "{progress}");
     // The tickets of a user who had access for less than 10 seconds are left to expire (S54).
     wait_for("the access to be old enough", || Ok((shared.elapsed().as_secs() > 11).then_some(())))
@@ -143,13 +143,13 @@ fn peer_serves_only_authorised_readers() {
 
 /// A malicious peer that captures the last session proof, and serves nothing.
 #[derive(Clone, Default)]
-struct Collector(Arc<Mutex<Option<Call>>>);
+struct ProofCollector(Arc<Mutex<Option<Call>>>);
 
 /// A session proof and its request.
 type Call = (Vec<u8>, pb::GetChunksRequest);
 
 #[tonic::async_trait]
-impl ChunkService for Collector {
+impl ChunkService for ProofCollector {
     async fn put_chunks(
         &self,
         _: Request<pb::PutChunksRequest>,
@@ -176,7 +176,7 @@ impl ChunkService for Collector {
 
 /// A proof that a peer has captured is rejected by the gateway, and by another peer that has the file.
 #[test]
-fn a_proof_for_one_machine_is_good_for_no_other() {
+fn peer_cannot_replay_session_proof() {
     let cluster = Cluster::start().unwrap();
     for user in ["alice", "bob", "carol"] {
         cluster.coffer(user, &["register", user]).unwrap();
@@ -196,14 +196,14 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
         let certificate = read_certificates(&files.certificate).unwrap().swap_remove(0).to_vec();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (collector, stop) = (Collector::default(), CancellationToken::new());
+        let (collector, stop) = (ProofCollector::default(), CancellationToken::new());
         let tls = LiveTls::load(files, ClientAuth::None).unwrap();
         let routes = Routes::new(ChunkServiceServer::new(collector.clone()));
         let server = GrpcServer::new(tls, ServerLimits::standard());
         tokio::spawn(server.serve(listener, routes, stop.clone()));
         let stat = carol.stat(&"/alice/film".parse().unwrap()).await.unwrap();
         let inode = stat.inode.unwrap().as_bytes().to_vec().into();
-        let beat = pb::HeartbeatRequest {
+        let heartbeat = pb::HeartbeatRequest {
             device: "a trap".to_owned(),
             certificate: certificate.into(),
             addresses: vec![address],
@@ -211,49 +211,49 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
             files: vec![pb::VersionOfFile { inode, version: stat.version }],
             ..Default::default()
         };
-        carol.heartbeat(beat.clone()).await.unwrap();
+        carol.heartbeat(heartbeat.clone()).await.unwrap();
         // A peer certificate is valid only for its own session.
         let bob = cluster.log_in("bob", "thief").await.unwrap();
-        bob.heartbeat(beat.clone()).await.unwrap_err();
+        bob.heartbeat(heartbeat.clone()).await.unwrap_err();
 
         // The trap must be the only source: an honest peer may rank first for every chunk.
         let got = cluster.work_dir().unwrap().join("got");
         let get = ["get", "--force", "/alice/film", got.to_str().unwrap()];
         let (proof, request) = block_in_place(|| {
             wait_for("a request to the trap", || {
-                runtime.block_on(carol.heartbeat(beat.clone()))?;
+                runtime.block_on(carol.heartbeat(heartbeat.clone()))?;
                 cluster.coffer("bob", &get).expect("a trap costs one chunk");
                 Ok(collector.0.lock().take())
             })
         })
         .unwrap();
         let gateway = channel(&cluster, &cluster.address);
-        let asked = with_proof(pb::ReadRequest::default(), &proof);
-        let refused = DirectoryServiceClient::new(gateway.clone()).read(asked).await.unwrap_err();
-        assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
-        let asked = with_proof(request.clone(), &proof);
-        let refused = ChunkServiceClient::new(gateway).get_chunks(asked).await.unwrap_err();
-        assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
+        let replayed = with_proof(pb::ReadRequest::default(), &proof);
+        let rejected = DirectoryServiceClient::new(gateway.clone()).read(replayed).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
+        let replayed = with_proof(request.clone(), &proof);
+        let rejected = ChunkServiceClient::new(gateway).get_chunks(replayed).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
 
         let _honest = Peer::of(&cluster, "alice", &[]);
         cluster.coffer("alice", &get).unwrap();
-        let file = beat.files[0].clone();
-        let honest = honest_machine(&carol, file).await;
-        let asked = with_proof(request, &proof);
-        let refused = ChunkServiceClient::new(honest).get_chunks(asked).await.unwrap_err();
-        assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
+        let file = heartbeat.files[0].clone();
+        let honest = connect_to_honest_peer(&carol, file).await;
+        let replayed = with_proof(request, &proof);
+        let rejected = ChunkServiceClient::new(honest).get_chunks(replayed).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
         stop.cancel();
     });
 }
 
 /// A channel to another peer that has the file.
-async fn honest_machine(
+async fn connect_to_honest_peer(
     session: &coffer_client::Session,
     file: pb::VersionOfFile,
 ) -> coffer_service::grpc::channel::Channel {
     let began = Instant::now();
     loop {
-        assert!(began.elapsed() < PATIENCE, "no peer announces the file");
+        assert!(began.elapsed() < WAIT_TIMEOUT, "no peer announces the file");
         let request = pb::FindSourcesRequest { files: vec![file.clone()], fetching: false };
         let found = session.find_sources(request).await.unwrap();
         if let Some(source) = found.sources.first() {
@@ -267,7 +267,7 @@ async fn honest_machine(
 }
 
 /// A user on a host with its own network namespace.
-struct Person<'a> {
+struct HostUser<'a> {
     networks: &'a Networks,
     name: &'a str,
     home: PathBuf,
@@ -275,7 +275,7 @@ struct Person<'a> {
     runtime: TempDir,
 }
 
-impl<'a> Person<'a> {
+impl<'a> HostUser<'a> {
     fn new(networks: &'a Networks, name: &'a str, work: &Path) -> Self {
         let home = work.join(name);
         fs::create_dir_all(&home).unwrap();
@@ -293,8 +293,8 @@ impl<'a> Person<'a> {
 
     fn coffer(&self, args: &[&str]) -> String {
         let output = self.command(args).stdin(Stdio::null()).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{}: {args:?}: {said}", self.name);
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{}: {args:?}: {stderr}", self.name);
         String::from_utf8(output.stdout).unwrap()
     }
 }
@@ -321,7 +321,7 @@ fn start_cluster(mut dev: Command, listen: &str, dir: &Path) -> Peer {
 /// Hosts and containers on one network discover the cluster and each other. A file comes from its owner's peer, or
 /// through the gateway when that is unreachable. Only the gateway can reach the storage nodes.
 #[test]
-fn machines_on_one_network_find_each_other() {
+fn peers_discover_each_other_on_lan() {
     let mut networks = Networks::of(&["server", "alice", "bob"]).unwrap();
     // A host with several interfaces must announce on the right ones.
     networks.add_container("alice", "container").unwrap();
@@ -333,7 +333,7 @@ fn machines_on_one_network_find_each_other() {
     let _dev = cluster_on_server(&networks, &cluster);
 
     let [alice, bob, container] =
-        ["alice", "bob", "container"].map(|name| Person::new(&networks, name, work.path()));
+        ["alice", "bob", "container"].map(|name| HostUser::new(&networks, name, work.path()));
     let authority = cluster.join("ca.pem");
     let by_address = ["--server", "10.88.0.1:7420", "--ca", authority.to_str().unwrap()];
     alice.coffer(&[&["register", "alice"][..], &by_address].concat());
@@ -360,11 +360,11 @@ fn machines_on_one_network_find_each_other() {
     alice.coffer(&["share", "/alice/film", "bob"]);
     let get = ["--verbose", "--json", "get", "--force", "/alice/film", "film"];
     wait_for("the file to come from alice's machine", || {
-        Ok((from_peers(bob.command(&get)) >= 4 * MIB as u64).then_some(()))
+        Ok((bytes_from_peers(bob.command(&get)) >= 4 * MIB as u64).then_some(()))
     })
     .unwrap();
     networks.ip("alice", "link set eth0 down").unwrap();
-    assert_eq!(from_peers(bob.command(&get)), 0);
+    assert_eq!(bytes_from_peers(bob.command(&get)), 0);
     assert!(fs::read(bob.home.join("film")).unwrap() == content);
     wait_for("a machine without a network to be gone", || {
         Ok(users(&bob.coffer(&["peers", "--json"])).is_empty().then_some(()))
@@ -381,9 +381,9 @@ fn machines_on_one_network_find_each_other() {
     networks.ip("alice", "address add 10.88.0.22/24 dev eth0").unwrap();
     let moved = Instant::now();
     wait_for("its new address", || {
-        let asked_after = moved.elapsed();
+        let elapsed = moved.elapsed();
         let is_known = bob.coffer(&["peers"]).contains("10.88.0.22:");
-        assert!(is_known || asked_after < MOVED_WITHIN, "unknown after {asked_after:?}");
+        assert!(is_known || elapsed < MOVED_WITHIN, "unknown after {elapsed:?}");
         Ok(is_known.then_some(()))
     })
     .unwrap();
@@ -400,22 +400,22 @@ fn machines_on_one_network_find_each_other() {
 
 /// The link is too slow to carry the whole file within one call's timeout.
 #[test]
-fn a_slow_line_carries_whole_files() {
+fn transfers_complete_over_slow_link() {
     let networks = Networks::of(&["server", "alice"]).unwrap();
     let work = tempfile::tempdir().unwrap();
     let _dev = cluster_on_server(&networks, &work.path().join("cluster"));
-    let alice = Person::new(&networks, "alice", work.path());
+    let alice = HostUser::new(&networks, "alice", work.path());
     alice.coffer(&["register", "alice", "--server", "10.88.0.1:7420", "--ca", "../cluster/ca.pem"]);
     let content = noise(1, 12 * MIB);
     fs::write(alice.home.join("film"), &content).unwrap();
-    networks.slow_down("alice", "2mbit").unwrap();
+    networks.limit_bandwidth("alice", "2mbit").unwrap();
     alice.coffer(&["put", "film", "/alice/film"]);
     alice.coffer(&["get", "/alice/film", "back"]);
     assert!(fs::read(alice.home.join("back")).unwrap() == content);
 }
 
 #[test]
-fn a_gateway_announces_itself_in_a_network_that_comes_up_later() {
+fn gateway_announces_after_network_comes_up() {
     let (networks, work) =
         (Networks::of(&["server", "bob"]).unwrap(), tempfile::tempdir().unwrap());
     networks.ip("server", "address flush dev eth0").unwrap();
@@ -423,7 +423,7 @@ fn a_gateway_announces_itself_in_a_network_that_comes_up_later() {
     dev.env("COFFER_GATEWAY__ANNOUNCE", "gateway.lan:7420");
     let _dev = start_cluster(dev, "127.0.0.1:7420", &work.path().join("cluster"));
     networks.ip("server", "address add 10.88.0.1/24 dev eth0").unwrap();
-    let bob = Person::new(&networks, "bob", work.path());
+    let bob = HostUser::new(&networks, "bob", work.path());
     let found = || Ok(bob.coffer(&["discover"]).contains("gateway.lan:7420").then_some(()));
     wait_for("the announcement", found).unwrap();
 }

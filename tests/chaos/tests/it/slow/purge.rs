@@ -33,8 +33,8 @@ fn segment_bytes(cluster: &Cluster, node: &str) -> u64 {
 
 /// Proves S28 of docs/semantics.md.
 #[test]
-fn deleted_files_and_abandoned_puts_give_their_room_back() {
-    let cluster = Cluster::start_set(
+fn deleted_and_abandoned_data_is_reclaimed() {
+    let cluster = Cluster::start_with_env(
         0,
         &[
             ("COFFER_STORAGE__HOLD", "15s"),
@@ -113,14 +113,14 @@ fn deleted_files_and_abandoned_puts_give_their_room_back() {
 
 /// The reconciliation interval and `keep_purged` keep their defaults of six hours and seven days.
 #[test]
-fn a_full_cluster_reclaims_purged_files_and_says_when() {
+fn full_cluster_reports_and_reclaims_space() {
     let settings = [
         ("COFFER_STORAGE__CAPACITY", "4200KiB"),
         ("COFFER_STORAGE__HOLD", "45s"),
         ("COFFER_STORAGE__POLL_EVERY", "100ms"),
         ("COFFER_STORAGE__REPORT_EVERY", "500ms"),
     ];
-    let cluster = Cluster::start_set(0, &settings).unwrap();
+    let cluster = Cluster::start_with_env(0, &settings).unwrap();
     let alice = |args: &[&str]| cluster.coffer("alice", args);
     alice(&["register", "alice"]).unwrap();
     let (dir, file) = (cluster.cluster_dir(), cluster.work_dir().unwrap().join("file"));
@@ -131,14 +131,14 @@ fn a_full_cluster_reclaims_purged_files_and_says_when() {
     assert!(put("/alice/second").unwrap_err().to_string().contains("out of space"));
 
     alice(&["rm", "/alice/first"]).unwrap();
-    let told = || Ok(alice(&["status"])?.contains("reclaim   12 MiB on all nodes").then_some(()));
-    wait_for("the status to announce the space", told).unwrap();
+    let is_reported = || Ok(alice(&["status"])?.contains("reclaim   12 MiB on all nodes").then_some(()));
+    wait_for("the status to announce the space", is_reported).unwrap();
     wait_for("the space", || Ok(put("/alice/second").ok())).unwrap();
 }
 
 /// Proves S73 of docs/semantics.md.
 #[test]
-fn a_user_whose_quota_is_full_purges_and_the_disks_shrink() {
+fn purge_frees_quota_and_disk_space() {
     let settings = [
         ("COFFER_STORAGE__HOLD", "15s"),
         ("COFFER_STORAGE__KEEP_PURGED", "0s"),
@@ -146,7 +146,7 @@ fn a_user_whose_quota_is_full_purges_and_the_disks_shrink() {
         ("COFFER_STORAGE__COMPACT_EVERY", "1s"),
         ("COFFER_STORAGE__SEGMENT_BYTES", "4MiB"),
     ];
-    let cluster = Cluster::start_set(0, &settings).unwrap();
+    let cluster = Cluster::start_with_env(0, &settings).unwrap();
     let (dir, file) = (cluster.cluster_dir(), cluster.work_dir().unwrap().join("file"));
     let run = |line: &str| cluster.coffer("alice", &line.split(' ').collect::<Vec<_>>());
     let json = |line: &str| -> Value {
@@ -198,7 +198,7 @@ fn a_user_whose_quota_is_full_purges_and_the_disks_shrink() {
 }
 
 #[test]
-fn the_files_api_purges_for_the_owner_with_the_password() {
+fn api_purge_requires_owner_and_password() {
     let cluster = Cluster::start().unwrap();
     let dir = cluster.cluster_dir();
     let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -9,9 +9,9 @@ const CHUNKS: u64 = 384;
 
 /// Proves S35 of docs/semantics.md.
 #[test]
-fn a_commit_after_its_receipts_have_run_out_sends_nothing_again_that_nodes_still_hold() {
+fn expired_receipts_do_not_cause_reupload() {
     let settings = [("COFFER_STORAGE__HOLD", "3s"), ("COFFER_STORAGE__REPORT_EVERY", "50ms")];
-    let cluster = Cluster::start_set(0, &settings).unwrap();
+    let cluster = Cluster::start_with_env(0, &settings).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();
     let (file, got) = (work.join("file"), work.join("got"));
@@ -33,11 +33,11 @@ fn a_commit_after_its_receipts_have_run_out_sends_nothing_again_that_nodes_still
     kill_process(pid, Signal::STOP).unwrap();
     assert!(put.try_wait().unwrap().is_none(), "it was too fast to be stopped on its way");
     let since = status()["log_time_ms"].as_u64();
-    let mut turn = 0;
+    let mut round = 0;
     wait_for("the receipts to expire", || {
         // Writes advance log time.
-        turn += 1;
-        cluster.coffer("alice", &["mkdir", &format!("/alice/turn-{turn}")])?;
+        round += 1;
+        cluster.coffer("alice", &["mkdir", &format!("/alice/turn-{round}")])?;
         Ok((status()["log_time_ms"].as_u64() > since.map(|since| since + 5000)).then_some(()))
     })
     .unwrap();

@@ -19,7 +19,7 @@ fn sleep_until(time: Instant) {
     thread::sleep(time.saturating_duration_since(Instant::now()));
 }
 
-fn carry(mut from: TcpStream, mut to: TcpStream, direction: Direction) {
+fn forward_throttled(mut from: TcpStream, mut to: TcpStream, direction: Direction) {
     let (sender, packets) = mpsc::channel::<(Instant, Vec<u8>)>();
     thread::spawn(move || {
         let mut packet = [0; 1400];
@@ -54,15 +54,15 @@ fn link_to(gateway: String) -> String {
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let server = TcpStream::connect(&gateway).unwrap();
-            carry(client.try_clone().unwrap(), server.try_clone().unwrap(), up.clone());
-            carry(server, client, down.clone());
+            forward_throttled(client.try_clone().unwrap(), server.try_clone().unwrap(), up.clone());
+            forward_throttled(server, client, down.clone());
         }
     });
     address
 }
 
 #[test]
-fn chunks_and_bundles_cross_a_slow_link() {
+fn chunks_and_bundles_cross_slow_link() {
     let cluster = Cluster::start().unwrap();
     let (work, content) = (cluster.work_dir().unwrap(), noise(1, 1 << 20));
     let [large, small] = ["large", "small"].map(|name| work.join(name).display().to_string());

@@ -11,13 +11,13 @@ const MIB: usize = 1 << 20;
 ///
 /// Proves S51 of docs/semantics.md.
 #[test]
-fn a_pipe_that_is_silent_for_longer_than_promises_last_becomes_a_file() {
+fn stalled_pipe_outlasts_receipts() {
     let settings = [("COFFER_STORAGE__HOLD", "6s"), ("COFFER_STORAGE__REPORT_EVERY", "50ms")];
-    let cluster = Cluster::start_set(0, &settings).unwrap();
+    let cluster = Cluster::start_with_env(0, &settings).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let got = cluster.work_dir().unwrap().join("got");
     let content: Vec<u8> = (0..3 * MIB).map(|at| (at / 7 % 251) as u8).collect();
-    let mut put = cluster.spawn_fed("alice", &["--json", "put", "-", "/alice/slow"]).unwrap();
+    let mut put = cluster.spawn_with_stdin("alice", &["--json", "put", "-", "/alice/slow"]).unwrap();
     let mut pipe = put.stdin.take().unwrap();
     pipe.write_all(&content[..2 * MIB]).unwrap();
     let status = || cluster.status("alice").unwrap();
@@ -33,11 +33,11 @@ fn a_pipe_that_is_silent_for_longer_than_promises_last_becomes_a_file() {
     })
     .unwrap_or_else(|error| panic!("{error}: {:#}", status()["nodes"]));
     let since = status()["log_time_ms"].as_u64();
-    let mut turn = 0;
+    let mut round = 0;
     wait_for("the first receipts to expire", || {
         // Writes advance log time.
-        turn += 1;
-        cluster.coffer("alice", &["mkdir", &format!("/alice/turn-{turn}")])?;
+        round += 1;
+        cluster.coffer("alice", &["mkdir", &format!("/alice/turn-{round}")])?;
         Ok((status()["log_time_ms"].as_u64() > since.map(|since| since + 15_000)).then_some(()))
     })
     .unwrap();

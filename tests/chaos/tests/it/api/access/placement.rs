@@ -122,13 +122,13 @@ pub(super) async fn check(channel: &Channel, alice: &str, bob: &str) {
     let listed = call!(users, list, FilesServiceListRequest { path: "/alice/p" }).unwrap().files;
     assert!(listed.iter().all(|it| it.restricted) && !users.stat("/alice/p").await.restricted);
 
-    Box::pin(a_base_is_followed_and_never_recreated(&users)).await;
+    Box::pin(base_follows_moves_and_is_never_recreated(&users)).await;
     Box::pin(moves_and_copies_report_their_effects(&users)).await;
-    Box::pin(a_rollback_is_undone_without_later_work(&users)).await;
+    Box::pin(undoing_rollback_keeps_later_writes(&users)).await;
     Box::pin(restores_report_their_effects(&users)).await;
 }
 
-async fn a_base_is_followed_and_never_recreated(users: &Users<'_>) {
+async fn base_follows_moves_and_is_never_recreated(users: &Users<'_>) {
     let base = users.base("/alice/p/drop").await;
     call!(users, r#move, MoveRequest { from: "/alice/p/drop", to: "/alice/p/renamed" }).unwrap();
     assert_eq!(users.write_below(&base).await, [""; 0]);
@@ -152,9 +152,9 @@ async fn a_base_is_followed_and_never_recreated(users: &Users<'_>) {
         ("", &home.id, Some("PATH_INVALID")),
     ] {
         let base = pb::BaseDirectory { path: path.to_owned(), id: id.to_owned() };
-        let made =
+        let result =
             call!(users, make_directory, MakeDirectoryRequest { path: "/alice/new", base: base });
-        assert_eq!(made.err().as_ref().map(reason).as_deref(), expected, "{path} {id}");
+        assert_eq!(result.err().as_ref().map(reason).as_deref(), expected, "{path} {id}");
     }
 }
 
@@ -187,7 +187,7 @@ async fn moves_and_copies_report_their_effects(users: &Users<'_>) {
     assert!(users.bob_reads(to).await && !users.bob_reads("/alice/p/hr2/pay").await);
 }
 
-async fn a_rollback_is_undone_without_later_work(users: &Users<'_>) {
+async fn undoing_rollback_keeps_later_writes(users: &Users<'_>) {
     let path = "/alice/p";
     let now =
         call!(users, restore, RestoreRequest { path: path, at_revision: u64::MAX, dry_run: true });

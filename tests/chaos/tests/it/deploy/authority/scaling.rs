@@ -36,10 +36,10 @@ impl Release {
 /// The authority admits the node at a configured address, but not an impostor that has the join token and claims the
 /// address first. Also covers a late administrator key and adding a node by hand.
 #[test]
-fn only_the_node_at_a_configured_address_is_admitted() {
+fn only_node_at_configured_address_is_admitted() {
     let mut release = Release::new();
     release.start_all();
-    release.wait_until_well();
+    release.wait_until_healthy();
     let content = noise(1, 3_000_000);
     release.coffer(&["register", "alice"]);
     release.coffer(&["put", &release.file("file", &content), "/alice/file"]);
@@ -87,5 +87,5 @@ fn only_the_node_at_a_configured_address_is_admitted() {
     release.coffer(&[&add[..], &["--id", id, "--public-key", key, "--zone", "west"]].concat());
     assert_eq!(release.nodes(&[])[4]["zone"], "west");
     assert_eq!(release.nodes(&[]).iter().filter(|node| node["in_layout"] == true).count(), 5);
-    release.is_still("/alice/file", &content);
+    release.assert_content("/alice/file", &content);
 }

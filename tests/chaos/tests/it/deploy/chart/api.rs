@@ -28,11 +28,11 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 /// The API server's CA and objects.
 pub(crate) struct Api {
     authority: BuiltinCa,
-    kept: Mutex<Kept>,
+    state: Mutex<ApiState>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct ApiState {
     secrets: BTreeMap<String, Secret>,
     roles: Vec<Role>,
     bindings: Vec<RoleBinding>,
@@ -44,13 +44,13 @@ struct Kept {
 
 impl Api {
     pub(crate) fn new() -> Result<Arc<Self>> {
-        Ok(Arc::new(Self { authority: BuiltinCa::ephemeral()?, kept: Mutex::default() }))
+        Ok(Arc::new(Self { authority: BuiltinCa::ephemeral()?, state: Mutex::default() }))
     }
 
     pub(crate) fn apply(&self, rendered: &Rendered) {
-        let mut kept = self.kept.lock();
-        kept.roles = rendered.roles.clone();
-        kept.bindings = rendered.bindings.clone();
+        let mut state = self.state.lock();
+        state.roles = rendered.roles.clone();
+        state.bindings = rendered.bindings.clone();
     }
 
     pub(crate) fn certificate(&self) -> &str {
@@ -59,28 +59,28 @@ impl Api {
 
     /// A token for a service account.
     pub(crate) fn token(&self, account: &str) -> String {
-        let mut kept = self.kept.lock();
-        let bytes = noise(kept.tokens.len() as u64 + 1, 32);
+        let mut state = self.state.lock();
+        let bytes = noise(state.tokens.len() as u64 + 1, 32);
         let token: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        kept.tokens.insert(token.clone(), account.to_owned());
+        state.tokens.insert(token.clone(), account.to_owned());
         token
     }
 
     pub(crate) fn secret(&self, name: &str) -> Option<BTreeMap<String, ByteString>> {
-        self.kept.lock().secrets.get(name).map(|secret| secret.data.clone().unwrap_or_default())
+        self.state.lock().secrets.get(name).map(|secret| secret.data.clone().unwrap_or_default())
     }
 
     /// Removes or replaces a Secret, and returns the previous one.
     pub(crate) fn swap_secret(&self, name: &str, with: Option<Secret>) -> Option<Secret> {
-        let mut kept = self.kept.lock();
-        let had = kept.secrets.remove(name);
-        kept.secrets.extend(with.map(|secret| (name.to_owned(), secret)));
-        had
+        let mut state = self.state.lock();
+        let previous = state.secrets.remove(name);
+        state.secrets.extend(with.map(|secret| (name.to_owned(), secret)));
+        previous
     }
 
     /// Sets the objects of a resource.
     pub(crate) fn list(&self, resource: &'static str, objects: Vec<Value>) {
-        self.kept.lock().listed.insert(resource, objects);
+        self.state.lock().listed.insert(resource, objects);
     }
 
     /// Serves at this address until the runtime shuts down.
@@ -101,14 +101,14 @@ impl Api {
                 let (api, acceptor) = (Arc::clone(&self), acceptor.clone());
                 tokio::spawn(async move {
                     let stream = acceptor.accept(stream).await?;
-                    api.answer_one(stream).await
+                    api.serve_request(stream).await
                 });
             }
         });
         Ok(())
     }
 
-    async fn answer_one(&self, stream: impl AsyncReadExt + AsyncWriteExt + Unpin) -> Result<()> {
+    async fn serve_request(&self, stream: impl AsyncReadExt + AsyncWriteExt + Unpin) -> Result<()> {
         let mut stream = BufReader::new(stream);
         let (mut head, mut length, mut token) = (String::new(), 0, String::new());
         stream.read_line(&mut head).await?;
@@ -130,65 +130,65 @@ impl Api {
         let mut words = head.split_whitespace();
         let (method, uri) = (words.next().context("a method")?, words.next().context("a path")?);
         let path = uri.split('?').next().unwrap_or_default();
-        let (status, answer) = self.answer(method, path, &token, &body)?;
-        let answer = serde_json::to_vec(&answer)?;
+        let (status, response) = self.respond(method, path, &token, &body)?;
+        let response = serde_json::to_vec(&response)?;
         let head = format!(
             "HTTP/1.1 {status} -\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
-            answer.len()
+            response.len()
         );
         stream.write_all(head.as_bytes()).await?;
-        stream.write_all(&answer).await?;
+        stream.write_all(&response).await?;
         stream.flush().await?;
         Ok(stream.shutdown().await?)
     }
 
-    fn answer(&self, method: &str, path: &str, token: &str, body: &[u8]) -> Result<(u16, Value)> {
-        let mut kept = self.kept.lock();
-        let Some(account) = kept.tokens.get(token) else { return Ok(refusal(401, "Unauthorized")) };
+    fn respond(&self, method: &str, path: &str, token: &str, body: &[u8]) -> Result<(u16, Value)> {
+        let mut state = self.state.lock();
+        let Some(account) = state.tokens.get(token) else { return Ok(error_response(401, "Unauthorized")) };
         let all = format!("/api/v1/namespaces/{NAMESPACE}/secrets");
         if let Some((_, resource)) = path.split_once(&format!("/namespaces/{NAMESPACE}/"))
-            && let Some(items) = kept.listed.get(resource)
+            && let Some(items) = state.listed.get(resource)
         {
-            let allowed = method == "GET" && kept.allows(account, "list", resource, None);
+            let allowed = method == "GET" && state.allows(account, "list", resource, None);
             let list = json!({ "metadata": {}, "items": items });
-            return Ok(if allowed { (200, list) } else { refusal(403, "Forbidden") });
+            return Ok(if allowed { (200, list) } else { error_response(403, "Forbidden") });
         }
         if let ("GET", Some((_, name))) = (method, path.split_once("/configmaps/"))
-            && kept.allows(account, "get", "configmaps", Some(name))
+            && state.allows(account, "get", "configmaps", Some(name))
         {
-            let mut maps = kept.listed.get("configmaps").into_iter().flatten();
+            let mut maps = state.listed.get("configmaps").into_iter().flatten();
             let found = maps.find(|map| map["metadata"]["name"] == name);
-            return Ok(found.map_or_else(|| refusal(404, "NotFound"), |map| (200, map.clone())));
+            return Ok(found.map_or_else(|| error_response(404, "NotFound"), |map| (200, map.clone())));
         }
         match (method, path.strip_prefix(&all)) {
             ("GET", Some(rest)) if rest.starts_with('/') => {
                 let name = &rest[1..];
-                if !kept.allows(account, "get", "secrets", Some(name)) {
-                    return Ok(refusal(403, "Forbidden"));
+                if !state.allows(account, "get", "secrets", Some(name)) {
+                    return Ok(error_response(403, "Forbidden"));
                 }
-                match kept.secrets.get(name) {
+                match state.secrets.get(name) {
                     Some(secret) => Ok((200, serde_json::to_value(secret)?)),
-                    None => Ok(refusal(404, "NotFound")),
+                    None => Ok(error_response(404, "NotFound")),
                 }
             }
             ("POST", Some("")) => {
-                if !kept.allows(account, "create", "secrets", None) {
-                    return Ok(refusal(403, "Forbidden"));
+                if !state.allows(account, "create", "secrets", None) {
+                    return Ok(error_response(403, "Forbidden"));
                 }
                 let secret: Secret = serde_json::from_slice(body)?;
                 let name = secret.metadata.name.clone().context("a Secret has a name")?;
-                if kept.secrets.contains_key(&name) {
-                    return Ok(refusal(409, "AlreadyExists"));
+                if state.secrets.contains_key(&name) {
+                    return Ok(error_response(409, "AlreadyExists"));
                 }
-                kept.secrets.insert(name, secret.clone());
+                state.secrets.insert(name, secret.clone());
                 Ok((201, serde_json::to_value(secret)?))
             }
-            _ => Ok(refusal(403, "Forbidden")),
+            _ => Ok(error_response(403, "Forbidden")),
         }
     }
 }
 
-impl Kept {
+impl ApiState {
     fn allows(&self, account: &str, verb: &str, resource: &str, name: Option<&str>) -> bool {
         let bound = self.bindings.iter().filter(|binding| {
             let mut subjects = binding.subjects.iter().flatten();
@@ -213,7 +213,7 @@ impl Kept {
     }
 }
 
-fn refusal(code: u16, reason: &str) -> (u16, Value) {
+fn error_response(code: u16, reason: &str) -> (u16, Value) {
     let status = json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": reason, "reason": reason, "code": code,

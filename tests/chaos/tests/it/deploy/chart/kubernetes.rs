@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use super::api::Api;
 use super::node::{API, Node};
 use super::plan::{Identity, Plan};
-use super::pod::{Image, Pod, Surroundings, address_of, claim_dir, found};
+use super::pod::{Image, Pod, PodContext, address_of, claim_dir, found};
 use super::rendered::Rendered;
 
 /// A single-node Kubernetes cluster.
@@ -39,7 +39,7 @@ pub(crate) struct Kubernetes {
 }
 
 /// The reason why this machine cannot run the simulation, if any.
-pub(crate) fn lacking() -> Option<String> {
+pub(crate) fn missing_prerequisite() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("this is not root".to_owned());
     }
@@ -94,7 +94,7 @@ impl Kubernetes {
     /// hook changes nothing.
     pub(crate) fn apply(&mut self, rendered: Rendered, hook: &str) -> Result<()> {
         self.api.apply(&rendered);
-        self.tell_what_is_there()?;
+        self.publish_objects()?;
         let former = mem::replace(&mut self.rendered, rendered);
         if let Some(job) = self.rendered.hook(hook).cloned()
             && let Err(error) = self.run(&job)
@@ -110,7 +110,7 @@ impl Kubernetes {
 
     /// Runs the hook of `helm install` against what `helm uninstall` would leave in the API.
     pub(crate) fn check_reinstall(&mut self, rendered: &Rendered) -> Result<String> {
-        self.tell_what_is_there()?;
+        self.publish_objects()?;
         let kept = self.rendered.config_maps.values().map(|map| json!(map));
         let kept =
             kept.filter(|map| map["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep");
@@ -121,7 +121,7 @@ impl Kubernetes {
     }
 
     /// Publishes the StatefulSets, their pods and their volume claims in the API.
-    fn tell_what_is_there(&self) -> Result<()> {
+    fn publish_objects(&self) -> Result<()> {
         let (mut pods, mut claims) = (Vec::new(), Vec::new());
         for set in &self.rendered.sets {
             let owner = format!("StatefulSet {}", set.metadata.name.as_deref().unwrap_or_default());
@@ -149,10 +149,10 @@ impl Kubernetes {
         let name = format!("{}-{}", job.metadata.name.as_deref().unwrap_or_default(), self.started);
         let mut pod = self.start_pod(&owner, &spec.template, &name, &BTreeMap::new(), None)?;
         let status = wait_for(&format!("{owner} to end"), || {
-            self.look_after_pods()?;
-            pod.look_after(&self.node)
+            self.poll_pods()?;
+            pod.poll(&self.node)
         })?;
-        ensure!(status.success(), "{owner} ended with {status}\n{}", pod.end_of_log());
+        ensure!(status.success(), "{owner} ended with {status}\n{}", pod.log_tail());
         Ok(pod.log())
     }
 
@@ -171,7 +171,7 @@ impl Kubernetes {
     }
 
     /// Pod serial numbers by workload. A replaced pod gets a new number.
-    pub(crate) fn numbers(&self) -> BTreeMap<String, BTreeSet<u32>> {
+    pub(crate) fn pod_numbers(&self) -> BTreeMap<String, BTreeSet<u32>> {
         let mut all: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         for pod in &self.pods {
             all.entry(pod.owner.clone()).or_default().insert(pod.number);
@@ -180,7 +180,7 @@ impl Kubernetes {
     }
 
     /// Kills a pod and removes its volume, as if its machine were lost.
-    pub(crate) fn lose(&mut self, name: &str) -> Result<()> {
+    pub(crate) fn lose_volume(&mut self, name: &str) -> Result<()> {
         let at = self.pods.iter().position(|pod| pod.name == name).context("the pod exists")?;
         let mut pod = self.pods.remove(at);
         pod.kill(&self.node)?;
@@ -204,7 +204,7 @@ impl Kubernetes {
         };
         if settled.is_err() {
             for pod in self.pods.iter().filter(|pod| !pod.is_ready()) {
-                eprintln!("{} is not ready:\n{}\n", pod.name, pod.end_of_log());
+                eprintln!("{} is not ready:\n{}\n", pod.name, pod.log_tail());
             }
         }
         settled
@@ -212,7 +212,7 @@ impl Kubernetes {
 
     /// Runs one reconciliation step of each controller. Returns whether everything has converged.
     pub(crate) fn step(&mut self) -> Result<bool> {
-        self.look_after_pods()?;
+        self.poll_pods()?;
         self.node.check()?;
         let mut settled = true;
         for set in self.rendered.sets.clone() {
@@ -225,11 +225,11 @@ impl Kubernetes {
     }
 
     /// Probes all pods and removes those that have terminated. Fails if one exits unexpectedly.
-    fn look_after_pods(&mut self) -> Result<()> {
+    fn poll_pods(&mut self) -> Result<()> {
         let mut at = 0;
         while at < self.pods.len() {
             let pod = &mut self.pods[at];
-            match pod.look_after(&self.node)? {
+            match pod.poll(&self.node)? {
                 None => at += 1,
                 Some(status) => {
                     let pod = self.pods.remove(at);
@@ -238,7 +238,7 @@ impl Kubernetes {
                         "{} ended with {status}{}\n{}",
                         pod.name,
                         if pod.is_stopping() { "" } else { " unexpectedly" },
-                        pod.end_of_log()
+                        pod.log_tail()
                     );
                     self.note_start_time(&pod);
                 }
@@ -266,10 +266,10 @@ impl Kubernetes {
         let identity = Identity { name, address: address_of(number)? };
         let plan = Plan::of(template, &identity, claims, &self.rendered, &self.api)
             .with_context(|| format!("{owner}, pod {name}"))?;
-        let around =
-            Surroundings { node: &self.node, image: &self.image, dir: self.dir.path(), number };
+        let environment =
+            PodContext { node: &self.node, image: &self.image, dir: self.dir.path(), number };
         let revision = self.revision(owner, template)?;
-        Pod::start(plan, &around, owner, &revision, subdomain)
+        Pod::start(plan, &environment, owner, &revision, subdomain)
     }
 
     fn revision(&self, owner: &str, template: &PodTemplateSpec) -> Result<String> {
@@ -284,8 +284,8 @@ impl Kubernetes {
         let owner = format!("StatefulSet {name}");
         let spec = set.spec.clone().context("a StatefulSet has a spec")?;
         let revision = self.revision(&owner, &spec.template)?;
-        let wanted = spec.replicas.unwrap_or(1);
-        let least = Duration::from_secs(u64::try_from(spec.min_ready_seconds.unwrap_or(0))?);
+        let replicas = spec.replicas.unwrap_or(1);
+        let min_ready = Duration::from_secs(u64::try_from(spec.min_ready_seconds.unwrap_or(0))?);
         let partition = spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
         let partition = partition.and_then(|it| it.partition).unwrap_or(0);
         ensure!(
@@ -300,7 +300,7 @@ impl Kubernetes {
             "{owner} does not select its own pods"
         );
         let mut settled = true;
-        for ordinal in 0..wanted {
+        for ordinal in 0..replicas {
             let pod = format!("{name}-{ordinal}");
             if self.pods.iter().any(|it| it.name == pod) {
                 continue;
@@ -313,7 +313,7 @@ impl Kubernetes {
                 self.start_pod(&owner, &spec.template, &pod, &claims, spec.service_name.clone())?;
             self.pods.push(pod);
         }
-        for ordinal in (0..wanted).rev() {
+        for ordinal in (0..replicas).rev() {
             let named = format!("{name}-{ordinal}");
             let pod = self.pods.iter_mut().find(|pod| pod.name == named).context("the pod exists")?;
             if pod.is_stopping() {
@@ -323,7 +323,7 @@ impl Kubernetes {
                 pod.stop(&self.node);
                 return Ok(false);
             }
-            if !pod.is_available(least) {
+            if !pod.is_available(min_ready) {
                 return Ok(false);
             }
         }
@@ -336,11 +336,11 @@ impl Kubernetes {
         let owner = format!("Deployment {name}");
         let spec = deployment.spec.clone().context("a Deployment has a spec")?;
         let revision = self.revision(&owner, &spec.template)?;
-        let least = Duration::from_secs(u64::try_from(spec.min_ready_seconds.unwrap_or(0))?);
+        let min_ready = Duration::from_secs(u64::try_from(spec.min_ready_seconds.unwrap_or(0))?);
         let scaled = self.rendered.autoscalers.iter().filter_map(|it| it.spec.as_ref());
         let scaled = scaled.into_iter().find(|it| it.scale_target_ref.name == name);
         let scaled = scaled.and_then(|it| it.min_replicas);
-        let wanted = usize::try_from(spec.replicas.or(scaled).unwrap_or(1))?;
+        let replicas = usize::try_from(spec.replicas.or(scaled).unwrap_or(1))?;
         let strategy = spec.strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
         let bound = |value: Option<&IntOrString>| match value {
             Some(IntOrString::Int(count)) => Ok(usize::try_from(*count)?),
@@ -354,21 +354,21 @@ impl Kubernetes {
             .collect();
         let (new, old): (Vec<usize>, Vec<usize>) =
             own.iter().partition(|at| self.pods[**at].revision == revision);
-        if new.len() < wanted && own.len() < wanted + surge {
+        if new.len() < replicas && own.len() < replicas + surge {
             let pod = format!("{name}-{}", self.started);
             let pod = self.start_pod(&owner, &spec.template, &pod, &BTreeMap::new(), None)?;
             self.pods.push(pod);
             return Ok(false);
         }
-        let available = own.iter().filter(|at| self.pods[**at].is_available(least)).count();
+        let available = own.iter().filter(|at| self.pods[**at].is_available(min_ready)).count();
         if let Some(at) = old.first() {
-            if available + unavailable > wanted {
+            if available + unavailable > replicas {
                 self.pods[*at].stop(&self.node);
             }
             return Ok(false);
         }
         let stopping = self.pods.iter().any(|pod| pod.owner == owner && pod.is_stopping());
-        Ok(available >= wanted && !stopping)
+        Ok(available >= replicas && !stopping)
     }
 
     /// For each pod that became ready: the time until it was, and until its probe reported that.

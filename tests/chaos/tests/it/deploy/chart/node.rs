@@ -29,22 +29,22 @@ pub(crate) const API: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 1);
 /// The default cluster domain.
 pub(crate) const DOMAIN: &str = "cluster.local";
 /// How long a Service still routes to a terminating pod, because endpoint updates take time to reach all nodes.
-const HEARD_LATE: Duration = Duration::from_secs(2);
+const ENDPOINT_PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 
 /// The interval between test connections during that time.
-const CONNECT_EVERY: Duration = Duration::from_millis(100);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Node {
     holder: Child,
     pub(crate) runtime: Runtime,
-    book: Arc<Mutex<Book>>,
+    book: Arc<Mutex<Registry>>,
 }
 
 /// The pods and Services known to DNS and the proxy.
 #[derive(Default)]
-struct Book {
+struct Registry {
     pods: BTreeMap<String, Entry>,
-    services: BTreeMap<String, Entrance>,
+    services: BTreeMap<String, ServiceEntry>,
     /// Violations, which [`Node::check`] reports.
     faults: Vec<String>,
 }
@@ -62,26 +62,26 @@ pub(crate) struct Entry {
 }
 
 #[derive(Clone)]
-struct Entrance {
+struct ServiceEntry {
     /// `None` for a headless Service.
     address: Option<Ipv4Addr>,
     selector: BTreeMap<String, String>,
     publish_not_ready: bool,
 }
 
-impl Entrance {
+impl ServiceEntry {
     fn selects(&self, pod: &Entry) -> bool {
         self.selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
     }
 
     /// Whether the pod has a DNS record under this Service.
-    fn tells_of(&self, pod: &Entry) -> bool {
+    fn publishes(&self, pod: &Entry) -> bool {
         self.selects(pod) && (self.publish_not_ready || pod.ready && pod.stopping.is_none())
     }
 
-    fn leads_to(&self, pod: &Entry) -> bool {
-        let there = pod.stopping.is_none_or(|since| since.elapsed() < HEARD_LATE);
-        self.selects(pod) && (self.publish_not_ready || pod.ready) && there
+    fn routes_to(&self, pod: &Entry) -> bool {
+        let is_routable = pod.stopping.is_none_or(|since| since.elapsed() < ENDPOINT_PROPAGATION_DELAY);
+        self.selects(pod) && (self.publish_not_ready || pod.ready) && is_routable
     }
 }
 
@@ -107,9 +107,9 @@ impl Node {
         ip("link set bridge up")?;
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let book = Arc::<Mutex<Book>>::default();
+        let book = Arc::<Mutex<Registry>>::default();
         let socket = runtime.block_on(UdpSocket::bind((HOST, 53)))?;
-        runtime.spawn(tell_names(socket, Arc::clone(&book)));
+        runtime.spawn(serve_dns(socket, Arc::clone(&book)));
         Ok(Self { holder, runtime, book })
     }
 
@@ -122,7 +122,7 @@ impl Node {
         book(&self.book).pods.insert(name.to_owned(), entry);
     }
 
-    pub(crate) fn forget_pod(&self, name: &str) {
+    pub(crate) fn remove_pod(&self, name: &str) {
         book(&self.book).pods.remove(name);
     }
 
@@ -130,9 +130,9 @@ impl Node {
     pub(crate) fn expect_still_served(&self, name: &str, pod: &Entry) {
         let book = book(&self.book);
         // Services that publish pods before they are ready make no such guarantee.
-        let mut leading = book.services.values().filter(|it| it.address.is_some());
-        if pod.ready && leading.any(|it| !it.publish_not_ready && it.selects(pod)) {
-            self.runtime.spawn(connect_on(name.to_owned(), pod.clone(), Arc::clone(&self.book)));
+        let mut routing = book.services.values().filter(|it| it.address.is_some());
+        if pod.ready && routing.any(|it| !it.publish_not_ready && it.selects(pod)) {
+            self.runtime.spawn(check_still_accepting(name.to_owned(), pod.clone(), Arc::clone(&self.book)));
         }
     }
 
@@ -164,19 +164,19 @@ impl Node {
                 Some(address)
             }
         };
-        let entrance = Entrance {
+        let service_entry = ServiceEntry {
             address,
             selector: spec.selector.clone().unwrap_or_default(),
             publish_not_ready: spec.publish_not_ready_addresses == Some(true),
         };
-        book(&self.book).services.insert(name.clone(), entrance);
+        book(&self.book).services.insert(name.clone(), service_entry);
         if let (Some(address), None) = (address, known) {
             for port in spec.ports.iter().flatten() {
                 let at = SocketAddr::from((address, u16::try_from(port.port)?));
                 let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
                 let listener = self.runtime.block_on(TcpListener::bind(at))?;
                 let book = Arc::clone(&self.book);
-                self.runtime.spawn(lead(listener, name.clone(), target, book));
+                self.runtime.spawn(proxy_service(listener, name.clone(), target, book));
             }
         }
         Ok(())
@@ -190,7 +190,7 @@ impl Drop for Node {
     }
 }
 
-fn book(book: &Mutex<Book>) -> MutexGuard<'_, Book> {
+fn book(book: &Mutex<Registry>) -> MutexGuard<'_, Registry> {
     book.lock()
 }
 
@@ -201,9 +201,9 @@ fn ip(args: &str) -> Result<()> {
 }
 
 /// Keeps connecting to all ports of a terminating pod until the endpoint update has propagated.
-async fn connect_on(name: String, pod: Entry, pods: Arc<Mutex<Book>>) {
+async fn check_still_accepting(name: String, pod: Entry, pods: Arc<Mutex<Registry>>) {
     let began = Instant::now();
-    while began.elapsed() < HEARD_LATE {
+    while began.elapsed() < ENDPOINT_PROPAGATION_DELAY {
         for port in pod.ports.values() {
             if let Err(error) = TcpStream::connect((pod.address, *port)).await {
                 let when = began.elapsed();
@@ -215,20 +215,20 @@ async fn connect_on(name: String, pod: Entry, pods: Arc<Mutex<Book>>) {
                 return;
             }
         }
-        tokio::time::sleep(CONNECT_EVERY).await;
+        tokio::time::sleep(CONNECT_INTERVAL).await;
     }
 }
 
 /// Proxies connections from a Service's address to its pods, round-robin.
-async fn lead(listener: TcpListener, name: String, target: IntOrString, pods: Arc<Mutex<Book>>) {
-    let turn = AtomicUsize::new(0);
+async fn proxy_service(listener: TcpListener, name: String, target: IntOrString, pods: Arc<Mutex<Registry>>) {
+    let next_backend = AtomicUsize::new(0);
     while let Ok((mut from, _)) = listener.accept().await {
-        let ends: Vec<SocketAddr> = {
+        let backends: Vec<SocketAddr> = {
             let book = book(&pods);
             let Some(service) = book.services.get(&name) else { continue };
             book.pods
                 .values()
-                .filter(|pod| service.leads_to(pod))
+                .filter(|pod| service.routes_to(pod))
                 .filter_map(|pod| {
                     let port = match &target {
                         IntOrString::Int(port) => u16::try_from(*port).ok(),
@@ -238,22 +238,22 @@ async fn lead(listener: TcpListener, name: String, target: IntOrString, pods: Ar
                 })
                 .collect()
         };
-        if ends.is_empty() {
+        if backends.is_empty() {
             continue;
         }
-        let end = ends[turn.fetch_add(1, Ordering::Relaxed) % ends.len()];
+        let backend = backends[next_backend.fetch_add(1, Ordering::Relaxed) % backends.len()];
         tokio::spawn(async move {
-            let mut to = TcpStream::connect(end).await?;
+            let mut to = TcpStream::connect(backend).await?;
             tokio::io::copy_bidirectional(&mut from, &mut to).await
         });
     }
 }
 
 /// A minimal DNS server (RFC 1035) for the A records of Services and pods.
-async fn tell_names(socket: UdpSocket, names: Arc<Mutex<Book>>) {
-    let mut question = [0; 512];
-    while let Ok((length, from)) = socket.recv_from(&mut question).await {
-        let answer = answer(&question[..length], &book(&names));
+async fn serve_dns(socket: UdpSocket, names: Arc<Mutex<Registry>>) {
+    let mut query = [0; 512];
+    while let Ok((length, from)) = socket.recv_from(&mut query).await {
+        let answer = answer(&query[..length], &book(&names));
         if let Some(answer) = answer {
             // The resolver retries if the response is lost.
             let _ = socket.send_to(&answer, from).await;
@@ -265,26 +265,26 @@ const HEADER_BYTES: usize = 12;
 const TYPE_A: u16 = 1;
 const NO_SUCH_NAME: u8 = 3;
 
-fn answer(question: &[u8], book: &Book) -> Option<Vec<u8>> {
+fn answer(query: &[u8], book: &Registry) -> Option<Vec<u8>> {
     let (mut at, mut labels) = (HEADER_BYTES, Vec::new());
     loop {
-        let length = usize::from(*question.get(at)?);
+        let length = usize::from(*query.get(at)?);
         at += 1;
         if length == 0 {
             break;
         }
-        labels.push(std::str::from_utf8(question.get(at..at + length)?).ok()?.to_lowercase());
+        labels.push(std::str::from_utf8(query.get(at..at + length)?).ok()?.to_lowercase());
         at += length;
     }
-    let asked = u16::from_be_bytes(question.get(at..at + 2)?.try_into().ok()?);
+    let query_type = u16::from_be_bytes(query.get(at..at + 2)?.try_into().ok()?);
     let end = at + 4;
     let found = addresses(&labels.join("."), book);
-    let told: &[Ipv4Addr] = if asked == TYPE_A { found.as_deref().unwrap_or(&[]) } else { &[] };
-    let mut answer = question.get(..end)?.to_vec();
+    let records: &[Ipv4Addr] = if query_type == TYPE_A { found.as_deref().unwrap_or(&[]) } else { &[] };
+    let mut answer = query.get(..end)?.to_vec();
     // Flags: response, authoritative, recursion desired and available.
     answer[2..4].copy_from_slice(&[0x85, 0x80 | if found.is_some() { 0 } else { NO_SUCH_NAME }]);
-    answer[4..HEADER_BYTES].copy_from_slice(&[0, 1, 0, u8::try_from(told.len()).ok()?, 0, 0, 0, 0]);
-    for address in told {
+    answer[4..HEADER_BYTES].copy_from_slice(&[0, 1, 0, u8::try_from(records.len()).ok()?, 0, 0, 0, 0]);
+    for address in records {
         // Pointer to the query name, type A, class IN, TTL 5 s, length 4.
         answer.extend([0xc0, 0x0c, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
         answer.extend(address.octets());
@@ -293,21 +293,21 @@ fn answer(question: &[u8], book: &Book) -> Option<Vec<u8>> {
 }
 
 /// Resolves a name; `None` means NXDOMAIN.
-fn addresses(name: &str, book: &Book) -> Option<Vec<Ipv4Addr>> {
+fn addresses(name: &str, book: &Registry) -> Option<Vec<Ipv4Addr>> {
     let name = name.strip_suffix(&format!(".svc.{DOMAIN}"))?;
     if name == "kubernetes.default" {
         return Some(vec![API]);
     }
     let name = name.strip_suffix(&format!(".{NAMESPACE}"))?;
     if let Some((pod, service)) = name.split_once('.') {
-        let entrance = book.services.get(service).filter(|it| it.address.is_none())?;
+        let service_entry = book.services.get(service).filter(|it| it.address.is_none())?;
         let entry = book.pods.get(pod).filter(|it| it.subdomain.as_deref() == Some(service))?;
-        return entrance.tells_of(entry).then(|| vec![entry.address]);
+        return service_entry.publishes(entry).then(|| vec![entry.address]);
     }
     let service = book.services.get(name)?;
     if let Some(address) = service.address {
         return Some(vec![address]);
     }
-    let there = book.pods.values().filter(|pod| service.tells_of(pod));
-    Some(there.map(|pod| pod.address).collect())
+    let published = book.pods.values().filter(|pod| service.publishes(pod));
+    Some(published.map(|pod| pod.address).collect())
 }

@@ -33,7 +33,7 @@ pub(crate) struct Plan {
     pub(crate) user: u32,
     pub(crate) group: u32,
     /// `fsGroup`: the group that owns the volumes.
-    pub(crate) files_group: Option<u32>,
+    pub(crate) fs_group_id: Option<u32>,
     pub(crate) no_new_privileges: bool,
     pub(crate) no_capabilities: bool,
     pub(crate) read_only_root: bool,
@@ -41,10 +41,10 @@ pub(crate) struct Plan {
     pub(crate) cpu_thousandths: Option<u64>,
     pub(crate) ports: BTreeMap<String, u16>,
     pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) startup: Option<Asked>,
-    pub(crate) liveness: Option<Asked>,
-    pub(crate) readiness: Option<Asked>,
-    pub(crate) linger: Duration,
+    pub(crate) startup: Option<ProbeSpec>,
+    pub(crate) liveness: Option<ProbeSpec>,
+    pub(crate) readiness: Option<ProbeSpec>,
+    pub(crate) pre_stop_delay: Duration,
     pub(crate) grace: Duration,
 }
 
@@ -52,23 +52,23 @@ pub(crate) struct Plan {
 pub(crate) struct Mount {
     pub(crate) at: String,
     pub(crate) read_only: bool,
-    pub(crate) volume: Held,
+    pub(crate) volume: VolumeSource,
 }
 
 /// The source of a volume.
 #[derive(Clone)]
-pub(crate) enum Held {
+pub(crate) enum VolumeSource {
     /// A PersistentVolumeClaim.
     Claim(String),
     /// An `emptyDir`, with its size limit.
     Scratch { bytes_max: Option<u64> },
     /// A projected volume.
-    Files(Vec<Mounted>),
+    Files(Vec<ProjectedFile>),
 }
 
 /// A file in a projected volume.
 #[derive(Clone)]
-pub(crate) struct Mounted {
+pub(crate) struct ProjectedFile {
     pub(crate) path: String,
     pub(crate) mode: u32,
     pub(crate) content: Vec<u8>,
@@ -76,7 +76,7 @@ pub(crate) struct Mounted {
 
 /// A gRPC probe.
 #[derive(Clone)]
-pub(crate) struct Asked {
+pub(crate) struct ProbeSpec {
     pub(crate) port: u16,
     pub(crate) service: String,
     pub(crate) delay: Duration,
@@ -128,7 +128,7 @@ impl Plan {
             mounts: Vec::new(),
             user: u32::try_from(user)?,
             group: u32::try_from(own.run_as_group.or(pod.run_as_group).unwrap_or(user))?,
-            files_group: pod.fs_group.map(u32::try_from).transpose()?,
+            fs_group_id: pod.fs_group.map(u32::try_from).transpose()?,
             no_new_privileges: own.allow_privilege_escalation == Some(false),
             no_capabilities: dropped.is_some_and(|it| it.iter().any(|it| it == "ALL")),
             read_only_root: own.read_only_root_filesystem == Some(true),
@@ -136,10 +136,10 @@ impl Plan {
             cpu_thousandths: limits.get("cpu").map(thousandths).transpose()?,
             ports: BTreeMap::new(),
             labels: labels.unwrap_or_default(),
-            startup: asked(container.startup_probe.as_ref())?,
-            liveness: asked(container.liveness_probe.as_ref())?,
-            readiness: asked(container.readiness_probe.as_ref())?,
-            linger: linger(container)?,
+            startup: parse_probe(container.startup_probe.as_ref())?,
+            liveness: parse_probe(container.liveness_probe.as_ref())?,
+            readiness: parse_probe(container.readiness_probe.as_ref())?,
+            pre_stop_delay: pre_stop_delay(container)?,
             grace: Duration::from_secs(u64::try_from(
                 spec.termination_grace_period_seconds.unwrap_or(30),
             )?),
@@ -154,7 +154,7 @@ impl Plan {
             let volume = from.volume(spec, &mount.name)?;
             plan.mounts.push(Mount {
                 at: mount.mount_path.clone(),
-                read_only: mount.read_only == Some(true) || matches!(volume, Held::Files(_)),
+                read_only: mount.read_only == Some(true) || matches!(volume, VolumeSource::Files(_)),
                 volume,
             });
         }
@@ -164,14 +164,14 @@ impl Plan {
 
 fn environment(container: &Container, identity: &Identity<'_>) -> Result<Vec<(String, String)>> {
     let api = API.to_string();
-    let told = [
+    let injected = [
         ("HOSTNAME", identity.name),
         ("HOME", "/"),
         ("KUBERNETES_SERVICE_HOST", api.as_str()),
         ("KUBERNETES_SERVICE_PORT", "443"),
         ("KUBERNETES_SERVICE_PORT_HTTPS", "443"),
     ];
-    let all = IMAGE_ENV.into_iter().chain(told);
+    let all = IMAGE_ENV.into_iter().chain(injected);
     let mut env: Vec<(String, String)> =
         all.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     for variable in container.env.iter().flatten() {
@@ -218,15 +218,15 @@ fn expand(text: &str, env: &[(String, String)]) -> String {
     out + rest
 }
 
-fn asked(probe: Option<&Probe>) -> Result<Option<Asked>> {
+fn parse_probe(probe: Option<&Probe>) -> Result<Option<ProbeSpec>> {
     let Some(probe) = probe else { return Ok(None) };
     let grpc = probe.grpc.as_ref().context("only probes by gRPC are known here")?;
     ensure!(probe.success_threshold.unwrap_or(1) == 1, "only one success is known here");
-    let seconds = |value: Option<i32>, standard: u32| {
-        let value = value.map_or(Ok(standard), u32::try_from)?;
+    let seconds = |value: Option<i32>, default_seconds: u32| {
+        let value = value.map_or(Ok(default_seconds), u32::try_from)?;
         anyhow::Ok(Duration::from_secs(value.into()))
     };
-    Ok(Some(Asked {
+    Ok(Some(ProbeSpec {
         port: u16::try_from(grpc.port)?,
         service: grpc.service.clone().unwrap_or_default(),
         delay: seconds(probe.initial_delay_seconds, 0)?,
@@ -237,7 +237,7 @@ fn asked(probe: Option<&Probe>) -> Result<Option<Asked>> {
 }
 
 /// The `preStop` sleep before SIGTERM.
-fn linger(container: &Container) -> Result<Duration> {
+fn pre_stop_delay(container: &Container) -> Result<Duration> {
     let hooks = container.lifecycle.clone().unwrap_or_default();
     ensure!(hooks.post_start.is_none(), "postStart is not supported");
     let Some(before) = hooks.pre_stop else { return Ok(Duration::ZERO) };
@@ -255,36 +255,36 @@ struct Sources<'a> {
 }
 
 impl Sources<'_> {
-    fn volume(&self, spec: &PodSpec, name: &str) -> Result<Held> {
+    fn volume(&self, spec: &PodSpec, name: &str) -> Result<VolumeSource> {
         if let Some(claim) = self.claims.get(name) {
-            return Ok(Held::Claim(claim.clone()));
+            return Ok(VolumeSource::Claim(claim.clone()));
         }
         let volume = spec.volumes.iter().flatten().find(|volume| volume.name == name);
         let volume = volume.with_context(|| format!("there is no volume {name}"))?;
         match volume {
             Volume { empty_dir: Some(it), .. } => {
-                Ok(Held::Scratch { bytes_max: it.size_limit.as_ref().map(units).transpose()? })
+                Ok(VolumeSource::Scratch { bytes_max: it.size_limit.as_ref().map(units).transpose()? })
             }
-            Volume { projected: Some(it), .. } => Ok(Held::Files(self.files(it)?)),
+            Volume { projected: Some(it), .. } => Ok(VolumeSource::Files(self.files(it)?)),
             _ => bail!("a volume of the kind of {name} is not supported"),
         }
     }
 
-    fn files(&self, volume: &ProjectedVolumeSource) -> Result<Vec<Mounted>> {
+    fn files(&self, volume: &ProjectedVolumeSource) -> Result<Vec<ProjectedFile>> {
         let mode = u32::try_from(volume.default_mode.unwrap_or(0o644))?;
         let mut files = Vec::new();
         for source in volume.sources.iter().flatten() {
             if let Some(it) = &source.config_map {
                 let data = self.config_map(&it.name);
-                pick(&mut files, &it.name, it.items.as_deref(), it.optional, mode, data)?;
+                project_keys(&mut files, &it.name, it.items.as_deref(), it.optional, mode, data)?;
             } else if let Some(it) = &source.secret {
                 let secret = self.api.secret(&it.name);
                 let data =
                     secret.map(|it| it.into_iter().map(|(key, value)| (key, value.0)).collect());
-                pick(&mut files, &it.name, it.items.as_deref(), it.optional, mode, data)?;
+                project_keys(&mut files, &it.name, it.items.as_deref(), it.optional, mode, data)?;
             } else if let Some(it) = &source.service_account_token {
                 let content = self.api.token(self.account).into_bytes();
-                files.push(Mounted { path: it.path.clone(), mode, content });
+                files.push(ProjectedFile { path: it.path.clone(), mode, content });
             } else if let Some(it) = &source.downward_api {
                 for item in it.items.iter().flatten() {
                     let field = item.field_ref.as_ref().map(|it| it.field_path.as_str());
@@ -293,7 +293,7 @@ impl Sources<'_> {
                         Some("metadata.name") => self.identity.name.into(),
                         _ => bail!("{} is of a field that is not supported", item.path),
                     };
-                    files.push(Mounted { path: item.path.clone(), mode, content });
+                    files.push(ProjectedFile { path: item.path.clone(), mode, content });
                 }
             } else {
                 bail!("a source of files that is not supported: {source:?}");
@@ -314,8 +314,8 @@ impl Sources<'_> {
 }
 
 /// Adds the selected keys as files, or all keys if `items` is `None`.
-fn pick(
-    files: &mut Vec<Mounted>,
+fn project_keys(
+    files: &mut Vec<ProjectedFile>,
     name: &str,
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
@@ -328,13 +328,13 @@ fn pick(
         return Ok(());
     };
     let Some(items) = items else {
-        let all = data.into_iter().map(|(path, content)| Mounted { path, mode, content });
+        let all = data.into_iter().map(|(path, content)| ProjectedFile { path, mode, content });
         files.extend(all);
         return Ok(());
     };
     for item in items {
         match data.get(&item.key) {
-            Some(content) => files.push(Mounted {
+            Some(content) => files.push(ProjectedFile {
                 path: item.path.clone(),
                 mode: item.mode.map_or(Ok(mode), u32::try_from)?,
                 content: content.clone(),

@@ -26,21 +26,21 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::node::{DOMAIN, Entry, HOST, Node};
-use super::plan::{Asked, Held, Mount, Mounted, Plan};
+use super::plan::{ProbeSpec, VolumeSource, Mount, ProjectedFile, Plan};
 use super::rendered::NAMESPACE;
 
 /// The image's entry point.
 const PROGRAM: &str = "/usr/local/bin/coffer";
 /// The directory of the tools that drop privileges, which the program does not use.
-const START: &str = ".start";
+const LAUNCHER_DIR: &str = ".start";
 /// Polling interval for measuring the time until a process is ready.
-const MEASURE_EVERY: Duration = Duration::from_millis(50);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 /// Limit on consecutive probe results that contradict the process's own health. One can occur while the process hands
 /// its health port from the waiting to the serving state.
 const CONTRADICTIONS_MAX: u32 = 3;
 /// The container's termination message file.
-const LAST_WORDS: &str = "/dev/termination-log";
-const GROUPS: &str = "/sys/fs/cgroup";
+const TERMINATION_LOG: &str = "/dev/termination-log";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// The share of CPU time of all pods together, in threads outside the group. By default, a group gets the share of one
 /// thread, so on a busy machine ten pods would starve.
@@ -77,7 +77,7 @@ exec "$@"
 /// The unpacked container image.
 pub(crate) struct Image {
     dir: PathBuf,
-    /// The file name of the dynamic linker in [`START`].
+    /// The file name of the dynamic linker in [`LAUNCHER_DIR`].
     linker: String,
 }
 
@@ -93,7 +93,7 @@ impl Image {
             fs::create_dir_all(to.parent().context("the path has a parent")?)?;
             fs::copy(&library, to)?;
         }
-        let start = dir.join(START);
+        let start = dir.join(LAUNCHER_DIR);
         fs::create_dir(&start)?;
         let setpriv = found("setpriv")?;
         let needed = libraries(&setpriv)?;
@@ -127,7 +127,7 @@ pub(crate) fn found(program: &str) -> Result<PathBuf> {
 }
 
 /// The context in which a pod starts.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct PodContext<'a> {
     pub(crate) node: &'a Node,
     pub(crate) image: &'a Image,
     /// The directory for roots, volumes and logs.
@@ -168,7 +168,7 @@ pub(crate) struct Pod {
 #[derive(Clone, Copy)]
 struct Stopping {
     since: Instant,
-    told: bool,
+    is_signalled: bool,
 }
 
 /// The results of probing.
@@ -179,7 +179,7 @@ struct Health {
     /// Time from the start until the readiness probe first succeeded.
     first: Option<Duration>,
     /// Time from the start until the process was actually ready.
-    work: Option<Duration>,
+    ready_after: Option<Duration>,
     /// The reason why a kubelet would kill it.
     fault: Option<String>,
 }
@@ -187,23 +187,23 @@ struct Health {
 impl Pod {
     pub(crate) fn start(
         plan: Plan,
-        around: &Surroundings<'_>,
+        context: &PodContext<'_>,
         owner: &str,
         revision: &str,
         subdomain: Option<String>,
     ) -> Result<Self> {
-        let own = around.dir.join("pods").join(format!("{}-{}", plan.name, around.number));
+        let own = context.dir.join("pods").join(format!("{}-{}", plan.name, context.number));
         fs::create_dir_all(own.join("root"))?;
-        let address = address_of(around.number)?;
-        let groups = join_groups(&plan, around.number)?;
+        let address = address_of(context.number)?;
+        let groups = create_cgroups(&plan, context.number)?;
         let log = own.join("log");
-        let (output, writer) = output_into(&log, &plan)?;
-        let mounts = mounts(&plan, around, &own, &groups)?;
+        let (output, writer) = log_pipe(&log, &plan)?;
+        let mounts = mounts(&plan, context, &own, &groups)?;
         let mut inside = vec!["env".to_owned(), "-i".to_owned()];
         inside.extend(plan.env.iter().map(|(name, value)| format!("{name}={value}")));
         inside.push(found("chroot")?.display().to_string());
         inside.push(own.join("root").display().to_string());
-        inside.extend(shut_in(&plan, &around.image.linker));
+        inside.extend(drop_privileges_command(&plan, &context.image.linker));
         let mut command = Command::new("setpriv");
         command
             .args(["--pdeathsig", "KILL", "sh", "-euc", OUTSIDE, "sh"])
@@ -211,8 +211,8 @@ impl Pod {
             .args(&plan.args)
             .env("INSIDE", INSIDE)
             .env("CONTAINER", CONTAINER)
-            .env("LINK", format!("pod{}", around.number))
-            .env("NODE", around.node.holder().to_string())
+            .env("LINK", format!("pod{}", context.number))
+            .env("NODE", context.node.holder().to_string())
             .env("ADDRESS", address.to_string())
             .env("GATEWAY", HOST.to_string())
             .env("POD", &plan.name)
@@ -237,13 +237,13 @@ impl Pod {
             ready: false,
             stopping: None,
         };
-        around.node.set_pod(&plan.name, entry.clone());
+        context.node.set_pod(&plan.name, entry.clone());
         let plan = Arc::new(plan);
         let prober =
-            around.node.runtime.spawn(ask(Arc::clone(&plan), address, began, Arc::clone(&health)));
+            context.node.runtime.spawn(run_probes(Arc::clone(&plan), address, began, Arc::clone(&health)));
         Ok(Self {
             name: plan.name.clone(),
-            number: around.number,
+            number: context.number,
             owner: owner.to_owned(),
             revision: revision.to_owned(),
             child: Some(child),
@@ -271,15 +271,15 @@ impl Pod {
         self.health().ready.is_some() && !self.is_stopping()
     }
 
-    /// Whether it has been ready for at least `least`.
-    pub(crate) fn is_available(&self, least: Duration) -> bool {
-        self.is_ready() && self.health().ready.is_some_and(|since| since.elapsed() >= least)
+    /// Whether it has been ready for at least `min_ready`.
+    pub(crate) fn is_available(&self, min_ready: Duration) -> bool {
+        self.is_ready() && self.health().ready.is_some_and(|since| since.elapsed() >= min_ready)
     }
 
     /// The time until it was first ready, and until its probe reported that.
     pub(crate) fn start_times(&self) -> Option<(Duration, Duration)> {
         let health = self.health();
-        Some((health.work?, health.first?))
+        Some((health.ready_after?, health.first?))
     }
 
     /// Runs the program in the container, as `kubectl exec` does.
@@ -315,15 +315,15 @@ impl Pod {
         found.sort();
         ensure!(found == env, "{}: {found:?}", self.name);
         let status = fs::read_to_string(proc.join("status"))?;
-        let told = |key: &str| {
+        let status_field = |key: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
             line.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
                 .unwrap_or_default()
         };
         let all = |id: u32| [id; 4].map(|id| id.to_string()).join(" ");
-        let groups = plan.files_group.map(|group| group.to_string()).unwrap_or_default();
+        let groups = plan.fs_group_id.map(|group| group.to_string()).unwrap_or_default();
         let rights = "0".repeat(16);
-        for (key, expected, asked) in [
+        for (key, expected, is_required) in [
             ("Uid", all(plan.user), true),
             ("Gid", all(plan.group), true),
             ("Groups", groups, true),
@@ -331,12 +331,12 @@ impl Pod {
             ("CapEff", rights.clone(), plan.no_capabilities),
             ("CapBnd", rights, plan.no_capabilities),
         ] {
-            let found = told(key);
-            ensure!(!asked || found == expected, "{}: {key} is {found}", self.name);
+            let found = status_field(key);
+            ensure!(!is_required || found == expected, "{}: {key} is {found}", self.name);
         }
         let written = File::create(proc.join("root/written"));
-        let refused = written.is_err_and(|it| it.kind() == io::ErrorKind::ReadOnlyFilesystem);
-        ensure!(refused == plan.read_only_root, "{}: the root is read-only: {refused}", self.name);
+        let is_read_only = written.is_err_and(|it| it.kind() == io::ErrorKind::ReadOnlyFilesystem);
+        ensure!(is_read_only == plan.read_only_root, "{}: the root is read-only: {is_read_only}", self.name);
         let mut ports = BTreeSet::new();
         for table in ["net/tcp", "net/tcp6"] {
             let table = fs::read_to_string(proc.join(table))?;
@@ -372,36 +372,36 @@ impl Pod {
     /// Starts graceful deletion: SIGTERM follows the `preStop` delay.
     pub(crate) fn stop(&mut self, node: &Node) {
         if self.stopping.is_none() {
-            self.stopping = Some(Stopping { since: Instant::now(), told: false });
+            self.stopping = Some(Stopping { since: Instant::now(), is_signalled: false });
             node.expect_still_served(&self.name, &self.entry);
         }
     }
 
     /// One kubelet sync of the pod. Returns its exit status once it has exited.
-    pub(crate) fn look_after(&mut self, node: &Node) -> Result<Option<ExitStatus>> {
+    pub(crate) fn poll(&mut self, node: &Node) -> Result<Option<ExitStatus>> {
         let Some(child) = &mut self.child else { bail!("{} has ended already", self.name) };
         if let Some(status) = child.try_wait()? {
             self.prober.abort();
             self.child = None;
             // Wait until all its output is in the log.
             let _ = self.writer.take().map(thread::JoinHandle::join);
-            node.forget_pod(&self.name);
-            self.leave_groups();
+            node.remove_pod(&self.name);
+            self.remove_cgroups();
             return Ok(Some(status));
         }
         if let Some(fault) = self.health().fault.clone() {
-            bail!("{}: {fault}\n{}", self.name, self.end_of_log());
+            bail!("{}: {fault}\n{}", self.name, self.log_tail());
         }
         if let Some(mut stopping) = self.stopping {
             let since = stopping.since.elapsed();
             if since > self.plan.grace {
-                bail!("{} is not done after {since:?}\n{}", self.name, self.end_of_log());
+                bail!("{} is not done after {since:?}\n{}", self.name, self.log_tail());
             }
-            if since >= self.plan.linger && !stopping.told {
+            if since >= self.plan.pre_stop_delay && !stopping.is_signalled {
                 // A terminating pod is not probed.
                 self.prober.abort();
                 self.signal(Signal::TERM)?;
-                stopping.told = true;
+                stopping.is_signalled = true;
                 self.stopping = Some(stopping);
             }
         }
@@ -433,12 +433,12 @@ impl Pod {
         if let Some(mut child) = self.child.take() {
             wait_for("a killed process to be gone", || Ok(child.try_wait()?))?;
         }
-        node.forget_pod(&self.name);
-        self.leave_groups();
+        node.remove_pod(&self.name);
+        self.remove_cgroups();
         Ok(())
     }
 
-    pub(crate) fn end_of_log(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
@@ -449,7 +449,7 @@ impl Pod {
         !self.groups.is_empty()
     }
 
-    fn leave_groups(&mut self) {
+    fn remove_cgroups(&mut self) {
         for group in self.groups.drain(..) {
             // Removing the parent succeeds only for the last cgroup.
             let _ = fs::remove_dir(&group);
@@ -472,7 +472,7 @@ impl Drop for Pod {
         {
             std::thread::yield_now();
         }
-        self.leave_groups();
+        self.remove_cgroups();
     }
 }
 
@@ -482,7 +482,7 @@ fn is_empty(group: &Path) -> bool {
 
 /// A pipe to a pod's log. As with a container runtime, the pod's user owns it, so that the process can reopen its
 /// standard output.
-fn output_into(log: &Path, plan: &Plan) -> Result<(io::PipeWriter, thread::JoinHandle<()>)> {
+fn log_pipe(log: &Path, plan: &Plan) -> Result<(io::PipeWriter, thread::JoinHandle<()>)> {
     let (mut from, to) = io::pipe()?;
     rustix::fs::fchown(&to, Some(Uid::from_raw(plan.user)), Some(Gid::from_raw(plan.group)))?;
     let mut log = File::create(log)?;
@@ -491,17 +491,17 @@ fn output_into(log: &Path, plan: &Plan) -> Result<(io::PipeWriter, thread::JoinH
 }
 
 /// The command that drops privileges and executes the program.
-fn shut_in(plan: &Plan, linker: &str) -> Vec<String> {
+fn drop_privileges_command(plan: &Plan, linker: &str) -> Vec<String> {
     let mut command = vec![
-        format!("/{START}/{linker}"),
+        format!("/{LAUNCHER_DIR}/{linker}"),
         "--library-path".to_owned(),
-        format!("/{START}"),
-        format!("/{START}/setpriv"),
+        format!("/{LAUNCHER_DIR}"),
+        format!("/{LAUNCHER_DIR}/setpriv"),
         format!("--reuid={}", plan.user),
         format!("--regid={}", plan.group),
         "--pdeathsig=KILL".to_owned(),
     ];
-    command.push(match plan.files_group {
+    command.push(match plan.fs_group_id {
         Some(group) => format!("--groups={group}"),
         None => "--clear-groups".to_owned(),
     });
@@ -516,10 +516,10 @@ fn shut_in(plan: &Plan, linker: &str) -> Vec<String> {
 }
 
 /// Creates the cgroups for the pod's limits, where this machine allows it.
-fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
+fn create_cgroups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
     let name = format!("coffer-chart-{}", std::process::id());
     let mut bounds: Vec<(&str, &str, String)> = Vec::new();
-    let unified = Path::new(GROUPS).join("cgroup.controllers").exists();
+    let unified = Path::new(CGROUP_ROOT).join("cgroup.controllers").exists();
     if let Some(bytes) = plan.memory_bytes {
         let file = if unified { "memory.max" } else { "memory.limit_in_bytes" };
         bounds.push(("memory", file, bytes.to_string()));
@@ -534,29 +534,29 @@ fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
     }
     let mut joined: Vec<PathBuf> = Vec::new();
     for (controller, file, bound) in bounds {
-        let root = if unified { PathBuf::from(GROUPS) } else { Path::new(GROUPS).join(controller) };
-        let above = root.join(&name);
-        let group = above.join(number.to_string());
-        let made = fs::create_dir_all(&group).and_then(|()| {
+        let root = if unified { PathBuf::from(CGROUP_ROOT) } else { Path::new(CGROUP_ROOT).join(controller) };
+        let parent_group = root.join(&name);
+        let group = parent_group.join(number.to_string());
+        let result = fs::create_dir_all(&group).and_then(|()| {
             if unified {
-                for parent in [&root, &above] {
+                for parent in [&root, &parent_group] {
                     fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"))?;
                 }
             }
             if controller == "cpu" {
                 let (file, thread) =
                     if unified { ("cpu.weight", 100) } else { ("cpu.shares", 1024) };
-                fs::write(above.join(file), (thread * CPU_WEIGHT_THREADS).to_string())?;
+                fs::write(parent_group.join(file), (thread * CPU_WEIGHT_THREADS).to_string())?;
             }
             fs::write(group.join(file), bound)
         });
-        match made {
+        match result {
             Ok(()) if joined.contains(&group) => {}
             Ok(()) => joined.push(group),
             // In a container this may be forbidden; the limit is then not applied.
             Err(_) => {
                 let _ = fs::remove_dir(&group);
-                let _ = fs::remove_dir(&above);
+                let _ = fs::remove_dir(&parent_group);
             }
         }
     }
@@ -566,7 +566,7 @@ fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
 /// The shell script that mounts the root and the volumes.
 fn mounts(
     plan: &Plan,
-    around: &Surroundings<'_>,
+    context: &PodContext<'_>,
     own: &Path,
     groups: &[PathBuf],
 ) -> Result<String> {
@@ -581,7 +581,7 @@ fn mounts(
         let mode = if read_only { ",ro" } else { "" };
         lines.push(format!("mount -o X-mount.mkdir,bind{mode} {} {to}", quoted(from)));
     };
-    for part in fs::read_dir(&around.image.dir)? {
+    for part in fs::read_dir(&context.image.dir)? {
         let part = part?;
         bind(&part.path(), &part.file_name().to_string_lossy(), true);
     }
@@ -589,15 +589,15 @@ fn mounts(
         let path = format!("/dev/{device}");
         bind(Path::new(&path), &path, false);
     }
-    let last_words = own.join("last-words");
-    File::create(&last_words)?.set_permissions(fs::Permissions::from_mode(0o666))?;
-    bind(&last_words, LAST_WORDS, false);
+    let termination_log = own.join("last-words");
+    File::create(&termination_log)?.set_permissions(fs::Permissions::from_mode(0o666))?;
+    bind(&termination_log, TERMINATION_LOG, false);
     for (name, text) in [
         (
             "hosts",
             format!(
                 "127.0.0.1 localhost\n::1 localhost\n{} {}\n",
-                address_of(around.number)?,
+                address_of(context.number)?,
                 plan.name
             ),
         ),
@@ -614,29 +614,29 @@ fn mounts(
         bind(&file, &format!("/etc/{name}"), true);
     }
     for group in groups {
-        let controller = group.strip_prefix(GROUPS)?.components().next();
-        match controller.filter(|_| !Path::new(GROUPS).join("cgroup.controllers").exists()) {
+        let controller = group.strip_prefix(CGROUP_ROOT)?.components().next();
+        match controller.filter(|_| !Path::new(CGROUP_ROOT).join("cgroup.controllers").exists()) {
             Some(controller) => {
-                let at = Path::new(GROUPS).join(controller);
+                let at = Path::new(CGROUP_ROOT).join(controller);
                 bind(group, &at.to_string_lossy(), true);
             }
-            None => bind(group, GROUPS, true),
+            None => bind(group, CGROUP_ROOT, true),
         }
     }
     let mut scratch = Vec::new();
     for (number, Mount { at, read_only, volume }) in plan.mounts.iter().enumerate() {
         match volume {
-            Held::Claim(claim) => {
-                bind(&claimed(around.dir, claim, plan.files_group)?, at, *read_only)
+            VolumeSource::Claim(claim) => {
+                bind(&prepare_claim(context.dir, claim, plan.fs_group_id)?, at, *read_only)
             }
-            Held::Files(files) => {
+            VolumeSource::Files(files) => {
                 let folder = own.join(format!("volume-{number}"));
-                write_files(&folder, files, plan.files_group)?;
+                write_files(&folder, files, plan.fs_group_id)?;
                 bind(&folder, at, true);
             }
-            Held::Scratch { bytes_max } => {
+            VolumeSource::Scratch { bytes_max } => {
                 let to = quoted(&root.join(at.trim_start_matches('/')));
-                let group = plan.files_group.unwrap_or(0);
+                let group = plan.fs_group_id.unwrap_or(0);
                 let size = bytes_max.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
                 scratch.push(format!("mkdir -p {to}"));
                 scratch.push(format!("mount -t tmpfs -o mode=2777,gid={group}{size} scratch {to}"));
@@ -668,7 +668,7 @@ pub(crate) fn claim_dir(dir: &Path, claim: &str) -> PathBuf {
     dir.join("claims").join(claim)
 }
 
-fn claimed(dir: &Path, claim: &str, group: Option<u32>) -> Result<PathBuf> {
+fn prepare_claim(dir: &Path, claim: &str, group: Option<u32>) -> Result<PathBuf> {
     let volume = claim_dir(dir, claim);
     if !volume.exists() {
         fs::create_dir_all(&volume)?;
@@ -681,7 +681,7 @@ fn claimed(dir: &Path, claim: &str, group: Option<u32>) -> Result<PathBuf> {
 }
 
 /// Writes a projected volume as a kubelet does: a timestamped directory behind a `..data` symlink.
-fn write_files(folder: &Path, files: &[Mounted], group: Option<u32>) -> Result<()> {
+fn write_files(folder: &Path, files: &[ProjectedFile], group: Option<u32>) -> Result<()> {
     let data = folder.join("..2020_01_01");
     fs::create_dir_all(&data)?;
     for file in files {
@@ -700,40 +700,40 @@ fn write_files(folder: &Path, files: &[Mounted], group: Option<u32>) -> Result<(
 }
 
 /// Runs a pod's probes.
-async fn ask(plan: Arc<Plan>, address: Ipv4Addr, began: Instant, health: Arc<Mutex<Health>>) {
+async fn run_probes(plan: Arc<Plan>, address: Ipv4Addr, began: Instant, health: Arc<Mutex<Health>>) {
     // A Job has no ports and no probes.
     if plan.ports.is_empty() {
         return;
     }
-    let asker = Asker { plan: &plan, address, began, health: &health };
-    tokio::join!(asker.as_a_kubelet(), asker.closely());
+    let prober = Prober { plan: &plan, address, began, health: &health };
+    tokio::join!(prober.run_kubelet_probes(), prober.measure_readiness());
 }
 
-struct Asker<'a> {
+struct Prober<'a> {
     plan: &'a Plan,
     address: Ipv4Addr,
     began: Instant,
     health: &'a Mutex<Health>,
 }
 
-impl Asker<'_> {
-    async fn as_a_kubelet(&self) {
+impl Prober<'_> {
+    async fn run_kubelet_probes(&self) {
         if let Some(startup) = &self.plan.startup
-            && let Err(why) = self.starts(startup).await
+            && let Err(why) = self.startup_loop(startup).await
         {
-            return self.is_at_fault(&format!("it does not start: {why}"));
+            return self.record_fault(&format!("it does not start: {why}"));
         }
-        tokio::join!(self.lives(), self.wants_work());
+        tokio::join!(self.liveness_loop(), self.readiness_loop());
     }
 
-    async fn starts(&self, startup: &Asked) -> Result<()> {
+    async fn startup_loop(&self, startup: &ProbeSpec) -> Result<()> {
         tokio::time::sleep(startup.delay).await;
         let (mut failures, mut contradictions) = (0, 0);
         while let Err(why) = probe(self.address, startup).await {
             failures += 1;
             ensure!(failures < startup.failures_max, "{why:#}");
             // If the process is alive, its startup probe must pass, even while it waits for other servers.
-            contradictions = if self.says(ALIVE).await.is_ok() { contradictions + 1 } else { 0 };
+            contradictions = if self.query_health(ALIVE).await.is_ok() { contradictions + 1 } else { 0 };
             ensure!(
                 contradictions < CONTRADICTIONS_MAX,
                 "it is alive, but its startup probe fails: {why:#}"
@@ -743,9 +743,9 @@ impl Asker<'_> {
         Ok(())
     }
 
-    async fn lives(&self) {
+    async fn liveness_loop(&self) {
         let Some(liveness) = &self.plan.liveness else {
-            return self.is_at_fault("it has no liveness probe");
+            return self.record_fault("it has no liveness probe");
         };
         tokio::time::sleep(liveness.delay).await;
         let (mut failures, mut contradictions) = (0, 0);
@@ -756,14 +756,14 @@ impl Asker<'_> {
                 Err(why) => {
                     failures += 1;
                     contradictions += 1;
-                    if self.says(ALIVE).await.is_ok() {
+                    if self.query_health(ALIVE).await.is_ok() {
                         // Retry sooner than a kubelet would, because few pods stay unready for a whole period.
-                        pause = MEASURE_EVERY;
+                        pause = MEASURE_INTERVAL;
                     } else {
                         contradictions = 0;
                     }
                     if failures >= liveness.failures_max || contradictions >= CONTRADICTIONS_MAX {
-                        return self.is_at_fault(&format!("the liveness probe failed: {why:#}"));
+                        return self.record_fault(&format!("the liveness probe failed: {why:#}"));
                     }
                 }
             }
@@ -771,9 +771,9 @@ impl Asker<'_> {
         }
     }
 
-    async fn wants_work(&self) {
+    async fn readiness_loop(&self) {
         let Some(readiness) = &self.plan.readiness else {
-            return self.is_at_fault("it has no readiness probe");
+            return self.record_fault("it has no readiness probe");
         };
         tokio::time::sleep(readiness.delay).await;
         let (mut failures, mut first) = (0, true);
@@ -781,11 +781,11 @@ impl Asker<'_> {
             match probe(self.address, readiness).await {
                 Ok(()) => {
                     if first
-                        && self.says(READY).await.is_err()
-                        && let Err(why) = self.says(READY).await
+                        && self.query_health(READY).await.is_err()
+                        && let Err(why) = self.query_health(READY).await
                     {
                         let fault = "its readiness probe says that it is ready, and it is not";
-                        return self.is_at_fault(&format!("{fault}: {why:#}"));
+                        return self.record_fault(&format!("{fault}: {why:#}"));
                     }
                     (failures, first) = (0, false);
                     let mut health = lock(self.health);
@@ -804,27 +804,27 @@ impl Asker<'_> {
     }
 
     /// Polls faster than a kubelet, to measure when the process becomes ready.
-    async fn closely(&self) {
-        while self.says(READY).await.is_err() {
-            tokio::time::sleep(MEASURE_EVERY).await;
+    async fn measure_readiness(&self) {
+        while self.query_health(READY).await.is_err() {
+            tokio::time::sleep(MEASURE_INTERVAL).await;
         }
-        lock(self.health).work = Some(self.began.elapsed());
+        lock(self.health).ready_after = Some(self.began.elapsed());
     }
 
     /// Queries the health port directly, regardless of the configured probes.
-    async fn says(&self, service: &str) -> Result<()> {
-        let asked = Asked {
+    async fn query_health(&self, service: &str) -> Result<()> {
+        let spec = ProbeSpec {
             port: *self.plan.ports.get("health").context("there is no port named health")?,
             service: service.to_owned(),
             delay: Duration::ZERO,
-            period: MEASURE_EVERY,
+            period: MEASURE_INTERVAL,
             timeout: Duration::from_secs(5),
             failures_max: 1,
         };
-        probe(self.address, &asked).await
+        probe(self.address, &spec).await
     }
 
-    fn is_at_fault(&self, why: &str) {
+    fn record_fault(&self, why: &str) {
         lock(self.health).fault = Some(why.to_owned());
     }
 }
@@ -834,14 +834,14 @@ fn lock(health: &Mutex<Health>) -> MutexGuard<'_, Health> {
 }
 
 /// Runs one probe over a new connection.
-async fn probe(address: Ipv4Addr, asked: &Asked) -> Result<()> {
-    let to = SocketAddr::from((address, asked.port));
-    let answer = tokio::time::timeout(asked.timeout, async {
+async fn probe(address: Ipv4Addr, spec: &ProbeSpec) -> Result<()> {
+    let to = SocketAddr::from((address, spec.port));
+    let response = tokio::time::timeout(spec.timeout, async {
         let channel = Endpoint::from_shared(format!("http://{to}"))?.connect().await?;
-        let request = HealthCheckRequest { service: asked.service.clone() };
+        let request = HealthCheckRequest { service: spec.service.clone() };
         anyhow::Ok(HealthClient::new(channel).check(request).await?.into_inner())
     });
-    let answer = answer.await.context("no answer in time")??;
-    ensure!(answer.status() == ServingStatus::Serving, "it says {:?}", answer.status());
+    let response = response.await.context("no answer in time")??;
+    ensure!(response.status() == ServingStatus::Serving, "it says {:?}", response.status());
     Ok(())
 }

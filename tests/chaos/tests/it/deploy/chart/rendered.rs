@@ -22,7 +22,7 @@ pub(crate) const NAMESPACE: &str = "coffer";
 /// The oldest Kubernetes version that the chart supports. Helm built by `go install` defaults to an older one.
 const KUBERNETES: &str = "1.31.0";
 /// Kinds that do not affect the simulated processes.
-const ELSEWHERE: [&str; 2] = ["NetworkPolicy", "PodDisruptionBudget"];
+const IGNORED_KINDS: [&str; 2] = ["NetworkPolicy", "PodDisruptionBudget"];
 
 /// The objects of a release.
 #[derive(Default)]
@@ -74,7 +74,7 @@ impl Rendered {
                 "RoleBinding" => rendered.bindings.push(typed(object)?),
                 "Job" => rendered.jobs.push(typed(object)?),
                 "ConfigMap" => drop(rendered.config_maps.insert(name, typed(object)?)),
-                other if ELSEWHERE.contains(&other) => {}
+                other if IGNORED_KINDS.contains(&other) => {}
                 other => bail!("this test does not know what a {other} does"),
             }
         }
@@ -84,8 +84,8 @@ impl Rendered {
     /// The Job for a Helm hook, if any.
     pub(crate) fn hook(&self, when: &str) -> Option<&Job> {
         self.jobs.iter().find(|job| {
-            let notes = job.metadata.annotations.as_ref();
-            let hook = notes.and_then(|notes| notes.get("helm.sh/hook"));
+            let annotations = job.metadata.annotations.as_ref();
+            let hook = annotations.and_then(|annotations| annotations.get("helm.sh/hook"));
             hook.is_some_and(|hook| hook.split(',').any(|it| it == when))
         })
     }

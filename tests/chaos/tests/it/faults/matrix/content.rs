@@ -17,7 +17,7 @@ use coffer_model::manifest::CHANGES_MAX;
 const SIZE_BITS: u32 = 3;
 /// Length of each data extent in a staged version: at its start, across the end of its first part, and at its end. The
 /// rest is holes.
-const SPOT_BYTES: usize = 3000;
+const EXTENT_BYTES: usize = 3000;
 
 /// File size classes, one per upload code path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,8 +38,8 @@ impl Size {
     const ALL: [Self; 5] = [Self::Inline, Self::Chunk, Self::Several, Self::Large, Self::Staged];
 
     /// A random size for the background workload.
-    pub(crate) fn draw(numbers: &mut Numbers) -> Self {
-        match numbers.below(20) {
+    pub(crate) fn draw(rng: &mut Numbers) -> Self {
+        match rng.below(20) {
             0..7 => Self::Inline,
             7..19 => Self::Chunk,
             _ => Self::Several,
@@ -68,23 +68,23 @@ fn part_bytes() -> u64 {
 
 /// The data extents of a staged version with their offsets, and its length.
 pub(crate) fn spots(value: u64) -> (Vec<(u64, Vec<u8>)>, u64) {
-    let bytes = noise(value, 3 * SPOT_BYTES);
-    let spot = |number: usize| bytes[number * SPOT_BYTES..(number + 1) * SPOT_BYTES].to_vec();
+    let bytes = noise(value, 3 * EXTENT_BYTES);
+    let extent = |number: usize| bytes[number * EXTENT_BYTES..(number + 1) * EXTENT_BYTES].to_vec();
     let length = part_bytes() + 2 * ChunkClass::Small.bytes();
-    let half = SPOT_BYTES as u64 / 2;
-    let offsets = [0, part_bytes() - half, length - SPOT_BYTES as u64];
-    (offsets.into_iter().enumerate().map(|(at, offset)| (offset, spot(at))).collect(), length)
+    let half = EXTENT_BYTES as u64 / 2;
+    let offsets = [0, part_bytes() - half, length - EXTENT_BYTES as u64];
+    (offsets.into_iter().enumerate().map(|(at, offset)| (offset, extent(at))).collect(), length)
 }
 
 /// The bytes of a write, of which the first eight are its value.
 pub(crate) fn piece(value: u64) -> Vec<u8> {
-    let mut numbers = Numbers::of(value);
+    let mut rng = Numbers::of(value);
     let length = match Size::of(value) {
-        Size::Inline => 8 + numbers.below(4089),
-        Size::Chunk if numbers.below(6) == 0 => 300_000 + numbers.below(100_000),
-        Size::Chunk => 5000 + numbers.below(4000),
-        Size::Several => 1_200_000 + numbers.below(100_000),
-        Size::Large | Size::Staged => (4 << 20) + numbers.below(100_000),
+        Size::Inline => 8 + rng.below(4089),
+        Size::Chunk if rng.below(6) == 0 => 300_000 + rng.below(100_000),
+        Size::Chunk => 5000 + rng.below(4000),
+        Size::Several => 1_200_000 + rng.below(100_000),
+        Size::Large | Size::Staged => (4 << 20) + rng.below(100_000),
     };
     let mut bytes = noise(value, usize::try_from(length).unwrap_or(8));
     bytes[..8].copy_from_slice(&value.to_le_bytes());
@@ -97,13 +97,13 @@ pub(crate) fn value_of(bytes: &[u8]) -> Option<u64> {
 }
 
 /// Partial writes by value: the value of the base version, and the offset.
-pub(crate) type Laid = BTreeMap<u64, (u64, usize)>;
+pub(crate) type PartialWrites = BTreeMap<u64, (u64, usize)>;
 
 /// The full file content after a write.
-pub(crate) fn content(value: u64, laid: &Laid) -> Vec<u8> {
+pub(crate) fn content(value: u64, partial_writes: &PartialWrites) -> Vec<u8> {
     let own = piece(value);
-    let Some((base, at)) = laid.get(&value) else { return own };
-    let mut bytes = content(*base, laid);
+    let Some((base, at)) = partial_writes.get(&value) else { return own };
+    let mut bytes = content(*base, partial_writes);
     let end = at + own.len();
     bytes.resize(bytes.len().max(end), 0);
     bytes[*at..end].copy_from_slice(&own);

@@ -17,7 +17,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use super::content::{Size, piece, value_of};
-use super::ledger::{Errand, Ledger, Pen, Way, Why};
+use super::ledger::{Task, Ledger, Recorder, ClientRoute, FailureCause};
 
 /// Maximum attempts of a put with one request ID.
 const PUTS_MAX: usize = 4;
@@ -34,15 +34,15 @@ pub(crate) async fn register(channel: Channel) -> Result<String> {
         password: "a password of five words".to_owned(),
         invite: String::new(),
     };
-    let made = FilesServiceClient::new(channel).register(request).await?.into_inner();
-    Ok(made.session.context("a session is begun")?.token)
+    let response = FilesServiceClient::new(channel).register(request).await?.into_inner();
+    Ok(response.session.context("a session is begun")?.token)
 }
 
 /// A client of the files API.
-pub(crate) struct Custody {
+pub(crate) struct FilesApiClient {
     channel: Channel,
     token: String,
-    pen: Pen,
+    recorder: Recorder,
 }
 
 /// The history key for a path.
@@ -50,25 +50,25 @@ fn entry(path: &str) -> String {
     format!("bob:{path}")
 }
 
-impl Custody {
+impl FilesApiClient {
     pub(crate) fn new(
         channel: Channel,
         token: String,
         client: usize,
         ledger: &Arc<Ledger>,
     ) -> Self {
-        Self { channel, token, pen: Pen { client, ledger: Arc::clone(ledger) } }
+        Self { channel, token, recorder: Recorder { client, ledger: Arc::clone(ledger) } }
     }
 
     /// Runs tasks until the run is over.
     pub(crate) async fn run(self) {
-        while !self.pen.ledger.is_over.load(Ordering::Relaxed) {
-            match self.pen.ledger.take(Way::Files) {
-                Some(errand @ Errand::Files(size)) => {
-                    if self.live(size).await.is_some() {
-                        self.pen.ledger.done.fetch_add(1, Ordering::Relaxed);
+        while !self.recorder.ledger.is_over.load(Ordering::Relaxed) {
+            match self.recorder.ledger.take(ClientRoute::Files) {
+                Some(task @ Task::Files(size)) => {
+                    if self.file_lifecycle(size).await.is_some() {
+                        self.recorder.ledger.done.fetch_add(1, Ordering::Relaxed);
                     }
-                    self.pen.ledger.ended(errand);
+                    self.recorder.ledger.ended(task);
                 }
                 _ => tokio::time::sleep(IDLE).await,
             }
@@ -88,55 +88,55 @@ impl Custody {
         request
     }
 
-    fn answered<T>(&self, began: u64, answer: Result<T, Status>) -> Option<(u64, T)> {
-        self.pen.answered(began, answer, Why::Files)
+    fn record_result<T>(&self, began: u64, result: Result<T, Status>) -> Option<(u64, T)> {
+        self.recorder.record_result(began, result, FailureCause::Files)
     }
 
     fn now(&self) -> u64 {
-        self.pen.ledger.now()
+        self.recorder.ledger.now()
     }
 
     /// Records the outcome of a write.
-    fn wrote<T>(&self, path: &str, value: u64, began: u64, answer: Result<T, Status>) -> Option<T> {
-        let (ended, answer) = self.answered(began, answer).unzip();
-        self.pen.note(&entry(path), began, ended, Act::Write(value));
-        answer
+    fn record_write<T>(&self, path: &str, value: u64, began: u64, result: Result<T, Status>) -> Option<T> {
+        let (ended, result) = self.record_result(began, result).unzip();
+        self.recorder.note(&entry(path), began, ended, Act::Write(value));
+        result
     }
 
     /// One file's lifecycle: put, read, copy, move, find, remove and restore.
-    async fn live(&self, size: Size) -> Option<()> {
-        let value = self.pen.ledger.value(size);
+    async fn file_lifecycle(&self, size: Size) -> Option<()> {
+        let value = self.recorder.ledger.value(size);
         let folder = format!("/bob/{value}");
         let (began, request) = (
             self.now(),
             pb::MakeDirectoryRequest { path: folder.clone(), parents: true, base: None },
         );
-        let made = self.files().make_directory(self.request(request)).await;
-        self.answered(began, made)?;
+        let response = self.files().make_directory(self.request(request)).await;
+        self.record_result(began, response)?;
         let [first, copied, moved] =
             ["first", "copied", "moved"].map(|it| format!("{folder}/{it}"));
         match size {
             Size::Large => self.put_stream(&first, value).await?,
             _ => self.put(&first, value).await?,
         }
-        self.look(&first).await?;
+        self.read_and_record(&first).await?;
         self.range(&first, value).await?;
         self.versions(&first).await?;
 
         let (from, to, began) = (first.clone(), copied.clone(), self.now());
         let request = pb::CopyRequest { from, to, recursive: false, ..pb::CopyRequest::default() };
         let copy = self.files().copy(self.request(request)).await;
-        self.wrote(&copied, value, began, copy)?;
+        self.record_write(&copied, value, began, copy)?;
 
         let (from, to, began) = (first.clone(), moved.clone(), self.now());
         let renamed = self
             .files()
             .r#move(self.request(pb::MoveRequest { from, to, ..pb::MoveRequest::default() }))
             .await;
-        let ended = self.answered(began, renamed).map(|it| it.0);
+        let ended = self.record_result(began, renamed).map(|it| it.0);
         let was_there = ended.map(|_| true);
-        self.pen.note(&entry(&first), began, ended, Act::Remove { was_there });
-        self.pen.note(&entry(&moved), began, ended, Act::Write(value));
+        self.recorder.note(&entry(&first), began, ended, Act::Remove { was_there });
+        self.recorder.note(&entry(&moved), began, ended, Act::Write(value));
         ended?;
         self.find(&folder, &[&copied, &moved]).await?;
 
@@ -147,9 +147,9 @@ impl Custody {
             ..pb::RemoveRequest::default()
         };
         let removed = self.files().remove(self.request(request)).await;
-        let ended = self.answered(began, removed).map(|it| it.0);
+        let ended = self.record_result(began, removed).map(|it| it.0);
         let was_there = ended.map(|_| true);
-        self.pen.note(&entry(&copied), began, ended, Act::Remove { was_there });
+        self.recorder.note(&entry(&copied), began, ended, Act::Remove { was_there });
         ended?;
         let (began, request) = (
             self.now(),
@@ -160,12 +160,12 @@ impl Custody {
             },
         );
         let restored = self.files().restore(self.request(request)).await;
-        self.wrote(&copied, value, began, restored)?;
+        self.record_write(&copied, value, began, restored)?;
         let began = self.now();
         let quota = self.files().get_quota(self.request(pb::GetQuotaRequest {})).await;
-        self.answered(began, quota)?;
+        self.record_result(began, quota)?;
         for path in [&copied, &moved] {
-            self.pen.ledger.keep(&entry(path), value);
+            self.recorder.ledger.keep(&entry(path), value);
         }
         Some(())
     }
@@ -179,14 +179,14 @@ impl Custody {
             ..Default::default()
         };
         let (began, mut versions) = (self.now(), Vec::new());
-        for turn in 1..=PUTS_MAX {
+        for attempt in 1..=PUTS_MAX {
             let put = self.files().put(self.request(request.clone())).await;
             match put {
-                Err(failure) if is_retryable(&failure) && turn < PUTS_MAX => {
-                    self.answered::<()>(began, Err(failure));
+                Err(failure) if is_retryable(&failure) && attempt < PUTS_MAX => {
+                    self.record_result::<()>(began, Err(failure));
                 }
                 put => {
-                    let file = self.wrote(path, value, began, put)?.into_inner().file;
+                    let file = self.record_write(path, value, began, put)?.into_inner().file;
                     versions.extend(file.map(|it| it.version));
                 }
             }
@@ -195,7 +195,7 @@ impl Custody {
             }
         }
         if versions.iter().any(|version| *version != 1) {
-            self.pen.ledger.is_wrong(format!("one put of {path} became versions {versions:?}"));
+            self.recorder.ledger.record_violation(format!("one put of {path} became versions {versions:?}"));
         }
         Some(())
     }
@@ -212,16 +212,16 @@ impl Custody {
             .map(|part| pb::PutStreamRequest { part: Some(part) });
         let (began, parts) = (self.now(), futures_util::stream::iter(parts.collect::<Vec<_>>()));
         let put = self.files().put_stream(self.request(parts)).await;
-        self.wrote(path, value, began, put).map(drop)
+        self.record_write(path, value, began, put).map(drop)
     }
 
     /// Reads a file, and records its value.
-    async fn look(&self, path: &str) -> Option<()> {
+    async fn read_and_record(&self, path: &str) -> Option<()> {
         let began = self.now();
-        let (ended, bytes) = self.answered(began, self.read(path).await)?;
-        let said = value_of(&bytes).unwrap_or(0);
-        let seen = if bytes == piece(said) { Act::Read(Some(said)) } else { Act::WrongBytes };
-        self.pen.note(&entry(path), began, Some(ended), seen);
+        let (ended, bytes) = self.record_result(began, self.read(path).await)?;
+        let value = value_of(&bytes).unwrap_or(0);
+        let seen = if bytes == piece(value) { Act::Read(Some(value)) } else { Act::WrongBytes };
+        self.recorder.note(&entry(path), began, Some(ended), seen);
         Some(())
     }
 
@@ -247,11 +247,11 @@ impl Custody {
         };
         let began = self.now();
         let got = self.files().get(self.request(request)).await;
-        let (_, got) = self.answered(began, got)?;
+        let (_, got) = self.record_result(began, got)?;
         let is_right = matches!(got.into_inner().content, Some(Content::Data(bytes))
             if bytes == piece(value)[from..from + count]);
         if !is_right {
-            self.pen.ledger.is_wrong(format!("a part of {path} has other bytes"));
+            self.recorder.ledger.record_violation(format!("a part of {path} has other bytes"));
         }
         Some(())
     }
@@ -261,10 +261,10 @@ impl Custody {
             pb::FilesServiceListVersionsRequest { path: path.to_owned(), ..Default::default() };
         let began = self.now();
         let listed = self.files().list_versions(self.request(request)).await;
-        let (_, listed) = self.answered(began, listed)?;
+        let (_, listed) = self.record_result(began, listed)?;
         let numbers: Vec<u64> = listed.into_inner().versions.iter().map(|it| it.version).collect();
         if numbers != [1] {
-            self.pen.ledger.is_wrong(format!("{path} has the versions {numbers:?}"));
+            self.recorder.ledger.record_violation(format!("{path} has the versions {numbers:?}"));
         }
         Some(())
     }
@@ -274,16 +274,16 @@ impl Custody {
         let (began, path) = (self.now(), folder.to_owned());
         let list = pb::FilesServiceListRequest { path: path.clone(), ..Default::default() };
         let listed = self.files().list(self.request(list)).await;
-        let (_, listed) = self.answered(began, listed)?;
+        let (_, listed) = self.record_result(began, listed)?;
         let matching = Some(pb::find_request::Matching::Glob("*ed".to_owned()));
         let request = pb::FindRequest { path, matching, limit: 0, ..pb::FindRequest::default() };
         let found = self.files().find(self.request(request)).await;
-        let (_, found) = self.answered(began, found)?;
+        let (_, found) = self.record_result(began, found)?;
         for files in [listed.into_inner().files, found.into_inner().files] {
             let mut paths: Vec<String> = files.into_iter().map(|file| file.path).collect();
             paths.sort();
             if paths != expected {
-                self.pen.ledger.is_wrong(format!("{folder} has {paths:?}"));
+                self.recorder.ledger.record_violation(format!("{folder} has {paths:?}"));
             }
         }
         Some(())
@@ -291,9 +291,9 @@ impl Custody {
 
     /// Reads all final files. Nothing may fail.
     pub(crate) async fn read_all(&self) -> Result<()> {
-        for kept in self.pen.ledger.kept() {
+        for kept in self.recorder.ledger.kept() {
             let Some(path) = kept.strip_prefix("bob:") else { continue };
-            self.look(path).await.with_context(|| format!("{path} cannot be read"))?;
+            self.read_and_record(path).await.with_context(|| format!("{path} cannot be read"))?;
         }
         Ok(())
     }

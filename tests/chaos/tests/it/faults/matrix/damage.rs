@@ -26,7 +26,7 @@ pub(crate) enum Part {
 
 /// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum How {
+pub(crate) enum Corruption {
     Flip,
     Truncate,
     Zero,
@@ -43,8 +43,8 @@ pub(crate) struct Damage {
     file: File,
     pub(crate) path: PathBuf,
     at: u64,
-    was: Vec<u8>,
-    is_cut: bool,
+    original: Vec<u8>,
+    is_truncated: bool,
 }
 
 impl Damage {
@@ -52,8 +52,8 @@ impl Damage {
     pub(crate) fn make(
         folder: &Path,
         part: Part,
-        how: How,
-        numbers: &mut Numbers,
+        how: Corruption,
+        rng: &mut Numbers,
     ) -> Result<Option<Self>> {
         let mut files = Vec::new();
         for path in files_of(folder, part)? {
@@ -63,47 +63,47 @@ impl Damage {
         if files.is_empty() {
             return Ok(None);
         }
-        let (path, used) = files.swap_remove(usize::try_from(numbers.below(files.len() as u64))?);
+        let (path, used) = files.swap_remove(usize::try_from(rng.below(files.len() as u64))?);
         let file = File::options().read(true).write(true).open(&path)?;
         // Favour the second half, which is more likely to hold live data.
-        let at = if numbers.below(2) == 0 {
-            numbers.below(used)
+        let at = if rng.below(2) == 0 {
+            rng.below(used)
         } else {
-            used / 2 + numbers.below(used / 2)
+            used / 2 + rng.below(used / 2)
         };
         let length = match how {
-            How::Flip => (used - at).min(1 + numbers.below(FLIPPED_MAX)),
-            How::Zero => (used - at).min(512 + numbers.below(ZEROED_MAX)),
-            How::Truncate => file.metadata()?.len() - at,
+            Corruption::Flip => (used - at).min(1 + rng.below(FLIPPED_MAX)),
+            Corruption::Zero => (used - at).min(512 + rng.below(ZEROED_MAX)),
+            Corruption::Truncate => file.metadata()?.len() - at,
         };
-        let mut was = vec![0; usize::try_from(length)?];
-        file.read_exact_at(&mut was, at)?;
+        let mut original = vec![0; usize::try_from(length)?];
+        file.read_exact_at(&mut original, at)?;
         match how {
-            How::Flip => {
-                let flipped: Vec<u8> = was.iter().map(|byte| byte ^ FLIP).collect();
+            Corruption::Flip => {
+                let flipped: Vec<u8> = original.iter().map(|byte| byte ^ FLIP).collect();
                 file.write_all_at(&flipped, at)?;
             }
-            How::Zero => file.write_all_at(&vec![0; was.len()], at)?,
-            How::Truncate => file.set_len(at)?,
+            Corruption::Zero => file.write_all_at(&vec![0; original.len()], at)?,
+            Corruption::Truncate => file.set_len(at)?,
         }
-        println!("  {how:?} {} bytes of {} at {at}", was.len(), path.display());
-        Ok(Some(Self { file, path, at, was, is_cut: how == How::Truncate }))
+        println!("  {how:?} {} bytes of {} at {at}", original.len(), path.display());
+        Ok(Some(Self { file, path, at, original, is_truncated: how == Corruption::Truncate }))
     }
 
     /// Restores the original bytes, even if the file has been renamed.
     pub(crate) fn undo(&self) -> Result<()> {
         let length = self.file.metadata()?.len();
         let mut from = 0;
-        if self.is_cut {
-            let again = usize::try_from(length.saturating_sub(self.at))?.min(self.was.len());
-            let mut there = vec![0; again];
-            self.file.read_exact_at(&mut there, self.at)?;
+        if self.is_truncated {
+            let regrown = usize::try_from(length.saturating_sub(self.at))?.min(self.original.len());
+            let mut current = vec![0; regrown];
+            self.file.read_exact_at(&mut current, self.at)?;
             // After a truncation, keep any data that the process appended at the new end. If it wrote at its old
             // offset, fill the hole.
-            from = if there.iter().all(|byte| *byte == 0) { 0 } else { again };
+            from = if current.iter().all(|byte| *byte == 0) { 0 } else { regrown };
         }
         let at = self.at + u64::try_from(from)?;
-        self.file.write_all_at(&self.was[from..], at).context("cannot restore the original bytes")
+        self.file.write_all_at(&self.original[from..], at).context("cannot restore the original bytes")
     }
 }
 
@@ -115,26 +115,26 @@ fn used(path: &Path) -> Result<u64> {
 }
 
 fn files_of(folder: &Path, part: Part) -> Result<Vec<PathBuf>> {
-    let in_folder = |name: &str, is_meant: &dyn Fn(&str) -> bool| -> Result<Vec<PathBuf>> {
+    let in_folder = |name: &str, matches: &dyn Fn(&str) -> bool| -> Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(folder.join(name))? {
             let entry = entry?;
             let name = entry.file_name();
-            found.extend(name.to_str().is_some_and(is_meant).then(|| entry.path()));
+            found.extend(name.to_str().is_some_and(matches).then(|| entry.path()));
         }
         found.sort();
         Ok(found)
     };
     let is_log = |name: &str| name.ends_with(".log");
-    let is_base = |name: &str| {
+    let is_database_file = |name: &str| {
         name == "CURRENT"
             || name.starts_with("MANIFEST")
             || [".sst", ".blob"].iter().any(|ending| name.ends_with(ending))
     };
     let files = match part {
         Part::Segment => in_folder("data/segments", &|name| name.ends_with(".seg"))?,
-        Part::Index => in_folder("data/index", &|name| is_log(name) || is_base(name))?,
-        Part::Store => in_folder("data/raft", &is_base)?,
+        Part::Index => in_folder("data/index", &|name| is_log(name) || is_database_file(name))?,
+        Part::Store => in_folder("data/raft", &is_database_file)?,
         Part::Log => in_folder("data/raft", &is_log)?,
         Part::Identity => vec![folder.join("data/identity")],
         Part::Config => vec![folder.join("config.toml")],

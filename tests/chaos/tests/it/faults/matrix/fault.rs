@@ -11,18 +11,18 @@ use coffer_history::Numbers;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
-use super::damage::{Damage, How, Part};
-use super::net::Line;
-use super::stage::Stage;
+use super::damage::{Damage, Corruption, Part};
+use super::net::LinkState;
+use super::testbed::Testbed;
 
 /// Free space left on a filled storage volume: less than the 64 MiB reserve that a new segment requires.
 const LEFT_BYTES: u64 = 30 << 20;
 const HOUR_MS: i64 = 3_600_000;
 /// Address space that a process may still allocate under the memory fault.
-const MEMORY_LEFT: u64 = 1 << 20;
+const MEMORY_HEADROOM_BYTES: u64 = 1 << 20;
 /// Server exit codes; see `coffer --help`.
-const CONFIGURATION: i32 = 17;
-pub(crate) const VOLUME: i32 = 18;
+const EXIT_CONFIGURATION: i32 = 17;
+pub(crate) const EXIT_VOLUME: i32 = 18;
 
 /// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,23 +43,23 @@ impl Role {
     /// A random process of this role that is not in `taken`, if any.
     pub(crate) fn choose(
         self,
-        stage: &Stage,
+        testbed: &Testbed,
         taken: &[String],
-        numbers: &mut Numbers,
+        rng: &mut Numbers,
     ) -> Result<Option<String>> {
-        let leader = stage.leader()?;
+        let leader = testbed.leader()?;
         let is_of = |name: &str| match self {
             Self::Leader => name == leader,
             Self::Follower => name.starts_with("metadata") && name != leader,
             Self::Storage => name.starts_with("storage"),
             Self::Gateway => name == "gateway",
         };
-        let names = stage.processes.iter().map(|it| it.name.clone());
+        let names = testbed.processes.iter().map(|it| it.name.clone());
         let names: Vec<String> = names.filter(|it| is_of(it) && !taken.contains(it)).collect();
         if names.is_empty() {
             return Ok(None);
         }
-        Ok(Some(names[usize::try_from(numbers.below(names.len() as u64))?].clone()))
+        Ok(Some(names[usize::try_from(rng.below(names.len() as u64))?].clone()))
     }
 }
 
@@ -88,9 +88,9 @@ pub(crate) enum Fault {
     /// Memory allocation fails.
     Memory,
     /// A file is corrupted while the process is down, and it is then started.
-    DamageStopped(Part, How),
+    DamageStopped(Part, Corruption),
     /// A file is corrupted while the process runs, and it is restarted later.
-    DamageRunning(Part, How),
+    DamageRunning(Part, Corruption),
 }
 
 impl Fault {
@@ -121,7 +121,7 @@ impl Fault {
             Part::Certificate,
         ];
         for part in parts {
-            for how in [How::Flip, How::Truncate, How::Zero] {
+            for how in [Corruption::Flip, Corruption::Truncate, Corruption::Zero] {
                 all.extend([Self::DamageStopped(part, how), Self::DamageRunning(part, how)]);
             }
         }
@@ -137,7 +137,7 @@ impl Fault {
     }
 
     /// Whether the fault applies to this role.
-    pub(crate) fn meets(self, role: Role) -> bool {
+    pub(crate) fn applies_to(self, role: Role) -> bool {
         match self {
             Self::Full | Self::SyncFails | Self::ReadFails | Self::WriteFails | Self::SlowDisk => {
                 role != Role::Gateway
@@ -161,16 +161,16 @@ impl Fault {
 
 /// A fault and its target role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Shot {
+pub(crate) struct Injection {
     pub(crate) fault: Fault,
     pub(crate) role: Role,
 }
 
-impl Shot {
+impl Injection {
     /// All valid combinations.
     pub(crate) fn all() -> Vec<Self> {
         let of = |fault: Fault| {
-            let roles = Role::ALL.into_iter().filter(move |role| fault.meets(*role));
+            let roles = Role::ALL.into_iter().filter(move |role| fault.applies_to(*role));
             roles.map(move |role| Self { fault, role })
         };
         Fault::all().into_iter().flat_map(of).collect()
@@ -178,20 +178,20 @@ impl Shot {
 
     /// Whether the cluster stays fully available: members and storage nodes are redundant, but there is only one
     /// gateway.
-    pub(crate) fn leaves_others_at_work(self) -> bool {
+    pub(crate) fn keeps_cluster_available(self) -> bool {
         self.role != Role::Gateway
     }
 
     /// Whether the pair is within the guarantees: only one disk of each kind may be lost.
-    pub(crate) fn goes_with(self, other: Self) -> bool {
+    pub(crate) fn can_pair_with(self, other: Self) -> bool {
         let is_one_kind = self.role.is_member() == other.role.is_member();
         !(self.fault.destroys() && other.fault.destroys() && is_one_kind)
     }
 }
 
 /// An injected fault that has not yet been cleared.
-pub(crate) struct Active {
-    shot: Shot,
+pub(crate) struct ActiveFault {
+    injection: Injection,
     pub(crate) name: String,
     undo: Undo,
 }
@@ -200,8 +200,8 @@ pub(crate) struct Active {
 enum Undo {
     Start,
     Continue,
-    Line,
-    Panel(Failure),
+    LinkState,
+    FaultControl(Failure),
     Clock,
     Filler,
     Limit(Resource, Rlimit),
@@ -210,85 +210,85 @@ enum Undo {
     Bytes(Damage),
 }
 
-impl Active {
+impl ActiveFault {
     /// Injects a fault.
     pub(crate) fn begin(
-        stage: &Stage,
-        shot: Shot,
+        testbed: &Testbed,
+        injection: Injection,
         name: String,
-        numbers: &mut Numbers,
+        rng: &mut Numbers,
     ) -> Result<Self> {
-        println!("  {:?} of {name}", shot.fault);
-        let undo = match shot.fault {
+        println!("  {:?} of {name}", injection.fault);
+        let undo = match injection.fault {
             Fault::Kill => {
-                stage.cluster.end_process(&name)?;
+                testbed.cluster.kill_child(&name)?;
                 Undo::Start
             }
             Fault::Stop => {
-                stage.cluster.signal(&name, Signal::STOP)?;
+                testbed.cluster.signal(&name, Signal::STOP)?;
                 Undo::Continue
             }
-            Fault::Cut => line(stage, &name, Line::Cut),
-            Fault::CutInwards => line(stage, &name, Line::CutInwards),
-            Fault::SlowNet => line(stage, &name, Line::Slow),
-            Fault::Full if stage.can_mount() => fill(stage, &name)?,
+            Fault::Cut => line(testbed, &name, LinkState::Cut),
+            Fault::CutInwards => line(testbed, &name, LinkState::CutInwards),
+            Fault::SlowNet => line(testbed, &name, LinkState::Slow),
+            Fault::Full if testbed.can_mount() => fill(testbed, &name)?,
             Fault::Full => {
                 coffer_chaos::skip(
                     "full-volume",
                     "mounting requires root; injected ENOSPC instead",
                 )?;
-                panel(stage, &name, Failure::Full)?
+                panel(testbed, &name, Failure::Full)?
             }
-            Fault::SyncFails => panel(stage, &name, Failure::Sync)?,
-            Fault::ReadFails => panel(stage, &name, Failure::Read)?,
-            Fault::WriteFails => panel(stage, &name, Failure::Write)?,
+            Fault::SyncFails => panel(testbed, &name, Failure::Sync)?,
+            Fault::ReadFails => panel(testbed, &name, Failure::Read)?,
+            Fault::WriteFails => panel(testbed, &name, Failure::Write)?,
             Fault::SlowDisk => {
-                panel(stage, &name, Failure::Slow { delay_ms: 20 + numbers.below(80) })?
+                panel(testbed, &name, Failure::Slow { delay_ms: 20 + rng.below(80) })?
             }
             Fault::ClockAhead | Fault::ClockBehind => {
-                let off = if shot.fault == Fault::ClockAhead { HOUR_MS } else { -HOUR_MS };
-                stage.panel(&name)?.clock(off)?;
+                let off = if injection.fault == Fault::ClockAhead { HOUR_MS } else { -HOUR_MS };
+                testbed.panel(&name)?.clock(off)?;
                 Undo::Clock
             }
             Fault::Descriptors => {
-                let pid = stage.cluster.pid(&name)?;
+                let pid = testbed.cluster.pid(&name)?;
                 let open = fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()))?.count();
                 limit(pid, Resource::Nofile, open as u64)?
             }
             Fault::Memory => {
-                let pid = stage.cluster.pid(&name)?;
-                limit(pid, Resource::As, address_space(pid)? + MEMORY_LEFT)?
+                let pid = testbed.cluster.pid(&name)?;
+                limit(pid, Resource::As, address_space(pid)? + MEMORY_HEADROOM_BYTES)?
             }
             Fault::DamageRunning(part, how) => {
-                let damage = Damage::make(&stage.folder(&name), part, how, numbers)?;
+                let damage = Damage::make(&testbed.folder(&name), part, how, rng)?;
                 damage.map_or(Undo::Nothing, Undo::Bytes)
             }
             Fault::DamageStopped(part, how) => {
-                stage.cluster.end_process(&name)?;
-                let damage = Damage::make(&stage.folder(&name), part, how, numbers)?;
-                stage.start(&name)?;
+                testbed.cluster.kill_child(&name)?;
+                let damage = Damage::make(&testbed.folder(&name), part, how, rng)?;
+                testbed.start(&name)?;
                 damage.map_or(Undo::Nothing, Undo::Bytes)
             }
         };
-        Ok(Self { shot, name, undo })
+        Ok(Self { injection, name, undo })
     }
 
     /// Clears the fault. `wait_until_green` restarts any process that has died.
-    pub(crate) fn end(self, stage: &Stage) -> Result<()> {
-        let Self { shot, name, undo } = self;
+    pub(crate) fn end(self, testbed: &Testbed) -> Result<()> {
+        let Self { injection, name, undo } = self;
         match undo {
             Undo::Start | Undo::Nothing => {}
-            Undo::Continue => stage.cluster.signal(&name, Signal::CONT)?,
-            Undo::Line => stage.net.set(stage.process(&name).number, Line::Good),
-            Undo::Panel(failure) => stage.panel(&name)?.end(failure)?,
-            Undo::Clock => stage.panel(&name)?.clock(0)?,
-            Undo::Filler => fs::remove_file(stage.volume(&name).join("filler"))?,
+            Undo::Continue => testbed.cluster.signal(&name, Signal::CONT)?,
+            Undo::LinkState => testbed.net.set(testbed.process(&name).number, LinkState::Good),
+            Undo::FaultControl(failure) => testbed.panel(&name)?.end(failure)?,
+            Undo::Clock => testbed.panel(&name)?.clock(0)?,
+            Undo::Filler => fs::remove_file(testbed.volume(&name).join("filler"))?,
             Undo::Limit(resource, before) => {
-                if stage.cluster.is_own(&name) && stage.cluster.ended(&name)?.is_none() {
-                    prlimit(Some(stage.cluster.pid(&name)?), resource, before)?;
+                if testbed.cluster.is_child(&name) && testbed.cluster.ended(&name)?.is_none() {
+                    prlimit(Some(testbed.cluster.pid(&name)?), resource, before)?;
                 }
             }
-            Undo::Bytes(damage) => meet(stage, shot.fault, &name, damage)?,
+            Undo::Bytes(damage) => check_corruption_handling(testbed, injection.fault, &name, damage)?,
         }
         Ok(())
     }
@@ -296,27 +296,27 @@ impl Active {
 
 /// Checks that a process with a corrupt file either repairs it or exits with the right code. In the latter case,
 /// restores the file.
-fn meet(stage: &Stage, fault: Fault, name: &str, damage: Damage) -> Result<()> {
+fn check_corruption_handling(testbed: &Testbed, fault: Fault, name: &str, damage: Damage) -> Result<()> {
     let part = fault.part().context("bytes were damaged")?;
-    if matches!(fault, Fault::DamageRunning(..)) && stage.cluster.is_own(name) {
+    if matches!(fault, Fault::DamageRunning(..)) && testbed.cluster.is_child(name) {
         // It may already have exited because of the corruption.
-        stage.cluster.end_process(name)?;
-        stage.start(name)?;
+        testbed.cluster.kill_child(name)?;
+        testbed.start(name)?;
     }
-    let Some(status) = end_or_serve(stage, name)? else {
+    let Some(status) = wait_for_exit_or_ready(testbed, name)? else {
         ensure!(
             matches!(part, Part::Segment | Part::Index | Part::Store | Part::Log),
             "{name} serves with {} damaged",
             damage.path.display()
         );
-        stage.remember_damage(name, damage);
+        testbed.remember_damage(name, damage);
         return Ok(());
     };
-    let log = stage.cluster.log(name)?;
+    let log = testbed.cluster.log(name)?;
     let last: Vec<&str> = log.lines().rev().take(8).collect();
     let expected = match part {
-        Part::Config | Part::Certificate => CONFIGURATION,
-        _ => VOLUME,
+        Part::Config | Part::Certificate => EXIT_CONFIGURATION,
+        _ => EXIT_VOLUME,
     };
     // Corruption that is detected after the store is open poisons it, like any disk failure.
     let is_failed_later = matches!(part, Part::Store | Part::Log) && log.contains("poisoned");
@@ -328,33 +328,33 @@ fn meet(stage: &Stage, fault: Fault, name: &str, damage: Damage) -> Result<()> {
 }
 
 /// Waits until a process exits, or serves (`None`).
-fn end_or_serve(stage: &Stage, name: &str) -> Result<Option<std::process::ExitStatus>> {
+fn wait_for_exit_or_ready(testbed: &Testbed, name: &str) -> Result<Option<std::process::ExitStatus>> {
     wait_for("a process with damaged files to serve or end", || {
-        if !stage.cluster.is_own(name) {
+        if !testbed.cluster.is_child(name) {
             bail!("{name} has ended before");
         }
-        if let Some(status) = stage.cluster.ended(name)? {
+        if let Some(status) = testbed.cluster.ended(name)? {
             return Ok(Some(Some(status)));
         }
-        Ok(stage.cluster.serves(name).then_some(None))
+        Ok(testbed.cluster.is_serving(name).then_some(None))
     })
 }
 
-fn line(stage: &Stage, name: &str, line: Line) -> Undo {
-    stage.net.set(stage.process(name).number, line);
-    Undo::Line
+fn line(testbed: &Testbed, name: &str, line: LinkState) -> Undo {
+    testbed.net.set(testbed.process(name).number, line);
+    Undo::LinkState
 }
 
-fn panel(stage: &Stage, name: &str, failure: Failure) -> Result<Undo> {
-    stage.panel(name)?.begin(failure)?;
-    Ok(Undo::Panel(failure))
+fn panel(testbed: &Testbed, name: &str, failure: Failure) -> Result<Undo> {
+    testbed.panel(name)?.begin(failure)?;
+    Ok(Undo::FaultControl(failure))
 }
 
 /// Fills a member's volume completely, or a storage node's until no new segment fits.
-fn fill(stage: &Stage, name: &str) -> Result<Undo> {
-    let volume = stage.volume(name);
-    let room = statvfs(&volume)?;
-    let free = room.f_bavail * room.f_frsize;
+fn fill(testbed: &Testbed, name: &str) -> Result<Undo> {
+    let volume = testbed.volume(name);
+    let space = statvfs(&volume)?;
+    let free = space.f_bavail * space.f_frsize;
     let left = if name.starts_with("storage") { LEFT_BYTES } else { 0 };
     let mut file = fs::File::create(volume.join("filler"))?;
     let zeros = vec![0_u8; 1 << 20];
@@ -391,6 +391,6 @@ fn address_space(pid: Pid) -> Result<u64> {
 }
 
 /// A random fault duration.
-pub(crate) fn length(numbers: &mut Numbers) -> Duration {
-    Duration::from_millis(1500 + numbers.below(2500))
+pub(crate) fn length(rng: &mut Numbers) -> Duration {
+    Duration::from_millis(1500 + rng.below(2500))
 }

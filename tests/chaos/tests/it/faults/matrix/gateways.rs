@@ -12,12 +12,12 @@ const HOUR_MS: i64 = 3_600_000;
 const COMMANDS: usize = 10;
 
 /// A second gateway with a skewed clock, killed on drop.
-struct Late {
+struct SkewedGateway {
     child: Child,
     address: String,
 }
 
-impl Late {
+impl SkewedGateway {
     fn start(cluster: &Cluster, machine: &Machine, off_ms: i64) -> Self {
         let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let (address, dir) = (free(), cluster.cluster_dir());
@@ -37,7 +37,7 @@ impl Late {
     }
 }
 
-impl Drop for Late {
+impl Drop for SkewedGateway {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -46,27 +46,27 @@ impl Drop for Late {
 
 /// With another gateway listed, no command fails. Alone, the error blames the gateway's clock, not the client's.
 #[test]
-fn a_gateway_an_hour_off_is_left_for_another_one() {
+fn client_fails_over_from_skewed_gateway() {
     let machine = Machine::new().unwrap();
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     cluster.coffer("alice", &["mkdir", "/alice/folder"]).unwrap();
     for (off_ms, direction) in [(HOUR_MS, "ahead of"), (-HOUR_MS, "behind")] {
-        let late = Late::start(&cluster, &machine, off_ms);
-        let alone = ["--server", &late.address, "ls", "/alice"];
-        let told = wait_for("the second gateway to serve", || {
+        let skewed = SkewedGateway::start(&cluster, &machine, off_ms);
+        let alone = ["--server", &skewed.address, "ls", "/alice"];
+        let result = wait_for("the second gateway to serve", || {
             let output = cluster.run("alice", &alone)?;
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            Ok(said.contains("clock").then_some((output.status.code(), said)))
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            Ok(stderr.contains("clock").then_some((output.status.code(), stderr)))
         });
-        let (code, said) = told.unwrap();
+        let (code, stderr) = result.unwrap();
         let is_named = (59..=61).any(|minutes| {
-            let address = &late.address;
-            said.contains(&format!("the gateway at {address} is {minutes} minutes {direction}"))
+            let address = &skewed.address;
+            stderr.contains(&format!("the gateway at {address} is {minutes} minutes {direction}"))
         });
-        assert!(is_named && code == Some(9), "{code:?}: {said}");
+        assert!(is_named && code == Some(9), "{code:?}: {stderr}");
 
-        let both = format!("{},{}", late.address, cluster.address);
+        let both = format!("{},{}", skewed.address, cluster.address);
         for _ in 0..COMMANDS {
             let listed = cluster.coffer("alice", &["--server", &both, "ls", "/alice"]).unwrap();
             assert_eq!(listed, "folder/\n");

@@ -11,11 +11,11 @@ use coffer_history::entries::{Act, Event};
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
-use super::content::{Laid, Size, content};
+use super::content::{PartialWrites, Size, content};
 
 /// How a client reaches the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum ClientRoute {
     /// Chunks go through the gateway.
     Gateway,
     /// Chunks go directly to the storage nodes.
@@ -26,13 +26,13 @@ pub(crate) enum Way {
 
 /// A kind of user operation that every step must exercise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Errand {
+pub(crate) enum Task {
     /// `put FILE`, which resumes an interrupted upload.
     PutFile(Size),
     /// `put -`.
     PutPipe(Size),
     /// A put with a write ID, repeated with the same ID.
-    PutNamed(Size),
+    PutIdempotent(Size),
     Append,
     Overwrite,
     /// Upload and download of a directory tree.
@@ -54,50 +54,50 @@ pub(crate) enum Errand {
 }
 
 /// Each kind at least once, the long ones first, with the route where it matters.
-const ERRANDS: [(Errand, Option<Way>); 22] = [
-    (Errand::PutNamed(Size::Large), Some(Way::Gateway)),
-    (Errand::PutFile(Size::Large), Some(Way::Gateway)),
-    (Errand::PutFile(Size::Staged), Some(Way::Nodes)),
-    (Errand::Files(Size::Several), Some(Way::Files)),
-    (Errand::PutPipe(Size::Large), Some(Way::Nodes)),
-    (Errand::Files(Size::Large), Some(Way::Files)),
-    (Errand::Tree, None),
-    (Errand::Sync, None),
-    (Errand::PutFile(Size::Inline), None),
-    (Errand::PutPipe(Size::Several), None),
-    (Errand::PutNamed(Size::Chunk), None),
-    (Errand::Append, None),
-    (Errand::Overwrite, None),
-    (Errand::Copy, None),
-    (Errand::Replace, None),
-    (Errand::Remove, None),
-    (Errand::Restore, None),
-    (Errand::Versions, None),
-    (Errand::List, None),
-    (Errand::Find, None),
-    (Errand::Get, None),
-    (Errand::Range, None),
+const TASKS: [(Task, Option<ClientRoute>); 22] = [
+    (Task::PutIdempotent(Size::Large), Some(ClientRoute::Gateway)),
+    (Task::PutFile(Size::Large), Some(ClientRoute::Gateway)),
+    (Task::PutFile(Size::Staged), Some(ClientRoute::Nodes)),
+    (Task::Files(Size::Several), Some(ClientRoute::Files)),
+    (Task::PutPipe(Size::Large), Some(ClientRoute::Nodes)),
+    (Task::Files(Size::Large), Some(ClientRoute::Files)),
+    (Task::Tree, None),
+    (Task::Sync, None),
+    (Task::PutFile(Size::Inline), None),
+    (Task::PutPipe(Size::Several), None),
+    (Task::PutIdempotent(Size::Chunk), None),
+    (Task::Append, None),
+    (Task::Overwrite, None),
+    (Task::Copy, None),
+    (Task::Replace, None),
+    (Task::Remove, None),
+    (Task::Restore, None),
+    (Task::Versions, None),
+    (Task::List, None),
+    (Task::Find, None),
+    (Task::Get, None),
+    (Task::Range, None),
 ];
 
 /// Why an operation failed.
 #[derive(Clone, Debug)]
-pub(crate) enum Why {
+pub(crate) enum FailureCause {
     Engine(ClientError),
     Files(Status),
 }
 
 /// An operation that failed.
 #[derive(Clone, Debug)]
-pub(crate) struct Failed {
+pub(crate) struct FailedOp {
     pub(crate) client: usize,
     pub(crate) began: u64,
-    pub(crate) why: Why,
+    pub(crate) why: FailureCause,
 }
 
-impl Failed {
+impl FailedOp {
     /// Whether a concurrent write won, which is not a fault.
     pub(crate) fn is_conflict(&self) -> bool {
-        matches!(self.why, Why::Engine(ClientError::Conflict { .. }))
+        matches!(self.why, FailureCause::Engine(ClientError::Conflict { .. }))
     }
 }
 
@@ -110,19 +110,19 @@ pub(crate) struct Ledger {
     events: Mutex<Vec<Event>>,
     /// Files that are never modified again, with their values.
     kept: Mutex<BTreeMap<String, u64>>,
-    laid: Mutex<Laid>,
-    failed: Mutex<Vec<Failed>>,
+    partial_writes: Mutex<PartialWrites>,
+    failed: Mutex<Vec<FailedOp>>,
     /// Invalid responses, other than wrong content.
-    wrong: Mutex<Vec<String>>,
-    errands: Mutex<Errands>,
+    violations: Mutex<Vec<String>>,
+    tasks: Mutex<TaskQueue>,
 }
 
 /// The tasks that must complete during the current fault.
 #[derive(Debug, Default)]
-struct Errands {
+struct TaskQueue {
     /// Not yet started, each with its required route, if any.
-    left: Vec<(Errand, Option<Way>)>,
-    begun: Vec<Errand>,
+    left: Vec<(Task, Option<ClientRoute>)>,
+    begun: Vec<Task>,
 }
 
 fn locked<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -138,10 +138,10 @@ impl Ledger {
             done: AtomicU64::new(0),
             events: Mutex::default(),
             kept: Mutex::default(),
-            laid: Mutex::default(),
+            partial_writes: Mutex::default(),
             failed: Mutex::default(),
-            wrong: Mutex::default(),
-            errands: Mutex::default(),
+            violations: Mutex::default(),
+            tasks: Mutex::default(),
         })
     }
 
@@ -171,94 +171,94 @@ impl Ledger {
     }
 
     /// Records a partial write's base value and offset.
-    pub(crate) fn lay(&self, value: u64, over: u64, at: usize) {
-        locked(&self.laid).insert(value, (over, at));
+    pub(crate) fn partial_write(&self, value: u64, base: u64, at: usize) {
+        locked(&self.partial_writes).insert(value, (base, at));
     }
 
     /// The full file content after the write of a value.
     pub(crate) fn content(&self, value: u64) -> Vec<u8> {
-        let laid = locked(&self.laid).clone();
-        content(value, &laid)
+        let partial_writes = locked(&self.partial_writes).clone();
+        content(value, &partial_writes)
     }
 
-    pub(crate) fn fail(&self, failed: Failed) {
+    pub(crate) fn fail(&self, failed: FailedOp) {
         locked(&self.failed).push(failed);
     }
 
-    pub(crate) fn failed(&self) -> Vec<Failed> {
+    pub(crate) fn failed(&self) -> Vec<FailedOp> {
         locked(&self.failed).clone()
     }
 
-    pub(crate) fn is_wrong(&self, what: String) {
-        locked(&self.wrong).push(what);
+    pub(crate) fn record_violation(&self, what: String) {
+        locked(&self.violations).push(what);
     }
 
-    pub(crate) fn wrong(&self) -> Vec<String> {
-        locked(&self.wrong).clone()
+    pub(crate) fn violations(&self) -> Vec<String> {
+        locked(&self.violations).clone()
     }
 
     /// Queues every kind of task once.
-    pub(crate) fn ask_for_everything(&self, numbers: &mut Numbers) {
-        let mut errands = ERRANDS.to_vec();
+    pub(crate) fn queue_all_tasks(&self, rng: &mut Numbers) {
+        let mut tasks = TASKS.to_vec();
         // Shuffle all but the long tasks, which stay in front.
-        let short = errands.iter().position(|(_, way)| way.is_none()).unwrap_or(0);
-        for at in (short + 1..errands.len()).rev() {
+        let short = tasks.iter().position(|(_, route)| route.is_none()).unwrap_or(0);
+        for at in (short + 1..tasks.len()).rev() {
             let other =
-                short + usize::try_from(numbers.below((at - short + 1) as u64)).unwrap_or(0);
-            errands.swap(at, other);
+                short + usize::try_from(rng.below((at - short + 1) as u64)).unwrap_or(0);
+            tasks.swap(at, other);
         }
-        locked(&self.errands).left = errands;
+        locked(&self.tasks).left = tasks;
     }
 
     /// The tasks that are queued or running.
-    pub(crate) fn left(&self) -> Vec<Errand> {
-        let errands = locked(&self.errands);
-        errands.left.iter().map(|(errand, _)| *errand).chain(errands.begun.clone()).collect()
+    pub(crate) fn left(&self) -> Vec<Task> {
+        let tasks = locked(&self.tasks);
+        tasks.left.iter().map(|(task, _)| *task).chain(tasks.begun.clone()).collect()
     }
 
     /// Takes the next task for a client with this route.
-    pub(crate) fn take(&self, own: Way) -> Option<Errand> {
-        let mut errands = locked(&self.errands);
-        let fits = |way: Option<Way>| way.map_or(own != Way::Files, |way| way == own);
-        let at = errands.left.iter().position(|(_, way)| fits(*way))?;
-        let (errand, _) = errands.left.remove(at);
-        errands.begun.push(errand);
-        Some(errand)
+    pub(crate) fn take(&self, own: ClientRoute) -> Option<Task> {
+        let mut tasks = locked(&self.tasks);
+        let fits = |route: Option<ClientRoute>| route.map_or(own != ClientRoute::Files, |route| route == own);
+        let at = tasks.left.iter().position(|(_, route)| fits(*route))?;
+        let (task, _) = tasks.left.remove(at);
+        tasks.begun.push(task);
+        Some(task)
     }
 
     /// Marks a task as finished, whether or not it succeeded.
-    pub(crate) fn ended(&self, errand: Errand) {
-        let mut errands = locked(&self.errands);
-        if let Some(at) = errands.begun.iter().position(|it| *it == errand) {
-            errands.begun.remove(at);
+    pub(crate) fn ended(&self, task: Task) {
+        let mut tasks = locked(&self.tasks);
+        if let Some(at) = tasks.begun.iter().position(|it| *it == task) {
+            tasks.begun.remove(at);
         }
     }
 }
 
 /// Records one client's operations in the ledger.
 #[derive(Clone)]
-pub(crate) struct Pen {
+pub(crate) struct Recorder {
     pub(crate) client: usize,
     pub(crate) ledger: Arc<Ledger>,
 }
 
-impl Pen {
+impl Recorder {
     pub(crate) fn note(&self, entry: &str, began: u64, ended: Option<u64>, act: Act) {
         let (client, entry) = (self.client, entry.to_owned());
         self.ledger.note(Event { client, entry, began, ended, act });
     }
 
     /// Returns the completion time and value of a successful result, or records the failure.
-    pub(crate) fn answered<T, E>(
+    pub(crate) fn record_result<T, E>(
         &self,
         began: u64,
-        answer: Result<T, E>,
-        why: impl Fn(E) -> Why,
+        result: Result<T, E>,
+        why: impl Fn(E) -> FailureCause,
     ) -> Option<(u64, T)> {
-        match answer {
-            Ok(answer) => Some((self.ledger.now(), answer)),
+        match result {
+            Ok(result) => Some((self.ledger.now(), result)),
             Err(error) => {
-                self.ledger.fail(Failed { client: self.client, began, why: why(error) });
+                self.ledger.fail(FailedOp { client: self.client, began, why: why(error) });
                 None
             }
         }

@@ -14,10 +14,10 @@ pub(crate) fn scrape(address: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     let request = "GET /metrics HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    response
 }
 
 /// The value of a metric, by its name and labels as they are printed.
@@ -33,21 +33,21 @@ fn events(cluster: &Cluster, process: &str) -> Vec<Value> {
 }
 
 #[test]
-fn every_call_is_counted_and_written_down() {
+fn every_call_is_counted_and_audited() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
-    let founded: Value =
+    let cluster_json: Value =
         serde_json::from_slice(&std::fs::read(cluster.cluster_dir().join("cluster.json")).unwrap())
             .unwrap();
     let health = |name: &str| {
-        let processes = founded["processes"].as_array().unwrap();
+        let processes = cluster_json["processes"].as_array().unwrap();
         let process = processes.iter().find(|process| process["name"] == name).unwrap();
         process["health"].as_str().unwrap().to_owned()
     };
     // Rejection counters are exported before the first rejection.
     let before = scrape(&health("gateway"));
-    let refused = "coffer_refused_total{reason=\"SESSION_PROOF_INVALID\"}";
-    assert_eq!(metric(&before, refused), Some(0.0));
+    let rejections = "coffer_refused_total{reason=\"SESSION_PROOF_INVALID\"}";
+    assert_eq!(metric(&before, rejections), Some(0.0));
 
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let file = work.join("file");
@@ -65,7 +65,7 @@ fn every_call_is_counted_and_written_down() {
     });
 
     let after = scrape(&health("gateway"));
-    assert_eq!(metric(&after, refused), Some(1.0));
+    assert_eq!(metric(&after, rejections), Some(1.0));
     let puts = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"PutChunks\",grpc_service=\"coffer.v1.ChunkService\",grpc_type=\"unary\"}";
     assert!(metric(&after, puts) > Some(0.0), "{after}");
     wait_for("every node to count its chunks", || {
@@ -77,28 +77,28 @@ fn every_call_is_counted_and_written_down() {
     .unwrap();
 
     // Audit events record the caller, address, object, decision and reason.
-    let of_method = |process: &str, method: &str| -> Vec<Value> {
+    let events_of_method = |process: &str, method: &str| -> Vec<Value> {
         let all = events(&cluster, process).into_iter();
         all.filter(|event| event["method"] == method).collect()
     };
     // A slow node may have got its replicas through repair instead.
     let stored = || -> Vec<Value> {
         let nodes = ["storage-1", "storage-2", "storage-3"].iter();
-        nodes.flat_map(|node| of_method(node, "/coffer.v1.ChunkService/PutChunks")).collect()
+        nodes.flat_map(|node| events_of_method(node, "/coffer.v1.ChunkService/PutChunks")).collect()
     };
     wait_for("the audit logs to be written", || {
-        let denied = of_method("gateway", "/coffer.v1.DirectoryService/Read");
+        let denied = events_of_method("gateway", "/coffer.v1.DirectoryService/Read");
         let denied = denied.iter().any(|event| event["decision"] == "denied");
         Ok((denied && !stored().is_empty()).then_some(()))
     })
     .unwrap();
-    let reads = of_method("gateway", "/coffer.v1.DirectoryService/Read");
+    let reads = events_of_method("gateway", "/coffer.v1.DirectoryService/Read");
     let denied: Vec<&Value> = reads.iter().filter(|event| event["decision"] == "denied").collect();
     assert_eq!(denied.len(), 1);
     assert!(reads.len() > 1);
     assert_eq!(denied[0]["reason"], "SESSION_PROOF_INVALID");
     // Users sometimes type a password as their name, so the gateway does not log login names.
-    let logins = of_method("gateway", "/coffer.v1.LoginService/StartLogin");
+    let logins = events_of_method("gateway", "/coffer.v1.LoginService/StartLogin");
     assert!(logins.iter().all(|event| event["object"].is_null()) && !logins.is_empty());
     assert!(denied[0]["from"].as_str().unwrap().starts_with("127.0.0.1:"));
     let stored = stored();

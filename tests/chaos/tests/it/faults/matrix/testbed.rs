@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use anyhow::{Context, Result, bail, ensure};
-use coffer_chaos::faults::{Machine, Panel, Settings};
+use coffer_chaos::faults::{Machine, FaultControl, Settings};
 use coffer_chaos::{Build, Cluster, password, wait_for};
 use coffer_client::{ChunkRoute, Session, SessionFile, StateDir};
 use coffer_proto::v1::GetStatusResponse;
@@ -19,9 +19,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::custody::{self, Custody};
+use super::custody::{self, FilesApiClient};
 use super::damage::Damage;
-use super::fault::VOLUME;
+use super::fault::EXIT_VOLUME;
 use super::ledger::Ledger;
 use super::net::{Net, PROXY};
 use crate::api::encrypted::channel;
@@ -38,16 +38,16 @@ const SETTINGS: [(&str, &str); 6] = [
 /// tmpfs options for volumes that a test fills.
 const SMALL_VOLUME: &str = "size=1g,mode=0700";
 /// Deadline for recovery, allowing for a busy machine.
-const GREEN_WITHIN: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time until the members have a fresh report from a restarted process.
-const HEARD_AFTER: Duration = Duration::from_secs(8);
+const REPORT_DELAY: Duration = Duration::from_secs(8);
 /// Timeout of a status call.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Limit on restarts. A start can fail if another socket briefly holds the port.
 const STARTS_MAX: usize = 20;
 /// Part of the fault message of a storage node that rejects writes until it is restarted.
-const WANTS_A_START: &str = "until it is restarted";
+const NEEDS_RESTART: &str = "until it is restarted";
 
 /// One process of the cluster.
 #[derive(Clone, Debug)]
@@ -59,13 +59,13 @@ pub(crate) struct Process {
     pub(crate) port: u16,
 }
 
-pub(crate) struct Stage {
+pub(crate) struct Testbed {
     pub(crate) cluster: Cluster,
     pub(crate) runtime: Runtime,
     pub(crate) net: Net,
     pub(crate) processes: Vec<Process>,
     machine: Machine,
-    founded: TempDir,
+    initial_state: TempDir,
     session: (TempDir, SessionFile),
     /// The session token of bob, who is in gateway custody.
     token: String,
@@ -76,15 +76,15 @@ pub(crate) struct Stage {
     restarted: RefCell<BTreeMap<String, Instant>>,
 }
 
-impl Stage {
+impl Testbed {
     /// Bootstraps the cluster, and leaves it stopped.
-    pub(crate) fn found(scrub_every: &str) -> Result<Self> {
+    pub(crate) fn bootstrap(scrub_every: &str) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let settings = [&SETTINGS[..], &[("COFFER_STORAGE__SCRUB_EVERY", scrub_every)]].concat();
-        let mut cluster = Cluster::start_set(0, &settings)?;
+        let mut cluster = Cluster::start_with_env(0, &settings)?;
         let processes = processes(&cluster)?;
-        let hidden = tempfile::Builder::new().prefix("coffer-chaos").tempdir_in("/dev/shm")?;
-        let file = SessionFile::at(hidden.path().join("sessions").join("alice"));
+        let session_dir = tempfile::Builder::new().prefix("coffer-chaos").tempdir_in("/dev/shm")?;
+        let file = SessionFile::at(session_dir.path().join("sessions").join("alice"));
         cluster.coffer("alice", &["register", "alice"])?;
         runtime.block_on(async {
             let engine = cluster.engine("founder").await?;
@@ -92,7 +92,7 @@ impl Stage {
             let gateway = processes.iter().find(|it| it.name == "gateway");
             let gateway = gateway.context("the cluster has a gateway")?;
             state.reach(&format!("{PROXY}:{}", gateway.port), Some("127.0.0.1"));
-            let session = Session::resume(file_state(&file, &state)?, &StateDir::in_memory())?;
+            let session = Session::resume(clone_state(&file, &state)?, &StateDir::in_memory())?;
             drop(state);
             session.save_watermarks().await?;
             anyhow::Ok(())
@@ -102,8 +102,8 @@ impl Stage {
         // The workload's directory is part of the initial state.
         cluster.coffer("alice", &["mkdir", "/alice/w"])?;
         cluster.stop()?;
-        let founded = tempfile::Builder::new().prefix("coffer-founded").tempdir()?;
-        copy(&cluster.cluster_dir(), founded.path())?;
+        let initial_state = tempfile::Builder::new().prefix("coffer-founded").tempdir()?;
+        copy(&cluster.cluster_dir(), initial_state.path())?;
         let ports: Vec<u16> = processes.iter().map(|it| it.port).collect();
         let net = runtime.block_on(Net::start(&ports))?;
         Ok(Self {
@@ -112,8 +112,8 @@ impl Stage {
             net,
             processes,
             machine: Machine::new()?,
-            founded,
-            session: (hidden, file),
+            initial_state,
+            session: (session_dir, file),
             token,
             mounted: Vec::new(),
             damaged: RefCell::default(),
@@ -129,7 +129,7 @@ impl Stage {
     /// Resets the cluster and starts it. The processes in `small` get volumes that can be filled.
     pub(crate) fn set_up(&mut self, small: &[String]) -> Result<()> {
         self.clear()?;
-        copy(self.founded.path(), &self.cluster.cluster_dir())?;
+        copy(self.initial_state.path(), &self.cluster.cluster_dir())?;
         for name in small {
             let volume = self.volume(name);
             let aside = volume.with_extension("aside");
@@ -141,22 +141,22 @@ impl Stage {
             fs::remove_dir_all(&aside)?;
         }
         for process in self.processes.clone() {
-            let panel = Panel::make(&self.folder(&process.name).join("faults"))?;
-            panel.connects_as(u8::try_from(process.number)?)?;
+            let control = FaultControl::make(&self.folder(&process.name).join("faults"))?;
+            control.set_source_address(u8::try_from(process.number)?)?;
             self.start(&process.name)?;
         }
-        self.wait_until_green()?;
+        self.wait_until_healthy()?;
         Ok(())
     }
 
     /// Kills all processes and removes their data.
     pub(crate) fn clear(&mut self) -> Result<()> {
-        self.net.mend();
+        self.net.heal();
         self.damaged.take();
         self.restarted.take();
         for process in &self.processes {
-            if self.cluster.is_own(&process.name) {
-                self.cluster.end_process(&process.name)?;
+            if self.cluster.is_child(&process.name) {
+                self.cluster.kill_child(&process.name)?;
             }
         }
         for volume in self.mounted.drain(..) {
@@ -184,16 +184,16 @@ impl Stage {
         self.folder(name).join("data")
     }
 
-    pub(crate) fn panel(&self, name: &str) -> Result<Panel> {
-        Panel::at(&self.folder(name).join("faults"))
+    pub(crate) fn panel(&self, name: &str) -> Result<FaultControl> {
+        FaultControl::at(&self.folder(name).join("faults"))
     }
 
     fn settings(&self) -> Settings {
-        self.machine.of_servers()
+        self.machine.server_env()
     }
 
     pub(crate) fn start(&self, name: &str) -> Result<()> {
-        self.cluster.start_process_in(name, Build::This, &self.settings())
+        self.cluster.start_process_with_env(name, Build::This, &self.settings())
     }
 
     /// Remembers a corruption, to undo it if the process later rejects its volume.
@@ -202,58 +202,58 @@ impl Stage {
     }
 
     /// Restarts every process that has exited or reports that it needs a restart.
-    fn revive(&self, status: Option<&GetStatusResponse>) -> Result<Vec<String>> {
-        let mut revived = Vec::new();
+    fn restart_failed(&self, status: Option<&GetStatusResponse>) -> Result<Vec<String>> {
+        let mut restarted = Vec::new();
         for process in &self.processes {
             let name = &process.name;
             let node = status.and_then(|it| it.nodes.iter().find(|it| it.id == process.id));
-            let wants_a_start = node.is_some_and(|it| it.fault.contains(WANTS_A_START));
-            if wants_a_start && !self.is_told(name) && self.cluster.is_own(name) {
-                self.cluster.end_process(name)?;
+            let needs_restart = node.is_some_and(|it| it.fault.contains(NEEDS_RESTART));
+            if needs_restart && !self.was_just_restarted(name) && self.cluster.is_child(name) {
+                self.cluster.kill_child(name)?;
                 self.restarted.borrow_mut().insert(name.clone(), Instant::now());
             }
-            let ended = match self.cluster.is_own(name) {
+            let ended = match self.cluster.is_child(name) {
                 true => self.cluster.ended(name)?.map(|status| status.code()),
                 false => Some(None),
             };
             let Some(code) = ended else { continue };
-            if code == Some(VOLUME) {
+            if code == Some(EXIT_VOLUME) {
                 for (_, damage) in self.damaged.borrow().iter().filter(|it| it.0 == *name) {
                     println!("  {name} refuses its volume: {} is put back", damage.path.display());
                     damage.undo()?;
                 }
             }
             self.start(name)?;
-            revived.push(name.clone());
+            restarted.push(name.clone());
         }
-        Ok(revived)
+        Ok(restarted)
     }
 
     /// Whether it was restarted so recently that the status may still show its old fault.
-    fn is_told(&self, name: &str) -> bool {
-        self.restarted.borrow().get(name).is_some_and(|it| it.elapsed() < HEARD_AFTER)
+    fn was_just_restarted(&self, name: &str) -> bool {
+        self.restarted.borrow().get(name).is_some_and(|it| it.elapsed() < REPORT_DELAY)
     }
 
     /// A session of alice through the proxies, with its own state directory and this chunk route.
     pub(crate) fn session(&self, client: &str, path: ChunkRoute) -> Result<Session> {
         let state = self.session.1.load()?;
-        let memory = self.cluster.work_dir()?.join(client);
+        let state_dir = self.cluster.work_dir()?.join(client);
         let _context = self.runtime.enter();
-        Ok(Session::resume_with_route(state, &StateDir::at(memory), path)?)
+        Ok(Session::resume_with_route(state, &StateDir::at(state_dir), path)?)
     }
 
     /// A files API client for bob, through the proxies.
-    pub(crate) fn custody(&self, client: usize, ledger: &Arc<Ledger>) -> Custody {
+    pub(crate) fn custody(&self, client: usize, ledger: &Arc<Ledger>) -> FilesApiClient {
         let _context = self.runtime.enter();
         let address = format!("{PROXY}:{}", self.process("gateway").port);
         let channel = channel(&self.cluster, &address);
-        Custody::new(channel, self.token.clone(), client, ledger)
+        FilesApiClient::new(channel, self.token.clone(), client, ledger)
     }
 
     /// The cluster's status, with a short timeout.
     fn status(&self, session: &Session) -> Result<GetStatusResponse> {
-        let asked = async { tokio::time::timeout(ANSWER_WITHIN, session.status()).await };
-        Ok(self.runtime.block_on(asked).context("the status call timed out")??)
+        let request = async { tokio::time::timeout(STATUS_TIMEOUT, session.status()).await };
+        Ok(self.runtime.block_on(request).context("the status call timed out")??)
     }
 
     /// The process that leads the metadata group.
@@ -268,26 +268,26 @@ impl Stage {
     }
 
     /// Waits until the cluster is healthy, restarting processes that exit. Returns the time taken.
-    pub(crate) fn wait_until_green(&self) -> Result<Duration> {
+    pub(crate) fn wait_until_healthy(&self) -> Result<Duration> {
         let began = Instant::now();
         let session = self.session("watcher", ChunkRoute::Gateway)?;
-        let mut starts = self.revive(None)?.len();
+        let mut starts = self.restart_failed(None)?.len();
         loop {
             let status = self.status(&session);
             let why = match &status {
-                Ok(status) => match not_green(status) {
+                Ok(status) => match health_problem(status) {
                     None => return Ok(began.elapsed()),
                     Some(why) => why,
                 },
                 Err(error) => format!("{error:#}"),
             };
-            if began.elapsed() > GREEN_WITHIN {
-                bail!("not green after {} s: {why}\n{}", GREEN_WITHIN.as_secs(), self.logs());
+            if began.elapsed() > RECOVERY_TIMEOUT {
+                bail!("not green after {} s: {why}\n{}", RECOVERY_TIMEOUT.as_secs(), self.logs());
             }
-            let revived = self.revive(status.as_ref().ok())?;
-            starts += revived.len();
-            ensure!(starts <= STARTS_MAX, "{revived:?} keep exiting: {why}\n{}", self.logs());
-            std::thread::sleep(LOOK_EVERY);
+            let restarted = self.restart_failed(status.as_ref().ok())?;
+            starts += restarted.len();
+            ensure!(starts <= STARTS_MAX, "{restarted:?} keep exiting: {why}\n{}", self.logs());
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -307,7 +307,7 @@ impl Stage {
     }
 }
 
-impl Drop for Stage {
+impl Drop for Testbed {
     fn drop(&mut self) {
         // The directories are removed with the cluster, but mounts must be undone.
         let _ = self.clear();
@@ -315,7 +315,7 @@ impl Drop for Stage {
 }
 
 /// The reason why the cluster is unhealthy, if it is.
-fn not_green(status: &GetStatusResponse) -> Option<String> {
+fn health_problem(status: &GetStatusResponse) -> Option<String> {
     if !status.members.iter().any(|it| it.leader) {
         return Some("there is no leader".to_owned());
     }
@@ -334,7 +334,7 @@ fn not_green(status: &GetStatusResponse) -> Option<String> {
 }
 
 /// Clones a session state by saving and reloading it, because each session consumes one.
-fn file_state(
+fn clone_state(
     file: &SessionFile,
     state: &coffer_client::SessionState,
 ) -> Result<coffer_client::SessionState> {
@@ -344,8 +344,8 @@ fn file_state(
 
 fn processes(cluster: &Cluster) -> Result<Vec<Process>> {
     let text = fs::read(cluster.cluster_dir().join("cluster.json"))?;
-    let founded: Value = serde_json::from_slice(&text)?;
-    let listed = founded["processes"].as_array().context("cluster.json lists processes")?;
+    let cluster_json: Value = serde_json::from_slice(&text)?;
+    let listed = cluster_json["processes"].as_array().context("cluster.json lists processes")?;
     let process = |(number, it): (usize, &Value)| {
         let text = |key: &str| it[key].as_str().unwrap_or_default().to_owned();
         let address: std::net::SocketAddr = text("address").parse()?;
@@ -366,7 +366,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 fn run(program: &str, args: &[&str]) -> Result<()> {
     let output = Command::new(program).args(args).output()?;
-    let told = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} {args:?}: {told}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program} {args:?}: {stderr}");
     Ok(())
 }

@@ -17,9 +17,9 @@ use crate::api::files::{register, with_token};
 
 /// The authentication that a gateway requires for an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Door {
+enum RequiredAuth {
     /// None.
-    Open,
+    Anonymous,
     /// A signature or password proof in the message. An empty message has neither.
     Signed,
     /// A proof of an open session.
@@ -30,58 +30,58 @@ enum Door {
     /// A bearer token.
     Token,
     /// Not served: the RPC is internal to the cluster.
-    Closed,
+    Internal,
 }
 
-const DOORS: &[(Door, &str, &[&str])] = &[
-    (Door::Open, "grpc.health.v1.Health", &["Check"]),
-    (Door::Open, "coffer.v1.ClusterService", &["GetDescriptor", "GetStatus", "GetHealth"]),
-    (Door::Open, "coffer.v1.AccountService", &["GetLoginOptions"]),
-    (Door::Signed, "coffer.v1.AccountService", &["Recover"]),
-    (Door::Token, "coffer.v1.AccountService", &["GetAccount", "ListSessions", "EndSession"]),
+const REQUIRED_AUTH: &[(RequiredAuth, &str, &[&str])] = &[
+    (RequiredAuth::Anonymous, "grpc.health.v1.Health", &["Check"]),
+    (RequiredAuth::Anonymous, "coffer.v1.ClusterService", &["GetDescriptor", "GetStatus", "GetHealth"]),
+    (RequiredAuth::Anonymous, "coffer.v1.AccountService", &["GetLoginOptions"]),
+    (RequiredAuth::Signed, "coffer.v1.AccountService", &["Recover"]),
+    (RequiredAuth::Token, "coffer.v1.AccountService", &["GetAccount", "ListSessions", "EndSession"]),
     // Only `coffer console` implements it.
-    (Door::Closed, "coffer.v1.AccountService", &["OpenConsole"]),
+    (RequiredAuth::Internal, "coffer.v1.AccountService", &["OpenConsole"]),
     (
-        Door::Token,
+        RequiredAuth::Token,
         "coffer.v1.TransferService",
         &["CreateDownload", "ListTransfers", "CancelTransfer"],
     ),
     (
-        Door::Signed,
+        RequiredAuth::Signed,
         "coffer.v1.LoginService",
         &["StartRegistration", "StartLogin", "FinishLogin", "GetKeyring", "GetSealedSession"],
     ),
     (
-        Door::Signed,
+        RequiredAuth::Signed,
         "coffer.v1.AdminService",
         &["ChangeDescriptor", "ChangeLayout", "GiveOrder", "FindHome", "ListUsers"],
     ),
-    (Door::Signed, "coffer.v1.DirectoryService", &["Submit", "Ask"]),
-    (Door::Signed, "coffer.v1.FilesService", &["Register", "Login"]),
+    (RequiredAuth::Signed, "coffer.v1.DirectoryService", &["Submit", "Ask"]),
+    (RequiredAuth::Signed, "coffer.v1.FilesService", &["Register", "Login"]),
     (
-        Door::Session,
+        RequiredAuth::Session,
         "coffer.v1.DirectoryService",
         &["Read", "List", "ListVersions", "IssueWriteTicket"],
     ),
     (
-        Door::Session,
+        RequiredAuth::Session,
         "coffer.v1.AuditService",
         &["ListEvents", "ListFindings", "WatchFile", "ReportFinding"],
     ),
-    (Door::Signed, "coffer.v1.AuditService", &["ExpectFinding", "ListWatchedFiles", "UnwatchFile"]),
+    (RequiredAuth::Signed, "coffer.v1.AuditService", &["ExpectFinding", "ListWatchedFiles", "UnwatchFile"]),
     (
-        Door::Session,
+        RequiredAuth::Session,
         "coffer.v1.PeersService",
         &["Heartbeat", "ListPeers", "WatchPeers", "FindSources", "CheckSessions", "Notify"],
     ),
     (
-        Door::Token,
+        RequiredAuth::Token,
         "coffer.v1.PeersService",
         &["Publish", "Unpublish", "Search", "SendMessage", "ListMessages", "MarkRead"],
     ),
-    (Door::Ticket, "coffer.v1.ChunkService", &["PutChunks", "GetChunks", "RenewReceipts"]),
+    (RequiredAuth::Ticket, "coffer.v1.ChunkService", &["PutChunks", "GetChunks", "RenewReceipts"]),
     (
-        Door::Token,
+        RequiredAuth::Token,
         "coffer.v1.FilesService",
         &[
             "Logout",
@@ -114,7 +114,7 @@ const DOORS: &[(Door, &str, &[&str])] = &[
         ],
     ),
     (
-        Door::Token,
+        RequiredAuth::Token,
         "coffer.v1.PermissionsService",
         &[
             "Share",
@@ -132,11 +132,11 @@ const DOORS: &[(Door, &str, &[&str])] = &[
             "AcceptKey",
         ],
     ),
-    (Door::Closed, "coffer.internal.v1.AuthorityService", &["Enrol"]),
-    (Door::Closed, "coffer.internal.v1.SiblingService", &["PullChunks", "RestoreChunks"]),
-    (Door::Closed, "coffer.internal.v1.BackupService", &["ReadMetadata", "ListChunks"]),
+    (RequiredAuth::Internal, "coffer.internal.v1.AuthorityService", &["Enrol"]),
+    (RequiredAuth::Internal, "coffer.internal.v1.SiblingService", &["PullChunks", "RestoreChunks"]),
+    (RequiredAuth::Internal, "coffer.internal.v1.BackupService", &["ReadMetadata", "ListChunks"]),
     (
-        Door::Closed,
+        RequiredAuth::Internal,
         "coffer.internal.v1.MemberService",
         &[
             "Append",
@@ -157,10 +157,10 @@ const DOORS: &[(Door, &str, &[&str])] = &[
             "TakeLead",
         ],
     ),
-    (Door::Closed, "coffer.internal.v1.AuditSyncService", &["FlushEvents", "ExchangeRecords"]),
-    (Door::Closed, "coffer.internal.v1.JoinService", &["FindSeat", "Join", "Announce"]),
-    (Door::Closed, "coffer.internal.v1.NewcomerService", &["Describe"]),
-    (Door::Closed, "coffer.internal.v1.SnapshotService", &["StreamSnapshot", "HashState"]),
+    (RequiredAuth::Internal, "coffer.internal.v1.AuditSyncService", &["FlushEvents", "ExchangeRecords"]),
+    (RequiredAuth::Internal, "coffer.internal.v1.JoinService", &["FindSeat", "Join", "Announce"]),
+    (RequiredAuth::Internal, "coffer.internal.v1.NewcomerService", &["Describe"]),
+    (RequiredAuth::Internal, "coffer.internal.v1.SnapshotService", &["StreamSnapshot", "HashState"]),
 ];
 
 /// Makes a call with an empty message.
@@ -182,35 +182,35 @@ async fn closed_token(gateway: &Channel) -> String {
 }
 
 #[test]
-fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
-    let doors: BTreeMap<String, Door> = DOORS
+fn every_port_rejects_unauthenticated_calls() {
+    let auth_by_path: BTreeMap<String, RequiredAuth> = REQUIRED_AUTH
         .iter()
-        .flat_map(|(door, service, methods)| {
-            methods.iter().map(move |method| (format!("/{service}/{method}"), *door))
+        .flat_map(|(auth, service, methods)| {
+            methods.iter().map(move |method| (format!("/{service}/{method}"), *auth))
         })
         .collect();
     let methods = coffer_proto::methods();
-    let unknown: Vec<_> = methods.iter().filter(|(path, _)| !doors.contains_key(path)).collect();
+    let unknown: Vec<_> = methods.iter().filter(|(path, _)| !auth_by_path.contains_key(path)).collect();
     assert!(unknown.is_empty(), "add these calls to REQUIRED_AUTH: {unknown:?}");
-    assert_eq!(doors.len(), methods.len(), "REQUIRED_AUTH lists unknown calls");
+    assert_eq!(auth_by_path.len(), methods.len(), "REQUIRED_AUTH lists unknown calls");
 
     let cluster = Cluster::start().unwrap();
     let status: serde_json::Value =
         serde_json::from_str(&cluster.coffer("alice", &["status", "--json"]).unwrap()).unwrap();
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
-    let for_clients = text(&status["nodes"][0]["client_address"]);
-    let inside = [text(&status["members"][0]["address"]), text(&status["nodes"][0]["address"])];
+    let client_address = text(&status["nodes"][0]["client_address"]);
+    let internal_addresses = [text(&status["members"][0]["address"]), text(&status["nodes"][0]["address"])];
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let gateway = channel(&cluster, &cluster.address);
-        let node = channel(&cluster, &for_clients);
+        let node = channel(&cluster, &client_address);
         let id = cluster_id(&gateway).await;
-        let (key, elsewhere) = (SessionKey::generate(), ClusterId::from_bytes([1; 32]));
+        let (key, other_cluster) = (SessionKey::generate(), ClusterId::from_bytes([1; 32]));
         let proofs = [
             ("no proof", None),
             ("rubbish", Some(vec![7; 40])),
             ("the proof of a session nobody opened", Some(proof(&key, id, now_ms() + 50_000))),
-            ("a proof for another cluster", Some(proof(&key, elsewhere, now_ms() + 50_000))),
+            ("a proof for another cluster", Some(proof(&key, other_cluster, now_ms() + 50_000))),
         ];
         let request = |proof: &Option<Vec<u8>>| match proof {
             Some(proof) => with_proof((), proof),
@@ -218,46 +218,46 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
         };
         let closed = closed_token(&gateway).await;
 
-        for (path, door) in &doors {
+        for (path, auth) in &auth_by_path {
             for (what, proof) in &proofs {
-                let answer = call(&gateway, path, request(proof)).await;
-                let code = answer.as_ref().err().map_or(Code::Ok, Status::code);
-                let fits = match door {
-                    Door::Open => code != Code::Unimplemented,
-                    Door::Signed => !matches!(code, Code::Ok | Code::Unimplemented),
+                let result = call(&gateway, path, request(proof)).await;
+                let code = result.as_ref().err().map_or(Code::Ok, Status::code);
+                let is_expected = match auth {
+                    RequiredAuth::Anonymous => code != Code::Unimplemented,
+                    RequiredAuth::Signed => !matches!(code, Code::Ok | Code::Unimplemented),
                     // Request validation may come before authentication.
-                    Door::Session => {
+                    RequiredAuth::Session => {
                         matches!(code, Code::Unauthenticated | Code::InvalidArgument)
                     }
-                    Door::Token => code == Code::Unauthenticated,
-                    Door::Ticket => matches!(code, Code::Ok | Code::Unauthenticated),
-                    Door::Closed => code == Code::Unimplemented,
+                    RequiredAuth::Token => code == Code::Unauthenticated,
+                    RequiredAuth::Ticket => matches!(code, Code::Ok | Code::Unauthenticated),
+                    RequiredAuth::Internal => code == Code::Unimplemented,
                 };
-                assert!(fits, "{path} at the gateway with {what}: {answer:?}");
+                assert!(is_expected, "{path} at the gateway with {what}: {result:?}");
 
                 // A storage node's client port serves only chunk calls.
-                let answer = call(&node, path, request(proof)).await;
-                let code = answer.as_ref().err().map_or(Code::Ok, Status::code);
-                let fits = match path.split('/').nth(1) {
+                let result = call(&node, path, request(proof)).await;
+                let code = result.as_ref().err().map_or(Code::Ok, Status::code);
+                let is_expected = match path.split('/').nth(1) {
                     Some("coffer.v1.ChunkService") => {
                         matches!(code, Code::Unauthenticated | Code::PermissionDenied)
                     }
                     Some("grpc.health.v1.Health") => true,
                     _ => code == Code::Unimplemented,
                 };
-                assert!(fits, "{path} at a storage node with {what}: {answer:?}");
+                assert!(is_expected, "{path} at a storage node with {what}: {result:?}");
             }
-            if *door == Door::Token {
+            if *auth == RequiredAuth::Token {
                 for token in ["rubbish", &closed] {
-                    let refused = call(&gateway, path, with_token(token, ())).await.unwrap_err();
-                    assert_eq!(refused.code(), Code::Unauthenticated, "{path}: {refused:?}");
+                    let rejected = call(&gateway, path, with_token(token, ())).await.unwrap_err();
+                    assert_eq!(rejected.code(), Code::Unauthenticated, "{path}: {rejected:?}");
                 }
             }
             // Internal ports reject the TLS handshake without a client certificate.
-            for address in &inside {
-                let refused = call(&channel(&cluster, address), path, Request::new(())).await;
-                let refused = refused.unwrap_err();
-                assert!(!matches!(refused.code(), Code::Ok | Code::Unauthenticated), "{refused:?}");
+            for address in &internal_addresses {
+                let rejected = call(&channel(&cluster, address), path, Request::new(())).await;
+                let rejected = rejected.unwrap_err();
+                assert!(!matches!(rejected.code(), Code::Ok | Code::Unauthenticated), "{rejected:?}");
             }
         }
 
@@ -271,23 +271,23 @@ fn every_call_at_every_port_is_refused_to_who_has_no_right_to_it() {
             "/COFFER.V1.DIRECTORYSERVICE/READ",
             "/coffer.v1.ClusterService/../coffer.v1.DirectoryService/Read",
         ] {
-            let refused = call(&gateway, path, Request::new(())).await.unwrap_err();
-            assert_eq!(refused.code(), Code::Unimplemented, "{path}: {refused:?}");
+            let rejected = call(&gateway, path, Request::new(())).await.unwrap_err();
+            assert_eq!(rejected.code(), Code::Unimplemented, "{path}: {rejected:?}");
         }
     });
 
     // Every rejection at the gateway is in its audit log.
     let log = cluster.cluster_dir().join("gateway").join("audit.jsonl");
-    let refusable = doors.iter().filter(|(_, door)| !matches!(door, Door::Open | Door::Ticket));
-    let wanted: BTreeSet<&String> = refusable.map(|(path, _)| path).collect();
+    let protected = auth_by_path.iter().filter(|(_, auth)| !matches!(auth, RequiredAuth::Anonymous | RequiredAuth::Ticket));
+    let wanted: BTreeSet<&String> = protected.map(|(path, _)| path).collect();
     let found = coffer_chaos::wait_for("an audit event for each rejection", || {
         let text = std::fs::read_to_string(&log)?;
         let lines = text.lines().filter_map(|line| serde_json::from_str(line).ok());
-        let refused: BTreeSet<String> = lines
+        let rejected: BTreeSet<String> = lines
             .filter(|line: &serde_json::Value| line["decision"] != "allowed")
             .filter_map(|line| line["method"].as_str().map(str::to_owned))
             .collect();
-        Ok(wanted.iter().all(|path| refused.contains(*path)).then_some(()))
+        Ok(wanted.iter().all(|path| rejected.contains(*path)).then_some(()))
     });
     found.unwrap();
 }
