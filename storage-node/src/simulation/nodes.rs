@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_model::descriptor::{Descriptor, SignedDescriptor, StorageNode};
 use coffer_model::encoding::encode;
 use coffer_model::id::{ChunkId, ClusterId, MemberId, NodeId};
@@ -192,7 +192,7 @@ pub(super) struct Nodes {
     net: Arc<Net>,
     world: Arc<World>,
     tls: Arc<LiveTls>,
-    numbers: Numbers,
+    numbers: SeededRng,
     nodes: Vec<Node>,
     members: Vec<CancellationToken>,
     pub(super) poisoned: usize,
@@ -203,7 +203,7 @@ impl Nodes {
         files: &Arc<Files>,
         net: &Arc<Net>,
         world: &Arc<World>,
-        rng: Numbers,
+        rng: SeededRng,
     ) -> Self {
         let dir = work_dir();
         let nodes = (0..NODES).map(|number| Node {

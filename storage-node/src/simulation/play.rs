@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_metadata_core::Command;
 use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
@@ -96,7 +96,7 @@ struct Planned {
     fault: Fault,
 }
 
-fn some_nodes(rng: &mut Numbers, least: u64) -> BTreeSet<usize> {
+fn some_nodes(rng: &mut SeededRng, least: u64) -> BTreeSet<usize> {
     let count = least + rng.below(NODES as u64 + 1 - least);
     let mut nodes = BTreeSet::new();
     while (nodes.len() as u64) < count {
@@ -105,7 +105,7 @@ fn some_nodes(rng: &mut Numbers, least: u64) -> BTreeSet<usize> {
     nodes
 }
 
-fn plan(length: &Length, rng: &mut Numbers) -> Vec<Planned> {
+fn plan(length: &Length, rng: &mut SeededRng) -> Vec<Planned> {
     let ms = Duration::from_millis;
     let mut at = ms(300);
     let count = 1 + rng.below(length.faults_max);
@@ -118,7 +118,7 @@ fn plan(length: &Length, rng: &mut Numbers) -> Vec<Planned> {
         .collect()
 }
 
-fn fault(rng: &mut Numbers) -> Fault {
+fn fault(rng: &mut SeededRng) -> Fault {
     let node = usize::try_from(rng.below(NODES as u64)).unwrap();
     let member = usize::try_from(rng.below(MEMBERS as u64)).unwrap();
     let mut coin = || rng.below(2) == 0;
@@ -196,7 +196,7 @@ pub(super) fn play(files: &Arc<Files>, script: &Script) -> Verdict {
     let runtime = seeded_runtime(script.seed).start_paused(true).build().unwrap();
     let verdict = runtime.block_on(async {
         BEGAN.set(Some(Instant::now()));
-        let mut rng = Numbers::of(script.seed);
+        let mut rng = SeededRng::of(script.seed);
         let net = Net::new(rng.split(), files.peers());
         let first = files.storage_nodes(&some_nodes(&mut rng, LAYOUT_NODES_MIN));
         let descriptor = files.descriptor.clone();
@@ -241,7 +241,7 @@ struct Run {
 }
 
 impl Run {
-    async fn execute(&mut self, script: &Script, rng: &mut Numbers) -> Result<(), String> {
+    async fn execute(&mut self, script: &Script, rng: &mut SeededRng) -> Result<(), String> {
         for node in 0..NODES {
             self.nodes.start(node).await?;
         }
@@ -284,7 +284,7 @@ impl Run {
 
     /// Rolls the members back to older or empty volumes while nodes restart. No chunk that the newest log references
     /// may be deleted before that log returns.
-    async fn roll_back(&mut self, rng: &mut Numbers) -> Result<(), String> {
+    async fn roll_back(&mut self, rng: &mut SeededRng) -> Result<(), String> {
         // Let the nodes see the current log.
         sleep(Duration::from_secs(5)).await;
         let own = self.nodes.assigned_replicas();

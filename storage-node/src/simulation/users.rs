@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_metadata_core::{Command, Reply};
 use coffer_model::SUITE;
 use coffer_model::bundle::{Author, Header, OpSlots, Payloads, Submission};
@@ -62,7 +62,7 @@ pub(super) struct User {
     number: usize,
     world: Arc<World>,
     origin: Origin,
-    numbers: Numbers,
+    numbers: SeededRng,
     identity: Key,
     session: Key,
     certificate: Certificate,
@@ -73,7 +73,7 @@ pub(super) struct User {
 }
 
 impl User {
-    pub(super) fn new(number: usize, world: &Arc<World>, net: &Arc<Net>, numbers: Numbers) -> Self {
+    pub(super) fn new(number: usize, world: &Arc<World>, net: &Arc<Net>, numbers: SeededRng) -> Self {
         let key = |what: u8| Key::of(what + u8::try_from(number).unwrap());
         let (identity, session) = (key(0x60), key(0x70));
         let issued = LogTime::from_unix_ms(now());

@@ -34,7 +34,7 @@ pub enum Act {
     /// Cleared the name: a remove, or a rename away from it.
     Remove {
         /// Whether the name existed; `None` if there was no response.
-        was_there: Option<bool>,
+        existed: Option<bool>,
     },
     /// Observed a value or its absence, through content, attributes or a listing.
     Read(Option<u64>),
@@ -111,18 +111,18 @@ fn check_values(events: &[&Event]) -> Option<Broken> {
 
 /// A search state: the linearized operations as a bit set, and the resulting value.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Point {
+struct SearchState {
     done: Vec<u64>,
-    holds: Option<u64>,
+    value: Option<u64>,
 }
 
-impl Point {
+impl SearchState {
     fn is_done(&self, number: usize) -> bool {
         self.done[number / 64] >> (number % 64) & 1 == 1
     }
 
-    fn after(&self, number: usize, holds: Option<u64>) -> Self {
-        let mut next = Self { done: self.done.clone(), holds };
+    fn after(&self, number: usize, current: Option<u64>) -> Self {
+        let mut next = Self { done: self.done.clone(), value: current };
         next.done[number / 64] |= 1 << (number % 64);
         next
     }
@@ -133,14 +133,14 @@ impl Point {
 }
 
 /// The value after an operation; `None` if the operation cannot come next.
-fn step(holds: Option<u64>, act: Act) -> Option<Option<u64>> {
+fn step(current: Option<u64>, act: Act) -> Option<Option<u64>> {
     match act {
         Act::Write(value) => Some(Some(value)),
-        Act::Remove { was_there: None } => Some(None),
-        Act::Remove { was_there: Some(was_there) } => {
-            (was_there == holds.is_some()).then_some(None)
+        Act::Remove { existed: None } => Some(None),
+        Act::Remove { existed: Some(existed) } => {
+            (existed == current.is_some()).then_some(None)
         }
-        Act::Read(seen) => (seen == holds).then_some(holds),
+        Act::Read(seen) => (seen == current).then_some(current),
         Act::WrongBytes => None,
     }
 }
@@ -161,11 +161,11 @@ impl History<'_> {
 
     /// The operations that may come next: no remaining one ended before they began. Unobserved operations are
     /// interchangeable, so only the first that changes whether the name exists is included.
-    fn next(&self, point: &Point) -> Vec<usize> {
+    fn next(&self, state: &SearchState) -> Vec<usize> {
         let (mut found, mut first_end) = (Vec::new(), u64::MAX);
         let mut has_unseen = false;
         for (number, event) in self.events.iter().enumerate() {
-            if point.is_done(number) {
+            if state.is_done(number) {
                 continue;
             }
             if event.began > first_end {
@@ -173,7 +173,7 @@ impl History<'_> {
             }
             first_end = first_end.min(event.ended.unwrap_or(u64::MAX));
             if self.is_unseen(number) {
-                let changes = point.holds.is_none() == matches!(event.act, Act::Write(_));
+                let changes = state.value.is_none() == matches!(event.act, Act::Write(_));
                 if has_unseen || !changes {
                     continue;
                 }
@@ -193,7 +193,7 @@ fn order(mut events: Vec<&Event>) -> Option<Broken> {
     events.retain(|event| event.ended.is_some() || !matches!(event.act, Act::Read(_)));
     events.sort_by_key(|event| event.began);
     let needed = events.iter().filter(|event| event.ended.is_some()).count();
-    let begin = Point { done: vec![0; events.len() / 64 + 1], holds: None };
+    let begin = SearchState { done: vec![0; events.len() / 64 + 1], value: None };
     let (mut open, mut known) = (vec![begin.clone()], HashSet::from([begin.clone()]));
     let (mut furthest, mut furthest_count) = (begin, 0);
     let value_seen = |event: &&Event| match event.act {
@@ -203,30 +203,30 @@ fn order(mut events: Vec<&Event>) -> Option<Broken> {
     let seen = events.iter().filter_map(value_seen).collect();
     let history = History { events, seen };
     let events = &history.events;
-    while let Some(point) = open.pop() {
-        let is_ended = |number: &usize| point.is_done(*number) && events[*number].ended.is_some();
+    while let Some(state) = open.pop() {
+        let is_ended = |number: &usize| state.is_done(*number) && events[*number].ended.is_some();
         if (0..events.len()).filter(is_ended).count() == needed {
             return None;
         }
-        if point.count() > furthest_count {
-            (furthest, furthest_count) = (point.clone(), point.count());
+        if state.count() > furthest_count {
+            (furthest, furthest_count) = (state.clone(), state.count());
         }
         if known.len() > STATES_MAX {
             return Some(Broken::Undecided { entry: events[0].entry.clone() });
         }
-        let candidates = history.next(&point);
-        let leads_to = |number: &usize| step(point.holds, events[*number].act);
-        let is_still = |number: &&usize| {
+        let candidates = history.next(&state);
+        let leads_to = |number: &usize| step(state.value, events[*number].act);
+        let is_no_op = |number: &&usize| {
             events[**number].ended.is_some()
-                && leads_to(number) == Some(point.holds)
-                && !matches!(events[**number].act, Act::Write(_) | Act::Remove { was_there: None })
+                && leads_to(number) == Some(state.value)
+                && !matches!(events[**number].act, Act::Write(_) | Act::Remove { existed: None })
         };
-        let still = candidates.iter().find(is_still).copied();
-        let tried = still.map_or(candidates, |number| vec![number]);
+        let no_op = candidates.iter().find(is_no_op).copied();
+        let tried = no_op.map_or(candidates, |number| vec![number]);
         // The last one pushed is the first one tried.
         for number in tried.into_iter().rev() {
-            if let Some(holds) = leads_to(&number) {
-                let after = point.after(number, holds);
+            if let Some(current) = leads_to(&number) {
+                let after = state.after(number, current);
                 if known.insert(after.clone()) {
                     open.push(after);
                 }
@@ -237,16 +237,16 @@ fn order(mut events: Vec<&Event>) -> Option<Broken> {
 }
 
 /// Classifies the violation from the operation that must come next but does not fit.
-fn explain(point: &Point, history: &History<'_>) -> Broken {
-    let (candidates, events) = (history.next(point), &history.events);
-    let does_not_fit = |number: &&usize| step(point.holds, events[**number].act).is_none();
+fn explain(state: &SearchState, history: &History<'_>) -> Broken {
+    let (candidates, events) = (history.next(state), &history.events);
+    let does_not_fit = |number: &&usize| step(state.value, events[**number].act).is_none();
     let number = candidates.iter().find(does_not_fit).or(candidates.first()).copied().unwrap_or(0);
     let event = events[number].clone();
     let is_change = |it: &&&Event| matches!(it.act, Act::Write(_) | Act::Remove { .. });
     let is_over = |it: &Event| it.ended.is_some_and(|ended| ended < event.began);
     let is_after_all = events.iter().filter(is_change).all(|it| is_over(it));
-    match (event.act, point.holds) {
-        (Act::Read(None) | Act::Remove { was_there: Some(false) }, Some(_)) => Broken::Lost(event),
+    match (event.act, state.value) {
+        (Act::Read(None) | Act::Remove { existed: Some(false) }, Some(_)) => Broken::Lost(event),
         (Act::Read(Some(_)), Some(_)) if is_after_all => Broken::Lost(event),
         (Act::Read(Some(_)), Some(_)) => Broken::Stale(event),
         (Act::Read(Some(_)), None) => Broken::Resurrected(event),
@@ -262,24 +262,24 @@ mod tests {
         Event { client, entry: "name".to_owned(), began, ended: ended.into(), act }
     }
 
-    const REMOVED: Act = Act::Remove { was_there: Some(true) };
-    const WAS_NOT_THERE: Act = Act::Remove { was_there: Some(false) };
-    const PERHAPS_REMOVED: Act = Act::Remove { was_there: None };
+    const REMOVED: Act = Act::Remove { existed: Some(true) };
+    const WAS_ABSENT: Act = Act::Remove { existed: Some(false) };
+    const PERHAPS_REMOVED: Act = Act::Remove { existed: None };
 
     #[test]
     fn good_histories_pass() {
-        let one_after_the_other = [
+        let sequential = [
             event(0, 0, 1, Act::Read(None)),
             event(0, 2, 3, Act::Write(10)),
             event(1, 4, 5, Act::Read(Some(10))),
             event(1, 6, 7, REMOVED),
             event(2, 8, 9, Act::Read(None)),
-            event(2, 10, 11, WAS_NOT_THERE),
+            event(2, 10, 11, WAS_ABSENT),
             event(2, 12, 13, Act::Write(11)),
             event(0, 14, 15, Act::Read(Some(11))),
         ];
-        assert_eq!(check(&one_after_the_other), []);
-        let at_once = [
+        assert_eq!(check(&sequential), []);
+        let concurrent = [
             event(0, 0, 10, Act::Write(10)),
             event(1, 5, 30, Act::Write(11)),
             event(2, 5, 30, REMOVED),
@@ -288,12 +288,12 @@ mod tests {
             event(3, 16, 18, Act::Read(None)),
             event(3, 19, 25, Act::Read(Some(11))),
         ];
-        assert_eq!(check(&at_once), []);
+        assert_eq!(check(&concurrent), []);
         assert_eq!(check(&[]), []);
     }
 
     #[test]
-    fn a_remove_that_may_have_had_nothing_to_remove_is_not_taken_too_early() {
+    fn uncertain_remove_is_not_linearized_early() {
         let history = [
             event(0, 0, 20, Act::Write(10)),
             event(1, 10, 12, Act::Read(Some(10))),
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knows_the_outcome_of_may_happen_late_or_never() {
+    fn unknown_outcome_may_apply_late_or_never() {
         let written = event(0, 0, 1, Act::Write(10));
         let unknown = event(1, 2, None, Act::Write(11));
         let old = event(2, 5, 6, Act::Read(Some(10)));
@@ -321,19 +321,19 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_found() {
+    fn lost_write_is_detected() {
         let written = event(0, 0, 1, Act::Write(10));
         let over = event(1, 2, 3, Act::Write(11));
         let gone = event(2, 9, 10, Act::Read(None));
         assert_eq!(check(&[written.clone(), gone.clone()]), [Broken::Lost(gone)]);
-        let not_there = event(2, 9, 10, WAS_NOT_THERE);
-        assert_eq!(check(&[written.clone(), not_there.clone()]), [Broken::Lost(not_there)]);
+        let absent = event(2, 9, 10, WAS_ABSENT);
+        assert_eq!(check(&[written.clone(), absent.clone()]), [Broken::Lost(absent)]);
         let before = event(2, 9, 10, Act::Read(Some(10)));
         assert_eq!(check(&[written, over, before.clone()]), [Broken::Lost(before)]);
     }
 
     #[test]
-    fn a_stale_read_is_found_by_whoever_it_is() {
+    fn stale_read_is_detected() {
         let written = event(0, 0, 1, Act::Write(10));
         let over = event(1, 2, 3, Act::Write(11));
         let stale = event(2, 5, 6, Act::Read(Some(10)));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resurrected_delete_is_found() {
+    fn resurrected_delete_is_detected() {
         let written = event(0, 0, 1, Act::Write(10));
         let removed = event(1, 2, 3, REMOVED);
         let gone = event(2, 4, 5, Act::Read(None));
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_brought_back_is_there_again() {
+    fn restored_value_may_reappear() {
         let history = [
             event(0, 0, 1, Act::Write(10)),
             event(1, 2, 3, Act::Read(Some(10))),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_bytes_and_values_from_nowhere_are_found() {
+    fn corrupt_and_unwritten_values_are_detected() {
         let written = event(0, 0, 1, Act::Write(10));
         let wrong = event(1, 2, 3, Act::WrongBytes);
         let found = check(&[written.clone(), wrong.clone()]);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_checked_one_by_one() {
+    fn names_are_checked_independently() {
         let mut good = event(0, 0, 1, Act::Write(10));
         good.entry = "other".to_owned();
         let lost = event(1, 2, 3, Act::Read(Some(10)));
@@ -404,15 +404,15 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_history_is_decided() {
+    fn highly_concurrent_history_is_decided() {
         // Six clients write concurrently, and a tenth of the outcomes are unknown.
         let mut events = Vec::new();
-        for turn in 0..200_u64 {
+        for round in 0..200_u64 {
             for client in 0..6 {
-                let value = turn * 6 + client;
-                let ended = (value % 10 != 0).then_some(turn * 10 + 9);
+                let value = round * 6 + client;
+                let ended = (value % 10 != 0).then_some(round * 10 + 9);
                 let act = Act::Write(value);
-                events.push(event(usize::try_from(client).unwrap_or(0), turn * 10, ended, act));
+                events.push(event(usize::try_from(client).unwrap_or(0), round * 10, ended, act));
             }
         }
         let last = event(7, 5000, 5001, Act::Read(Some(1195)));

@@ -6,7 +6,7 @@
 //!
 //! [`entries`] checks names that are also removed and renamed, which have no continuous versions.
 //!
-//! [`Numbers`] is the seeded random number generator of these tests.
+//! [`SeededRng`] is the seeded random number generator of these tests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,9 +15,9 @@ pub mod entries;
 
 /// A seeded random number generator.
 #[derive(Clone, Debug)]
-pub struct Numbers(fastrand::Rng);
+pub struct SeededRng(fastrand::Rng);
 
-impl Numbers {
+impl SeededRng {
     pub const fn of(seed: u64) -> Self {
         Self(fastrand::Rng::with_seed(seed))
     }
@@ -77,9 +77,9 @@ pub enum Violation {
     /// A read returned a value that had not been written.
     OutOfThinAir(Operation),
     /// A write was acknowledged with a version no later than one that existed before it began.
-    WroteThePast(Operation),
+    StaleWrite(Operation),
     /// A read returned a version older than one that existed before it began.
-    ReadThePast(Operation),
+    StaleRead(Operation),
     /// An acknowledged write is not among the versions at the end.
     Lost(Operation),
 }
@@ -91,8 +91,8 @@ impl fmt::Display for Violation {
                 write!(f, "version {version} of register {register} was seen with two values")
             }
             Self::OutOfThinAir(by) => write!(f, "nobody had written what was read: {by:?}"),
-            Self::WroteThePast(by) => write!(f, "written behind a later version: {by:?}"),
-            Self::ReadThePast(by) => write!(f, "an older version than was there: {by:?}"),
+            Self::StaleWrite(by) => write!(f, "written behind a later version: {by:?}"),
+            Self::StaleRead(by) => write!(f, "an older version than was there: {by:?}"),
             Self::Lost(by) => write!(f, "acknowledged and lost: {by:?}"),
         }
     }
@@ -173,10 +173,10 @@ fn check_order(operations: &[&Operation], violations: &mut Vec<Violation>) {
         }
         match operation.action {
             Action::Write { version: Some(version), .. } if version <= highest => {
-                violations.push(Violation::WroteThePast((**operation).clone()));
+                violations.push(Violation::StaleWrite((**operation).clone()));
             }
             Action::Read { version, .. } if version < highest => {
-                violations.push(Violation::ReadThePast((**operation).clone()));
+                violations.push(Violation::StaleRead((**operation).clone()));
             }
             _ => {}
         }
@@ -207,10 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_those_of_the_algorithm() {
-        let mut numbers = Numbers::of(0);
-        assert_eq!(numbers.next_number(), 0xe220_a839_7b1d_cdaf);
-        assert_eq!(numbers.next_number(), 0x6e78_9e6a_a1b9_65f4);
+    fn rng_matches_splitmix64() {
+        let mut rng = SeededRng::of(0);
+        assert_eq!(rng.next_number(), 0xe220_a839_7b1d_cdaf);
+        assert_eq!(rng.next_number(), 0x6e78_9e6a_a1b9_65f4);
     }
 
     #[test]
@@ -226,15 +226,15 @@ mod tests {
         ];
         assert_eq!(check(&concurrent, &last(&[(1, 100), (2, 102), (3, 101)])), []);
         // A write with an unknown outcome may or may not take effect.
-        let lost_answer = [write(0, 0, 10, 100, 1), unknown(1, 5, 101), read(2, 20, 30, 101, 2)];
-        assert_eq!(check(&lost_answer, &last(&[(1, 100), (2, 101)])), []);
+        let lost_response = [write(0, 0, 10, 100, 1), unknown(1, 5, 101), read(2, 20, 30, 101, 2)];
+        assert_eq!(check(&lost_response, &last(&[(1, 100), (2, 101)])), []);
         let never = [write(0, 0, 10, 100, 1), unknown(1, 5, 101), read(2, 20, 30, 100, 1)];
         assert_eq!(check(&never, &last(&[(1, 100)])), []);
         assert_eq!(check(&[], &last(&[])), []);
     }
 
     #[test]
-    fn each_broken_promise_is_found() {
+    fn each_violation_is_detected() {
         let two = last(&[(1, 100), (2, 101)]);
         let first = write(0, 0, 10, 100, 1);
         let second = write(1, 20, 30, 101, 2);
@@ -242,16 +242,16 @@ mod tests {
         // A read that began after version 2 was acknowledged or read returns version 1.
         let stale = read(2, 40, 50, 100, 1);
         let found = check(&[first.clone(), second.clone(), stale.clone()], &two);
-        assert_eq!(found, [Violation::ReadThePast(stale.clone())]);
+        assert_eq!(found, [Violation::StaleRead(stale.clone())]);
         let overlapping = write(1, 20, 90, 101, 2);
         let seen = read(3, 25, 35, 101, 2);
         let found = check(&[first.clone(), overlapping, seen, stale.clone()], &two);
-        assert_eq!(found, [Violation::ReadThePast(stale)]);
+        assert_eq!(found, [Violation::StaleRead(stale)]);
 
         // A write that began after version 2 is acknowledged as version 1.
         let late = write(0, 40, 50, 100, 1);
         let found = check(&[write(1, 20, 30, 101, 2), late.clone()], &two);
-        assert_eq!(found, [Violation::WroteThePast(late)]);
+        assert_eq!(found, [Violation::StaleWrite(late)]);
 
         // Two writes share a version; an acknowledged write is lost; a value is never written, or read before its
         // write.

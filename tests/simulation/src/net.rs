@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::tls::process_id::ProcessId;
 use http::{Request, Response};
@@ -77,7 +77,7 @@ pub struct Net {
 struct State {
     /// Each directed link has its own generator, derived from this seed and its hosts.
     seed: u64,
-    ways: BTreeMap<(Host, Host), Numbers>,
+    ways: BTreeMap<(Host, Host), SeededRng>,
     served: BTreeMap<Host, Served>,
     blocked: BTreeSet<(Host, Host)>,
     weather: Weather,
@@ -139,7 +139,7 @@ async fn pause(ms: u64) {
 
 impl Net {
     /// Creates a network of hosts with the given identities.
-    pub fn new(mut numbers: Numbers, peers: BTreeMap<Host, ProcessId>) -> Arc<Self> {
+    pub fn new(mut numbers: SeededRng, peers: BTreeMap<Host, ProcessId>) -> Arc<Self> {
         let state = State {
             seed: numbers.next_number(),
             ways: BTreeMap::new(),
@@ -222,7 +222,7 @@ impl Net {
     }
 
     /// Draws from the generator of one directed link.
-    fn draw<T>(&self, from: Host, to: Host, draw: impl FnOnce(&mut Numbers, &Weather) -> T) -> T {
+    fn draw<T>(&self, from: Host, to: Host, draw: impl FnOnce(&mut SeededRng, &Weather) -> T) -> T {
         let State { seed, ways, weather, .. } = &mut *self.state();
         let place = |host| match host {
             Host::Member(n) => n as u64,
@@ -230,7 +230,7 @@ impl Net {
             Host::Node(n) => 200 + n as u64,
         };
         let number = 1 + place(from) * 1000 + place(to);
-        let way = ways.entry((from, to)).or_insert_with(|| Numbers::of(*seed ^ number).split());
+        let way = ways.entry((from, to)).or_insert_with(|| SeededRng::of(*seed ^ number).split());
         draw(way, weather)
     }
 

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_metadata_core::state::{Row, entry_key};
 use coffer_metadata_core::{Overlay, Prepared, Table, Tables, query};
 use coffer_model::encoding::decode;
@@ -82,8 +82,8 @@ struct Simulation {
     clocks: Arc<Clocks>,
     net: Arc<Net>,
     hosts: BTreeMap<MemberId, Host>,
-    elections: Mutex<Numbers>,
-    disk: Mutex<Numbers>,
+    elections: Mutex<SeededRng>,
+    disk: Mutex<SeededRng>,
     /// Extra disk latency.
     disk_slow_ms: AtomicU64,
     /// Invariant violations observed so far.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_model::descriptor::{Descriptor, Member, SignedDescriptor};
 use coffer_model::encoding::encode;
 use coffer_model::order::{Decision, Order};
@@ -70,7 +70,7 @@ impl Administrator {
         dir: &Path,
         net: &Arc<Net>,
         roster: &Roster,
-        rng: Numbers,
+        rng: SeededRng,
     ) -> Self {
         let (requests, received) = mpsc::unbounded_channel();
         let channels = (0..HOSTS).map(|member| {
@@ -196,7 +196,7 @@ impl Administrator {
 struct Sender {
     channels: Vec<Channel>,
     roster: Roster,
-    numbers: Numbers,
+    numbers: SeededRng,
 }
 
 impl Sender {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_model::SUITE;
 use coffer_model::answer::Method;
 use coffer_model::bundle::{Author, Header, Outcomes, Payloads, Submission};
@@ -70,7 +70,7 @@ impl Roster {
         change(&mut self.0.lock());
     }
 
-    pub(super) fn any(&self, rng: &mut Numbers) -> usize {
+    pub(super) fn any(&self, rng: &mut SeededRng) -> usize {
         let members = self.0.lock();
         members[usize::try_from(rng.below(members.len() as u64)).unwrap()]
     }
@@ -273,7 +273,7 @@ pub(super) struct Client {
     account: Arc<Account>,
     channels: Vec<Channel>,
     roster: Roster,
-    rng: Numbers,
+    rng: SeededRng,
     began: Instant,
     requests: u64,
     seen_revision: u64,
@@ -290,7 +290,7 @@ impl Client {
         account: &Arc<Account>,
         net: &Arc<Net>,
         roster: &Roster,
-        rng: Numbers,
+        rng: SeededRng,
         began: Instant,
     ) -> Self {
         let host_index = if number > ADMINISTRATOR { number % CLIENTS } else { number };

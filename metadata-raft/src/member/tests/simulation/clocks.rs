@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -40,7 +40,7 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    pub(super) fn new(began: Instant, mut rng: Numbers, faulty: usize) -> Arc<Self> {
+    pub(super) fn new(began: Instant, mut rng: SeededRng, faulty: usize) -> Arc<Self> {
         let mut signed_below = |bound: u64| {
             let number = i64::try_from(rng.below(2 * bound + 1)).unwrap();
             number - i64::try_from(bound).unwrap()

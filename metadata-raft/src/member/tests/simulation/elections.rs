@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_simulation::Host;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -52,7 +52,7 @@ fn leader_crash_costs_one_election() {
 
 fn failover_time(files: &Files, seed: u64, scenario: Scenario) -> Duration {
     in_simulated_time(seed, async {
-        let mut rng = Numbers::of(seed);
+        let mut rng = SeededRng::of(seed);
         let simulation = begin(files, &mut rng, None);
         let all = Roster::new((0..MEMBERS).collect());
         let net = &simulation.net;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_simulation::{Host, Net, Weather};
 
 use super::administrator::{Change, Administrator};
@@ -84,14 +84,14 @@ pub(super) enum Kind {
 }
 
 /// Generates a fault schedule, ordered by start time.
-pub(super) fn plan(kind: Kind, length: &RunSize, rng: &mut Numbers) -> Vec<PlannedFault> {
+pub(super) fn plan(kind: Kind, length: &RunSize, rng: &mut SeededRng) -> Vec<PlannedFault> {
     match kind {
         Kind::Mixed => mixed(length, rng),
         Kind::Outages => outages(rng),
     }
 }
 
-fn mixed(length: &RunSize, rng: &mut Numbers) -> Vec<PlannedFault> {
+fn mixed(length: &RunSize, rng: &mut SeededRng) -> Vec<PlannedFault> {
     let ms = Duration::from_millis;
     let mut at = ms(200);
     let count = length.faults_min + rng.below(length.faults_max - length.faults_min + 1);
@@ -105,7 +105,7 @@ fn mixed(length: &RunSize, rng: &mut Numbers) -> Vec<PlannedFault> {
         .collect()
 }
 
-fn outages(rng: &mut Numbers) -> Vec<PlannedFault> {
+fn outages(rng: &mut SeededRng) -> Vec<PlannedFault> {
     let ms = Duration::from_millis;
     (1..=OUTAGES)
         .map(|count| PlannedFault {
@@ -116,7 +116,7 @@ fn outages(rng: &mut Numbers) -> Vec<PlannedFault> {
         .collect()
 }
 
-fn fault(rng: &mut Numbers, changes: &mut u64) -> Fault {
+fn fault(rng: &mut SeededRng, changes: &mut u64) -> Fault {
     let member = usize::try_from(rng.below(MEMBERS as u64)).unwrap();
     let victims = match rng.below(10) {
         0..3 => Victims::Leader(member),

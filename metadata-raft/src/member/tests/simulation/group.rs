@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_model::descriptor::{Descriptor, Member as Listed};
 use coffer_model::id::{ClusterId, MemberId};
 use coffer_service::tls::identity::ProcessIdentity;
@@ -146,7 +146,7 @@ enum Tail {
 }
 
 impl Tail {
-    fn draw(rng: &mut Numbers) -> Self {
+    fn draw(rng: &mut SeededRng) -> Self {
         let (roll, end) = (rng.below(3), rng.next_number());
         match roll {
             0 => Self::Nothing,
@@ -162,7 +162,7 @@ pub(super) struct Group {
     net: Arc<Net>,
     policy: LogPolicy,
     roster: Roster,
-    rng: Numbers,
+    rng: SeededRng,
     members: Vec<Member>,
     cleanup_tasks: Vec<JoinHandle<()>>,
     /// Number of crashes that tore the write-ahead log.
@@ -177,7 +177,7 @@ impl Group {
         net: &Arc<Net>,
         policy: LogPolicy,
         roster: &Roster,
-        rng: Numbers,
+        rng: SeededRng,
     ) -> Self {
         let dir = work_dir();
         let members = files.configs.iter().enumerate().map(|(number, config)| {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_metadata_core::query;
 use coffer_model::hash::Hash;
 use coffer_simulation::{Met, Net, seeded_runtime};
@@ -145,7 +145,7 @@ pub(super) fn in_simulated_time<T>(seed: u64, work: impl Future<Output = T>) -> 
 }
 
 /// Installs the thread-local simulation state. The caller must clear it afterwards.
-pub(super) fn begin(files: &Files, rng: &mut Numbers, flaw: Option<Flaw>) -> Arc<Simulation> {
+pub(super) fn begin(files: &Files, rng: &mut SeededRng, flaw: Option<Flaw>) -> Arc<Simulation> {
     let net = Net::new(rng.split(), files.channels());
     let faulty = usize::try_from(rng.below(MEMBERS as u64)).unwrap();
     let clocks = Clocks::new(Instant::now(), rng.split(), faulty);
@@ -168,7 +168,7 @@ pub(super) fn begin(files: &Files, rng: &mut Numbers, flaw: Option<Flaw>) -> Arc
 pub(super) fn play(files: &Files, script: &Script) -> Verdict {
     in_simulated_time(script.seed, async {
         let Script { seed, flaw, .. } = *script;
-        let mut rng = Numbers::of(seed);
+        let mut rng = SeededRng::of(seed);
         let began = Instant::now();
         let simulation = begin(files, &mut rng, flaw);
         let net = Arc::clone(&simulation.net);
@@ -208,7 +208,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
 }
 
 /// Half of the runs truncate the log aggressively, so that lagging members need snapshots.
-fn log_policy(rng: &mut Numbers) -> LogPolicy {
+fn log_policy(rng: &mut SeededRng) -> LogPolicy {
     if rng.below(2) == 0 {
         return LogPolicy::STANDARD;
     }
@@ -257,7 +257,7 @@ impl Run {
     async fn go(
         &mut self,
         files: &Files,
-        rng: &mut Numbers,
+        rng: &mut SeededRng,
         script: &Script,
     ) -> Result<(), String> {
         let account = Arc::new(Account::new(files.cluster));

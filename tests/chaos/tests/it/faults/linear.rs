@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use coffer_chaos::{Cluster, wait_for};
 use coffer_client::{ClientError, PutOptions, Session, NoProgress};
-use coffer_history::{Action, Numbers, Operation, check};
+use coffer_history::{Action, SeededRng, Operation, check};
 use coffer_model::name::RemotePath;
 use rustix::process::Signal;
 
@@ -57,7 +57,7 @@ async fn client(
     values: Arc<AtomicU64>,
 ) -> Vec<Operation> {
     let now = || u64::try_from(clock.elapsed().as_nanos()).unwrap();
-    let mut rng = Numbers::of(seed ^ (number as u64) << 32);
+    let mut rng = SeededRng::of(seed ^ (number as u64) << 32);
     let mut done = Vec::with_capacity(OPERATIONS);
     for _ in 0..OPERATIONS {
         let register = rng.below(REGISTERS as u64) as usize;
@@ -87,7 +87,7 @@ async fn client(
 
 /// Kills or pauses one process at a time until `done`. Returns the number of faults.
 fn inject_faults(cluster: &Cluster, seed: u64, done: &AtomicBool) -> usize {
-    let mut rng = Numbers::of(!seed);
+    let mut rng = SeededRng::of(!seed);
     let victims = ["metadata-1", "metadata-2", "metadata-3", "storage-1", "storage-2", "storage-3"];
     let mut fault_count = 0;
     while !done.load(Ordering::Relaxed) {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use coffer_chaos::wait_for;
 use coffer_client::ChunkRoute;
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 
 use damage::{Corruption, Part};
 use fault::{ActiveFault, Fault, Role, Injection, length};
@@ -44,7 +44,7 @@ const SCRUB_RARELY: &str = "20s";
 /// Executes one run and checks it with the oracle.
 fn run_scenario(testbed: &mut Testbed, seed: u64, steps: &[Vec<Injection>]) -> Result<()> {
     let began = Instant::now();
-    let mut rng = Numbers::of(seed);
+    let mut rng = SeededRng::of(seed);
     let is_filled = |role: fn(Role) -> bool| {
         steps.iter().flatten().any(|injection| injection.fault == Fault::Full && role(injection.role))
     };
@@ -99,7 +99,7 @@ fn wait_for_progress(ledger: &Ledger, more: u64) -> Result<()> {
 fn run_steps(
     testbed: &Testbed,
     steps: &[Vec<Injection>],
-    rng: &mut Numbers,
+    rng: &mut SeededRng,
     ledger: &Ledger,
 ) -> Result<()> {
     wait_for_progress(ledger, OPS_BEFORE_FAULTS)?;
@@ -166,7 +166,7 @@ fn one_by_one(injections: &[(Fault, Role)]) -> Vec<Vec<Injection>> {
 
 /// The steps of a soak run for this seed: one fault, or a pair.
 fn random_steps(seed: u64) -> Vec<Vec<Injection>> {
-    let mut rng = Numbers::of(!seed);
+    let mut rng = SeededRng::of(!seed);
     let all = Injection::all();
     let mut draw = || all[usize::try_from(rng.below(all.len() as u64)).unwrap()];
     let first = draw();

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use coffer_chaos::noise;
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_model::chunk::ChunkClass;
 use coffer_model::manifest::CHANGES_MAX;
 
@@ -38,7 +38,7 @@ impl Size {
     const ALL: [Self; 5] = [Self::Inline, Self::Chunk, Self::Several, Self::Large, Self::Staged];
 
     /// A random size for the background workload.
-    pub(crate) fn draw(rng: &mut Numbers) -> Self {
+    pub(crate) fn draw(rng: &mut SeededRng) -> Self {
         match rng.below(20) {
             0..7 => Self::Inline,
             7..19 => Self::Chunk,
@@ -78,7 +78,7 @@ pub(crate) fn spots(value: u64) -> (Vec<(u64, Vec<u8>)>, u64) {
 
 /// The bytes of a write, of which the first eight are its value.
 pub(crate) fn piece(value: u64) -> Vec<u8> {
-    let mut rng = Numbers::of(value);
+    let mut rng = SeededRng::of(value);
     let length = match Size::of(value) {
         Size::Inline => 8 + rng.below(4089),
         Size::Chunk if rng.below(6) == 0 => 300_000 + rng.below(100_000),

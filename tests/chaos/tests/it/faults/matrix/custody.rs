@@ -134,8 +134,8 @@ impl FilesApiClient {
             .r#move(self.request(pb::MoveRequest { from, to, ..pb::MoveRequest::default() }))
             .await;
         let ended = self.record_result(began, renamed).map(|it| it.0);
-        let was_there = ended.map(|_| true);
-        self.recorder.note(&entry(&first), began, ended, Act::Remove { was_there });
+        let existed = ended.map(|_| true);
+        self.recorder.note(&entry(&first), began, ended, Act::Remove { existed });
         self.recorder.note(&entry(&moved), began, ended, Act::Write(value));
         ended?;
         self.find(&folder, &[&copied, &moved]).await?;
@@ -148,8 +148,8 @@ impl FilesApiClient {
         };
         let removed = self.files().remove(self.request(request)).await;
         let ended = self.record_result(began, removed).map(|it| it.0);
-        let was_there = ended.map(|_| true);
-        self.recorder.note(&entry(&copied), began, ended, Act::Remove { was_there });
+        let existed = ended.map(|_| true);
+        self.recorder.note(&entry(&copied), began, ended, Act::Remove { existed });
         ended?;
         let (began, request) = (
             self.now(),

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 
 /// The kind of file to corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Damage {
         folder: &Path,
         part: Part,
         how: Corruption,
-        rng: &mut Numbers,
+        rng: &mut SeededRng,
     ) -> Result<Option<Self>> {
         let mut files = Vec::new();
         for path in files_of(folder, part)? {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use coffer_chaos::faults::Failure;
 use coffer_chaos::wait_for;
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
@@ -45,7 +45,7 @@ impl Role {
         self,
         testbed: &Testbed,
         taken: &[String],
-        rng: &mut Numbers,
+        rng: &mut SeededRng,
     ) -> Result<Option<String>> {
         let leader = testbed.leader()?;
         let is_of = |name: &str| match self {
@@ -216,7 +216,7 @@ impl ActiveFault {
         testbed: &Testbed,
         injection: Injection,
         name: String,
-        rng: &mut Numbers,
+        rng: &mut SeededRng,
     ) -> Result<Self> {
         println!("  {:?} of {name}", injection.fault);
         let undo = match injection.fault {
@@ -391,6 +391,6 @@ fn address_space(pid: Pid) -> Result<u64> {
 }
 
 /// A random fault duration.
-pub(crate) fn length(rng: &mut Numbers) -> Duration {
+pub(crate) fn length(rng: &mut SeededRng) -> Duration {
     Duration::from_millis(1500 + rng.below(2500))
 }

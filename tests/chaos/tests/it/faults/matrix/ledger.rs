@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use coffer_client::ClientError;
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_history::entries::{Act, Event};
 use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
@@ -198,7 +198,7 @@ impl Ledger {
     }
 
     /// Queues every kind of task once.
-    pub(crate) fn queue_all_tasks(&self, rng: &mut Numbers) {
+    pub(crate) fn queue_all_tasks(&self, rng: &mut SeededRng) {
         let mut tasks = TASKS.to_vec();
         // Shuffle all but the long tasks, which stay in front.
         let short = tasks.iter().position(|(_, route)| route.is_none()).unwrap_or(0);

@@ -11,7 +11,7 @@ use coffer_client::{
     ClientError, GetOptions, PutOptions, PutTreeOptions, Session, NoProgress, SyncOptions, WriteOptions,
 };
 use coffer_crypto::random::write_id;
-use coffer_history::Numbers;
+use coffer_history::SeededRng;
 use coffer_history::entries::Act;
 use coffer_model::name::RemotePath;
 use tempfile::TempDir;
@@ -43,7 +43,7 @@ fn shared(number: u64) -> String {
 pub(crate) struct Client {
     session: Session,
     route: ClientRoute,
-    rng: Numbers,
+    rng: SeededRng,
     recorder: Recorder,
     /// Directory for local files.
     local: TempDir,
@@ -57,7 +57,7 @@ impl Client {
         seed: u64,
         ledger: &Arc<Ledger>,
     ) -> std::io::Result<Self> {
-        let rng = Numbers::of(seed ^ (number as u64 + 1) << 32);
+        let rng = SeededRng::of(seed ^ (number as u64 + 1) << 32);
         let recorder = Recorder { client: number, ledger: Arc::clone(ledger) };
         // Unlike a disk, tmpfs reads the holes of a sparse file without filling the page cache with zeros.
         let local = tempfile::Builder::new().prefix("coffer-client").tempdir_in("/dev/shm")?;
@@ -482,8 +482,8 @@ impl Client {
         let ended = answered.map(|it| it.0);
         // Concurrent removals of one item by one user are the same op and all succeed, so success does not prove that
         // it existed.
-        let was_there = answered.map(|it| it.1).filter(|was_there| !was_there);
-        self.recorder.note(entry, began, ended, Act::Remove { was_there });
+        let existed = answered.map(|it| it.1).filter(|existed| !existed);
+        self.recorder.note(entry, began, ended, Act::Remove { existed });
         ended.map(drop)
     }
 
@@ -494,7 +494,7 @@ impl Client {
         let began = self.now();
         let renamed = self.session.rename(&path(&own), &path(entry)).await;
         let ended = self.record_result(began, renamed).map(|it| it.0);
-        self.recorder.note(&own, began, ended, Act::Remove { was_there: ended.map(|_| true) });
+        self.recorder.note(&own, began, ended, Act::Remove { existed: ended.map(|_| true) });
         self.recorder.note(entry, began, ended, Act::Write(value));
         ended.map(drop)
     }
