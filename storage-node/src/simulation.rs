@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_service::grpc::channel::Channel;
-use coffer_simulation::{Host, Line, Net};
+use coffer_simulation::{Host, Link, Net};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -80,7 +80,7 @@ impl Origin {
     pub(crate) fn channel(&self, address: &str, limit: Duration) -> Channel {
         let mut channels = self.channels.lock();
         let channel = channels.entry(address.to_owned()).or_insert_with(|| {
-            let link = Line::new(&self.net, self.host, self.alive.clone(), host_at(address));
+            let link = Link::new(&self.net, self.host, self.alive.clone(), host_at(address));
             let endpoint = Endpoint::from_static("http://somebody");
             link.channel(endpoint.connect_timeout(Duration::from_secs(1)).timeout(limit))
         });

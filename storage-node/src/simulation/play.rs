@@ -10,7 +10,7 @@ use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
 use coffer_model::log::SystemOp;
 use coffer_model::order::{Decision, Order};
-use coffer_simulation::{Host, Met, Net, Weather, seeded_runtime};
+use coffer_simulation::{Host, NetStats, Net, FaultRates, seeded_runtime};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::BEGAN;
@@ -77,7 +77,7 @@ enum Fault {
         both_ways: bool,
         cut: bool,
     },
-    Weather(Weather),
+    FaultRates(FaultRates),
     Disk {
         node: usize,
         how: DiskFault,
@@ -133,7 +133,7 @@ fn fault(rng: &mut SeededRng) -> Fault {
             both_ways: third,
             cut: one,
         },
-        8 => Fault::Weather(Weather {
+        8 => Fault::FaultRates(FaultRates {
             lost: rng.below(150),
             reset: rng.below(50),
             doubled: rng.below(200),
@@ -160,7 +160,7 @@ fn fault(rng: &mut SeededRng) -> Fault {
 enum ActiveFault {
     Crashed(BTreeSet<usize>),
     Partitioned(Vec<(Host, Host)>),
-    Weather,
+    FaultRates,
     DiskFails(usize),
     Behind(usize),
     MemberDown(usize),
@@ -187,7 +187,7 @@ pub(super) struct Verdict {
     pub(super) poisoned: usize,
     pub(super) committed: u64,
     pub(super) needed: usize,
-    pub(super) met: Met,
+    pub(super) stats: NetStats,
     /// The time from the last fault to convergence.
     pub(super) settled: Duration,
 }
@@ -374,9 +374,9 @@ impl Run {
                 self.net.block(&links, cut);
                 ActiveFault::Partitioned(links)
             }
-            Fault::Weather(rates) => {
-                self.net.set_weather(rates);
-                ActiveFault::Weather
+            Fault::FaultRates(rates) => {
+                self.net.set_fault_rates(rates);
+                ActiveFault::FaultRates
             }
             Fault::Disk { node, how } => {
                 self.nodes.fail_disk(node, how);
@@ -409,7 +409,7 @@ impl Run {
                 }
             }
             ActiveFault::Partitioned(links) => self.net.unblock(&links),
-            ActiveFault::Weather => self.net.set_weather(Weather::default()),
+            ActiveFault::FaultRates => self.net.set_fault_rates(FaultRates::default()),
             ActiveFault::DiskFails(node) => self.nodes.repair_disk(node).await?,
             ActiveFault::Behind(member) => self.world.set_behind(member, false),
             ActiveFault::MemberDown(member) => self.nodes.start_member(member),
@@ -448,7 +448,7 @@ impl Run {
             poisoned: self.nodes.poisoned,
             committed: self.committed,
             needed: needed.len(),
-            met: self.net.met(),
+            stats: self.net.stats(),
             settled: self.settled,
         };
         self.nodes.end();

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coffer_simulation::{is_asked, seeds};
+use coffer_simulation::{has_explicit_seeds, seeds};
 
 use super::nodes::Files;
 use super::play::{Length, Script, Verdict, play};
@@ -26,10 +26,10 @@ fn script(seed: u64) -> Script {
 }
 
 fn describe(seed: u64, verdict: &Verdict) -> String {
-    let Verdict { faults, restarts, poisoned, committed, needed, met, settled, .. } = verdict;
+    let Verdict { faults, restarts, poisoned, committed, needed, stats, settled, .. } = verdict;
     format!(
         "COFFER_SEED={seed}: {faults} faults, {restarts} restarts, {poisoned} poisoned, {committed} chunks \
-         committed, {needed} needed in the end, complete after {} s, {met:?}",
+         committed, {needed} needed in the end, complete after {} s, {stats:?}",
         settled.as_secs()
     )
 }
@@ -54,7 +54,7 @@ fn shrink(files: &Arc<Files>, script: &Script, verdict: Verdict) -> (Script, Ver
 fn random_faults_lose_no_chunk() {
     let files = Arc::new(Files::bootstrap());
     let all = seeds(QUICK_SEEDS, SEEDS);
-    let (mut failed, is_verbose) = (Vec::new(), is_asked());
+    let (mut failed, is_verbose) = (Vec::new(), has_explicit_seeds());
     for seed in all.clone() {
         let script = script(seed);
         let verdict = play(&files, &script);

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 mod net;
 mod scheduling;
 
-pub use net::{Host, Line, Met, Net, Weather};
+pub use net::{Host, Link, NetStats, Net, FaultRates};
 pub use scheduling::seeded_runtime;
 
 /// Parses a numeric environment variable.
@@ -24,7 +24,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Whether the environment selects seeds, in which case each run's result is printed.
-pub fn is_asked() -> bool {
+pub fn has_explicit_seeds() -> bool {
     number("SEEDS").is_some() || number("COFFER_SEED").is_some()
 }
 

@@ -29,7 +29,7 @@ use tower::{Service, ServiceExt as _, service_fn};
 /// The buffer size of a pipe.
 const PIPE_BYTES: usize = 256 << 10;
 /// How often a blocked message checks whether its link has reopened.
-const HELD_LOOK: Duration = Duration::from_millis(20);
+const BLOCKED_POLL: Duration = Duration::from_millis(20);
 /// The streaming method. Faults apply to its stream as a whole.
 const STREAM: &str = "/StreamSnapshot";
 
@@ -46,7 +46,7 @@ pub enum Host {
 
 /// Message fault rates, per thousand.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct FaultRates {
     /// Dropped silently.
     pub lost: u64,
     /// Reset their connection instead of arriving.
@@ -77,12 +77,12 @@ pub struct Net {
 struct State {
     /// Each directed link has its own generator, derived from this seed and its hosts.
     seed: u64,
-    ways: BTreeMap<(Host, Host), SeededRng>,
+    links: BTreeMap<(Host, Host), SeededRng>,
     served: BTreeMap<Host, Served>,
     blocked: BTreeSet<(Host, Host)>,
-    weather: Weather,
+    rates: FaultRates,
     connections: Vec<(Host, Host, CancellationToken)>,
-    met: Met,
+    stats: NetStats,
     trace: Trace,
 }
 
@@ -103,7 +103,7 @@ impl Trace {
 
 /// Message and fault counters.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Met {
+pub struct NetStats {
     pub messages: u64,
     /// Messages dropped.
     pub lost: u64,
@@ -119,7 +119,7 @@ pub struct Met {
 
 /// The outcome of one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum Delivery {
     Arrives,
     Lost,
     Resets,
@@ -139,15 +139,15 @@ async fn pause(ms: u64) {
 
 impl Net {
     /// Creates a network of hosts with the given identities.
-    pub fn new(mut numbers: SeededRng, peers: BTreeMap<Host, ProcessId>) -> Arc<Self> {
+    pub fn new(mut rng: SeededRng, peers: BTreeMap<Host, ProcessId>) -> Arc<Self> {
         let state = State {
-            seed: numbers.next_number(),
-            ways: BTreeMap::new(),
+            seed: rng.next_number(),
+            links: BTreeMap::new(),
             served: BTreeMap::new(),
             blocked: BTreeSet::new(),
-            weather: Weather::default(),
+            rates: FaultRates::default(),
             connections: Vec::new(),
-            met: Met::default(),
+            stats: NetStats::default(),
             trace: Trace { hash: 0xcbf2_9ce4_8422_2325, began: Instant::now() },
         };
         Arc::new(Self { peers, state: Mutex::new(state) })
@@ -177,18 +177,18 @@ impl Net {
     }
 
     /// Sets the fault rates.
-    pub fn set_weather(&self, weather: Weather) {
-        self.state().weather = weather;
+    pub fn set_fault_rates(&self, rates: FaultRates) {
+        self.state().rates = rates;
     }
 
     /// Blocks these directed links. With `cut`, connections in both directions are also reset; otherwise they just
     /// stall.
-    pub fn block(&self, ways: &[(Host, Host)], cut: bool) {
+    pub fn block(&self, links: &[(Host, Host)], cut: bool) {
         let mut state = self.state();
-        state.blocked.extend(ways);
+        state.blocked.extend(links);
         if cut {
             for (from, to, connection) in &state.connections {
-                if ways.contains(&(*from, *to)) || ways.contains(&(*to, *from)) {
+                if links.contains(&(*from, *to)) || links.contains(&(*to, *from)) {
                     connection.cancel();
                 }
             }
@@ -196,20 +196,20 @@ impl Net {
     }
 
     /// Unblocks these directed links.
-    pub fn unblock(&self, ways: &[(Host, Host)]) {
-        self.state().blocked.retain(|way| !ways.contains(way));
+    pub fn unblock(&self, links: &[(Host, Host)]) {
+        self.state().blocked.retain(|link| !links.contains(link));
     }
 
     /// Clears all partitions and faults.
     pub fn calm(&self) {
         let mut state = self.state();
         state.blocked.clear();
-        state.weather = Weather::default();
+        state.rates = FaultRates::default();
     }
 
     /// The counters so far.
-    pub fn met(&self) -> Met {
-        self.state().met
+    pub fn stats(&self) -> NetStats {
+        self.state().stats
     }
 
     /// The hash of all messages and their outcomes.
@@ -222,72 +222,72 @@ impl Net {
     }
 
     /// Draws from the generator of one directed link.
-    fn draw<T>(&self, from: Host, to: Host, draw: impl FnOnce(&mut SeededRng, &Weather) -> T) -> T {
-        let State { seed, ways, weather, .. } = &mut *self.state();
+    fn draw<T>(&self, from: Host, to: Host, draw: impl FnOnce(&mut SeededRng, &FaultRates) -> T) -> T {
+        let State { seed, links, rates, .. } = &mut *self.state();
         let place = |host| match host {
             Host::Member(n) => n as u64,
             Host::Client(n) => 100 + n as u64,
             Host::Node(n) => 200 + n as u64,
         };
         let number = 1 + place(from) * 1000 + place(to);
-        let way = ways.entry((from, to)).or_insert_with(|| SeededRng::of(*seed ^ number).split());
-        draw(way, weather)
+        let link = links.entry((from, to)).or_insert_with(|| SeededRng::of(*seed ^ number).split());
+        draw(link, rates)
     }
 
     /// Delays a message and decides its outcome.
-    async fn carry(&self, from: Host, to: Host, what: &str) -> Fate {
-        let (fate, later_ms, is_slow, is_held) = self.draw(from, to, |numbers, weather| {
-            let fate = match numbers.below(1000) {
-                dice if dice < weather.lost => Fate::Lost,
-                dice if dice < weather.lost + weather.reset => Fate::Resets,
-                _ => Fate::Arrives,
+    async fn carry(&self, from: Host, to: Host, what: &str) -> Delivery {
+        let (delivery, later_ms, is_slow, is_held) = self.draw(from, to, |rng, rates| {
+            let delivery = match rng.below(1000) {
+                roll if roll < rates.lost => Delivery::Lost,
+                roll if roll < rates.lost + rates.reset => Delivery::Resets,
+                _ => Delivery::Arrives,
             };
-            let is_slow = numbers.below(1000) < weather.slow;
-            let (near, far) = (numbers.below(4), numbers.below(weather.slow_ms.max(1)));
+            let is_slow = rng.below(1000) < rates.slow;
+            let (near, far) = (rng.below(4), rng.below(rates.slow_ms.max(1)));
             let later_ms = if is_slow { near + far } else { near };
-            (fate, later_ms, is_slow, numbers.below(2) == 0)
+            (delivery, later_ms, is_slow, rng.below(2) == 0)
         });
         pause(later_ms).await;
         // On a blocked link, a message is either lost or held until the link reopens.
-        let fate = if self.is_blocked(from, to) && !is_held {
-            Fate::Lost
+        let delivery = if self.is_blocked(from, to) && !is_held {
+            Delivery::Lost
         } else {
             while self.is_blocked(from, to) {
-                sleep(HELD_LOOK).await;
+                sleep(BLOCKED_POLL).await;
             }
-            fate
+            delivery
         };
         let mut state = self.state();
-        state.trace.note((from, to, what, fate));
-        let met = &mut state.met;
-        met.messages += 1;
-        met.slow += u64::from(is_slow);
-        met.lost += u64::from(fate == Fate::Lost);
-        met.reset += u64::from(fate == Fate::Resets);
-        fate
+        state.trace.note((from, to, what, delivery));
+        let stats = &mut state.stats;
+        stats.messages += 1;
+        stats.slow += u64::from(is_slow);
+        stats.lost += u64::from(delivery == Delivery::Lost);
+        stats.reset += u64::from(delivery == Delivery::Resets);
+        delivery
     }
 
-    fn doubles(&self, from: Host, to: Host) -> Option<u64> {
-        let (dice, ms) = self.draw(from, to, |numbers, weather| {
-            (numbers.below(1000) < weather.doubled, numbers.below(weather.slow_ms.max(50)))
+    fn duplicate_delay(&self, from: Host, to: Host) -> Option<u64> {
+        let (is_duplicated, ms) = self.draw(from, to, |rng, rates| {
+            (rng.below(1000) < rates.doubled, rng.below(rates.slow_ms.max(50)))
         });
-        if dice {
-            self.state().met.doubled += 1;
+        if is_duplicated {
+            self.state().stats.doubled += 1;
         }
-        dice.then_some(ms)
+        is_duplicated.then_some(ms)
     }
 }
 
 /// A directed link between two hosts.
 #[derive(Clone)]
-pub struct Line {
+pub struct Link {
     net: Arc<Net>,
     from: Host,
     from_alive: CancellationToken,
     to: Host,
 }
 
-impl Line {
+impl Link {
     /// Creates a link that works until `from_alive` is cancelled.
     pub fn new(net: &Arc<Net>, from: Host, from_alive: CancellationToken, to: Host) -> Self {
         Self { net: Arc::clone(net), from, from_alive, to }
@@ -305,9 +305,9 @@ impl Line {
     async fn connect(self) -> io::Result<Wire> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         // Connecting has the same latency and blocking as a message. The caller applies its own timeout.
-        pause(self.net.draw(self.from, self.to, |numbers, _| numbers.below(4))).await;
+        pause(self.net.draw(self.from, self.to, |rng, _| rng.below(4))).await;
         while self.net.is_blocked(self.from, self.to) || self.net.is_blocked(self.to, self.from) {
-            sleep(HELD_LOOK).await;
+            sleep(BLOCKED_POLL).await;
         }
         if self.from_alive.is_cancelled() {
             return Err(refused());
@@ -322,14 +322,14 @@ impl Line {
         let (near, far) = duplex(PIPE_BYTES);
         let ends = [self.from_alive.clone(), served.alive.clone(), cut.clone()];
         let (near, far) = (Wire::new(near, &ends), Wire::new(far, &ends));
-        let calls = Arrivals { line: self, served, cut };
+        let calls = FaultyService { line: self, served, cut };
         let incoming = tokio_stream::once(Ok::<_, Infallible>(far));
         tokio::spawn(Server::builder().serve_with_incoming(calls, incoming));
         Ok(near)
     }
 }
 
-impl fmt::Debug for Line {
+impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} to {:?}", self.from, self.to)
     }
@@ -337,13 +337,13 @@ impl fmt::Debug for Line {
 
 /// The server side of one connection, which injects faults into its calls.
 #[derive(Clone)]
-struct Arrivals {
-    line: Line,
+struct FaultyService {
+    line: Link,
     served: Served,
     cut: CancellationToken,
 }
 
-impl Service<Request<Body>> for Arrivals {
+impl Service<Request<Body>> for FaultyService {
     type Response = Response<Body>;
     type Error = Error;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Error>> + Send>>;
@@ -353,11 +353,11 @@ impl Service<Request<Body>> for Arrivals {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (answer, answered) = oneshot::channel();
+        let (answer, response) = oneshot::channel();
         // A message in flight is delivered even if its sender has given up or died.
         tokio::spawn(self.clone().take(request, answer));
         Box::pin(async move {
-            match answered.await {
+            match response.await {
                 Ok(answer) => answer,
                 // The message was dropped silently.
                 Err(_) => std::future::pending().await,
@@ -366,50 +366,50 @@ impl Service<Request<Body>> for Arrivals {
     }
 }
 
-impl Arrivals {
+impl FaultyService {
     async fn take(
         self,
         request: Request<Body>,
         answer: oneshot::Sender<Result<Response<Body>, Error>>,
     ) {
-        let Line { net, from, to, .. } = &self.line;
+        let Link { net, from, to, .. } = &self.line;
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(net.peers[from].clone());
         let path = parts.uri.path().to_owned();
         let body = if parts.uri.path().ends_with(STREAM) {
-            net.state().met.snapshots += 1;
+            net.state().stats.snapshots += 1;
             body
         } else {
-            let Ok(bytes) = whole(body).await else { return };
-            if let Some(later) = net.doubles(*from, *to) {
-                let twin = Request::from_parts(parts.clone(), Body::new(Once(Some(bytes.clone()))));
+            let Ok(bytes) = collect_body(body).await else { return };
+            if let Some(later) = net.duplicate_delay(*from, *to) {
+                let duplicate = Request::from_parts(parts.clone(), Body::new(Once(Some(bytes.clone()))));
                 let (line, served) = (self.line.clone(), self.served.clone());
-                let twin_of = path.clone();
+                let duplicate_path = path.clone();
                 tokio::spawn(async move {
                     pause(later).await;
-                    if matches!(line.net.carry(line.from, line.to, &twin_of).await, Fate::Arrives) {
-                        let _ = handle(served, twin).await;
+                    if matches!(line.net.carry(line.from, line.to, &duplicate_path).await, Delivery::Arrives) {
+                        let _ = handle(served, duplicate).await;
                     }
                 });
             }
             Body::new(Once(Some(bytes)))
         };
         match net.carry(*from, *to, &path).await {
-            Fate::Arrives => {}
-            Fate::Lost => return,
-            Fate::Resets => return self.cut.cancel(),
+            Delivery::Arrives => {}
+            Delivery::Lost => return,
+            Delivery::Resets => return self.cut.cancel(),
         }
-        let Some(answered) = handle(self.served.clone(), Request::from_parts(parts, body)).await
+        let Some(response) = handle(self.served.clone(), Request::from_parts(parts, body)).await
         else {
             return;
         };
         match net.carry(*to, *from, &path).await {
-            Fate::Arrives => {
+            Delivery::Arrives => {
                 // The caller may have given up.
-                let _ = answer.send(answered);
+                let _ = answer.send(response);
             }
-            Fate::Lost => {}
-            Fate::Resets => self.cut.cancel(),
+            Delivery::Lost => {}
+            Delivery::Resets => self.cut.cancel(),
         }
     }
 }
@@ -425,7 +425,7 @@ async fn handle(served: Served, request: Request<Body>) -> Option<Result<Respons
 }
 
 /// Collects a request body.
-async fn whole(mut body: Body) -> Result<Bytes, tonic::Status> {
+async fn collect_body(mut body: Body) -> Result<Bytes, tonic::Status> {
     use http_body::Body as _;
     let mut bytes = BytesMut::new();
     while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {

@@ -28,7 +28,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
-    fn the_seed_decides_which_branch_is_taken() {
+    fn seed_determines_select_branch() {
         assert_eq!(branches(1), branches(1));
         assert_ne!(branches(1), branches(2));
     }

@@ -30,7 +30,7 @@ use coffer_model::encoding::decode;
 use coffer_model::id::MemberId;
 use coffer_model::object::{EntryLeaf, EntryState, LeafHash, Object};
 use coffer_model::op::Op;
-use coffer_simulation::{Host, Line, Net};
+use coffer_simulation::{Host, Link, Net};
 use opaque_ke::rand::{Error, RngCore};
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use parking_lot::Mutex;
@@ -187,9 +187,9 @@ pub(crate) fn starting() -> Option<Origin> {
 
 impl Origin {
     /// The simulated link to another member.
-    pub(crate) fn line_to(&self, member: MemberId) -> Option<Line> {
+    pub(crate) fn line_to(&self, member: MemberId) -> Option<Link> {
         let to = present()?.hosts.get(&member).copied()?;
-        Some(Line::new(&self.net, self.host, self.alive.clone(), to))
+        Some(Link::new(&self.net, self.host, self.alive.clone(), to))
     }
 }
 

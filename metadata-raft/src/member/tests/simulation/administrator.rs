@@ -13,7 +13,7 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::status::is_retryable;
-use coffer_simulation::{Host, Line, Net};
+use coffer_simulation::{Host, Link, Net};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -75,7 +75,7 @@ impl Administrator {
         let (requests, received) = mpsc::unbounded_channel();
         let channels = (0..HOSTS).map(|member| {
             let host = Host::Client(ADMINISTRATOR);
-            let line = Line::new(net, host, CancellationToken::new(), Host::Member(member));
+            let line = Link::new(net, host, CancellationToken::new(), Host::Member(member));
             let endpoint = Endpoint::from_static("http://member");
             line.channel(endpoint.connect_timeout(Duration::from_secs(1)))
         });

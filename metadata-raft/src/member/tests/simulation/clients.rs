@@ -26,7 +26,7 @@ use coffer_proto::ask::{Signable, encode_message};
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::status::is_retryable;
-use coffer_simulation::{Host, Line, Net};
+use coffer_simulation::{Host, Link, Net};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -296,7 +296,7 @@ impl Client {
         let host_index = if number > ADMINISTRATOR { number % CLIENTS } else { number };
         let host = Host::Client(host_index);
         let channels = (0..HOSTS).map(|member| {
-            let line = Line::new(net, host, CancellationToken::new(), Host::Member(member));
+            let line = Link::new(net, host, CancellationToken::new(), Host::Member(member));
             let endpoint = Endpoint::from_static("http://member");
             line.channel(endpoint.connect_timeout(Duration::from_secs(1)))
         });

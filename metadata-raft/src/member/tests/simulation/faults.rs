@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coffer_history::SeededRng;
-use coffer_simulation::{Host, Net, Weather};
+use coffer_simulation::{Host, Net, FaultRates};
 
 use super::administrator::{Change, Administrator};
 use super::group::{Files, Group, MEMBERS};
@@ -48,7 +48,7 @@ pub(super) enum Fault {
         direction: Direction,
         cut: bool,
     },
-    Weather(Weather),
+    FaultRates(FaultRates),
     /// Steps the faulty clock, and steps it back afterwards.
     Clock {
         by_ms: i64,
@@ -161,7 +161,7 @@ fn fault(rng: &mut SeededRng, changes: &mut u64) -> Fault {
                 _ => Change::ReplaceLost(member),
             })
         }
-        _ => Fault::Weather(Weather {
+        _ => Fault::FaultRates(FaultRates {
             lost: rng.below(100),
             reset: rng.below(30),
             doubled: rng.below(200),
@@ -175,7 +175,7 @@ fn fault(rng: &mut SeededRng, changes: &mut u64) -> Fault {
 pub(super) enum ActiveFault {
     Crashed(Vec<usize>),
     Partitioned(Vec<(Host, Host)>),
-    Weather,
+    FaultRates,
     ClockSet(i64),
     DiskFails(Vec<usize>),
     DisksSlow,
@@ -228,9 +228,9 @@ impl Fault {
                 net.block(&blocked, cut);
                 ActiveFault::Partitioned(blocked)
             }
-            Self::Weather(weather) => {
-                net.set_weather(weather);
-                ActiveFault::Weather
+            Self::FaultRates(weather) => {
+                net.set_fault_rates(weather);
+                ActiveFault::FaultRates
             }
             Self::Clock { by_ms } => {
                 step_faulty_clock(by_ms);
@@ -276,7 +276,7 @@ impl ActiveFault {
                 }
             }
             Self::Partitioned(direction) => net.unblock(&direction),
-            Self::Weather => net.set_weather(Weather::default()),
+            Self::FaultRates => net.set_fault_rates(FaultRates::default()),
             Self::ClockSet(by_ms) => step_faulty_clock(-by_ms),
             Self::DiskFails(members) => {
                 for member in members {

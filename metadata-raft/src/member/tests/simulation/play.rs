@@ -9,7 +9,7 @@ use std::time::Duration;
 use coffer_history::SeededRng;
 use coffer_metadata_core::query;
 use coffer_model::hash::Hash;
-use coffer_simulation::{Met, Net, seeded_runtime};
+use coffer_simulation::{NetStats, Net, seeded_runtime};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -134,7 +134,7 @@ pub(super) struct Verdict {
     pub(super) poisoned: u64,
     pub(super) changes: u64,
     pub(super) purged: usize,
-    pub(super) met: Met,
+    pub(super) stats: NetStats,
     pub(super) simulated: Duration,
 }
 
@@ -460,7 +460,7 @@ impl Run {
             restarts: self.group.restarts(),
             records: self.records.len(),
             unanswered: self.records.iter().filter(is_unanswered).count(),
-            met: self.net.met(),
+            stats: self.net.stats(),
             simulated: self.began.elapsed(),
         };
         self.group.end().await;

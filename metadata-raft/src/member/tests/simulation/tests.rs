@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use coffer_simulation::{Met, is_asked, seeds};
+use coffer_simulation::{NetStats, has_explicit_seeds, seeds};
 
 use super::Flaw;
 use super::faults::Kind;
@@ -46,7 +46,7 @@ fn describe(script: &Script, verdict: &Verdict) -> String {
         script.length.name,
         script.kind,
         verdict.purged,
-        verdict.met,
+        verdict.stats,
         verdict.simulated.as_secs()
     )
 }
@@ -87,11 +87,11 @@ fn honest_members_never_contradict_each_other() {
 fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
     let files = Files::prepared();
     let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
-    let is_verbose = is_asked();
+    let is_verbose = has_explicit_seeds();
     for seed in all.clone() {
         let script = script(seed);
         let verdict = play(&files, &script);
-        let Met { lost, reset, doubled, slow, snapshots, .. } = verdict.met;
+        let NetStats { lost, reset, doubled, slow, snapshots, .. } = verdict.stats;
         let (restarts, unanswered) = (verdict.restarts as u64, verdict.unanswered as u64);
         let Verdict { torn, poisoned, changes, .. } = verdict;
         let purged = verdict.purged as u64;
