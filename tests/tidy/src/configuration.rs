@@ -16,7 +16,7 @@ const DURATIONS: &[(&str, u64)] =
     &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
 #[test]
-fn the_configuration_reference_is_up_to_date() {
+fn configuration_reference_is_up_to_date() {
     let authority = source("crates/authority/src/config.rs");
     let (enrolment, authority): (Vec<_>, Vec<_>) =
         authority.split_inclusive("\n}\n").partition(|item| item.contains("EnrolConfig"));

@@ -60,7 +60,7 @@ fn only_dev_dependencies_enable_the_feature_testing() {
 }
 
 #[test]
-fn crates_use_only_the_dependencies_that_they_may() {
+fn crates_use_only_allowed_dependencies() {
     for (dir, allowed) in ALLOWED {
         for used in dependencies(dir).iter().filter_map(|name| name.strip_prefix("coffer-")) {
             assert!(
@@ -77,7 +77,7 @@ fn crates_use_only_the_dependencies_that_they_may() {
 }
 
 #[test]
-fn every_library_has_a_rule() {
+fn every_library_has_dependency_rule() {
     for entry in std::fs::read_dir(crate::root().join("crates")).unwrap() {
         let dir = format!("crates/{}", entry.unwrap().file_name().display());
         assert!(
@@ -89,7 +89,7 @@ fn every_library_has_a_rule() {
 
 /// A server handles plaintext only in the files API.
 #[test]
-fn the_gateway_uses_the_client_only_to_host_the_files_api() {
+fn gateway_uses_client_only_for_files_api() {
     for (path, code) in production(&["gateway/src"]) {
         assert!(
             path.ends_with("in_process.rs") || !code.contains("coffer_client"),

@@ -67,7 +67,7 @@ fn calls(code: &str, receiver: &str) -> Vec<String> {
 }
 
 #[test]
-fn no_layer_uses_a_later_one() {
+fn no_layer_uses_higher_layer() {
     let mut violations = Vec::new();
     for (dir, layers, shared) in LAYERS {
         let rank = |name: &str| layers.split(' ').position(|layer| layer == name);
@@ -105,7 +105,7 @@ fn no_layer_uses_a_later_one() {
 }
 
 #[test]
-fn every_form_of_import_and_call_is_seen() {
+fn parser_finds_all_imports_and_calls() {
     let code = "use crate::one::A;\nuse crate::{two, three::B};\nuse super::super::four;\nuse super::sibling;\n";
     assert_eq!(imports(code, 2), ["one", "two", "three", "four"]);
     assert_eq!(

@@ -68,7 +68,7 @@ fn without_tests(text: &str) -> String {
 }
 
 #[test]
-fn code_after_a_test_only_item_is_still_checked() {
+fn code_after_test_item_is_checked() {
     let text = "#[cfg(test)]\nfn helper() {\n    hidden();\n}\nfn real() {}\n";
     assert_eq!(without_tests(text), "fn real() {}\n");
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use crate::{all_sources, production, read};
 
 #[test]
-fn every_promise_to_users_is_proved_by_a_test_that_names_it() {
+fn every_documented_guarantee_has_test() {
     let semantics = read("docs/semantics.md");
-    let promises: BTreeSet<String> = semantics
+    let guarantees: BTreeSet<String> = semantics
         .lines()
         .filter_map(|line| line.strip_prefix("**S")?.split_once('.'))
         .map(|(number, _)| format!("S{number}"))
         .collect();
-    assert!(promises.len() > 20, "{promises:?}");
+    assert!(guarantees.len() > 20, "{guarantees:?}");
     let mut proved = BTreeSet::new();
     for path in all_sources() {
         let text = read(&path);
@@ -21,9 +21,9 @@ fn every_promise_to_users_is_proved_by_a_test_that_names_it() {
             proved.extend(numbers.split(", ").map(str::to_owned));
         }
     }
-    let unproved: Vec<&String> = promises.difference(&proved).collect();
+    let unproved: Vec<&String> = guarantees.difference(&proved).collect();
     assert!(unproved.is_empty(), "no test names {unproved:?}");
-    let unknown: Vec<&String> = proved.difference(&promises).collect();
+    let unknown: Vec<&String> = proved.difference(&guarantees).collect();
     assert!(unknown.is_empty(), "{unknown:?} are not in docs/semantics.md");
 }
 

@@ -3,7 +3,7 @@
 use crate::{all_sources, is_test, production, read, root};
 
 #[test]
-fn every_module_says_what_it_is() {
+fn every_module_has_header() {
     for path in all_sources() {
         assert!(
             is_test(&path) || read(&path).starts_with("//!"),
@@ -14,7 +14,7 @@ fn every_module_says_what_it_is() {
 }
 
 #[test]
-fn the_core_has_no_io_and_no_clock() {
+fn core_has_no_io_or_clock() {
     for (path, code) in
         production(&["crates/model/src", "crates/metadata-core/src", "crates/crypto/src"])
     {
@@ -26,7 +26,7 @@ fn the_core_has_no_io_and_no_clock() {
 
 /// The rest of the client sees only verified types.
 #[test]
-fn only_the_verify_module_reads_answers_of_the_directory() {
+fn only_verify_module_reads_directory_responses() {
     for (path, code) in production(&["crates/client/src"]) {
         let inside = path.to_str().unwrap().trim_start_matches("crates/client/src/");
         if inside.starts_with("metadata/verify") || inside.starts_with("transport") {
