@@ -106,9 +106,9 @@ impl Cluster {
         let verify = |signed: &[u8]| followed.verify_layout(signed, &self.id);
         let layout = verify(&records.layout).map_err(|error| damaged(&error))?;
         // Skip invalid previous layouts: that only hides some chunks during a rebalance.
-        let former_layouts: Vec<Layout> =
+        let previous_layouts: Vec<Layout> =
             records.former_layouts.iter().filter_map(|signed| verify(signed).ok()).collect();
-        let former = self.view.read().clone();
+        let previous = self.view.read().clone();
         if let Some(leader) = status.members.iter().find(|member| member.leader) {
             self.members.prefer(&leader.address);
         }
@@ -124,7 +124,7 @@ impl Cluster {
                 tracing::warn!(node = %id, address = node.address, "invalid storage node address");
                 continue;
             };
-            let in_flight = former.as_ref().and_then(|view| view.node(id)).map_or_else(
+            let in_flight = previous.as_ref().and_then(|view| view.node(id)).map_or_else(
                 || Arc::new(Semaphore::new(NODE_IN_FLIGHT_BYTES)),
                 |node| Arc::clone(&node.in_flight),
             );
@@ -133,7 +133,7 @@ impl Cluster {
         if nodes.is_empty() {
             return Err(Status::unavailable("no storage node has reported yet"));
         }
-        let view = Some(Arc::new(View::new(layout, former_layouts, nodes)));
+        let view = Some(Arc::new(View::new(layout, previous_layouts, nodes)));
         *self.view.write() = view;
         Ok(())
     }

@@ -81,8 +81,8 @@ impl PreferredMember {
     /// refresh would cause another timeout.
     fn set_leader(&self, at: usize, address: &str, now: Instant) {
         let mut leader = self.leader.lock();
-        let is_preferred = leader.as_ref().is_some_and(|(former, since)| {
-            former == address && now.duration_since(*since) < PREFER_AGAIN_AFTER
+        let is_preferred = leader.as_ref().is_some_and(|(previous, since)| {
+            previous == address && now.duration_since(*since) < PREFER_AGAIN_AFTER
         });
         if !is_preferred {
             *leader = Some((address.to_owned(), now));
@@ -263,12 +263,12 @@ impl<M: Clone> Forwarded<M> {
 
 /// Prefers the later error, unless only the earlier one came from a member (such as "no leader"). Callers retry sooner
 /// after an election than after a connection failure.
-fn more_informative(former: Status, later: Status) -> Status {
+fn more_informative(previous: Status, later: Status) -> Status {
     let is_from_member = |failure: &Status| {
         reason_of(failure)
             .is_some_and(|it| it.code != Reason::NoMember && it.code != Reason::PeerUnreachable)
     };
-    if is_from_member(&former) && !is_from_member(&later) { former } else { later }
+    if is_from_member(&previous) && !is_from_member(&later) { previous } else { later }
 }
 
 fn is_proof_expired(error: &Status) -> bool {
@@ -295,14 +295,14 @@ mod tests {
     fn member_error_outranks_connection_error() {
         let failure = |reason| status(Code::Unavailable, reason, "text", &[]);
         let (not_leader, broken) = (failure(Reason::NotLeader), relayed(&Status::cancelled("broken")));
-        for (former, later, expected) in [
+        for (previous, later, expected) in [
             (failure(Reason::NoMember), broken.clone(), Reason::PeerUnreachable),
             (not_leader.clone(), broken.clone(), Reason::NotLeader),
             (broken, not_leader.clone(), Reason::NotLeader),
             (not_leader.clone(), Status::deadline_exceeded("no answer"), Reason::NotLeader),
             (not_leader, failure(Reason::NoQuorum), Reason::NoQuorum),
         ] {
-            assert_eq!(reason_of(&more_informative(former, later)).unwrap().code, expected);
+            assert_eq!(reason_of(&more_informative(previous, later)).unwrap().code, expected);
         }
     }
 

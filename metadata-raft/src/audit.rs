@@ -178,7 +178,7 @@ fn seal_line(
         "decision": "allowed",
         "series": name_of(series),
         "lines": chain.lines(),
-        "former": chain.former().to_string(),
+        "former": chain.previous().to_string(),
         "hash": chain.hash().to_string(),
         "instance": instance,
     })

@@ -66,7 +66,7 @@ use crate::raft::network::{HigherVoteSender, Network};
 use crate::raft::proposer::{Batcher, Proposer};
 use crate::raft::read_index::Reads;
 use crate::raft::voting::Voting;
-use crate::recovery::previous::FormerMembers;
+use crate::recovery::previous::PreviousMembers;
 use crate::recovery::waiting::{OpenError, Waiter};
 use crate::rpc::acts;
 use crate::rpc::admin::Admin;
@@ -486,9 +486,9 @@ impl Running {
         }
         // This task needs a real network.
         if collect != Collect::Nothing {
-            let former =
-                FormerMembers::new(context.clone(), reads.clone(), &tls, config.moved.clone());
-            tasks.spawn("former members", former.watch(tasks.token()));
+            let previous =
+                PreviousMembers::new(context.clone(), reads.clone(), &tls, config.moved.clone());
+            tasks.spawn("former members", previous.watch(tasks.token()));
         }
         tasks.spawn("certificates", tls.watch(RELOAD_EVERY, tasks.token()));
         let metrics_log = log.clone();

@@ -207,14 +207,14 @@ impl Cluster {
     pub(crate) fn learn_layouts(
         &self,
         current: &[u8],
-        former: &[Bytes],
+        previous: &[Bytes],
     ) -> Result<(), ClusterError> {
         let known = self.view();
         let followed = self.followed.lock().clone();
         let current = followed.verify_layout(current, &self.id)?;
         let version = current.version();
         let mut layouts = vec![current];
-        for signed in former {
+        for signed in previous {
             // Skip a layout that cannot be verified because its signer is not an administrator any more.
             let Ok(layout) = followed.verify_layout(signed, &self.id) else { continue };
             if layouts.last().is_some_and(|newer| layout.version() < newer.version()) {
@@ -225,7 +225,7 @@ impl Cluster {
         if version < known.layout_version() || version == known.layout_version() && !retires {
             return Ok(());
         }
-        tracing::info!(version, former = layouts.len() - 1, "the layouts changed");
+        tracing::info!(version, previous = layouts.len() - 1, "the layouts changed");
         let mut view = self.view.write();
         view.layouts = layouts.into();
         Ok(())

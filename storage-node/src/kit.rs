@@ -178,11 +178,11 @@ pub(crate) fn cluster(dir: &Path, descriptor: Descriptor) -> Arc<Cluster> {
 /// The successor of a descriptor, modified by `change` and signed by the administrator.
 pub(crate) fn next_descriptor(
     cluster: &ClusterId,
-    former: &Descriptor,
+    previous: &Descriptor,
     change: impl FnOnce(&mut Descriptor),
 ) -> (Descriptor, Bytes) {
-    let mut next = former.clone();
-    (next.number, next.former) = (former.number + 1, Some(former.hash()));
+    let mut next = previous.clone();
+    (next.number, next.previous) = (previous.number + 1, Some(previous.hash()));
     change(&mut next);
     let signed = SignedDescriptor::next(cluster, &next, &[&administrator()]);
     (next, Bytes::from(encode(&signed)))
@@ -204,7 +204,7 @@ pub(crate) fn descriptor(members: Vec<Member>, nodes: Vec<StorageNode>) -> Descr
     Descriptor {
         suite: coffer_model::SUITE,
         number: 0,
-        former: None,
+        previous: None,
         nonce: [3; 16],
         authority: Vec::new(),
         administrators: vec![administrator().public_key()],

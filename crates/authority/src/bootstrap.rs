@@ -87,7 +87,7 @@ impl Records {
         let descriptor = Descriptor {
             suite: SUITE,
             number: 0,
-            former: None,
+            previous: None,
             nonce,
             authority,
             administrators: vec![administrator.public_key()],

@@ -513,16 +513,16 @@ impl Engine {
     ) -> Result<SessionState, ClientError> {
         let key = SessionKey::generate();
         let certificate = self.open_session((name, user), &opened, &key, clock).await?;
-        let Keyring { hpke, pins, former, .. } = opened.keyring;
-        let secrets = SessionSecrets { key, hpke, pins, former };
+        let Keyring { hpke, pins, previous, .. } = opened.keyring;
+        let secrets = SessionSecrets { key, hpke, pins, previous };
         let &UserLeaf { principal, home, identity, .. } = user;
         self.session_state(SessionOwner { name, principal, home, identity }, certificate, secrets).await
     }
 
     async fn restore_session_state(&self, stored: GatewaySession) -> Result<SessionState, ClientError> {
-        let GatewaySession { name, home, identity, certificate, key, hpke, former } = stored;
+        let GatewaySession { name, home, identity, certificate, key, hpke, previous } = stored;
         let principal = certificate.certificate.principal;
-        let secrets = SessionSecrets { key, hpke, pins: Vec::new(), former };
+        let secrets = SessionSecrets { key, hpke, pins: Vec::new(), previous };
         self.session_state(SessionOwner { name: &name, principal, home, identity }, certificate, secrets)
             .await
     }
@@ -599,8 +599,8 @@ impl Engine {
         certificate: SignedCertificate,
         secrets: SessionSecrets,
     ) -> Result<SessionState, ClientError> {
-        let former = secrets.former.iter().map(|keys| keys.identity).collect();
-        self.session_state_with_identities(owner, certificate, secrets, former).await
+        let previous = secrets.previous.iter().map(|keys| keys.identity).collect();
+        self.session_state_with_identities(owner, certificate, secrets, previous).await
     }
 
     /// Like [`Self::session_state`], given the user's previous identities.
@@ -612,7 +612,7 @@ impl Engine {
         mut identities: Vec<PublicKey>,
     ) -> Result<SessionState, ClientError> {
         let SessionOwner { name, principal, home, identity } = owner;
-        let SessionSecrets { key, hpke, pins, former } = secrets;
+        let SessionSecrets { key, hpke, pins, previous } = secrets;
         let credentials =
             Credentials::new(self.pinned.cluster, certificate.certificate.hash(), key);
         identities.push(identity);
@@ -631,7 +631,7 @@ impl Engine {
             certificate,
             vault: vault.leaf,
             vault_hash: vault.hash,
-            secrets: SessionSecrets { key: credentials.into_key(), hpke, pins, former },
+            secrets: SessionSecrets { key: credentials.into_key(), hpke, pins, previous },
         })
     }
 

@@ -41,7 +41,7 @@ pub struct Administration {
 pub struct Layouts {
     pub current: Layout,
     /// Previous layouts that are not yet retired, newest first.
-    pub former: Vec<Layout>,
+    pub previous: Vec<Layout>,
 }
 
 /// Who is affected by a user's suspension, according to the server.
@@ -104,8 +104,8 @@ impl Administration {
                 .verify_layout(signed, &self.cluster)
                 .map_err(|error| ClientError::tampered(error.to_string()))
         };
-        let former = response.former_layouts.iter().map(|signed| verify(signed));
-        Ok(Layouts { current: verify(&response.layout)?, former: former.collect::<Result<_, _>>()? })
+        let previous = response.former_layouts.iter().map(|signed| verify(signed));
+        Ok(Layouts { current: verify(&response.layout)?, previous: previous.collect::<Result<_, _>>()? })
     }
 
     /// Lists a page of users and groups after the name `after`, with their usage. An empty page is the end. The result
@@ -134,7 +134,7 @@ impl Administration {
     pub fn propose_descriptor(&self, change: impl FnOnce(&mut Descriptor)) -> Proposal {
         let mut next = self.descriptor().clone();
         next.number = next.number.saturating_add(1);
-        next.former = Some(self.descriptor().hash());
+        next.previous = Some(self.descriptor().hash());
         change(&mut next);
         Proposal::of_descriptor(self.cluster, &next)
     }
@@ -269,8 +269,8 @@ impl Administration {
         let response = self.transport.get_descriptor(None, request).await;
         let response = response.map_err(|status| ClientError::of_status(&status))?;
         let is_signed = |signed: &[u8]| Layout::is_signed_by(signed, &self.cluster, administrators);
-        let mut former = response.former_layouts.iter();
-        Ok(is_signed(&response.layout) && former.all(|signed| is_signed(signed)))
+        let mut previous = response.former_layouts.iter();
+        Ok(is_signed(&response.layout) && previous.all(|signed| is_signed(signed)))
     }
 }
 

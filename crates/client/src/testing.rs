@@ -149,7 +149,7 @@ impl FakeCluster {
         let content = Descriptor {
             suite: SUITE,
             number: 0,
-            former: None,
+            previous: None,
             nonce: coffer_crypto::random::random_bytes(),
             authority: Vec::new(),
             administrators: vec![administrator.public_key()],
@@ -488,7 +488,7 @@ impl ResponseBuilder<'_> {
         let head = found.head.map(|head| self.leaf(head));
         let (pages, ticket) = self.pages(found.pages, found.chunks);
         let versions_before = found.versions_before;
-        let former_keys = former_keys(found.former_keys);
+        let previous_keys = former_keys(found.former_keys);
         let vault = found.vault.map(|vault| self.vault(*vault));
         pb::Entry {
             entry,
@@ -498,7 +498,7 @@ impl ResponseBuilder<'_> {
             ticket,
             shared_ticket: 0,
             versions_before,
-            former_keys,
+            former_keys: previous_keys,
             vault,
         }
     }
@@ -518,7 +518,7 @@ impl ResponseBuilder<'_> {
             record: Some(self.leaf(found.record)),
             former_keys: former_keys(found.former_keys),
             since: found.since,
-            must_renew: !found.is_in_force,
+            must_renew: !found.is_current,
         }
     }
 

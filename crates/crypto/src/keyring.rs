@@ -46,8 +46,8 @@ pub const KEYRING_BYTES_MAX: usize = 64 * 1024;
 
 const COMMITMENT_BYTES: usize = 32;
 /// Maximum number of previous key sets per user.
-pub const FORMER_MAX: usize = 16;
-const FORMER_BYTES: usize = 4 * 32;
+pub const PREVIOUS_MAX: usize = 16;
+const PREVIOUS_BYTES: usize = 4 * 32;
 const KEYRING_KEY_BYTES: usize = 32;
 
 /// The user that a keyring is bound to.
@@ -73,7 +73,7 @@ pub struct Keyring {
     /// Pinned identities, at most [`PINS_MAX`].
     pub pins: Vec<Pin>,
     /// Keys replaced by rotation, oldest first.
-    pub former: Vec<FormerKeys>,
+    pub previous: Vec<FormerKeys>,
 }
 
 /// A user's keys from before a rotation, kept to decrypt older data.
@@ -87,11 +87,11 @@ pub struct FormerKeys {
 
 /// Previous keys, encoded as a trailer with no length prefix. An empty list takes no bytes.
 #[derive(Default, Zeroize, ZeroizeOnDrop)]
-pub(crate) struct FormerFields(Vec<[u8; FORMER_BYTES]>);
+pub(crate) struct PreviousFields(Vec<[u8; PREVIOUS_BYTES]>);
 
-impl FormerFields {
+impl PreviousFields {
     pub(crate) fn open(&self) -> Vec<FormerKeys> {
-        let open = |fields: &[u8; FORMER_BYTES]| {
+        let open = |fields: &[u8; PREVIOUS_BYTES]| {
             let (keys, _) = fields.as_chunks::<32>();
             FormerKeys {
                 identity: PublicKey::from_bytes(keys[0]),
@@ -103,13 +103,13 @@ impl FormerFields {
     }
 }
 
-impl BorshDeserialize for FormerFields {
+impl BorshDeserialize for PreviousFields {
     fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
-        let mut rest = Zeroizing::new(Vec::with_capacity(FORMER_BYTES * FORMER_MAX));
-        reader.take((FORMER_BYTES * FORMER_MAX) as u64 + 1).read_to_end(&mut rest)?;
-        let (former, rest) = rest.as_chunks::<FORMER_BYTES>();
+        let mut rest = Zeroizing::new(Vec::with_capacity(PREVIOUS_BYTES * PREVIOUS_MAX));
+        reader.take((PREVIOUS_BYTES * PREVIOUS_MAX) as u64 + 1).read_to_end(&mut rest)?;
+        let (previous, rest) = rest.as_chunks::<PREVIOUS_BYTES>();
         if rest.is_empty() {
-            Ok(Self(former.to_vec()))
+            Ok(Self(previous.to_vec()))
         } else {
             Err(io::ErrorKind::InvalidData.into())
         }
@@ -128,11 +128,11 @@ impl FormerKeys {
     }
 
     /// Appends the previous keys to an encoding.
-    pub(crate) fn append(former: &[Self], encoding: Vec<u8>) -> Zeroizing<Vec<u8>> {
+    pub(crate) fn append(previous: &[Self], encoding: Vec<u8>) -> Zeroizing<Vec<u8>> {
         let mut bytes =
-            Zeroizing::new(Vec::with_capacity(encoding.len() + former.len() * FORMER_BYTES));
+            Zeroizing::new(Vec::with_capacity(encoding.len() + previous.len() * PREVIOUS_BYTES));
         bytes.extend_from_slice(&Zeroizing::new(encoding));
-        for keys in former {
+        for keys in previous {
             let (key, tag_key) = keys.home.as_secret_bytes();
             for part in [keys.identity.as_bytes(), keys.hpke.as_secret_bytes(), key, tag_key] {
                 bytes.extend_from_slice(part);
@@ -188,22 +188,22 @@ struct KeyringFields {
     hpke: [u8; 32],
     #[zeroize(skip)]
     pins: Vec<Pin>,
-    former: FormerFields,
+    previous: PreviousFields,
 }
 
 impl Keyring {
     /// Generates the keys of a new user, with no pins.
     pub fn generate() -> Self {
         let (identity, hpke) = (IdentityKey::generate(), HpkeSecret::generate());
-        Self { identity, hpke, pins: Vec::new(), former: Vec::new() }
+        Self { identity, hpke, pins: Vec::new(), previous: Vec::new() }
     }
 
     /// Rotates the user's keys. `home` is the outgoing root key of the user's home.
     pub fn renewed(&self, home: DirectorySecret) -> Self {
         let hpke = HpkeSecret::from_secret_bytes(self.hpke.as_secret_bytes());
         let latest = FormerKeys { identity: self.identity.public_key(), hpke, home };
-        let former = self.former.iter().map(FormerKeys::copied).chain([latest]).collect();
-        Self { pins: self.pins.clone(), former, ..Self::generate() }
+        let previous = self.previous.iter().map(FormerKeys::copied).chain([latest]).collect();
+        Self { pins: self.pins.clone(), previous, ..Self::generate() }
     }
 
     /// The public keys, which must match the user record.
@@ -212,11 +212,11 @@ impl Keyring {
     }
 
     fn to_plaintext(&self) -> Result<Plaintext, CryptoError> {
-        if self.pins.len() > PINS_MAX || self.former.len() > FORMER_MAX {
+        if self.pins.len() > PINS_MAX || self.previous.len() > PREVIOUS_MAX {
             return Err(CryptoError::TooLong { what: "a keyring", bytes_max: KEYRING_BYTES_MAX });
         }
         let fields = (self.identity.as_seed(), self.hpke.as_secret_bytes(), &self.pins);
-        Ok(frame(&FormerKeys::append(&self.former, encode(&fields)), Padding::Bucket))
+        Ok(frame(&FormerKeys::append(&self.previous, encode(&fields)), Padding::Bucket))
     }
 
     fn from_plaintext(plaintext: &Plaintext) -> Result<Self, CryptoError> {
@@ -226,7 +226,7 @@ impl Keyring {
             identity: IdentityKey::from_seed(&fields.identity),
             hpke: HpkeSecret::from_secret_bytes(&fields.hpke),
             pins: std::mem::take(&mut fields.pins),
-            former: fields.former.open(),
+            previous: fields.previous.open(),
         })
     }
 }

@@ -24,7 +24,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 use crate::content::{frame, unframe};
 use crate::error::CryptoError;
 use crate::hpke::HpkeSecret;
-use crate::keyring::{FormerFields, FormerKeys, PINS_MAX, Pin};
+use crate::keyring::{PreviousFields, FormerKeys, PINS_MAX, Pin};
 use crate::keys::{Label, derive};
 use crate::padding::Padding;
 use crate::plaintext::Plaintext;
@@ -48,7 +48,7 @@ pub struct SessionSecrets {
     /// Pinned identities.
     pub pins: Vec<Pin>,
     /// Keys replaced by rotation, oldest first.
-    pub former: Vec<FormerKeys>,
+    pub previous: Vec<FormerKeys>,
 }
 
 /// The credential of the files API: a session's certificate hash and the key that decrypts the session.
@@ -76,7 +76,7 @@ pub struct GatewaySession {
     /// Decrypts vault keys.
     pub hpke: HpkeSecret,
     /// Keys replaced by rotation, oldest first.
-    pub former: Vec<FormerKeys>,
+    pub previous: Vec<FormerKeys>,
 }
 
 #[derive(BorshDeserialize, Zeroize, ZeroizeOnDrop)]
@@ -85,7 +85,7 @@ struct SecretFields {
     hpke: [u8; 32],
     #[zeroize(skip)]
     pins: Vec<Pin>,
-    former: FormerFields,
+    previous: PreviousFields,
 }
 
 #[derive(BorshDeserialize, Zeroize, ZeroizeOnDrop)]
@@ -100,7 +100,7 @@ struct GatewaySessionFields {
     identity: PublicKey,
     #[zeroize(skip)]
     certificate: SignedCertificate,
-    former: FormerFields,
+    previous: PreviousFields,
 }
 
 impl SessionSecrets {
@@ -108,7 +108,7 @@ impl SessionSecrets {
     pub fn to_secret_bytes(&self) -> Plaintext {
         let key = self.key.to_secret_bytes();
         let fields = (&*key, self.hpke.as_secret_bytes(), &self.pins);
-        frame(&FormerKeys::append(&self.former, encode(&fields)), Padding::Bucket)
+        frame(&FormerKeys::append(&self.previous, encode(&fields)), Padding::Bucket)
     }
 
     /// The inverse of [`Self::to_secret_bytes`].
@@ -122,7 +122,7 @@ impl SessionSecrets {
             key: SessionKey::from_secret_bytes(&Zeroizing::new(fields.key)),
             hpke: HpkeSecret::from_secret_bytes(&fields.hpke),
             pins: std::mem::take(&mut fields.pins),
-            former: fields.former.open(),
+            previous: fields.previous.open(),
         })
     }
 }
@@ -138,15 +138,15 @@ impl GatewaySession {
     ) -> Self {
         let key = SessionKey::from_secret_bytes(&secrets.key.to_secret_bytes());
         let hpke = HpkeSecret::from_secret_bytes(secrets.hpke.as_secret_bytes());
-        let former = secrets.former.iter().map(FormerKeys::copied).collect();
-        Self { name, home, identity, certificate, key, hpke, former }
+        let previous = secrets.previous.iter().map(FormerKeys::copied).collect();
+        Self { name, home, identity, certificate, key, hpke, previous }
     }
 
     fn to_plaintext(&self) -> Plaintext {
         let key = self.key.to_secret_bytes();
         let secrets = (&*key, self.hpke.as_secret_bytes());
         let fields = (secrets, &self.name, &self.home, &self.identity, &self.certificate);
-        frame(&FormerKeys::append(&self.former, encode(&fields)), Padding::Bucket)
+        frame(&FormerKeys::append(&self.previous, encode(&fields)), Padding::Bucket)
     }
 
     fn from_plaintext(plaintext: &Plaintext) -> Option<Self> {
@@ -158,7 +158,7 @@ impl GatewaySession {
             certificate: fields.certificate.clone(),
             key: SessionKey::from_secret_bytes(&Zeroizing::new(fields.key)),
             hpke: HpkeSecret::from_secret_bytes(&fields.hpke),
-            former: fields.former.open(),
+            previous: fields.previous.open(),
         })
     }
 }

@@ -17,8 +17,8 @@ pub(crate) const SIV_BYTES: usize = 16;
 pub(crate) enum Purpose {
     EntryDirectory,
     EntryFile,
-    FormerDirectory,
-    FormerFile,
+    PreviousDirectory,
+    PreviousFile,
     Name,
     Attrs,
     Version,
@@ -34,8 +34,8 @@ impl Purpose {
         match self {
             Self::EntryDirectory => "coffer/v1/seal/entry-directory",
             Self::EntryFile => "coffer/v1/seal/entry-file",
-            Self::FormerDirectory => "coffer/v1/seal/former-directory",
-            Self::FormerFile => "coffer/v1/seal/former-file",
+            Self::PreviousDirectory => "coffer/v1/seal/former-directory",
+            Self::PreviousFile => "coffer/v1/seal/former-file",
             Self::Name => "coffer/v1/seal/name",
             Self::Attrs => "coffer/v1/seal/attrs",
             Self::Version => "coffer/v1/seal/version",
@@ -114,8 +114,8 @@ mod tests {
     const PURPOSES: [Purpose; 12] = [
         Purpose::EntryDirectory,
         Purpose::EntryFile,
-        Purpose::FormerDirectory,
-        Purpose::FormerFile,
+        Purpose::PreviousDirectory,
+        Purpose::PreviousFile,
         Purpose::Name,
         Purpose::Attrs,
         Purpose::Version,

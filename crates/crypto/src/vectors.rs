@@ -17,7 +17,7 @@ use crate::padding::Padding;
 use crate::plaintext::Plaintext;
 use crate::seal::{AttrsContext, VersionContext, seal_attrs, seal_version};
 use crate::session;
-use crate::wrap::{FormerContext, WrapContext};
+use crate::wrap::{PreviousContext, WrapContext};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([0x01; 32]);
 const DIRECTORY: InodeId = InodeId::from_bytes([0x02; 16]);
@@ -32,7 +32,7 @@ const SLOT: u64 = 8;
 const DIRECTORY_KEY: u8 = 0x11;
 const CHILD_KEY: u8 = 0x22;
 const FILE_KEY: u8 = 0x33;
-const FORMER_KEY: u8 = 0x44;
+const PREVIOUS_KEY: u8 = 0x44;
 const HPKE_SECRET: [u8; 32] = [0x55; 32];
 const NAME: &str = "grün.txt";
 
@@ -51,9 +51,9 @@ fn inputs() -> Value {
         "child_directory_key": hex::encode([CHILD_KEY; 32]),
         "child_directory_tag_key": hex::encode([!CHILD_KEY; 32]),
         "file_key": hex::encode([FILE_KEY; 32]),
-        "former_directory_key": hex::encode([FORMER_KEY; 32]),
-        "former_directory_tag_key": hex::encode([!FORMER_KEY; 32]),
-        "former_file_key": hex::encode([FORMER_KEY; 32]),
+        "former_directory_key": hex::encode([PREVIOUS_KEY; 32]),
+        "former_directory_tag_key": hex::encode([!PREVIOUS_KEY; 32]),
+        "former_file_key": hex::encode([PREVIOUS_KEY; 32]),
         "hpke_secret": hex::encode(HPKE_SECRET),
         "identity_seed": hex::encode([0x66; 32]),
         "keyring_key": hex::encode([0x77; 32]),
@@ -86,7 +86,7 @@ fn outputs() -> Map<String, Value> {
         child: INODE,
         generation: GENERATION,
     };
-    let former = FormerContext { cluster: CLUSTER, inode: INODE, generation: GENERATION };
+    let previous = PreviousContext { cluster: CLUSTER, inode: INODE, generation: GENERATION };
     let name_context = NameContext { cluster: CLUSTER, directory: DIRECTORY, inode: INODE };
     let name = NAME.parse().unwrap();
     let mut xattrs = Xattrs::default();
@@ -114,9 +114,9 @@ fn outputs() -> Map<String, Value> {
         ("wrap_of_file", wrap_of(ChildSecret::File(file(FILE_KEY)))),
         (
             "wrap_of_former_directory",
-            hex::encode(directory(CHILD_KEY).wrap_former(&former, &directory(FORMER_KEY))),
+            hex::encode(directory(CHILD_KEY).wrap_previous(&previous, &directory(PREVIOUS_KEY))),
         ),
-        ("wrap_of_former_file", hex::encode(key.wrap_former(&former, &file(FORMER_KEY)))),
+        ("wrap_of_former_file", hex::encode(key.wrap_previous(&previous, &file(PREVIOUS_KEY)))),
         (
             "hpke_public_key",
             format!("{:?}", HpkeSecret::from_secret_bytes(&HPKE_SECRET).public_key()),

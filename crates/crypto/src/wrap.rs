@@ -31,7 +31,7 @@ pub struct WrapContext {
 
 /// The context that an object's wrapped previous key is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct FormerContext {
+pub struct PreviousContext {
     pub cluster: ClusterId,
     pub inode: InodeId,
     /// The generation of the wrapping key. The wrapped key is one generation older.
@@ -72,60 +72,60 @@ impl DirectorySecret {
 
     /// Wraps this directory's previous secrets under the current ones, so that new members can read history and items
     /// not yet rotated.
-    pub fn wrap_former(&self, context: &FormerContext, former: &Self) -> Vec<u8> {
+    pub fn wrap_previous(&self, context: &PreviousContext, previous: &Self) -> Vec<u8> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
         seal(
-            self.derive(Label::WrapFormer),
-            Purpose::FormerDirectory,
+            self.derive(Label::WrapPrevious),
+            Purpose::PreviousDirectory,
             place,
-            &former.to_plaintext(),
+            &previous.to_plaintext(),
         )
     }
 
     /// Unwraps this directory's previous secrets.
-    pub fn unwrap_former(&self, context: &FormerContext, wrap: &[u8]) -> Result<Self, CryptoError> {
+    pub fn unwrap_previous(&self, context: &PreviousContext, wrap: &[u8]) -> Result<Self, CryptoError> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
-        let opened = open(self.derive(Label::WrapFormer), Purpose::FormerDirectory, place, wrap)?;
+        let opened = open(self.derive(Label::WrapPrevious), Purpose::PreviousDirectory, place, wrap)?;
         Self::from_plaintext(&opened)
     }
 }
 
 impl FileKey {
     /// Wraps this file's previous key under the current one.
-    pub fn wrap_former(&self, context: &FormerContext, former: &Self) -> Vec<u8> {
+    pub fn wrap_previous(&self, context: &PreviousContext, previous: &Self) -> Vec<u8> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
-        seal(self.derive(Label::WrapFormer), Purpose::FormerFile, place, &former.to_plaintext())
+        seal(self.derive(Label::WrapPrevious), Purpose::PreviousFile, place, &previous.to_plaintext())
     }
 
     /// Unwraps this file's previous key.
-    pub fn unwrap_former(&self, context: &FormerContext, wrap: &[u8]) -> Result<Self, CryptoError> {
+    pub fn unwrap_previous(&self, context: &PreviousContext, wrap: &[u8]) -> Result<Self, CryptoError> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
-        let opened = open(self.derive(Label::WrapFormer), Purpose::FormerFile, place, wrap)?;
+        let opened = open(self.derive(Label::WrapPrevious), Purpose::PreviousFile, place, wrap)?;
         Self::from_plaintext(&opened)
     }
 }
 
 impl ChildSecret {
     /// Wraps the previous key of the same file or directory.
-    pub fn wrap_former(
+    pub fn wrap_previous(
         &self,
-        context: &FormerContext,
-        former: ObjectKey<'_>,
+        context: &PreviousContext,
+        previous: ObjectKey<'_>,
     ) -> Result<Vec<u8>, CryptoError> {
-        match (self, former) {
-            (Self::Directory(secret), ObjectKey::Directory(former)) => {
-                Ok(secret.wrap_former(context, former))
+        match (self, previous) {
+            (Self::Directory(secret), ObjectKey::Directory(previous)) => {
+                Ok(secret.wrap_previous(context, previous))
             }
-            (Self::File(key), ObjectKey::File(former)) => Ok(key.wrap_former(context, former)),
+            (Self::File(key), ObjectKey::File(previous)) => Ok(key.wrap_previous(context, previous)),
             _ => Err(CryptoError::KeyMismatch),
         }
     }
 
     /// Unwraps the previous key.
-    pub fn unwrap_former(&self, context: &FormerContext, wrap: &[u8]) -> Result<Self, CryptoError> {
+    pub fn unwrap_previous(&self, context: &PreviousContext, wrap: &[u8]) -> Result<Self, CryptoError> {
         match self {
-            Self::Directory(secret) => secret.unwrap_former(context, wrap).map(Self::Directory),
-            Self::File(key) => key.unwrap_former(context, wrap).map(Self::File),
+            Self::Directory(secret) => secret.unwrap_previous(context, wrap).map(Self::Directory),
+            Self::File(key) => key.unwrap_previous(context, wrap).map(Self::File),
         }
     }
 }

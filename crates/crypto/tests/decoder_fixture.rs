@@ -111,8 +111,8 @@ fn initial<K, L>(key: K, leaf: L) -> Change<K, L> {
     Change { key, expected: None, leaf }
 }
 
-fn hash_of(object: &Object, former: Option<LeafHash>, leaf: Leaf) -> LeafHash {
-    LeafHash::of(&CLUSTER, object, former, &leaf)
+fn hash_of(object: &Object, previous: Option<LeafHash>, leaf: Leaf) -> LeafHash {
+    LeafHash::of(&CLUSTER, object, previous, &leaf)
 }
 
 fn bundle(author: Author, key: &Key, request: u8, ops: &[Op]) -> SignedBundle {
@@ -281,7 +281,7 @@ impl Store {
 struct FixtureFile {
     entry: String,
     head: String,
-    head_former: Option<String>,
+    head_previous: Option<String>,
     attrs: String,
     sealed_name: Vec<u8>,
     sealed_attrs: Vec<u8>,
@@ -297,7 +297,7 @@ impl FixtureFile {
             "attrs": self.attrs,
             "attrs_payload": hex::encode(&self.sealed_attrs),
             "head": self.head,
-            "head_former": self.head_former,
+            "head_former": self.head_previous,
             "head_payload": hex::encode(&self.version),
             "pages": self.pages,
         })
@@ -485,7 +485,7 @@ fn build() -> Value {
     let large_file = FixtureFile {
         entry: proof(&creation, 0),
         head: proof(&creation, 0),
-        head_former: None,
+        head_previous: None,
         attrs: proof(&creation, 0),
         sealed_name: large_name,
         sealed_attrs: large_sealed_attrs,
@@ -495,7 +495,7 @@ fn build() -> Value {
     let sparse_file = FixtureFile {
         entry: proof(&change, 1),
         head: proof(&change, 0),
-        head_former: Some(proof(&creation, 1)),
+        head_previous: Some(proof(&creation, 1)),
         attrs: proof(&creation, 1),
         sealed_name: sparse_name,
         sealed_attrs: sparse_sealed_attrs,
@@ -505,7 +505,7 @@ fn build() -> Value {
     let link_file = FixtureFile {
         entry: proof(&creation, 2),
         head: proof(&creation, 2),
-        head_former: None,
+        head_previous: None,
         attrs: proof(&creation, 2),
         sealed_name: link_name,
         sealed_attrs: link_sealed_attrs,

@@ -345,7 +345,7 @@ impl Release {
                     && self.placement(pod).is_some_and(|(place, _)| place.name == set.name)
             });
             match existing.sets.iter().find(|it| it.name == set.name) {
-                Some(former) if !former.volume.is(&set.volume) => {
+                Some(previous) if !previous.volume.is(&set.volume) => {
                     let waiting = waiting.map(|claim| claim.name.clone()).collect();
                     faults.push(Fault::VolumesChanged { set: set.name.clone(), waiting });
                 }

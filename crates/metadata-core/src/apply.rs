@@ -155,9 +155,9 @@ fn apply_bundle<T: Tables>(
     payloads: &Payloads,
 ) -> Result<Reply, TableError> {
     let header = &bundle.header;
-    let in_force = core_version(tables)?;
+    let current = core_version(tables)?;
     // Members of the previous release cannot decode such a bundle, and reject it in the same way.
-    if bundle.ops.iter().any(|op| min_core_version(op) > in_force) {
+    if bundle.ops.iter().any(|op| min_core_version(op) > current) {
         let text = "not all members of the cluster understand one of the ops yet".to_owned();
         return Ok(Reply::Refused(BundleRejection::Malformed(text)));
     }
@@ -208,7 +208,7 @@ fn apply_bundle<T: Tables>(
         blobs: payloads.blobs.iter().map(|blob| (payload_hash(blob), blob.as_slice())).collect(),
         slots: payloads.slots.iter().map(|of| (of.op, of.changes.as_slice())).collect(),
         time,
-        core_version: in_force,
+        core_version: current,
         open_registration: descriptor.open_registration,
         cited,
         list_entries_read: Cell::new(0),
@@ -263,7 +263,7 @@ fn apply_bundle<T: Tables>(
     tables.put(Table::Repeats, &repeat, encode(&kept));
     let by_time = [header.not_after.unix_ms().to_be_bytes().as_slice(), &repeat].concat();
     tables.put(Table::RepeatsByTime, &by_time, Vec::new());
-    remove_expired_results(tables, in_force, time)?;
+    remove_expired_results(tables, current, time)?;
     Ok(Reply::Bundle { outcomes, revision, repeated: false })
 }
 
@@ -271,10 +271,10 @@ fn apply_bundle<T: Tables>(
 /// while longer for clients that lost the response.
 fn remove_expired_results<T: Tables>(
     tables: &mut Overlay<T>,
-    in_force: u32,
+    current: u32,
     time: LogTime,
 ) -> Result<(), TableError> {
-    let kept_ms = if in_force >= CORE_VERSION_HISTORY { RESULT_RETENTION_MS } else { 0 };
+    let kept_ms = if current >= CORE_VERSION_HISTORY { RESULT_RETENTION_MS } else { 0 };
     let end = time.unix_ms().saturating_sub(kept_ms).to_be_bytes();
     for (key, _) in tables.scan(Table::RepeatsByTime, &[], &end, EXPIRED_RESULTS_PER_BUNDLE)? {
         tables.delete(Table::RepeatsByTime, &key);

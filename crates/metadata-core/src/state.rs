@@ -314,7 +314,7 @@ pub struct StoredResult {
 }
 
 /// The most previous layouts that can await retirement.
-pub const FORMER_LAYOUTS_MAX: usize = 8;
+pub const PREVIOUS_LAYOUTS_MAX: usize = 8;
 
 /// The current layout and the previous ones that are not yet retired.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -331,10 +331,10 @@ impl Layouts {
     /// Returns `None` before bootstrap.
     pub fn load(tables: &impl Tables) -> Result<Option<Self>, TableError> {
         let Some(current) = tables.get(Table::Meta, meta::LAYOUT)? else { return Ok(None) };
-        let former: Vec<Vec<u8>> =
-            load(tables, Table::Meta, meta::FORMER_LAYOUTS)?.unwrap_or_default();
+        let previous: Vec<Vec<u8>> =
+            load(tables, Table::Meta, meta::PREVIOUS_LAYOUTS)?.unwrap_or_default();
         let mut signed = vec![current];
-        signed.extend(former);
+        signed.extend(previous);
         let read = |signed: &Vec<u8>| {
             Layout::decode_trusted(signed).map_err(|error| TableError(error.to_string()))
         };
@@ -343,19 +343,19 @@ impl Layouts {
         Ok(Some(Self { signed, layouts, since }))
     }
 
-    pub fn in_force(&self) -> &Layout {
+    pub fn current(&self) -> &Layout {
         &self.layouts[0]
     }
 
     /// The previous layouts that are not yet retired, newest first.
-    pub fn former(&self) -> &[Layout] {
+    pub fn previous(&self) -> &[Layout] {
         &self.layouts[1..]
     }
 
     /// The feed position up to which `node` has proven its share of the current layout.
     pub fn proven(&self, tables: &impl Tables, node: NodeId) -> Result<Option<u64>, TableError> {
         let proof: Option<ShareProof> = load(tables, Table::Proofs, node.as_bytes())?;
-        let of_this = proof.filter(|proof| proof.layout == self.in_force().version());
+        let of_this = proof.filter(|proof| proof.layout == self.current().version());
         Ok(of_this.map(|proof| proof.position))
     }
 }
@@ -371,7 +371,7 @@ pub mod meta {
     /// The current signed layout.
     pub const LAYOUT: &[u8] = b"layout";
     /// The previous signed layouts that are not yet retired, newest first; absent if there are none.
-    pub const FORMER_LAYOUTS: &[u8] = b"former_layouts";
+    pub const PREVIOUS_LAYOUTS: &[u8] = b"former_layouts";
     /// The feed position at which the current layout was activated; absent for the first.
     pub const LAYOUT_SINCE: &[u8] = b"layout_since";
     /// Log time.
@@ -426,7 +426,7 @@ pub fn former_key(key: &EntryKey, began: OpRef) -> Vec<u8> {
 }
 
 /// inode ‖ [`ATTRS_TAG`] ‖ starting op, inverted.
-pub fn former_attrs_key(inode: &InodeId, began: OpRef) -> Vec<u8> {
+pub fn previous_attrs_key(inode: &InodeId, began: OpRef) -> Vec<u8> {
     former_key(&EntryKey { directory: *inode, tag: ATTRS_TAG }, began)
 }
 
@@ -459,7 +459,7 @@ pub fn download_key(inode: &InodeId, principal: &PrincipalId) -> Vec<u8> {
 }
 
 /// inode ‖ 0 ‖ generation. The zero marks an inode's key.
-pub fn former_key_key(inode: &InodeId, generation: u32) -> Vec<u8> {
+pub fn previous_key_key(inode: &InodeId, generation: u32) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &[0], &generation.to_be_bytes()].concat()
 }
 

@@ -116,17 +116,17 @@ const fn is_unexpired(signed_until_ms: u64, now_ms: u64) -> bool {
 /// The running hash over a series' previous seal and all lines since.
 #[derive(Clone, Debug)]
 pub struct SealChain {
-    former: Hash,
+    previous: Hash,
     hasher: blake3::Hasher,
     lines: u64,
 }
 
 impl SealChain {
     /// Starts after the seal with this hash, which is all zeros at the start of a series.
-    pub fn after(former: Hash) -> Self {
+    pub fn after(previous: Hash) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(SEAL);
-        hasher.update(former.as_bytes());
-        Self { former, hasher, lines: 0 }
+        hasher.update(previous.as_bytes());
+        Self { previous, hasher, lines: 0 }
     }
 
     /// Adds a line, given without its newline.
@@ -136,8 +136,8 @@ impl SealChain {
     }
 
     /// The hash of the previous seal.
-    pub const fn former(&self) -> Hash {
-        self.former
+    pub const fn previous(&self) -> Hash {
+        self.previous
     }
 
     /// The number of lines since the previous seal.

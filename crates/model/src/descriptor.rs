@@ -81,7 +81,7 @@ pub struct Descriptor {
     /// The position in the chain, starting at 0.
     pub number: u64,
     /// The hash of the previous descriptor; `None` for the first.
-    pub former: Option<Hash>,
+    pub previous: Option<Hash>,
     /// A random value that makes the first descriptor, and so the cluster id, unique. Only a [`Recovery`] changes it.
     pub nonce: [u8; 16],
     /// The CA certificate of the servers, in DER.
@@ -183,45 +183,45 @@ impl SignedDescriptor {
         Self { bytes, signatures }
     }
 
-    /// Decodes and verifies the successor of `former`.
+    /// Decodes and verifies the successor of `previous`.
     pub fn verify_next(
         &self,
         cluster: &ClusterId,
-        former: &Descriptor,
+        previous: &Descriptor,
     ) -> Result<Descriptor, DescriptorError> {
-        self.verify_link(cluster, former).map(|(next, _)| next)
+        self.verify_link(cluster, previous).map(|(next, _)| next)
     }
 
     /// Like [`Self::verify_next`], and also returns what authorises the successor.
     pub fn verify_link(
         &self,
         cluster: &ClusterId,
-        former: &Descriptor,
+        previous: &Descriptor,
     ) -> Result<(Descriptor, Link), DescriptorError> {
         let next: Descriptor = decode("cluster descriptor", &self.bytes)?;
         if next.suite != crate::SUITE {
             return Err(DescriptorError::Suite(next.suite));
         }
-        let link = if former.approves(Domain::Descriptor, cluster, &self.bytes, &self.signatures) {
+        let link = if previous.approves(Domain::Descriptor, cluster, &self.bytes, &self.signatures) {
             Link::Administrators
         } else {
-            Link::Replacement(self.verify_replacement(cluster, former, &next)?)
+            Link::Replacement(self.verify_replacement(cluster, previous, &next)?)
         };
-        next.check_follows(former).map_err(DescriptorError::NotNext)?;
+        next.check_follows(previous).map_err(DescriptorError::NotNext)?;
         Ok((next, link))
     }
 
     fn verify_replacement(
         &self,
         cluster: &ClusterId,
-        former: &Descriptor,
+        previous: &Descriptor,
         next: &Descriptor,
     ) -> Result<Replaced, DescriptorError> {
-        if !former.is_signed_by_join_token(cluster, &self.bytes, &self.signatures) {
+        if !previous.is_signed_by_join_token(cluster, &self.bytes, &self.signatures) {
             return Err(DescriptorError::Signature);
         }
-        let replaced = next.check_replacement(former).map_err(DescriptorError::NotReplacement)?;
-        if !former.has_member_majority(cluster, replaced, &self.bytes, &self.signatures) {
+        let replaced = next.check_replacement(previous).map_err(DescriptorError::NotReplacement)?;
+        if !previous.has_member_majority(cluster, replaced, &self.bytes, &self.signatures) {
             let why = "it is not signed by a majority of the members";
             return Err(DescriptorError::NotReplacement(why));
         }
@@ -255,28 +255,28 @@ impl Descriptor {
     /// An otherwise unchanged successor.
     fn successor(&self) -> Option<Self> {
         let number = self.number.checked_add(1)?;
-        Some(Self { number, former: Some(self.hash()), ..self.clone() })
+        Some(Self { number, previous: Some(self.hash()), ..self.clone() })
     }
 
-    /// Checks that this is `former` with exactly one server's ID and key changed, and that `former` has a replacement
+    /// Checks that this is `previous` with exactly one server's ID and key changed, and that `previous` has a replacement
     /// policy. Does not check signatures.
-    pub fn check_replacement(&self, former: &Self) -> Result<Replaced, &'static str> {
-        if former.replacement.is_none() {
+    pub fn check_replacement(&self, previous: &Self) -> Result<Replaced, &'static str> {
+        if previous.replacement.is_none() {
             return Err("the previous descriptor has no replacement policy");
         }
-        let member = former.members.iter().zip(&self.members).find(|(lost, new)| lost != new);
-        let node = former.nodes.iter().zip(&self.nodes).find(|(lost, new)| lost != new);
+        let member = previous.members.iter().zip(&self.members).find(|(lost, new)| lost != new);
+        let node = previous.nodes.iter().zip(&self.nodes).find(|(lost, new)| lost != new);
         let (replaced, expected, key) = match (member, node) {
             (Some((lost, new)), None) => {
-                let expected = former.with_member_replaced(lost.id, new.id, new.key);
-                if former.member_key(new.id).is_some() {
+                let expected = previous.with_member_replaced(lost.id, new.id, new.key);
+                if previous.member_key(new.id).is_some() {
                     return Err("the new server's ID is already in use");
                 }
                 (Replaced::Member { lost: lost.id, new: new.id }, expected, new.key)
             }
             (None, Some((lost, new))) => {
-                let expected = former.with_node_replaced(lost.id, new.id, new.key);
-                if former.node_key(new.id).is_some() {
+                let expected = previous.with_node_replaced(lost.id, new.id, new.key);
+                if previous.node_key(new.id).is_some() {
                     return Err("the new server's ID is already in use");
                 }
                 (Replaced::Node { lost: lost.id, new: new.id }, expected, new.key)
@@ -284,7 +284,7 @@ impl Descriptor {
             (None, None) => return Err("it replaces no server"),
             (Some(_), Some(_)) => return Err("more than one id and key changed"),
         };
-        if former.uses_key(&key) {
+        if previous.uses_key(&key) {
             return Err("the new server's key is already in use");
         }
         // Catches every other difference, including the number and the predecessor's hash.
@@ -376,11 +376,11 @@ impl Descriptor {
         Ok(chain.descriptor)
     }
 
-    pub(crate) fn check_follows(&self, former: &Self) -> Result<(), &'static str> {
-        if former.number.checked_add(1) != Some(self.number) {
+    pub(crate) fn check_follows(&self, previous: &Self) -> Result<(), &'static str> {
+        if previous.number.checked_add(1) != Some(self.number) {
             return Err("its number is not the next in sequence");
         }
-        if self.former != Some(former.hash()) {
+        if self.previous != Some(previous.hash()) {
             return Err("it refers to a different predecessor");
         }
         if self.administrators.is_empty()
@@ -404,8 +404,8 @@ impl Descriptor {
             return Err("two storage nodes have the same ID");
         }
         let key_changed = |own: Option<PublicKey>, key| own.is_some_and(|own| own != key);
-        if former.members.iter().any(|it| key_changed(self.member_key(it.id), it.key))
-            || former.nodes.iter().any(|it| key_changed(self.node_key(it.id), it.key))
+        if previous.members.iter().any(|it| key_changed(self.member_key(it.id), it.key))
+            || previous.nodes.iter().any(|it| key_changed(self.node_key(it.id), it.key))
         {
             return Err("a server's key changed; a new volume must have a new ID");
         }

@@ -345,9 +345,9 @@ impl LeafHash {
         PublicKey::from_bytes(*self.0.as_bytes())
     }
 
-    /// The hash of `leaf` under `object`, replacing the leaf `former`.
-    pub fn of(cluster: &ClusterId, object: &Object, former: Option<Self>, leaf: &Leaf) -> Self {
-        Self(Hash::of("coffer/v1/leaf", &encode(&(cluster, object, former, leaf))))
+    /// The hash of `leaf` under `object`, replacing the leaf `previous`.
+    pub fn of(cluster: &ClusterId, object: &Object, previous: Option<Self>, leaf: &Leaf) -> Self {
+        Self(Hash::of("coffer/v1/leaf", &encode(&(cluster, object, previous, leaf))))
     }
 }
 

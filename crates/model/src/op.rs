@@ -161,7 +161,7 @@ pub enum Op {
         /// Its entry, with the new wrap.
         entry: Change<EntryKey, EntryLeaf>,
         /// The previous key, encrypted with the new one.
-        former: FormerKey,
+        previous: FormerKey,
     },
     /// A rename or undelete that also rotates the key, because it enters another vault or a revoked user knows the key.
     Move {
@@ -170,7 +170,7 @@ pub enum Op {
         /// The destination entry.
         to: Change<EntryKey, EntryLeaf>,
         /// The previous key, encrypted with the new one; `None` for a vault root.
-        former: Option<FormerKey>,
+        previous: Option<FormerKey>,
     },
     /// A new group with its home. The author is its first member.
     CreateGroup {
@@ -223,8 +223,8 @@ pub enum Op {
 }
 
 /// The bytes that a new identity signs as proof of possession.
-pub fn renewal_bytes(former: &PublicKey, user: &UserLeaf) -> Vec<u8> {
-    encode(&(former, user))
+pub fn renewal_bytes(previous: &PublicKey, user: &UserLeaf) -> Vec<u8> {
+    encode(&(previous, user))
 }
 
 impl Op {

@@ -120,7 +120,7 @@ pub enum ProposalError {
         found: ClusterId,
     },
     #[error("the proposal has already been applied")]
-    InForce,
+    Current,
     #[error(
         "the proposal is stale: it would create {what} {number}, but the current one is {now}; create a new proposal"
     )]
@@ -225,11 +225,11 @@ impl Proposal {
             Record::Descriptor(bytes) => {
                 let next: Descriptor = decode("descriptor", bytes)?;
                 if next == *state.descriptor {
-                    return Err(ProposalError::InForce);
+                    return Err(ProposalError::Current);
                 }
                 let (number, now) = (next.number, state.descriptor.number);
                 if now.checked_add(1) != Some(number)
-                    || next.former != Some(state.descriptor.hash())
+                    || next.previous != Some(state.descriptor.hash())
                 {
                     return Err(ProposalError::Stale { what: "descriptor", number, now });
                 }

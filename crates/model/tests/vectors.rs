@@ -140,7 +140,7 @@ fn descriptor() -> Descriptor {
     Descriptor {
         suite: SUITE,
         number: 0,
-        former: None,
+        previous: None,
         nonce: [0x0d; 16],
         authority: b"certificate authority".to_vec(),
         administrators: vec![administrator().public_key()],
@@ -334,8 +334,8 @@ fn staged_leaf() -> StagedLeaf {
     }
 }
 
-fn leaf_hash_of(object: &Object, former: Option<LeafHash>, leaf: Leaf) -> LeafHash {
-    LeafHash::of(&cluster(), object, former, &leaf)
+fn leaf_hash_of(object: &Object, previous: Option<LeafHash>, leaf: Leaf) -> LeafHash {
+    LeafHash::of(&cluster(), object, previous, &leaf)
 }
 
 fn first<K, L>(key: K, leaf: L) -> Change<K, L> {
@@ -614,7 +614,7 @@ fn sharing_ops() -> Vec<(&'static str, Op)> {
                     expected: Some(entry_hash),
                     leaf: renewed.clone(),
                 },
-                former: former_key(1, 48),
+                previous: former_key(1, 48),
             },
         ),
         (
@@ -626,7 +626,7 @@ fn sharing_ops() -> Vec<(&'static str, Op)> {
                     leaf: moved(&renewed, inside),
                 }),
                 to: first(inside, destination.clone()),
-                former: Some(former_key(2, 48)),
+                previous: Some(former_key(2, 48)),
             },
         ),
         (
@@ -638,12 +638,12 @@ fn sharing_ops() -> Vec<(&'static str, Op)> {
                     leaf: moved(&root, entry_key(5)),
                 }),
                 to: first(entry_key(5), root),
-                former: None,
+                previous: None,
             },
         ),
         (
             "move, of what was removed",
-            Op::Move { from: None, to: first(inside, destination), former: Some(former_key(2, 48)) },
+            Op::Move { from: None, to: first(inside, destination), previous: Some(former_key(2, 48)) },
         ),
     ]
 }
@@ -964,10 +964,10 @@ fn objects(vectors: &mut Vectors) {
     for (name, object, leaf) in rows {
         vectors.encoding(&format!("object: {name}"), &object, json!({}));
         let Some(leaf) = leaf else { continue };
-        let former = LeafHash::from_hash(Hash::from_bytes([0xf0; 32]));
+        let previous = LeafHash::from_hash(Hash::from_bytes([0xf0; 32]));
         let hashes = json!({
             "leaf_hash_first": leaf_hash_of(&object, None, leaf.clone()).as_hash().to_string(),
-            "leaf_hash_after_f0": leaf_hash_of(&object, Some(former), leaf.clone())
+            "leaf_hash_after_f0": leaf_hash_of(&object, Some(previous), leaf.clone())
                 .as_hash()
                 .to_string(),
         });
@@ -1369,7 +1369,7 @@ fn descriptor_and_layout(vectors: &mut Vectors) {
 fn next_descriptor() -> Descriptor {
     let mut next = Descriptor {
         number: 1,
-        former: Some(descriptor().hash()),
+        previous: Some(descriptor().hash()),
         open_registration: false,
         ..descriptor()
     };
@@ -1520,14 +1520,14 @@ fn descriptor_with_policy() -> Descriptor {
     };
     Descriptor {
         number: 2,
-        former: Some(next_descriptor().hash()),
+        previous: Some(next_descriptor().hash()),
         replacement: Some(policy),
         ..next_descriptor()
     }
 }
 
 fn replacements(vectors: &mut Vectors) {
-    let (former, token) = (descriptor_with_policy(), join_token());
+    let (previous, token) = (descriptor_with_policy(), join_token());
     vectors.page("descriptor.md");
     vectors.add(
         "join token",
@@ -1538,11 +1538,11 @@ fn replacements(vectors: &mut Vectors) {
     );
     vectors.encoding(
         "descriptor with a policy",
-        &former,
-        json!({"hash": former.hash().to_string()}),
+        &previous,
+        json!({"hash": previous.hash().to_string()}),
     );
     let lost = Replaced::Node { lost: node_id(1), new: node_id(4) };
-    let next = former.with_node_replaced(node_id(1), node_id(4), node(4).public_key()).unwrap();
+    let next = previous.with_node_replaced(node_id(1), node_id(4), node(4).public_key()).unwrap();
     let bytes = vectors.encoding("replacement of a node", &next, json!({}));
     let name = "signature of the join token over the replacement of a node";
     let by_token = vectors.signature(name, &token, Domain::Replacement, &bytes);
@@ -1555,12 +1555,12 @@ fn replacements(vectors: &mut Vectors) {
         (member(2).public_key(), by_other),
     ];
     let signed = SignedDescriptor { bytes, signatures };
-    let link = signed.verify_link(&cluster(), &former).unwrap().1;
+    let link = signed.verify_link(&cluster(), &previous).unwrap().1;
     assert_eq!(link, Link::Replacement(lost));
     vectors.encoding("signed replacement of a node", &signed, json!({}));
-    let next = former.with_member_replaced(member_id(1), member_id(3), member(3).public_key());
+    let next = previous.with_member_replaced(member_id(1), member_id(3), member(3).public_key());
     let next = next.unwrap();
-    assert!(next.check_replacement(&former).is_ok());
+    assert!(next.check_replacement(&previous).is_ok());
     vectors.encoding("replacement of a member", &next, json!({}));
 
     vectors.page("layout.md");

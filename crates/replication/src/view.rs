@@ -77,15 +77,15 @@ pub struct View {
     /// The current layout.
     layout: Layout,
     /// Previous layouts that may still locate a chunk, newest first.
-    former: Vec<Layout>,
+    previous: Vec<Layout>,
     nodes: BTreeMap<NodeId, Node>,
 }
 
 impl View {
-    /// `former` contains the previous layouts that are not retired, newest first.
-    pub fn new(layout: Layout, former: Vec<Layout>, nodes: impl IntoIterator<Item = Node>) -> Self {
+    /// `previous` contains the previous layouts that are not retired, newest first.
+    pub fn new(layout: Layout, previous: Vec<Layout>, nodes: impl IntoIterator<Item = Node>) -> Self {
         let nodes = nodes.into_iter().map(|node| (node.id, node)).collect();
-        Self { layout, former, nodes }
+        Self { layout, previous, nodes }
     }
 
     pub fn layout_version(&self) -> u64 {
@@ -109,7 +109,7 @@ impl View {
 
     /// The nodes that any layout assigns `chunk` to, including those without a known address.
     pub(crate) fn nodes_in_any_layout(&self, chunk: &ChunkId) -> BTreeSet<NodeId> {
-        let layouts = std::iter::once(&self.layout).chain(&self.former);
+        let layouts = std::iter::once(&self.layout).chain(&self.previous);
         layouts.flat_map(|layout| layout.nodes_of(chunk)).collect()
     }
 
@@ -123,14 +123,14 @@ impl View {
     pub fn readers(&self, chunk: &ChunkId) -> Vec<Node> {
         let mut nodes = self.holders(chunk);
         nodes.sort_by_key(|node| (node.is_broken(), !node.reachable));
-        for layout in &self.former {
-            let mut former: Vec<Node> = layout
+        for layout in &self.previous {
+            let mut previous: Vec<Node> = layout
                 .nodes_of(chunk)
                 .filter(|id| nodes.iter().all(|node| node.id != *id))
                 .filter_map(|id| self.nodes.get(&id).cloned())
                 .collect();
-            former.sort_by_key(|node| (node.is_broken(), !node.reachable));
-            nodes.append(&mut former);
+            previous.sort_by_key(|node| (node.is_broken(), !node.reachable));
+            nodes.append(&mut previous);
         }
         nodes
     }

@@ -126,7 +126,7 @@ mod tests {
         Descriptor {
             suite: 1,
             number: 0,
-            former: None,
+            previous: None,
             nonce: [0; 16],
             authority: Vec::new(),
             administrators: Vec::new(),

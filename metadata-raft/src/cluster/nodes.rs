@@ -72,7 +72,7 @@ impl Nodes {
     ) -> Result<bool, Stale> {
         let mut state = self.0.lock();
         let seen = state.reports.get(&report.node).map(|seen| &seen.report);
-        let newest = [seen, logged].into_iter().flatten().map(|former| former.number).max();
+        let newest = [seen, logged].into_iter().flatten().map(|previous| previous.number).max();
         if let Some(newest) = newest.filter(|newest| *newest > report.number) {
             return Err(Stale(newest));
         }

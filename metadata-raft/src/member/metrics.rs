@@ -259,7 +259,7 @@ fn take_sample(view: &View, conditions: &Conditions) -> Result<LeaderSample, Tab
     let lacking = |needed: usize, passes: fn(&Condition) -> bool| {
         let is_usable =
             |node: &NodeId| conditions.get(node).is_some_and(|(is_up, it)| *is_up && passes(it));
-        layouts.as_ref().map(Layouts::in_force).map_or(0, |layout| {
+        layouts.as_ref().map(Layouts::current).map_or(0, |layout| {
             layout
                 .partitions()
                 .filter(|it| layout.holders(*it).filter(is_usable).count() < needed)
@@ -269,11 +269,11 @@ fn take_sample(view: &View, conditions: &Conditions) -> Result<LeaderSample, Tab
     let due_ms = query::next_purge(view)?.map(|due| due.unix_ms());
     Ok(LeaderSample {
         nodes_unreachable: conditions.values().filter(|(is_reachable, _)| !is_reachable).count() as u64,
-        partitions: layouts.as_ref().map_or(0, |it| 1 << it.in_force().partition_bits()),
+        partitions: layouts.as_ref().map_or(0, |it| 1 << it.current().partition_bits()),
         partitions_unwritable: lacking(REPLICAS_DURABLE, |condition| condition.fault.is_empty()),
         partitions_unreachable: lacking(1, |_| true),
         former_layouts: layouts
-            .map_or(0, |layouts| u64::try_from(layouts.former().len()).unwrap_or(0)),
+            .map_or(0, |layouts| u64::try_from(layouts.previous().len()).unwrap_or(0)),
         deleted_inodes: query::deleted_inodes(view)?,
         purge_overdue_seconds: due_ms.map_or(0, |due_ms| unix_ms().saturating_sub(due_ms) / 1000),
         homes_nearly_full: query::nearly_full_homes(view, NEARLY_FULL_PERCENT)?,

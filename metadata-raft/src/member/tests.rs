@@ -383,7 +383,7 @@ async fn lost_member_is_replaced() {
         let request = pb::ChangeDescriptorRequest { descriptor: descriptor.into() };
         AdminServiceClient::new(channel.clone()).change_descriptor(request).await
     };
-    let stranger = Descriptor { number: 1, former: Some(unsigned.hash()), ..unsigned };
+    let stranger = Descriptor { number: 1, previous: Some(unsigned.hash()), ..unsigned };
     let stranger = SignedDescriptor::next(&group.id, &stranger, &[&Key::of("mallory")]);
     let error = eventually(async || match change(encode(&stranger)).await {
         Err(status) if status.code() == Code::Unavailable => Err(status),
@@ -1345,9 +1345,9 @@ async fn invalid_or_unauthorised_snapshots_are_rejected() {
     }
     // A snapshot from a deposed leader, or of entries already applied, is ignored. The response carries the current
     // vote.
-    let former = Header { vote: Vote::new_committed(0, vote.leader_id.node_id), ..header.clone() };
+    let previous = Header { vote: Vote::new_committed(0, vote.leader_id.node_id), ..header.clone() };
     let known = Header { last: LogId::new(leader_id, 0), ..header };
-    for header in [former, known] {
+    for header in [previous, known] {
         let answer = send(&as_leader, &messages(&header)[..1]).await.unwrap().into_inner();
         assert_eq!(answer.message, encode_vote(&vote));
     }

@@ -56,14 +56,14 @@ pub(super) async fn descriptors_at(
     )
 }
 
-pub(crate) struct FormerMembers {
+pub(crate) struct PreviousMembers {
     context: MemberContext,
     reads: Reads,
     channels: ChannelPool,
     moved: Moved,
 }
 
-impl FormerMembers {
+impl PreviousMembers {
     pub(crate) fn new(
         context: MemberContext,
         reads: Reads,

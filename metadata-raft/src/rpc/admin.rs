@@ -5,7 +5,7 @@
 use coffer_detect::marks;
 use coffer_metadata_core::apply::decision_min_core_version;
 use coffer_metadata_core::query::Registrant;
-use coffer_metadata_core::state::FORMER_LAYOUTS_MAX;
+use coffer_metadata_core::state::PREVIOUS_LAYOUTS_MAX;
 use coffer_metadata_core::{Command, TableError, query};
 use coffer_model::descriptor::{Descriptor, SignedDescriptor};
 use coffer_model::encoding::decode;
@@ -87,21 +87,21 @@ impl AdminService for Admin {
             .voter_ids()
             .collect();
         let checked = self.validate(move |view| {
-            let former = in_force(view)?;
+            let previous = current(view)?;
             let proposed: Descriptor =
                 decode("descriptor", &next.bytes).map_err(|error| invalid_record(&error))?;
-            if proposed == former {
+            if proposed == previous {
                 return Ok(Validated::AlreadyApplied);
             }
-            next.verify_next(&cluster, &former).map_err(|error| invalid_record(&error))?;
-            if Recovery::between(&former, &proposed).is_some() {
+            next.verify_next(&cluster, &previous).map_err(|error| invalid_record(&error))?;
+            if Recovery::between(&previous, &proposed).is_some() {
                 let text = "this cluster is running; only a restored member accepts a recovery";
                 return Err(status(Code::FailedPrecondition, Reason::NotRestored, text, &[]));
             }
-            check_enough_voters(&voters, &former, &proposed)?;
-            check_holders_remain(view, &former, &proposed)?;
+            check_enough_voters(&voters, &previous, &proposed)?;
+            check_holders_remain(view, &previous, &proposed)?;
             check_layout_signers_remain(view, &cluster, &proposed)?;
-            if proposed.open_registration && !former.open_registration {
+            if proposed.open_registration && !previous.open_registration {
                 note.add(|subject| subject.detail = Some(marks::REGISTRATION_OPENED.to_owned()));
             }
             Ok(Validated::Next)
@@ -110,7 +110,7 @@ impl AdminService for Admin {
         let revision = self.change(checked.await?, op, move |view| {
             let proposed: Descriptor =
                 decode("descriptor", &signed.bytes).map_err(|error| invalid_record(&error))?;
-            Ok(in_force(view)? == proposed)
+            Ok(current(view)? == proposed)
         });
         Ok(Response::new(pb::ChangeDescriptorResponse { revision: revision.await? }))
     }
@@ -127,20 +127,20 @@ impl AdminService for Admin {
         let layout = Vec::from(request.into_inner().layout);
         let (cluster, signed) = (self.context.cluster(), layout.clone());
         let checked = self.validate(move |view| {
-            let descriptor = in_force(view)?;
+            let descriptor = current(view)?;
             let next = Layout::verify(&signed, &cluster, &descriptor.administrators)
                 .map_err(|error| invalid_record(&error))?;
             let layouts = layouts(view)?;
-            if *layouts.in_force() == next {
+            if *layouts.current() == next {
                 return Ok(Validated::AlreadyApplied);
             }
-            let follows = layouts.in_force().version().checked_add(1) == Some(next.version())
-                && layouts.in_force().partition_bits() == next.partition_bits();
+            let follows = layouts.current().version().checked_add(1) == Some(next.version())
+                && layouts.current().partition_bits() == next.partition_bits();
             if !follows {
                 let text = format!(
                     "the current layout is version {}, with {} partition bits; plan the change again",
-                    layouts.in_force().version(),
-                    layouts.in_force().partition_bits()
+                    layouts.current().version(),
+                    layouts.current().partition_bits()
                 );
                 return Err(status(Code::FailedPrecondition, Reason::NotNext, &text, &[]));
             }
@@ -148,7 +148,7 @@ impl AdminService for Admin {
                 let text = "the layout includes a storage node that is not in the descriptor";
                 return Err(status(Code::FailedPrecondition, Reason::NotInDescriptor, text, &[]));
             }
-            if layouts.former().len() >= FORMER_LAYOUTS_MAX {
+            if layouts.previous().len() >= PREVIOUS_LAYOUTS_MAX {
                 let text = "too many layout changes are still in progress; see `coffer repair status`";
                 return Err(status(Code::FailedPrecondition, Reason::LayoutsPending, text, &[]));
             }
@@ -191,7 +191,7 @@ impl AdminService for Admin {
         let checked = self.validate(move |view| {
             let text = order_text(view, &what)?;
             note.add(|subject| subject.object = Some(text));
-            if !in_force(view)?.approves(Domain::Order, &cluster, &bytes, &by) {
+            if !current(view)?.approves(Domain::Order, &cluster, &bytes, &by) {
                 let text = "the order is not signed by enough administrators of the cluster";
                 return Err(status(Code::PermissionDenied, Reason::NotAnAdministrator, text, &[]));
             }
@@ -401,15 +401,15 @@ fn signature(signature: &pb::AdministratorSignature) -> Option<(PublicKey, Signa
     Some((PublicKey::from_bytes(key), Signature::from_bytes(signature)))
 }
 
-fn in_force(view: &View) -> Result<Descriptor, Status> {
+fn current(view: &View) -> Result<Descriptor, Status> {
     latest_descriptor(view).map_err(store_failed)?.ok_or_else(no_cluster)
 }
 
 /// A new member follows only a leader that half of the others follow, so two that are added to a group of one would wait for
 /// each other indefinitely.
-fn check_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
+fn check_enough_voters(voters: &[u64], previous: &Descriptor, next: &Descriptor) -> Result<(), Status> {
     let voting = next.members.iter().filter(|member| voters.contains(&member.id.as_u64())).count();
-    if next.members.len() <= former.members.len() || 2 * voting >= next.members.len() {
+    if next.members.len() <= previous.members.len() || 2 * voting >= next.members.len() {
         return Ok(());
     }
     let text =
@@ -418,13 +418,13 @@ fn check_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -
 }
 
 /// Rejects removing a storage node to which an active layout assigns chunks. A replaced node is already gone.
-fn check_holders_remain(view: &View, former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
+fn check_holders_remain(view: &View, previous: &Descriptor, next: &Descriptor) -> Result<(), Status> {
     let layouts = layouts(view)?;
     let gone = layouts
         .layouts
         .iter()
         .flat_map(Layout::all_holders)
-        .find(|node| former.node_key(*node).is_some() && next.node_key(*node).is_none());
+        .find(|node| previous.node_key(*node).is_some() && next.node_key(*node).is_none());
     match gone {
         None => Ok(()),
         Some(node) => {

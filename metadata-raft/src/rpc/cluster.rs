@@ -91,7 +91,7 @@ impl ClusterService for Cluster {
             let logged = query::nodes(view).map_err(store_failed)?;
             let totals = query::totals(view).map_err(store_failed)?;
             let layouts = query::layouts(view).map_err(store_failed)?;
-            let in_layout = layouts.as_ref().map(|layouts| layouts.in_force().all_holders());
+            let in_layout = layouts.as_ref().map(|layouts| layouts.current().all_holders());
             let policy = query::policy(view).map_err(store_failed)?;
             let proofs = query::proofs(view).map_err(store_failed)?;
             let (core_version, now) =
@@ -137,8 +137,8 @@ impl ClusterService for Cluster {
                 inodes: totals.inodes,
                 charged_bytes: totals.bytes,
                 log_root: query::log_root(view).map_err(store_failed)?.to_vec().into(),
-                layout_version: layouts.as_ref().map_or(0, |all| all.in_force().version()),
-                former_layouts: layouts.map_or(0, |all| number(all.former().len())),
+                layout_version: layouts.as_ref().map_or(0, |all| all.current().version()),
+                former_layouts: layouts.map_or(0, |all| number(all.previous().len())),
                 core_version,
                 signs_answers: core_version >= CORE_VERSION_SIGNED,
                 descriptor_number: descriptor.number,

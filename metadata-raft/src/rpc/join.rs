@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coffer_metadata_core::state::{CORE_VERSION_REPLACEMENT, FORMER_LAYOUTS_MAX};
+use coffer_metadata_core::state::{CORE_VERSION_REPLACEMENT, PREVIOUS_LAYOUTS_MAX};
 use coffer_metadata_core::{Command, query};
 use coffer_model::descriptor::{Descriptor, Replaced, ReplacementPolicy, SignedDescriptor};
 use coffer_model::encoding::{decode, encode};
@@ -95,7 +95,7 @@ impl ReplacementRequest {
 /// A replacement that has passed validation.
 struct ValidReplacement {
     replaced: Replaced,
-    former: Descriptor,
+    previous: Descriptor,
 }
 
 impl Cosigner {
@@ -116,33 +116,33 @@ impl Cosigner {
     async fn validate(&self, replacement: &ReplacementRequest, view: View) -> Result<ValidReplacement, Status> {
         let (replacement, cluster) = (replacement.clone(), self.context.cluster());
         reading(move || {
-            let former = latest_descriptor(&view).map_err(store_failed)?.ok_or_else(busy)?;
+            let previous = latest_descriptor(&view).map_err(store_failed)?.ok_or_else(busy)?;
             let next = replacement.decode()?;
-            policy_of(&former)?;
-            if !former.is_signed_by_join_token(&cluster, &replacement.descriptor, &[replacement.token]) {
+            policy_of(&previous)?;
+            if !previous.is_signed_by_join_token(&cluster, &replacement.descriptor, &[replacement.token]) {
                 let text = "the join token does not match the cluster's replacement policy";
                 return Err(status(Code::PermissionDenied, Reason::WrongToken, text, &[]));
             }
-            if former.number.checked_add(1) != Some(next.number)
-                || next.former != Some(former.hash())
+            if previous.number.checked_add(1) != Some(next.number)
+                || next.previous != Some(previous.hash())
             {
                 return Err(changed());
             }
             let replaced = next
-                .check_replacement(&former)
+                .check_replacement(&previous)
                 .map_err(|why| status(Code::PermissionDenied, Reason::NotAReplacement, why, &[]))?;
             check_never_listed(&view, &next, &replaced)?;
             check_core_version(&view)?;
             if let Replaced::Node { lost, .. } = replaced {
                 check_layouts(&view, lost)?;
             }
-            Ok(ValidReplacement { replaced, former })
+            Ok(ValidReplacement { replaced, previous })
         })
         .await
     }
 
     fn check_downtime(&self, valid: &ValidReplacement) -> Result<(), Status> {
-        let required = policy_of(&valid.former)?.silent_ms_min;
+        let required = policy_of(&valid.previous)?.silent_ms_min;
         let server = ServerId::lost(&valid.replaced);
         if server == ServerId::Member(self.context.group.me) {
             return Err(seen_too_recently(Duration::ZERO, required));
@@ -263,7 +263,7 @@ impl JoinService for Join {
             return self.cosigner.context.forward(leader, request, call).await;
         }
         let view = self.confirmed().await?;
-        if let Some(signed) = in_force(&view, &next)? {
+        if let Some(signed) = current(&view, &next)? {
             // A retry after a lost response.
             return Ok(Response::new(pb::JoinResponse { descriptor: signed.into() }));
         }
@@ -272,7 +272,7 @@ impl JoinService for Join {
         let proposed = self.proposer.propose(Command::System(op)).await;
         proposed.map_err(|error| self.cosigner.context.propose_error_status(error))?;
         let view = self.confirmed().await?;
-        let descriptor = in_force(&view, &next)?.ok_or_else(changed)?;
+        let descriptor = current(&view, &next)?.ok_or_else(changed)?;
         tracing::info!(number = next.number, "a lost volume is replaced by the standing policy");
         Ok(Response::new(pb::JoinResponse { descriptor: descriptor.into() }))
     }
@@ -318,7 +318,7 @@ impl Join {
         let own = self.cosigner.sign(replacement);
         let mut signatures = vec![replacement.token, (context.group.identity.public_key(), own)];
         let mut requests = JoinSet::new();
-        for member in &valid.former.members {
+        for member in &valid.previous.members {
             let is_lost = ServerId::lost(&valid.replaced) == ServerId::Member(member.id);
             if is_lost || member.id == context.group.me {
                 continue;
@@ -340,7 +340,7 @@ impl Join {
             });
         }
         let cluster = context.cluster();
-        let required = valid.former.members.len() / 2 + 1;
+        let required = valid.previous.members.len() / 2 + 1;
         let mut error = no_majority();
         // The join token's signature does not count towards the majority.
         while signatures.len() - 1 < required {
@@ -377,7 +377,7 @@ fn policy_of(descriptor: &Descriptor) -> Result<&ReplacementPolicy, Status> {
 }
 
 /// The current signed descriptor, if it equals `next`.
-fn in_force(view: &View, next: &Descriptor) -> Result<Option<Vec<u8>>, Status> {
+fn current(view: &View, next: &Descriptor) -> Result<Option<Vec<u8>>, Status> {
     let current = latest_descriptor(view).map_err(store_failed)?;
     if current.as_ref() != Some(next) {
         return Ok(None);
@@ -431,7 +431,7 @@ fn check_core_version(view: &View) -> Result<(), Status> {
 
 fn check_layouts(view: &View, lost: NodeId) -> Result<(), Status> {
     let layouts = layouts(view)?;
-    if !layouts.in_force().nodes().contains(&lost) || layouts.former().len() < FORMER_LAYOUTS_MAX {
+    if !layouts.current().nodes().contains(&lost) || layouts.previous().len() < PREVIOUS_LAYOUTS_MAX {
         return Ok(());
     }
     let text = "too many layout changes are still in progress";

@@ -100,7 +100,7 @@ pub(crate) fn rows(
         next_chunk: next.map(|chunk| chunk.as_bytes().to_vec().into()).unwrap_or_default(),
         log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
         feed_position: query::feed_position(view).map_err(store_failed)?,
-        layout_version: layouts.in_force().version(),
+        layout_version: layouts.current().version(),
     })
 }
 

@@ -84,11 +84,11 @@ impl LeaderTasks {
             Err(_) => return false,
         };
         // The version is 0 before bootstrap.
-        let mut in_force = version;
-        while (1..CORE_VERSION_MAX).contains(&in_force) && self.raise(in_force + 1).await {
-            in_force += 1;
+        let mut current = version;
+        while (1..CORE_VERSION_MAX).contains(&current) && self.raise(current + 1).await {
+            current += 1;
         }
-        if in_force >= CORE_VERSION_HISTORY && history_since.is_none() {
+        if current >= CORE_VERSION_HISTORY && history_since.is_none() {
             self.migrate_names().await;
         }
         version == CORE_VERSION_MAX && history_since.is_some()

@@ -89,15 +89,15 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(PRIVATE_FILE);
     let file = options.open(path)?;
-    let former = file.metadata()?.len();
-    if former >= bytes {
+    let previous = file.metadata()?.len();
+    if previous >= bytes {
         file.set_len(bytes)?;
     }
     if bytes == 0 {
         return Ok(file);
     }
     // Check first: `fallocate` would consume all free space before failing.
-    if bytes.saturating_sub(former) > free_bytes(&fstatvfs(&file)?) {
+    if bytes.saturating_sub(previous) > free_bytes(&fstatvfs(&file)?) {
         return Err(io::ErrorKind::StorageFull.into());
     }
     match retry_on_intr(|| fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
@@ -106,7 +106,7 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
         Err(Errno::OPNOTSUPP) => file.set_len(bytes)?,
         Err(error) => {
             // Best-effort rollback; report the original error.
-            let _ = file.set_len(former.min(bytes));
+            let _ = file.set_len(previous.min(bytes));
             return Err(error.into());
         }
     }

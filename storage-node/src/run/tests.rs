@@ -1142,8 +1142,8 @@ async fn unrecognised_node_suspends_serving() {
 async fn repair_falls_back_to_non_holders() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..8);
-    let (former, spare) = (cluster.start(2).await, cluster.start(SPARE).await);
-    cluster.put(&former, 2, &chunks[..4]).await;
+    let (previous, spare) = (cluster.start(2).await, cluster.start(SPARE).await);
+    cluster.put(&previous, 2, &chunks[..4]).await;
     cluster.put(&spare, SPARE, &chunks[4..]).await;
     cluster.members.feed().extend(ids(&chunks));
     cluster.change_layout(&[0, 1]);
@@ -1151,7 +1151,7 @@ async fn repair_falls_back_to_non_holders() {
     cluster.until(|| (0..2).all(|at| cluster.reported(at) == (8, 0))).await;
     assert_eq!(cluster.report_of(0).fetched_chunks, 8);
     assert_eq!(cluster.get(&first, &chunks).await, bytes(&chunks));
-    for node in [former, spare, first, second] {
+    for node in [previous, spare, first, second] {
         node.stop().await;
     }
 }

@@ -115,7 +115,7 @@ const ONE_A_SECOND: Pace = Pace { pass: Duration::ZERO, bytes_per_second: RECORD
 async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
     let metrics = Metrics::new("storage", [], []).unwrap();
     let meters = Meters::new(&metrics).unwrap();
-    let ([read, by_former_name], position) = (meters.read.clone(), meters.position_percent.clone());
+    let ([read, by_previous_name], position) = (meters.read.clone(), meters.position_percent.clone());
     let shutdown = Shutdown::new();
     let scrubber = Scrubber::new(store.clone(), ONE_A_SECOND, meters).unwrap();
     let task = tokio::spawn(scrubber.run(clock(), shutdown.child()));
@@ -125,7 +125,7 @@ async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
         sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(read.get(), bytes, "no faster than it may be");
-    assert_eq!(by_former_name.get(), bytes);
+    assert_eq!(by_previous_name.get(), bytes);
     assert!(begin.elapsed() >= Duration::from_secs(bytes / RECORD - 1), "{:?}", begin.elapsed());
     shutdown.request("the test wants it");
     task.await.unwrap();

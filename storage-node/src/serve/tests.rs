@@ -467,10 +467,10 @@ async fn misplaced_chunks_need_newer_caller_layout() {
     let fixture = Fixture::new();
     let a = std::slice::from_ref(&chunk(1, 100)).to_vec();
     let elsewhere = NodeId::from_bytes([9; 16]);
-    let learn = |current: &Layout, former: &[&Layout]| {
+    let learn = |current: &Layout, previous: &[&Layout]| {
         let sign = |layout: &Layout| Bytes::from(layout.sign(&CLUSTER, &kit::administrator()));
-        let former: Vec<Bytes> = former.iter().map(|layout| sign(layout)).collect();
-        fixture.service.0.cluster.learn_layouts(&sign(current), &former).unwrap();
+        let previous: Vec<Bytes> = previous.iter().map(|layout| sign(layout)).collect();
+        fixture.service.0.cluster.learn_layouts(&sign(current), &previous).unwrap();
     };
     let put = async |version| fixture.put_with_layout(version, write(), bytes(&a)).await;
     let check = async |version: u64, rejected: bool| {
@@ -536,6 +536,6 @@ async fn only_current_members_sign_tickets() {
     assert_refused(fixture.put(ticket().sign(&other), Vec::new()).await, denied, "TICKET_FORGED");
     fixture.service.0.cluster.learn_descriptors(&[signed]).unwrap();
     fixture.put(ticket().sign(&other), Vec::new()).await.unwrap();
-    let former = writing(11).sign(&member());
-    assert_refused(fixture.put(former, Vec::new()).await, denied, "TICKET_FORGED");
+    let previous = writing(11).sign(&member());
+    assert_refused(fixture.put(previous, Vec::new()).await, denied, "TICKET_FORGED");
 }

@@ -410,7 +410,7 @@ impl Nodes {
         let layouts = self.world.layouts();
         let mut own = BTreeSet::new();
         for chunk in self.world.needed() {
-            let assigned: Vec<NodeId> = layouts.in_force().nodes_of(&chunk).collect();
+            let assigned: Vec<NodeId> = layouts.current().nodes_of(&chunk).collect();
             let is_assigned =
                 |number: &usize| assigned.contains(&self.files.descriptor.nodes[*number].id);
             own.extend(self.holders(&chunk).into_iter().filter(is_assigned).map(|it| (it, chunk)));
@@ -434,8 +434,8 @@ impl Nodes {
     /// Checks that every needed chunk is intact on all its holders, and that no node keeps anything else.
     pub(super) fn complete(&self) -> Result<(), String> {
         let layouts = self.world.layouts();
-        if !layouts.former().is_empty() {
-            return Err(format!("{} layouts are not retired", layouts.former().len()));
+        if !layouts.previous().is_empty() {
+            return Err(format!("{} layouts are not retired", layouts.previous().len()));
         }
         let needed = self.world.needed();
         for (number, node) in self.nodes.iter().enumerate() {
@@ -447,7 +447,7 @@ impl Nodes {
             }
             let id = self.files.descriptor.nodes[number].id;
             let is_own =
-                |chunk: &&ChunkId| layouts.in_force().nodes_of(chunk).any(|holder| holder == id);
+                |chunk: &&ChunkId| layouts.current().nodes_of(chunk).any(|holder| holder == id);
             let own: Vec<ChunkId> = needed.iter().filter(is_own).copied().collect();
             for chunk in &own {
                 if store.read(chunk).unwrap().is_none() {

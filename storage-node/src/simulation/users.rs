@@ -220,7 +220,7 @@ impl User {
             .collect();
         let mut receipts: BTreeMap<ChunkId, Vec<LogTime>> = BTreeMap::new();
         let layouts = self.world.layouts();
-        let layout = layouts.in_force();
+        let layout = layouts.current();
         for number in 0..NODES {
             let id = self.world.descriptor.nodes[number].id;
             let is_assigned = |chunk: &&SealedChunk<Bytes>| {

@@ -90,7 +90,7 @@ fn layouts_in(
     tables: &MemoryTables,
 ) -> Option<Arc<Layouts>> {
     let row = |key| tables.get(Table::Meta, key).unwrap().unwrap_or_default();
-    let rows = [row(meta::LAYOUT), row(meta::FORMER_LAYOUTS)].concat();
+    let rows = [row(meta::LAYOUT), row(meta::PREVIOUS_LAYOUTS)].concat();
     let hash = Hash::of("simulation", &rows);
     if let Some(layouts) = known.get(&hash) {
         return Some(Arc::clone(layouts));
@@ -168,7 +168,7 @@ impl World {
 
     /// Proposes a layout over `nodes`. The state machine may reject it.
     pub(super) fn change_layout(&self, nodes: &[StorageNode]) {
-        let Ok(next) = layout::next(self.layouts().in_force(), nodes) else { return };
+        let Ok(next) = layout::next(self.layouts().current(), nodes) else { return };
         let layout = next.sign(&self.cluster, &administrator());
         self.propose(Command::System(SystemOp::NextLayout { layout }));
     }
@@ -370,7 +370,7 @@ impl MemberService for MemberServer {
                 next_chunk: next.unwrap_or_default(),
                 log_time_ms: time_of(tables),
                 feed_position: query::feed_position(tables).unwrap(),
-                layout_version: layouts.in_force().version(),
+                layout_version: layouts.current().version(),
             })
         })
     }

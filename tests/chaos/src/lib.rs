@@ -305,9 +305,9 @@ impl Cluster {
             .spawn()
             .with_context(|| format!("cannot start {name}"))?;
         fs::write(folder.join("pid"), child.id().to_string())?;
-        if let Some(mut former) = self.children().insert(name.to_owned(), child) {
-            former.kill()?;
-            former.wait()?;
+        if let Some(mut previous) = self.children().insert(name.to_owned(), child) {
+            previous.kill()?;
+            previous.wait()?;
             bail!("{name} was already running");
         }
         Ok(())

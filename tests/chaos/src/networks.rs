@@ -96,7 +96,7 @@ impl Networks {
         };
         // The sleep bounds how long the namespace outlives a killed test.
         let child = command.args(["--", "sleep", "600"]).stdin(Stdio::null()).spawn()?;
-        let former = match self.holders.get(SWITCH) {
+        let previous = match self.holders.get(SWITCH) {
             Some(switch) => fs::read_link(namespace(switch))?,
             None => fs::read_link("/proc/self/ns/net")?,
         };
@@ -104,7 +104,7 @@ impl Networks {
         self.holders.insert(name.to_owned(), child);
         wait_for("a network namespace", || {
             let now = fs::read_link(&at)?;
-            Ok((now != own && now != former).then_some(()))
+            Ok((now != own && now != previous).then_some(()))
         })?;
         self.ip(name, "link set lo up")
     }

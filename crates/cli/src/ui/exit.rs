@@ -164,7 +164,7 @@ pub(crate) fn number(error: &ClientError) -> u8 {
         E::Exists { .. } | E::NameTaken { .. } => 4,
         E::Conflict { .. }
         | E::SourceChanged { .. }
-        | E::Proposal(ProposalError::Stale { .. } | ProposalError::InForce) => 5,
+        | E::Proposal(ProposalError::Stale { .. } | ProposalError::Current) => 5,
         E::Denied { .. }
         | E::CrossHome { .. }
         | E::InviteRequired

@@ -2,7 +2,7 @@
 
 use coffer_crypto::hpke::{HpkeSecret, VaultKeyContext, open_vault_key, seal_vault_key};
 use coffer_crypto::keyring::{
-    FORMER_MAX, Keyring, KeyringKey, KeyringOwner, RecoveryCode, SealedKeyring,
+    PREVIOUS_MAX, Keyring, KeyringKey, KeyringOwner, RecoveryCode, SealedKeyring,
 };
 use coffer_crypto::session::SessionSecrets;
 use coffer_crypto::sign::SessionKey;
@@ -35,10 +35,10 @@ impl NewKeys {
         let sealed = vault.members.iter().find(|member| member.principal == principal);
         let sealed = sealed.ok_or_else(|| ClientError::Denied { what: "your own home".into() })?;
         let context = of_epoch(vault.epoch);
-        let former =
+        let previous =
             open_vault_key(&old.hpke, &context, &vault.key_commitment, &sealed.sealed_key)?;
-        let (root, epoch) = (former.renewed(), vault.epoch + 1);
-        let keyring = old.renewed(former);
+        let (root, epoch) = (previous.renewed(), vault.epoch + 1);
+        let keyring = old.renewed(previous);
         let (_, hpke) = keyring.public_keys();
         let leaf = VaultLeaf {
             epoch,
@@ -93,8 +93,8 @@ impl Engine {
     ) -> Result<Registered, ClientError> {
         let new = parse_password(new)?;
         let Account { user, opened, clock, .. } = self.account(name, old).await?;
-        if opened.keyring.former.len() >= FORMER_MAX {
-            let what = format!("{name} has reached the limit of {FORMER_MAX} key rotations");
+        if opened.keyring.previous.len() >= PREVIOUS_MAX {
+            let what = format!("{name} has reached the limit of {PREVIOUS_MAX} key rotations");
             return Err(ClientError::Invalid { what });
         }
         let (login_record, export_key, _) = self.new_login(name, new).await?;
@@ -103,9 +103,9 @@ impl Engine {
         let certificate = self.open_session((name, &user.leaf), &opened, &session, &clock).await?;
         let UserLeaf { principal, home, identity, .. } = user.leaf;
         let hpke = HpkeSecret::generate();
-        let secrets = SessionSecrets { key: session, hpke, pins: Vec::new(), former: Vec::new() };
+        let secrets = SessionSecrets { key: session, hpke, pins: Vec::new(), previous: Vec::new() };
         let session_owner = SessionOwner { name, principal, home, identity };
-        let identities = opened.keyring.former.iter().map(|keys| keys.identity).collect();
+        let identities = opened.keyring.previous.iter().map(|keys| keys.identity).collect();
         let state = self.session_state_with_identities(session_owner, certificate, secrets, identities).await?;
         let keys = NewKeys::generate(&state, &opened.keyring)?;
         let owner = KeyringOwner { cluster: self.pinned.cluster, principal };

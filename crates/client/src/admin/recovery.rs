@@ -68,9 +68,9 @@ impl Session {
         if let Some((log, user_dir)) =
             connection.members.changes.as_ref().zip(connection.members.user_dir())
         {
-            let former: Vec<LocalKey> = connection.former_hpke.iter().map(LocalKey::of).collect();
+            let previous: Vec<LocalKey> = connection.previous_hpke.iter().map(LocalKey::of).collect();
             for (dir, common) in timeline::earlier(user_dir, &recoveries).into_iter().rev() {
-                let recorded = log.read(&dir, &former)?;
+                let recorded = log.read(&dir, &previous)?;
                 let reaches_back =
                     recorded.changes.first().is_some_and(|first| first.revision <= common);
                 is_complete &= !recorded.has_gaps && (reaches_back || !recorded.is_rotated);

@@ -740,7 +740,7 @@ impl Session {
             .map_err(|_| ClientError::Stopped)?;
         let temp_target =
             Target { parent: Arc::clone(parent), name: &temp_name, found: None, path: target.path };
-        let commit_target = CommitTarget::New { inode: uploaded.inode, former: None, versions_before: 0 };
+        let commit_target = CommitTarget::New { inode: uploaded.inode, previous: None, versions_before: 0 };
         let create = commit_target.op(cluster, &temp_target, content, &uploaded)?;
         let Op::Create { entry, .. } = &create.op else { return Err(ClientError::Stopped) };
         let from_key = entry.key;

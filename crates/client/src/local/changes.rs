@@ -117,7 +117,7 @@ impl ChangeLog {
     }
 
     /// Reads the changes in `dir`, decrypting with the current key or a previous one. Blocks.
-    pub(crate) fn read(&self, dir: &Path, former: &[LocalKey]) -> Result<Recorded, ClientError> {
+    pub(crate) fn read(&self, dir: &Path, previous: &[LocalKey]) -> Result<Recorded, ClientError> {
         let (path, mut recorded) = (dir.join(FILE), Recorded::default());
         let old = read_if_exists(&path.with_extension("old"))?;
         recorded.is_rotated = old.is_some();
@@ -129,7 +129,7 @@ impl ChangeLog {
                 (record, rest) =
                     tail.split_at(tail.len().min(u32::from_le_bytes(*length) as usize));
                 let plaintext =
-                    [&self.key].into_iter().chain(former).find_map(|key| key.decrypt(record).ok());
+                    [&self.key].into_iter().chain(previous).find_map(|key| key.decrypt(record).ok());
                 match plaintext.and_then(|it| decode::<(u8, Vec<Change>)>("changes", &it).ok()) {
                     Some((FORMAT, changes)) => recorded.changes.extend(changes),
                     _ => recorded.has_gaps = true,

@@ -26,7 +26,7 @@ pub(crate) struct Connection {
     /// Decrypts keys that are encrypted to the user.
     pub(crate) hpke: HpkeSecret,
     /// The user's decryption keys from before each key rotation.
-    pub(crate) former_hpke: Vec<HpkeSecret>,
+    pub(crate) previous_hpke: Vec<HpkeSecret>,
     pub(crate) clock: LogClock,
     pub(crate) seen: Arc<Watermarks>,
     pub(crate) verifier: Verifier,

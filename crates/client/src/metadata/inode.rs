@@ -42,7 +42,7 @@ pub(crate) struct Directory {
     pub(crate) secret: DirectorySecret,
     /// The generation of `secret`.
     pub(crate) generation: u32,
-    former: Vec<(u32, DirectorySecret)>,
+    previous: Vec<(u32, DirectorySecret)>,
     /// The vault that contains the directory.
     pub(crate) vault: Arc<Vault>,
     /// Whether a revoked user knows the latest keys. If so, they must be rotated before anything is encrypted.
@@ -53,18 +53,18 @@ impl Directory {
     /// A directory whose keys were never rotated.
     pub(crate) fn new(inode: InodeId, secret: DirectorySecret, vault: &Arc<Vault>) -> Self {
         let vault = Arc::clone(vault);
-        Self { inode, secret, generation: FIRST_KEY, former: Vec::new(), vault, is_exposed: false }
+        Self { inode, secret, generation: FIRST_KEY, previous: Vec::new(), vault, is_exposed: false }
     }
 
     /// The root of a home, with its current key generation and all previous keys.
     pub(crate) fn of_home(
         inode: InodeId,
         (generation, secret): (u32, DirectorySecret),
-        former: Vec<DirectorySecret>,
+        previous: Vec<DirectorySecret>,
         vault: &Arc<Vault>,
     ) -> Self {
-        let former = (FIRST_KEY..).zip(former).collect();
-        Self { generation, former, ..Self::new(inode, secret, vault) }
+        let previous = (FIRST_KEY..).zip(previous).collect();
+        Self { generation, previous, ..Self::new(inode, secret, vault) }
     }
 
     /// A placeholder for the inaccessible parent of a directly shared item.
@@ -112,7 +112,7 @@ impl Directory {
         name: &FileName,
     ) -> (u32, Vec<u8>) {
         let Some((generation, secret)) =
-            self.former.iter().min_by_key(|(generation, _)| *generation)
+            self.previous.iter().min_by_key(|(generation, _)| *generation)
         else {
             return self.seal_name(cluster, inode, name);
         };
@@ -137,8 +137,8 @@ impl Directory {
         if generation == self.generation {
             return Ok(&self.secret);
         }
-        let former = self.former.iter().find(|(it, _)| *it == generation);
-        former.map(|(_, secret)| secret).ok_or_else(|| unknown_key(generation, self.generation))
+        let previous = self.previous.iter().find(|(it, _)| *it == generation);
+        previous.map(|(_, secret)| secret).ok_or_else(|| unknown_key(generation, self.generation))
     }
 }
 
@@ -146,13 +146,13 @@ impl Directory {
 pub(crate) struct FileKeys {
     generation: u32,
     latest: FileKey,
-    former: Vec<(u32, FileKey)>,
+    previous: Vec<(u32, FileKey)>,
 }
 
 impl FileKeys {
     /// The keys of a new file.
     pub(crate) const fn new(key: FileKey) -> Self {
-        Self { generation: FIRST_KEY, latest: key, former: Vec::new() }
+        Self { generation: FIRST_KEY, latest: key, previous: Vec::new() }
     }
 
     /// The latest key, which encrypts all new data.
@@ -170,8 +170,8 @@ impl FileKeys {
         if generation == self.generation {
             return Ok(&self.latest);
         }
-        let former = self.former.iter().find(|(it, _)| *it == generation);
-        former.map(|(_, key)| key).ok_or_else(|| unknown_key(generation, self.generation))
+        let previous = self.previous.iter().find(|(it, _)| *it == generation);
+        previous.map(|(_, key)| key).ok_or_else(|| unknown_key(generation, self.generation))
     }
 }
 
@@ -263,14 +263,14 @@ impl<'a> Keys<'a> {
 pub(crate) struct DecryptedKeys {
     pub(crate) generation: u32,
     pub(crate) latest: ChildSecret,
-    pub(crate) former: Vec<(u32, ChildSecret)>,
+    pub(crate) previous: Vec<(u32, ChildSecret)>,
 }
 
 impl DecryptedKeys {
     /// All keys with their generations, latest first.
     pub(crate) fn all(&self) -> impl DoubleEndedIterator<Item = (u32, &ChildSecret)> {
-        let former = self.former.iter().map(|(generation, secret)| (*generation, secret));
-        std::iter::once((self.generation, &self.latest)).chain(former)
+        let previous = self.previous.iter().map(|(generation, secret)| (*generation, secret));
+        std::iter::once((self.generation, &self.latest)).chain(previous)
     }
 }
 
@@ -364,17 +364,17 @@ pub(crate) fn keys_of(
     vault: &Arc<Vault>,
     is_exposed: bool,
 ) -> Result<Secret, ClientError> {
-    let DecryptedKeys { generation, latest, former } = opened;
+    let DecryptedKeys { generation, latest, previous } = opened;
     match (latest, kind) {
         (ChildSecret::Directory(secret), Kind::Directory) => {
-            let former = former.into_iter().map(directory_key).collect::<Result<_, _>>()?;
+            let previous = previous.into_iter().map(directory_key).collect::<Result<_, _>>()?;
             let vault = Arc::clone(vault);
-            let directory = Directory { inode, secret, generation, former, vault, is_exposed };
+            let directory = Directory { inode, secret, generation, previous, vault, is_exposed };
             Ok(Secret::Directory(Arc::new(directory)))
         }
         (ChildSecret::File(latest), Kind::File | Kind::Symlink) => {
-            let former = former.into_iter().map(file_key).collect::<Result<_, _>>()?;
-            Ok(Secret::File(Arc::new(FileKeys { generation, latest, former })))
+            let previous = previous.into_iter().map(file_key).collect::<Result<_, _>>()?;
+            Ok(Secret::File(Arc::new(FileKeys { generation, latest, previous })))
         }
         _ => Err(key_kind_mismatch()),
     }

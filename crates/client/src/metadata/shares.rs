@@ -213,7 +213,7 @@ impl Metadata {
             name: name.clone(),
             secret: root.secret.clone(),
             vault: Arc::clone(vault),
-            is_exposed: !vault.is_in_force(),
+            is_exposed: !vault.is_current(),
             attrs: Some(attrs),
             head: Some(head),
             pages: pages.pages,

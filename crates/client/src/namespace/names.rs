@@ -309,9 +309,9 @@ impl Session {
         let what = path.to_string();
         let mut attempts = self.attempts(path.to_string());
         loop {
-            let mut former = None;
+            let mut previous = None;
             if let Some(found) = &located.found {
-                former = Some(found.hash);
+                previous = Some(found.hash);
                 match (found.is_live(), found.directory()) {
                     (true, Some(directory)) if allow_existing => {
                         return Ok(Arc::clone(directory));
@@ -325,7 +325,7 @@ impl Session {
                 }
             }
             let (directory, op) =
-                self.new_directory(&located.parent, &located.name, former, mode, mtime_ns);
+                self.new_directory(&located.parent, &located.name, previous, mode, mtime_ns);
             match self.metadata.changes()?.apply(op).await? {
                 Ok(_) => return Ok(directory),
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
@@ -340,7 +340,7 @@ impl Session {
         &self,
         parent: &Directory,
         name: &FileName,
-        former: Option<LeafHash>,
+        previous: Option<LeafHash>,
         mode: u32,
         mtime_ns: i64,
     ) -> (Arc<Directory>, PlannedOp) {
@@ -361,7 +361,7 @@ impl Session {
             seal_attributes(&cluster, inode, Keys::New(secret.object_key()), &attrs, padding);
         let key = EntryKey { directory: parent.inode, tag: parent.secret.name_tag(name) };
         let op = Op::Create {
-            entry: Change { key, expected: former, leaf: entry },
+            entry: Change { key, expected: previous, leaf: entry },
             attrs: Change { key: inode, expected: None, leaf: attrs },
             head: None,
         };

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coffer_crypto::wrap::FormerContext;
+use coffer_crypto::wrap::PreviousContext;
 use coffer_model::access::FormerKey;
 use coffer_model::name::RemotePath;
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash};
@@ -196,16 +196,16 @@ impl Session {
         // The root of a vault has its key in its access record.
         let is_root = found.entry.is_vault_root();
         let rotates = found.is_exposed && !is_root || old_parent.vault.inode() != parent.vault.inode();
-        let mut former = None;
+        let mut previous = None;
         let (leaf, sealed_name) = if is_root {
             seal(&Wrapped::VaultRoot)
         } else {
             let (generation, secret) = child_secret(&cluster, old_parent, &found.entry)?;
             if rotates {
                 let (next, new) = (generation.saturating_add(1), secret.object_key().renewed());
-                let context = FormerContext { cluster, inode: found.inode(), generation: next };
-                let sealed = new.wrap_former(&context, secret.object_key())?;
-                former = Some(FormerKey { generation, sealed });
+                let context = PreviousContext { cluster, inode: found.inode(), generation: next };
+                let sealed = new.wrap_previous(&context, secret.object_key())?;
+                previous = Some(FormerKey { generation, sealed });
                 seal(&Wrapped::Key(next, &new))
             } else {
                 seal(&Wrapped::Key(generation, &secret))
@@ -218,7 +218,7 @@ impl Session {
             Change { key: from, expected: Some(hash), leaf }
         });
         let op = match from {
-            _ if rotates => Op::Move { from, to, former },
+            _ if rotates => Op::Move { from, to, previous },
             Some(from) => Op::Rename { from, to },
             None => Op::Undelete { entry: to },
         };

@@ -101,11 +101,11 @@ impl Session {
             open_vault_key(&secrets.hpke, &context, &vault.key_commitment, &sealed.sealed_key)?;
         let generation = vault.epoch;
         let vault = Arc::new(Vault::of_home(vault, vault_hash));
-        let mut identities: Vec<_> = secrets.former.iter().map(|keys| keys.identity).collect();
+        let mut identities: Vec<_> = secrets.previous.iter().map(|keys| keys.identity).collect();
         identities.push(identity);
         let mut verifier = Verifier::new(cluster, principal, identities);
-        let (former_hpke, former_homes) =
-            secrets.former.into_iter().map(|keys| (keys.hpke, keys.home)).unzip();
+        let (previous_hpke, previous_homes) =
+            secrets.previous.into_iter().map(|keys| (keys.hpke, keys.home)).unzip();
         verifier.trust_session(&certificate.certificate);
         verifier.admit_home(home);
         let user_dir = state_dir.of_user(&cluster, &name);
@@ -130,7 +130,7 @@ impl Session {
             login: RwLock::new(login(cluster, certificate, secrets.key)),
             clock: LogClock::default(),
             hpke: secrets.hpke,
-            former_hpke,
+            previous_hpke,
             seen,
             verifier,
             people,
@@ -154,7 +154,7 @@ impl Session {
             rotating: tokio::sync::Mutex::default(),
             journal: Journal::at(user_dir.map(|dir| dir.join("uploads"))),
         };
-        let home = Directory::of_home(home, (generation, secret), former_homes, &vault);
+        let home = Directory::of_home(home, (generation, secret), previous_homes, &vault);
         Ok(Self {
             shared: Arc::new(shared),
             metadata: Metadata::start(connection, name, home),

@@ -20,7 +20,7 @@ impl FakeCluster {
             common: query::revision(backup).unwrap(),
             time_s: self.now_ms() / 1000,
         };
-        next.former = Some(next.hash());
+        next.previous = Some(next.hash());
         (next.number, next.nonce) = (next.number + 1, recovery.nonce());
         let descriptor =
             encode(&SignedDescriptor::next(&self.cluster, &next, &[&self.administrator]));

@@ -371,14 +371,14 @@ async fn cached_listing_detects_rollback() {
     *world.cluster.on_list.lock() =
         Some(Box::new(move |response| *recorder.lock() = Some(response.digests.clone())));
     assert_eq!(world.session.list(&home, false).await.unwrap(), first);
-    let former = recorded.lock().take().unwrap();
-    assert_eq!(former.len(), 3);
+    let previous = recorded.lock().take().unwrap();
+    assert_eq!(previous.len(), 3);
 
     *world.cluster.on_list.lock() = None;
     world.put("/ada/1", b"a later version").await;
     type Lie = Box<dyn Fn(&mut pb::ListResponse) + Send>;
     let tamperings: [Lie; 4] = [
-        Box::new(move |response| response.digests = former.clone()),
+        Box::new(move |response| response.digests = previous.clone()),
         Box::new(|response| response.digests.swap(0, 1)),
         Box::new(|response| response.digests[0].tag = Bytes::from_static(b"short")),
         Box::new(|response| response.revision = 0),

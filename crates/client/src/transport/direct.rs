@@ -349,20 +349,20 @@ impl Direct {
             return;
         }
         (state.is_discovering, state.last_discovery) = (true, Some(Instant::now()));
-        let (followed, former) = (state.followed.clone(), state.discovered.clone());
+        let (followed, previous) = (state.followed.clone(), state.discovered.clone());
         drop(state);
         let direct = Arc::clone(self);
         tokio::spawn(async move {
-            let attempt = timeout(DISCOVERY_TIMEOUT, direct.discover(followed, former.as_deref())).await;
-            direct.store_discovery(attempt.unwrap_or_else(|_| Err("timed out".to_owned())), former);
+            let attempt = timeout(DISCOVERY_TIMEOUT, direct.discover(followed, previous.as_deref())).await;
+            direct.store_discovery(attempt.unwrap_or_else(|_| Err("timed out".to_owned())), previous);
         });
     }
 
     /// Stores the result of a discovery round.
-    fn store_discovery(&self, result: Result<(DescriptorChain, Option<Discovered>), String>, former: Option<Arc<Discovered>>) {
+    fn store_discovery(&self, result: Result<(DescriptorChain, Option<Discovered>), String>, previous: Option<Arc<Discovered>>) {
         let mut state = self.state.lock();
         state.is_discovering = false;
-        let was_broken = former.is_some_and(|former| !former.all_reachable());
+        let was_broken = previous.is_some_and(|previous| !previous.all_reachable());
         match result {
             Ok((followed, discovered)) => {
                 state.followed = followed;
@@ -380,7 +380,7 @@ impl Direct {
     async fn discover(
         &self,
         mut followed: DescriptorChain,
-        former: Option<&Discovered>,
+        previous: Option<&Discovered>,
     ) -> Result<(DescriptorChain, Option<Discovered>), String> {
         let cluster_status = self.gateway.get_status(None, pb::GetStatusRequest {}).await;
         let cluster_status = cluster_status.map_err(|error| one_line(error.message()).into_owned())?;
@@ -419,9 +419,9 @@ impl Direct {
         }
         let (count, gateway) = (open.len(), self.gateway.address());
         let reached = open.into_iter().map(async |(id, address)| {
-            let reusable = former
-                .filter(|former| former.addresses.get(&id) == Some(&address))
-                .and_then(|former| former.view.node(id))
+            let reusable = previous
+                .filter(|previous| previous.addresses.get(&id) == Some(&address))
+                .and_then(|previous| previous.view.node(id))
                 .filter(|node| !node.is_broken());
             let node = match reusable {
                 Some(node) => node.clone(),

@@ -115,8 +115,8 @@ impl Uploader {
         let (mode, mtime_ns) = attributes_of(&local.stat, local.disk);
         let mut requested = None;
         if let Some(name) = at.names().last().filter(|_| !self.session.must_resolve(parent, None)) {
-            let former = tombstone.map(|tombstone| tombstone.hash);
-            let (directory, op) = self.session.new_directory(parent, name, former, mode, mtime_ns);
+            let previous = tombstone.map(|tombstone| tombstone.hash);
+            let (directory, op) = self.session.new_directory(parent, name, previous, mode, mtime_ns);
             requested = Some((directory, self.session.metadata.changes()?.enqueue(op).await?));
         }
         Ok(NewDirectory {

@@ -15,7 +15,7 @@ pub(crate) fn vector(owner: &KeyringOwner, id: [u8; 16]) -> SealedKeyring {
         identity: IdentityKey::from_seed(&[0x66; 32]),
         hpke: HpkeSecret::from_secret_bytes(&[0x55; 32]),
         pins: vec![bob],
-        former: Vec::new(),
+        previous: Vec::new(),
     };
     let key = KeyringKey([0x77; 32]);
     let wraps = vec![
@@ -191,7 +191,7 @@ fn full_keyring_fits_size_limit() {
 
 /// Rotation keeps all earlier keys, and a keyring that was never rotated has no trailer.
 #[test]
-fn former_keys_stay_in_the_keyring() {
+fn previous_keys_stay_in_the_keyring() {
     let (first, roots) =
         (Keyring::generate(), [DirectorySecret::generate(), DirectorySecret::generate()]);
     let bytes = |secret: &DirectorySecret| {
@@ -200,16 +200,16 @@ fn former_keys_stay_in_the_keyring() {
     };
     let expected: Vec<_> = roots.iter().map(bytes).collect();
     let mut keyring = Keyring::from_plaintext(&first.to_plaintext().unwrap()).unwrap();
-    assert!(keyring.former.is_empty());
+    assert!(keyring.previous.is_empty());
     let mut known = vec![keyring.public_keys()];
     for root in roots {
         keyring = keyring.renewed(root);
         keyring = Keyring::from_plaintext(&keyring.to_plaintext().unwrap()).unwrap();
         known.push(keyring.public_keys());
     }
-    let former = keyring.former.iter().map(|keys| (keys.identity, keys.hpke.public_key()));
-    assert_eq!(former.chain([keyring.public_keys()]).collect::<Vec<_>>(), known);
-    assert_eq!(keyring.former.iter().map(|keys| bytes(&keys.home)).collect::<Vec<_>>(), expected);
+    let previous = keyring.previous.iter().map(|keys| (keys.identity, keys.hpke.public_key()));
+    assert_eq!(previous.chain([keyring.public_keys()]).collect::<Vec<_>>(), known);
+    assert_eq!(keyring.previous.iter().map(|keys| bytes(&keys.home)).collect::<Vec<_>>(), expected);
     let cut = keyring.to_plaintext().unwrap();
     let encoding = &cut[4..4 + 64 + 4 + 127];
     assert!(Keyring::from_plaintext(&frame(encoding, Padding::None)).is_err(), "half a key");

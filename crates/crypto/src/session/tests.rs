@@ -36,21 +36,21 @@ fn gateway_session(cluster: ClusterId, principal: PrincipalId, key: SessionKey) 
         certificate: certificate.sign(&identity),
         key,
         hpke: HpkeSecret::from_secret_bytes(&[0x55; 32]),
-        former: Vec::new(),
+        previous: Vec::new(),
     }
 }
 
 fn secrets() -> SessionSecrets {
     let bob = Pin { name: "bob".parse().unwrap(), identity: Keyring::generate().public_keys().0 };
-    let former = Keyring::generate().renewed(DirectorySecret::generate()).former;
+    let previous = Keyring::generate().renewed(DirectorySecret::generate()).previous;
     let (key, hpke) = (SessionKey::generate(), HpkeSecret::generate());
-    SessionSecrets { key, hpke, pins: vec![bob], former }
+    SessionSecrets { key, hpke, pins: vec![bob], previous }
 }
 
 fn public(secrets: &SessionSecrets) -> impl PartialEq + std::fmt::Debug + use<> {
-    let former = secrets.former.iter().map(|keys| (keys.identity, keys.hpke.public_key()));
-    let former: Vec<_> = former.collect();
-    (secrets.key.public_key(), secrets.hpke.public_key(), secrets.pins.clone(), former)
+    let previous = secrets.previous.iter().map(|keys| (keys.identity, keys.hpke.public_key()));
+    let previous: Vec<_> = previous.collect();
+    (secrets.key.public_key(), secrets.hpke.public_key(), secrets.pins.clone(), previous)
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn session_file_round_trips() {
 #[test]
 fn gateway_session_requires_its_token() {
     let mut stored = gateway_session(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
-    stored.former = secrets().former;
+    stored.previous = secrets().previous;
     let session = stored.certificate.certificate.hash();
     let (token, other) = (BearerToken::generate(session), BearerToken::generate(session));
     let sealed = token.seal(&CLUSTER, &stored);
@@ -74,7 +74,7 @@ fn gateway_session_requires_its_token() {
     assert_eq!(opened.key.public_key(), stored.key.public_key());
     assert_eq!(opened.hpke.public_key(), stored.hpke.public_key());
     assert_eq!((&opened.name, opened.home), (&stored.name, stored.home));
-    assert_eq!(opened.former[0].hpke.public_key(), stored.former[0].hpke.public_key());
+    assert_eq!(opened.previous[0].hpke.public_key(), stored.previous[0].hpke.public_key());
     assert!(opened.certificate == stored.certificate && opened.identity == stored.identity);
     assert!(token.check().is_of(&presented) && !token.check().is_of(&other));
 

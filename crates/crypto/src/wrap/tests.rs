@@ -12,8 +12,8 @@ fn context() -> WrapContext {
     }
 }
 
-fn former() -> FormerContext {
-    FormerContext {
+fn previous() -> PreviousContext {
+    PreviousContext {
         cluster: ClusterId::from_bytes([1; 32]),
         inode: InodeId::from_bytes([2; 16]),
         generation: 4,
@@ -40,11 +40,11 @@ fn wraps_round_trip() {
         assert!(length <= coffer_model::object::WRAP_BYTES_MAX);
         assert_eq!(bytes_of(parent.unwrap(&context(), &wrap)), bytes_of(Ok(child)));
     }
-    let wrap = directory(2).wrap_former(&former(), &directory(1));
-    let opened = directory(2).unwrap_former(&former(), &wrap).unwrap();
+    let wrap = directory(2).wrap_previous(&previous(), &directory(1));
+    let opened = directory(2).unwrap_previous(&previous(), &wrap).unwrap();
     assert!(*opened.to_plaintext() == *directory(1).to_plaintext());
-    let wrap = file(2).wrap_former(&former(), &file(1));
-    let opened = file(2).unwrap_former(&former(), &wrap).unwrap();
+    let wrap = file(2).wrap_previous(&previous(), &file(1));
+    let opened = file(2).unwrap_previous(&previous(), &wrap).unwrap();
     assert!(*opened.to_plaintext() == *file(1).to_plaintext());
 }
 
@@ -81,15 +81,15 @@ fn wrap_kinds_are_not_interchangeable() {
     let wraps = [
         parent.wrap(&context, &ChildSecret::Directory(directory(5))),
         parent.wrap(&context, &ChildSecret::File(file(5))),
-        parent.wrap_former(&former(), &directory(5)),
-        key.wrap_former(&former(), &file(5)),
+        parent.wrap_previous(&previous(), &directory(5)),
+        key.wrap_previous(&previous(), &file(5)),
     ];
     for (made_for, wrap) in wraps.iter().enumerate() {
         let opened = [
             matches!(parent.unwrap(&context, wrap), Ok(ChildSecret::Directory(_))),
             matches!(parent.unwrap(&context, wrap), Ok(ChildSecret::File(_))),
-            parent.unwrap_former(&former(), wrap).is_ok(),
-            key.unwrap_former(&former(), wrap).is_ok(),
+            parent.unwrap_previous(&previous(), wrap).is_ok(),
+            key.unwrap_previous(&previous(), wrap).is_ok(),
         ];
         for (slot, opened) in opened.into_iter().enumerate() {
             assert_eq!(opened, slot == made_for, "wrap {made_for} in slot {slot}");
@@ -108,7 +108,7 @@ proptest! {
     #[test]
     fn any_bytes_are_refused(wrap in proptest::collection::vec(any::<u8>(), 0..100)) {
         prop_assert!(directory(1).unwrap(&context(), &wrap).is_err());
-        prop_assert!(directory(1).unwrap_former(&former(), &wrap).is_err());
-        prop_assert!(file(1).unwrap_former(&former(), &wrap).is_err());
+        prop_assert!(directory(1).unwrap_previous(&previous(), &wrap).is_err());
+        prop_assert!(file(1).unwrap_previous(&previous(), &wrap).is_err());
     }
 }

@@ -67,12 +67,12 @@ pub(crate) fn apply<T: Tables>(
         Op::Require { inode, head } => step.require(inode, *head)?,
         Op::Share { vault, entry } => step.share(vault, entry.as_ref())?,
         Op::Rekey { vault } => step.rekey(vault)?,
-        Op::Renew { entry, former } => step.renew(entry, former)?,
-        Op::Move { from: Some(from), to, former } => {
-            step.rename(from, to, NewKey::Renewed(former.as_ref()))?;
+        Op::Renew { entry, previous } => step.renew(entry, previous)?,
+        Op::Move { from: Some(from), to, previous } => {
+            step.rename(from, to, NewKey::Renewed(previous.as_ref()))?;
         }
-        Op::Move { from: None, to, former } => {
-            step.undelete(to, NewKey::Renewed(former.as_ref()))?;
+        Op::Move { from: None, to, previous } => {
+            step.undelete(to, NewKey::Renewed(previous.as_ref()))?;
         }
         Op::CreateGroup { group, vault, attrs } => step.create_group(group, vault, attrs)?,
         Op::EndSessions => step.end_sessions()?,
@@ -310,7 +310,7 @@ impl<T: Tables> Step<'_, '_, T> {
         expect(Object::Attrs(attrs.key), current.as_ref(), attrs.expected)?;
         self.put_attrs(attrs, current.as_ref().map(|row| row.payload.as_slice()))?;
         match current.filter(|_| self.keeps_history()) {
-            Some(former) => self.archive_attrs(&attrs.key, &former),
+            Some(previous) => self.archive_attrs(&attrs.key, &previous),
             None => Ok(()),
         }
     }

@@ -37,9 +37,9 @@ pub(crate) fn take<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
 ) -> Result<bool, TableError> {
-    let Some(former) = find(tables, inode)? else { return Ok(false) };
+    let Some(previous) = find(tables, inode)? else { return Ok(false) };
     tables.delete(Table::PendingPurge, inode.as_bytes());
-    tables.delete(Table::Deleted, &former.deleted_key(inode));
+    tables.delete(Table::Deleted, &previous.deleted_key(inode));
     tables.delete(Table::Rules, &overdue_key(inode));
     Ok(true)
 }

@@ -9,7 +9,7 @@ use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::{collect, refund};
 use crate::retention::records::{attrs_before, attrs_end, version_end};
 use crate::retention::scope::Scope;
-use crate::state::{Event, OpRef, Row, Usage, former_attrs_key, load, staged_key, version_key};
+use crate::state::{Event, OpRef, Row, Usage, previous_attrs_key, load, staged_key, version_key};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// Removes those of the records that retention allows. Returns whether any were removed.
@@ -65,13 +65,13 @@ impl<T: Tables> Prune<'_, T> {
     }
 
     fn attrs(&mut self, at: OpRef) -> Result<(), TableError> {
-        let key = former_attrs_key(self.inode, at);
+        let key = previous_attrs_key(self.inode, at);
         let Some(row) = load::<Row<AttrsLeaf>>(self.tables, Table::Former, &key)? else {
             return Ok(());
         };
         if self.scope.may_prune(row.time, attrs_end(self.tables, self.inode, &row)?) {
             if let Some(before) = attrs_before(self.tables, self.inode, at)? {
-                let key_before = former_attrs_key(self.inode, before.at);
+                let key_before = previous_attrs_key(self.inode, before.at);
                 self.store_end((Table::Former, &key_before), before, row.event());
             }
             self.remove(Table::Former, &key, &row.payload);

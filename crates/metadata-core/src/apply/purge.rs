@@ -70,7 +70,7 @@ pub(crate) fn step<T: Tables>(
         && purge.remove_left_names()?
         && purge.remove_names(Table::Entries)?
         && purge.remove_names(Table::Removed)?
-        && purge.remove_former()?
+        && purge.remove_previous()?
         && purge.remove_trash()?
         && purge.remove_pages()?
         && purge.refund_usage()?;
@@ -253,7 +253,7 @@ impl<T: Tables> Purge<'_, T> {
     }
 
     /// Removes the directory's superseded entries, unlinking their inodes, and the inode's previous attributes.
-    fn remove_former(&mut self) -> Result<bool, TableError> {
+    fn remove_previous(&mut self) -> Result<bool, TableError> {
         let (rows, is_complete) = self.own_rows(Table::Former)?;
         for (key, value) in rows {
             self.tables.delete(Table::Former, &key);

@@ -19,7 +19,7 @@ use crate::query::{log_time, policy};
 use crate::retention::rules;
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_CHANGES, CORE_VERSION_FIRST, CORE_VERSION_HISTORY,
-    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, CORE_VERSION_RETENTION, FORMER_LAYOUTS_MAX,
+    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, CORE_VERSION_RETENTION, PREVIOUS_LAYOUTS_MAX,
     InodeState, Layouts, OpRef, Suspension, load, meta,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
@@ -27,7 +27,7 @@ use crate::tables::{Overlay, Table, TableError, Tables};
 /// Applies a system op, and logs it if it is valid.
 pub(crate) fn apply<T: Tables>(tables: &mut Overlay<T>, op: &SystemOp) -> Result<(), TableError> {
     let time = load(tables, Table::Meta, meta::TIME)?.unwrap_or(LogTime::ZERO);
-    let in_force = core_version(tables)?;
+    let current = core_version(tables)?;
     let applied_at = match op {
         SystemOp::Genesis { descriptor, layout } => {
             genesis(tables, descriptor, layout)?.then_some(time)
@@ -37,11 +37,11 @@ pub(crate) fn apply<T: Tables>(tables: &mut Overlay<T>, op: &SystemOp) -> Result
             node_report(tables, report, signature)?.then_some(time)
         }
         SystemOp::CoreVersion { version } => {
-            raise_core_version(tables, in_force, *version).then_some(time)
+            raise_core_version(tables, current, *version).then_some(time)
         }
-        _ if in_force < CORE_VERSION_CHANGES => None,
+        _ if current < CORE_VERSION_CHANGES => None,
         SystemOp::NextDescriptor { descriptor } => {
-            next_descriptor(tables, descriptor, in_force)?.then_some(time)
+            next_descriptor(tables, descriptor, current)?.then_some(time)
         }
         SystemOp::NextLayout { layout } => next_layout(tables, layout)?.then_some(time),
         SystemOp::ShareProof { proof, signature } => {
@@ -51,9 +51,9 @@ pub(crate) fn apply<T: Tables>(tables: &mut Overlay<T>, op: &SystemOp) -> Result
             order(tables, bytes, signatures)?.then_some(time)
         }
         SystemOp::Purge { inode } => purge::step(tables, inode, time)?.then_some(time),
-        _ if in_force < CORE_VERSION_HISTORY => None,
+        _ if current < CORE_VERSION_HISTORY => None,
         SystemOp::TakeOver => migration::step(tables)?.then_some(time),
-        _ if in_force < CORE_VERSION_RETENTION => None,
+        _ if current < CORE_VERSION_RETENTION => None,
         SystemOp::Prune { inode, records } => prune::step(tables, inode, records)?.then_some(time),
         SystemOp::Collect { inode } => collect::step(tables, inode)?.then_some(time),
         SystemOp::FinishPurge { home, request: (sequence, index) } => {
@@ -88,8 +88,8 @@ fn genesis<T: Tables>(
     Ok(true)
 }
 
-fn raise_core_version<T: Tables>(tables: &mut Overlay<T>, in_force: u32, version: u32) -> bool {
-    let next = in_force > 0 && version == in_force + 1 && version <= CORE_VERSION_MAX;
+fn raise_core_version<T: Tables>(tables: &mut Overlay<T>, current: u32, version: u32) -> bool {
+    let next = current > 0 && version == current + 1 && version <= CORE_VERSION_MAX;
     if next {
         tables.put(Table::Meta, meta::CORE_VERSION, encode(&version));
     }
@@ -141,8 +141,8 @@ fn node_report<T: Tables>(
     let signed = descriptor
         .node_key(report.node)
         .is_some_and(|key| key.verify(Domain::NodeReport, &cluster, bytes, signature).is_ok());
-    let former: Option<NodeReport> = load(tables, Table::Nodes, report.node.as_bytes())?;
-    if !signed || former.is_some_and(|former| former.number >= report.number) {
+    let previous: Option<NodeReport> = load(tables, Table::Nodes, report.node.as_bytes())?;
+    if !signed || previous.is_some_and(|previous| previous.number >= report.number) {
         return Ok(false);
     }
     tables.put(Table::Nodes, report.node.as_bytes(), bytes.to_vec());
@@ -152,13 +152,13 @@ fn node_report<T: Tables>(
 fn next_descriptor<T: Tables>(
     tables: &mut Overlay<T>,
     bytes: &[u8],
-    in_force: u32,
+    current: u32,
 ) -> Result<bool, TableError> {
-    let Some((former, cluster)) = cluster(tables)? else { return Ok(false) };
+    let Some((previous, cluster)) = cluster(tables)? else { return Ok(false) };
     let Ok(signed) = decode::<SignedDescriptor>("descriptor", bytes) else { return Ok(false) };
-    let Ok((next, link)) = signed.verify_link(&cluster, &former) else { return Ok(false) };
+    let Ok((next, link)) = signed.verify_link(&cluster, &previous) else { return Ok(false) };
     if let Link::Replacement(replaced) = link {
-        if in_force < CORE_VERSION_REPLACEMENT {
+        if current < CORE_VERSION_REPLACEMENT {
             return Ok(false);
         }
         if let Replaced::Node { lost, new } = replaced
@@ -182,7 +182,7 @@ fn replace_in_layout<T: Tables>(
 ) -> Result<bool, TableError> {
     let Some(layouts) = Layouts::load(tables)? else { return Ok(false) };
     match Layout::with_replaced(&layouts.signed[0], lost, new) {
-        Ok(Some(_)) if layouts.former().len() >= FORMER_LAYOUTS_MAX => return Ok(false),
+        Ok(Some(_)) if layouts.previous().len() >= PREVIOUS_LAYOUTS_MAX => return Ok(false),
         Ok(Some(next)) => activate_layout(tables, &layouts, &next)?,
         // The lost node has no partitions. A later layout may assign some to the new one.
         Ok(None) => {}
@@ -200,11 +200,11 @@ fn next_layout<T: Tables>(tables: &mut Overlay<T>, signed: &[u8]) -> Result<bool
     let Ok(next) = Layout::verify(signed, &cluster, &descriptor.administrators) else {
         return Ok(false);
     };
-    let current = layouts.in_force();
+    let current = layouts.current();
     let follows = current.version().checked_add(1) == Some(next.version())
         && current.partition_bits() == next.partition_bits()
         && next.nodes().iter().all(|node| descriptor.node_key(*node).is_some())
-        && layouts.former().len() < FORMER_LAYOUTS_MAX;
+        && layouts.previous().len() < PREVIOUS_LAYOUTS_MAX;
     if !follows {
         return Ok(false);
     }
@@ -220,7 +220,7 @@ fn activate_layout<T: Tables>(
 ) -> Result<(), TableError> {
     let position: u64 = load(tables, Table::Meta, meta::FEED)?.unwrap_or(0);
     tables.put(Table::Meta, meta::LAYOUT, signed.to_vec());
-    tables.put(Table::Meta, meta::FORMER_LAYOUTS, encode(&layouts.signed));
+    tables.put(Table::Meta, meta::PREVIOUS_LAYOUTS, encode(&layouts.signed));
     tables.put(Table::Meta, meta::LAYOUT_SINCE, encode(&position));
     Ok(())
 }
@@ -236,26 +236,26 @@ fn share_proof<T: Tables>(
     let signed = descriptor
         .node_key(proof.node)
         .is_some_and(|key| key.verify(Domain::ShareProof, &cluster, bytes, signature).is_ok());
-    let current = layouts.in_force();
+    let current = layouts.current();
     let position: u64 = load(tables, Table::Meta, meta::FEED)?.unwrap_or(0);
     let is_valid = signed
         && proof.layout == current.version()
         && proof.position <= position
         && current.all_holders().contains(&proof.node)
-        && layouts.proven(tables, proof.node)?.is_none_or(|former| former < proof.position);
+        && layouts.proven(tables, proof.node)?.is_none_or(|previous| previous < proof.position);
     if !is_valid {
         return Ok(false);
     }
     tables.put(Table::Proofs, proof.node.as_bytes(), bytes.to_vec());
-    if !layouts.former().is_empty() && all_nodes_have_proven(tables, &layouts)? {
-        tables.delete(Table::Meta, meta::FORMER_LAYOUTS);
+    if !layouts.previous().is_empty() && all_nodes_have_proven(tables, &layouts)? {
+        tables.delete(Table::Meta, meta::PREVIOUS_LAYOUTS);
     }
     Ok(true)
 }
 
 /// Whether every node of the current layout has proven that it holds its chunks from before that layout was activated.
 fn all_nodes_have_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool, TableError> {
-    for node in layouts.in_force().all_holders() {
+    for node in layouts.current().all_holders() {
         if layouts.proven(tables, node)?.is_none_or(|position| position < layouts.since) {
             return Ok(false);
         }
@@ -328,8 +328,8 @@ fn order<T: Tables>(
                 return Ok(false);
             }
             let frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
-            let former: Option<Suspension> = load(tables, Table::Suspended, principal.as_bytes())?;
-            let at = former.filter(|_| !suspended).map_or(frontier.size(), |former| former.at);
+            let previous: Option<Suspension> = load(tables, Table::Suspended, principal.as_bytes())?;
+            let at = previous.filter(|_| !suspended).map_or(frontier.size(), |previous| previous.at);
             let suspension = Suspension { is_suspended: suspended, at };
             tables.put(Table::Suspended, principal.as_bytes(), encode(&suspension));
         }

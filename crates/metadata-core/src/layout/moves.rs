@@ -268,8 +268,8 @@ impl Plan {
         let mut open = Vec::new();
         for (partition, row) in self.rows.iter_mut().enumerate() {
             let has_capacity = |node: usize| firsts[node] < self.loads[node] / self.replicas.max(1);
-            let former = before[partition].first().filter(|node| has_capacity(**node));
-            match former.and_then(|node| row.iter().position(|at| at == node)) {
+            let previous = before[partition].first().filter(|node| has_capacity(**node));
+            match previous.and_then(|node| row.iter().position(|at| at == node)) {
                 Some(place) => {
                     firsts[row[place]] += 1;
                     row[..=place].rotate_right(1);

@@ -16,14 +16,14 @@ use crate::apply::tree::{locate_any, inode_state};
 use crate::query::last_name;
 use crate::state::{
     AccessRecord, AccessRow, StoredKey, LOSS_RETENTION_MS, ListedGroup, LoggedOp, OpRef, after_prefix,
-    former_key_key, load, loss_key, op_key, parse,
+    previous_key_key, load, loss_key, op_key, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
 /// How far a ticket issuer's clock may be ahead of log time for its tickets still to be invalidated at once.
 const TICKET_CLOCK_SKEW_MS: u64 = 5000;
 /// The most previous keys that come with an entry or vault; [`earlier_keys`] gives the rest.
-const FORMER_KEYS_MAX: u32 = 1024;
+const PREVIOUS_KEYS_MAX: u32 = 1024;
 /// The most previous keys in one page of [`earlier_keys`]: about 1 MiB.
 const EARLIER_KEYS_MAX: u32 = 8192;
 
@@ -63,7 +63,7 @@ pub struct FoundKeys {
 
 impl FoundVault {
     /// Adds the previous root keys, which [`vaults`] and [`super::principal`] leave out.
-    pub fn load_former_keys(&mut self, tables: &impl Tables) -> Result<(), TableError> {
+    pub fn load_previous_keys(&mut self, tables: &impl Tables) -> Result<(), TableError> {
         let epoch = shared_vault(tables, &self.vault)?.map_or(0, |state| state.epoch);
         self.former_keys = former_keys(tables, &self.vault, epoch)?;
         Ok(())
@@ -164,7 +164,7 @@ pub(super) fn vault_at(
     tables: &impl Tables,
     vault: &InodeId,
 ) -> Result<Option<FoundVault>, QueryError> {
-    vault_with_keys(tables, vault, FORMER_KEYS_MAX)
+    vault_with_keys(tables, vault, PREVIOUS_KEYS_MAX)
 }
 
 /// Like [`vault_at`], with at most `count` previous keys.
@@ -178,7 +178,7 @@ pub(super) fn vault_with_keys(
     let row = record(tables, &state)?.row;
     let record = FoundLeaf { at: row.at, hash: row.hash, payload: row.payload, time: row.time };
     let (keys, since) = (row.second_payload, state.since);
-    let former_keys = keys_before(tables, vault, state.epoch, count)?;
+    let previous_keys = keys_before(tables, vault, state.epoch, count)?;
     let place = locate_any(tables, vault)?;
     let is_root_key_current = access::is_root_key_current(tables, &place, &state, log_time(tables)?)?;
     let mut renewals = Vec::new();
@@ -192,7 +192,7 @@ pub(super) fn vault_with_keys(
         record,
         keys,
         since,
-        former_keys,
+        former_keys: previous_keys,
         is_root_key_current,
         groups,
         renewals,
@@ -379,7 +379,7 @@ pub(super) fn former_keys(
     inode: &InodeId,
     latest: u32,
 ) -> Result<Vec<FoundKey>, TableError> {
-    keys_before(tables, inode, latest, FORMER_KEYS_MAX)
+    keys_before(tables, inode, latest, PREVIOUS_KEYS_MAX)
 }
 
 /// One page of the keys of an inode before a generation, the latest first. They are encrypted under the later ones.
@@ -399,8 +399,8 @@ fn keys_before(
     latest: u32,
     count: u32,
 ) -> Result<Vec<FoundKey>, TableError> {
-    let from = former_key_key(inode, latest.saturating_sub(count));
-    let to = former_key_key(inode, latest);
+    let from = previous_key_key(inode, latest.saturating_sub(count));
+    let to = previous_key_key(inode, latest);
     let rows = tables.scan(Table::FormerKeys, &from, &to, usize::MAX)?;
     let key = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let generation = key.last_chunk::<4>().map(|bytes| u32::from_be_bytes(*bytes));

@@ -14,7 +14,7 @@ use crate::query::{LISTED_ROWS_MAX, core_version};
 use crate::retention::records;
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, OpRef, IntervalBound, Row, after_prefix, entry_key,
-    former_attrs_key, former_key, load, meta, parse,
+    previous_attrs_key, former_key, load, meta, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -334,7 +334,7 @@ fn attrs_at(
         return Ok(current);
     }
     // Find the newest row from before `at`. Keys are inverted, so this skips every op of sequence `at`.
-    let from = former_attrs_key(inode, OpRef { sequence: at.saturating_sub(1), index: u16::MAX });
+    let from = previous_attrs_key(inode, OpRef { sequence: at.saturating_sub(1), index: u16::MAX });
     let end = after_prefix(&entry_key(&EntryKey { directory: *inode, tag: ATTRS_TAG }));
     let rows = tables.scan(Table::Former, &from, &end, 1)?;
     let Some((_, value)) = rows.first() else { return Ok(None) };

@@ -154,7 +154,7 @@ pub fn releasable(
 
 /// Whether every holder in the current layout has a proof that covers all of the chunk's rows.
 fn proven(tables: &impl Tables, layouts: &Layouts, chunk: &ChunkId) -> Result<bool, TableError> {
-    for holder in layouts.in_force().nodes_of(chunk) {
+    for holder in layouts.current().nodes_of(chunk) {
         let Some(position) = layouts.proven(tables, holder)? else { return Ok(false) };
         if row_after(tables, chunk, position)? {
             return Ok(false);

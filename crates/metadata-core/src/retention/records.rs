@@ -7,7 +7,7 @@ use coffer_model::id::InodeId;
 use coffer_model::object::{AttrsLeaf, EntryKey, HeadLeaf};
 
 use crate::state::{
-    ATTRS_TAG, Event, OpRef, Row, after_prefix, entry_key, former_attrs_key, load, parse,
+    ATTRS_TAG, Event, OpRef, Row, after_prefix, entry_key, previous_attrs_key, load, parse,
     version_key,
 };
 use crate::tables::{Table, TableError, Tables};
@@ -93,7 +93,7 @@ pub(crate) fn attrs_before(
     at: OpRef,
 ) -> Result<Option<Row<AttrsLeaf>>, TableError> {
     let (from, to) =
-        (after_prefix(&former_attrs_key(inode, at)), after_prefix(&attrs_prefix(inode)));
+        (after_prefix(&previous_attrs_key(inode, at)), after_prefix(&attrs_prefix(inode)));
     let first = tables.scan(Table::Former, &from, &to, 1)?;
     first.first().map(|(_, value)| parse(Table::Former, value)).transpose()
 }

@@ -35,8 +35,8 @@ struct State {
     trash: BTreeMap<(InodeId, InodeId), Row<EntryLeaf>>,
     removed: BTreeMap<EntryKey, Row<EntryLeaf>>,
     /// Superseded entries, keyed by name and starting op.
-    former: BTreeMap<(EntryKey, OpRef), Row<EntryLeaf>>,
-    former_attrs: BTreeMap<(InodeId, OpRef), Row<AttrsLeaf>>,
+    previous: BTreeMap<(EntryKey, OpRef), Row<EntryLeaf>>,
+    previous_attrs: BTreeMap<(InodeId, OpRef), Row<AttrsLeaf>>,
     /// Keyed by home, unlink time and inode.
     trash_by_home: BTreeMap<(InodeId, u64, InodeId), OpRef>,
     left: BTreeSet<(InodeId, OpRef, EntryKey)>,
@@ -123,10 +123,10 @@ impl State {
             inodes: table(tables, Table::Inodes, inode),
             entries: table(tables, Table::Entries, name),
             removed: table(tables, Table::Removed, name),
-            former: filtered_table(tables, Table::Former, |key| {
+            previous: filtered_table(tables, Table::Former, |key| {
                 (name(&key[..48]).tag != ATTRS_TAG).then(|| (name(&key[..48]), began(&key[48..])))
             }),
-            former_attrs: filtered_table(tables, Table::Former, |key| {
+            previous_attrs: filtered_table(tables, Table::Former, |key| {
                 (name(&key[..48]).tag == ATTRS_TAG).then(|| (inode(&key[..16]), began(&key[48..])))
             }),
             trash_by_home: table(tables, Table::TrashByHome, |key| {
@@ -219,8 +219,8 @@ impl Checker {
             self.check_proof(tables, state, &Object::Entry(key), row, Leaf::Entry);
             assert_eq!(payload_hash(&row.payload), row.leaf.name);
         }
-        let former = state.former.iter().map(|((key, _), row)| (key, row));
-        for (key, row) in state.removed.iter().chain(former) {
+        let previous = state.previous.iter().map(|((key, _), row)| (key, row));
+        for (key, row) in state.removed.iter().chain(previous) {
             let object = Object::Entry(*key);
             self.check_proof(tables, state, &object, row, Leaf::Entry);
             assert_eq!(payload_hash(&row.payload), row.leaf.name);
@@ -230,7 +230,7 @@ impl Checker {
             let proven = proof.verify(&self.cluster, |_, _| true).unwrap();
             assert_eq!(proven.leaf(&object).unwrap().hash, other.hash);
         }
-        for ((inode, began), row) in &state.former_attrs {
+        for ((inode, began), row) in &state.previous_attrs {
             self.check_proof(tables, state, &Object::Attrs(*inode), row, Leaf::Attrs);
             assert_eq!(row.at, *began);
         }
@@ -346,11 +346,11 @@ fn check_tree(state: &State) {
                     assert_eq!(entry_state, Some(EntryState::Deleted), "{id}: deleted");
                 } else {
                     // The name was reused, so the row is in the trash or history table.
-                    let former = state.former.iter();
-                    let mut former = former.filter(|((key, _), _)| key == parent);
+                    let previous = state.previous.iter();
+                    let mut previous = previous.filter(|((key, _), _)| key == parent);
                     let trash = state.trash.get(&(parent.directory, *id));
                     let trash = trash.or_else(|| {
-                        former.find(|(_, row)| row.leaf.inode == *id).map(|(_, row)| row)
+                        previous.find(|(_, row)| row.leaf.inode == *id).map(|(_, row)| row)
                     });
                     assert_eq!(trash.unwrap().leaf.inode, *id);
                 }
@@ -375,8 +375,8 @@ fn check_tree(state: &State) {
 /// Removed and replaced entries are in the history tables for as long as their inodes exist.
 fn check_history(state: &State, is_retained: bool) {
     if !is_retained {
-        assert!(state.removed.is_empty() && state.former.is_empty() && state.left.is_empty());
-        assert!(state.former_attrs.is_empty() && state.trash_by_home.is_empty());
+        assert!(state.removed.is_empty() && state.previous.is_empty() && state.left.is_empty());
+        assert!(state.previous_attrs.is_empty() && state.trash_by_home.is_empty());
         return;
     }
     assert!(state.trash.is_empty(), "the legacy trash was migrated");
@@ -386,13 +386,13 @@ fn check_history(state: &State, is_retained: bool) {
         assert_ne!(row.leaf.state, EntryState::Live);
         assert!(state.inodes.contains_key(&key.directory), "{key:?}: in a purged directory");
     }
-    let former = state.former.iter().map(|((key, began), row)| (key, *began, row));
+    let previous = state.previous.iter().map(|((key, began), row)| (key, *began, row));
     let removed = state
         .removed
         .iter()
         .map(|(key, row)| (key, row.note().unwrap().other_end.unwrap().at, row));
     // Every dead entry is its inode's last name or is indexed as a previous name.
-    let all: Vec<_> = former.chain(removed).collect();
+    let all: Vec<_> = previous.chain(removed).collect();
     for (key, began, row) in &all {
         let id = row.leaf.inode;
         let Some(inode) = state.inodes.get(&id) else { panic!("{key:?}: history of a purged inode") };
@@ -452,14 +452,14 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     };
     for (id, row) in &state.heads {
         check(id, row.leaf.slots, row.leaf.root);
-        let former: Vec<u64> = state
+        let previous: Vec<u64> = state
             .versions
             .range((*id, 0)..=(*id, u64::MAX))
             .map(|((_, number), _)| *number)
             .collect();
-        let is_retained = |number: &u64| former.contains(number) || !pruned.contains(&(*id, *number));
+        let is_retained = |number: &u64| previous.contains(number) || !pruned.contains(&(*id, *number));
         let expected: Vec<u64> = (1..row.leaf.version).filter(is_retained).collect();
-        assert_eq!(former, expected, "{id}: only a logged step removes a version");
+        assert_eq!(previous, expected, "{id}: only a logged step removes a version");
     }
     for ((id, number), row) in &state.versions {
         check(id, row.leaf.slots, row.leaf.root);

@@ -174,7 +174,7 @@ impl Cluster {
         let descriptor = Descriptor {
             suite: SUITE,
             number: 0,
-            former: None,
+            previous: None,
             nonce: id16(options.word),
             authority: b"authority".to_vec(),
             administrators: vec![admin.public_key()],
@@ -329,9 +329,9 @@ impl Cluster {
 
     /// A valid successor of the current descriptor, with `change` applied.
     pub(crate) fn next_descriptor(&self, change: impl FnOnce(&mut Descriptor)) -> Descriptor {
-        let former = self.descriptor();
-        let hash = former.hash();
-        let mut next = Descriptor { number: former.number + 1, former: Some(hash), ..former };
+        let previous = self.descriptor();
+        let hash = previous.hash();
+        let mut next = Descriptor { number: previous.number + 1, previous: Some(hash), ..previous };
         change(&mut next);
         next
     }

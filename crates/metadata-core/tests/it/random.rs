@@ -355,8 +355,8 @@ impl OpBuilder<'_> {
             Action::Commit { file, edit, base, attrs } => {
                 let id = self.file(*file)?;
                 let versions = &self.world.inodes[&id].versions;
-                let former = choose(*base, &(0..=versions.len()).collect::<Vec<_>>())?;
-                let (base, content, class) = match former.checked_sub(1).map(|at| &versions[at]) {
+                let previous = choose(*base, &(0..=versions.len()).collect::<Vec<_>>())?;
+                let (base, content, class) = match previous.checked_sub(1).map(|at| &versions[at]) {
                     Some(version) => {
                         let base = Base::Version(version.leaf.version);
                         (base, version.content.clone(), version.leaf.class)
@@ -399,12 +399,12 @@ impl OpBuilder<'_> {
                     let id = self.file(*file).filter(|_| base % 2 == 0).unwrap_or(fresh);
                     let at = StagedKey { inode: id, write };
                     let versions = self.world.inodes.get(&id).map(|item| &item.versions);
-                    let former = versions.and_then(|versions| versions.last());
+                    let previous = versions.and_then(|versions| versions.last());
                     let directory = self.directory(*directory);
-                    match former.filter(|_| base % 4 == 0) {
-                        Some(former) => {
-                            let base = Base::Version(former.leaf.version);
-                            (at, directory, base, former.content.clone(), former.leaf.class)
+                    match previous.filter(|_| base % 4 == 0) {
+                        Some(previous) => {
+                            let base = Base::Version(previous.leaf.version);
+                            (at, directory, base, previous.content.clone(), previous.leaf.class)
                         }
                         None => (at, directory, Base::Empty, Content::default(), Self::class(edit)),
                     }

@@ -56,8 +56,8 @@ impl Renewal {
         }
     }
 
-    pub(crate) fn op(self, cluster: &Cluster, former: &Key) -> Op {
-        let signed = renewal_bytes(&former.public_key(), &self.user.leaf);
+    pub(crate) fn op(self, cluster: &Cluster, previous: &Key) -> Op {
+        let signed = renewal_bytes(&previous.public_key(), &self.user.leaf);
         let consent = self.by.sign(Domain::Renewal, &cluster.id, &signed);
         Op::RenewUser { user: self.user, vault: self.vault, consent }
     }

@@ -35,9 +35,9 @@ fn unregistered(word: &str) -> (NodeId, Key) {
 
 /// The next descriptor, in which `new` replaces the node at index `at`.
 fn replaced(cluster: &Cluster, at: usize, new: &(NodeId, Key)) -> Descriptor {
-    let former = cluster.descriptor();
-    let lost = former.nodes[at].id;
-    former.with_node_replaced(lost, new.0, new.1.public_key()).unwrap()
+    let previous = cluster.descriptor();
+    let lost = previous.nodes[at].id;
+    previous.with_node_replaced(lost, new.0, new.1.public_key()).unwrap()
 }
 
 /// The new node gets the lost node's partitions, and the previous layout is retired only after its proof, which comes
@@ -55,15 +55,15 @@ fn replacement_node_must_prove_share() {
     check_logged(&mut cluster, proof);
 
     let (lost, new) = (cluster.nodes[1].0, unregistered("a new node"));
-    let before = cluster.layouts().in_force().clone();
+    let before = cluster.layouts().current().clone();
     let next = replaced(&cluster, 1, &new);
     let op = cluster.replacement(&next, &token(), 2);
     check_logged(&mut cluster, op.clone());
     assert_eq!(cluster.descriptor(), next);
     let layouts = cluster.layouts();
-    let (after, former) = (layouts.in_force(), layouts.former());
+    let (after, previous) = (layouts.current(), layouts.previous());
     assert_eq!((after.version(), layouts.since), (2, 3));
-    assert_eq!(former, std::slice::from_ref(&before));
+    assert_eq!(previous, std::slice::from_ref(&before));
     for partition in before.partitions() {
         let renamed = before.holders(partition).map(|id| if id == lost { new.0 } else { id });
         assert!(renamed.eq(after.holders(partition)));
@@ -99,16 +99,16 @@ fn replacement_node_must_prove_share() {
 fn member_replacement_keeps_layout() {
     let mut cluster = with_policy();
     let new = Key::of("a new member");
-    let former = cluster.descriptor();
+    let previous = cluster.descriptor();
     let next =
-        former.with_member_replaced(cluster.members[2].0, MemberId::from_u64(77), new.public_key());
+        previous.with_member_replaced(cluster.members[2].0, MemberId::from_u64(77), new.public_key());
     let next = next.unwrap();
     let op = cluster.replacement(&next, &token(), 1);
     check_ignored("one of three members", &mut cluster, op);
     let op = cluster.replacement(&next, &token(), 2);
     check_logged(&mut cluster, op);
     assert_eq!(cluster.descriptor(), next);
-    assert_eq!(cluster.layouts().in_force().version(), 1);
+    assert_eq!(cluster.layouts().current().version(), 1);
     cluster.members[2] = (MemberId::from_u64(77), new);
     cluster.tick_by(1);
 }
@@ -160,7 +160,7 @@ fn replacements_respect_previous_layout_limit() {
     for proof in proofs {
         check_logged(&mut cluster, proof);
     }
-    assert!(cluster.layouts().former().is_empty());
+    assert!(cluster.layouts().previous().is_empty());
     check_logged(&mut cluster, op);
 }
 
@@ -170,5 +170,5 @@ fn replacing_empty_node_keeps_layout() {
     cluster.add_node();
     let op = cluster.replacement(&replaced(&cluster, 3, &unregistered("new")), &token(), 2);
     check_logged(&mut cluster, op);
-    assert_eq!(cluster.layouts().in_force().version(), 1);
+    assert_eq!(cluster.layouts().current().version(), 1);
 }

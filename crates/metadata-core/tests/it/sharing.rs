@@ -88,18 +88,18 @@ impl World {
     /// An access record for the group's home, with a rotated key.
     fn team_record(&self, draft: &mut Draft, members: &[Member]) -> AccessLeaf {
         let (owner, _, home) = self.team;
-        let former = self.vault(home).map_or(0, |state| state.epoch);
+        let previous = self.vault(home).map_or(0, |state| state.epoch);
         AccessLeaf {
             home,
             owner,
-            epoch: former + 1,
+            epoch: previous + 1,
             key_commitment: Hash::from_bytes([4; 32]),
             public_key: [5; 32],
             members: draft.blob(encode(&members.to_vec())),
             keys: draft.blob(encode(&self.keys_for(members))),
             parent: None,
             restricted: false,
-            former_key: Some(FormerKey { generation: former, sealed: vec![8; 48] }),
+            former_key: Some(FormerKey { generation: previous, sealed: vec![8; 48] }),
             path: Vec::new(),
             gateway_custody: false,
             padding: true,
@@ -251,10 +251,10 @@ impl World {
     fn moved(&self, draft: &mut Draft, from: EntryKey, to: EntryKey, renewed: bool) {
         let row = self.cluster.entry(&from).unwrap();
         let leaf = EntryLeaf { state: EntryState::Moved { to }, ..row.leaf.clone() };
-        let (to, former) = self.renamed(draft, to, &row.leaf, renewed);
+        let (to, previous) = self.renamed(draft, to, &row.leaf, renewed);
         let from = Change { key: from, expected: Some(row.hash), leaf };
         draft.push(if renewed {
-            Op::Move { from: Some(from), to, former }
+            Op::Move { from: Some(from), to, previous }
         } else {
             Op::Rename { from, to }
         });
@@ -280,7 +280,7 @@ impl World {
         let mut members = vec![self.member(ALICE, Role::Admin, None)];
         members.extend(others.iter().map(|(person, role, until)| self.member(*person, *role, *until)));
         members.sort_by_key(|member| member.principal);
-        let (former, vaults) = (self.vault(inode), self.vaults(inode));
+        let (previous, vaults) = (self.vault(inode), self.vaults(inode));
         let mut above = vaults.iter().filter(|(vault, _)| *vault != inode);
         let above = above.next().filter(|_| !restricted);
         let is_registered = self.cluster.vault(inode);
@@ -305,7 +305,7 @@ impl World {
             padding: true,
         };
         let expected =
-            former.map(|state| state.record).or_else(|| is_registered.map(|row| row.hash));
+            previous.map(|state| state.record).or_else(|| is_registered.map(|row| row.hash));
         let entry = (!self.state(inode).vault).then(|| {
             let key = self.state(inode).parent.unwrap();
             let row = self.cluster.entry(&key).unwrap();
@@ -354,7 +354,7 @@ impl World {
         let record = query::access_record(&self.cluster.tables, &state.record).unwrap().unwrap();
         let members: Vec<Member> =
             coffer_model::encoding::decode("members", &record.record.payload).unwrap();
-        let former = self.record(vault);
+        let previous = self.record(vault);
         let above = above.filter(|_| !state.restricted);
         let mut draft = Draft::new();
         let leaf = AccessLeaf {
@@ -366,7 +366,7 @@ impl World {
                 sealed: vec![6; 80],
             }),
             former_key: Some(FormerKey { generation: state.epoch, sealed: vec![8; 48] }),
-            ..former
+            ..previous
         };
         let change = Change { key: vault, expected: Some(state.record), leaf };
         draft.push(Op::Rekey { vault: change });
@@ -674,10 +674,10 @@ impl Scenario {
                     if outcome == Err(Rejection::KeysStale) {
                         self.world.refresh(person, into);
                         let mut draft = Draft::new();
-                        let (to, former) =
+                        let (to, previous) =
                             self.world.renamed(&mut draft, name_key, &row.leaf, renewed);
                         draft.push(if renewed {
-                            Op::Move { from: None, to, former }
+                            Op::Move { from: None, to, previous }
                         } else {
                             Op::Undelete { entry: to }
                         });
@@ -972,8 +972,8 @@ fn past_expiry_requires_key_rotation() {
     let mut draft = Draft::new();
     world.share(&mut draft, folder, &[(1, Role::Writer, Some(over))], false);
     let Some(Op::Share { vault, .. }) = draft.ops.last_mut() else { panic!() };
-    let former = world.record(folder);
-    (vault.leaf.epoch, vault.leaf.former_key) = (former.epoch, None);
+    let previous = world.record(folder);
+    (vault.leaf.epoch, vault.leaf.former_key) = (previous.epoch, None);
     assert_eq!(world.submit(ALICE, &draft, &[folder]), Err(Rejection::Invalid(Rule::NextKey)));
 }
 

@@ -319,7 +319,7 @@ fn invalid_next_descriptor_is_ignored() {
         ("by somebody else", sign(&base.id, &|_| {}, &mallory)),
         ("for another cluster", sign(&other, &|_| {}, &base.admin)),
         ("the number after the next", sign(&base.id, &|next| next.number = 2, &base.admin)),
-        ("after another one", sign(&base.id, &|next| next.former = None, &base.admin)),
+        ("after another one", sign(&base.id, &|next| next.previous = None, &base.admin)),
         ("no members", sign(&base.id, &|next| next.members.clear(), &base.admin)),
         ("no administrators", sign(&base.id, &|next| next.administrators.clear(), &base.admin)),
         ("another key of a node", {

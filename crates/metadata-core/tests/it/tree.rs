@@ -525,14 +525,14 @@ impl TreeModel {
         }
         let slots = (leaf.slots, leaf.root);
         self.check_slots(case, inode, self.base(head), slots, head.receipts_until, r);
-        let former = self.inodes.get(&inode).and_then(|item| {
+        let previous = self.inodes.get(&inode).and_then(|item| {
             item.versions.iter().find(|version| version.leaf.version == leaf.restored)
         });
-        let same = former.filter(|former| self.history && former.leaf.payload == leaf.payload);
-        if same.is_some_and(|former| former.leaf.write != leaf.write) {
+        let same = previous.filter(|previous| self.history && previous.leaf.payload == leaf.payload);
+        if same.is_some_and(|previous| previous.leaf.write != leaf.write) {
             r.push(invalid());
         }
-        self.check_payload(case, leaf.payload, same.map(|former| former.leaf.payload), r);
+        self.check_payload(case, leaf.payload, same.map(|previous| previous.leaf.payload), r);
     }
 
     fn check_slots(
@@ -666,12 +666,12 @@ impl TreeModel {
     /// Replaces the attributes. With history, the previous ones are kept and their size is charged.
     fn put_attrs(&mut self, case: &OpInput<'_>, attrs: &Change<InodeId, AttrsLeaf>) -> u64 {
         let item = self.inode_mut(attrs.key);
-        let (home, former) = (item.home, item.attrs_bytes);
+        let (home, previous) = (item.home, item.attrs_bytes);
         item.attrs = attrs.leaf.payload;
         if let Some(blob) = case.blobs.get(&attrs.leaf.payload) {
             item.attrs_bytes = blob.len() as u64;
         }
-        let cost = if self.history { former } else { 0 };
+        let cost = if self.history { previous } else { 0 };
         self.charge(home, attrs.key, Used { bytes: cost, inodes: 0, rows: 0 });
         cost
     }

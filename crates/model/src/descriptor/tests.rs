@@ -47,11 +47,11 @@ fn node_id(number: u8) -> NodeId {
 const NEW_NODE: NodeId = NodeId::from_bytes([0x77; 16]);
 const NEW_MEMBER: MemberId = MemberId::from_u64(0x77);
 
-fn former() -> Descriptor {
+fn previous() -> Descriptor {
     Descriptor {
         suite: crate::SUITE,
         number: 4,
-        former: Some(Hash::of("coffer/v1/descriptor", b"the one before")),
+        previous: Some(Hash::of("coffer/v1/descriptor", b"the one before")),
         nonce: [7; 16],
         authority: b"authority".to_vec(),
         administrators: vec![administrator().public_key()],
@@ -81,11 +81,11 @@ fn former() -> Descriptor {
 }
 
 fn node_replaced() -> Descriptor {
-    former().with_node_replaced(node_id(1), NEW_NODE, new_server().public_key()).unwrap()
+    previous().with_node_replaced(node_id(1), NEW_NODE, new_server().public_key()).unwrap()
 }
 
 fn member_replaced() -> Descriptor {
-    former().with_member_replaced(member_id(1), NEW_MEMBER, new_server().public_key()).unwrap()
+    previous().with_member_replaced(member_id(1), NEW_MEMBER, new_server().public_key()).unwrap()
 }
 
 /// Signs `next` as a replacement with the given keys.
@@ -99,7 +99,7 @@ fn signed(next: &Descriptor, signers: &[Key]) -> SignedDescriptor {
 }
 
 fn check(next: &Descriptor, signers: &[Key]) -> Result<Link, DescriptorError> {
-    signed(next, signers).verify_link(&CLUSTER, &former()).map(|(found, link)| {
+    signed(next, signers).verify_link(&CLUSTER, &previous()).map(|(found, link)| {
         assert_eq!(found, *next);
         link
     })
@@ -117,10 +117,10 @@ fn token_and_majority_replace_volume() {
     let signers = [token(), member(0), member(2)];
     assert_eq!(check(&member_replaced(), &signers), Ok(Link::Replacement(replaced_member)));
     let bytes = encode(&signed(&member_replaced(), &signers));
-    assert_eq!(former().follow(&CLUSTER, [bytes]), Ok(member_replaced()));
+    assert_eq!(previous().follow(&CLUSTER, [bytes]), Ok(member_replaced()));
     let administered =
         SignedDescriptor::next(&CLUSTER, &node_replaced(), &[&administrator() as &dyn Signer]);
-    let (_, link) = administered.verify_link(&CLUSTER, &former()).unwrap();
+    let (_, link) = administered.verify_link(&CLUSTER, &previous()).unwrap();
     assert_eq!(link, Link::Administrators);
 }
 
@@ -159,7 +159,7 @@ fn replacement_with_other_changes_is_rejected() {
         ("the policy", |next| next.replacement = None),
         ("registration", |next| next.open_registration = false),
         ("the number", |next| next.number += 1),
-        ("the one before", |next| next.former = None),
+        ("the one before", |next| next.previous = None),
     ];
     for (what, change) in rows {
         let mut next = node_replaced();
@@ -181,7 +181,7 @@ fn replacement_with_other_changes_is_rejected() {
         let found = check(&next, &[token(), member(0), member(1), member(2)]);
         assert!(matches!(found, Err(DescriptorError::NotReplacement(_))), "{what}: {found:?}");
     }
-    let unchanged = former().following().unwrap();
+    let unchanged = previous().following().unwrap();
     let found = check(&unchanged, &[token(), member(0), member(2)]);
     assert_eq!(found, Err(DescriptorError::NotReplacement("it replaces no server")));
 }
@@ -206,17 +206,17 @@ fn replacement_requires_token_and_majority() {
     // Signatures over other bytes, or for another domain or cluster, are ignored.
     let good = signed(&next, &[token(), member(0), member(2)]);
     let other = SignedDescriptor { bytes: encode(&node_replaced()), ..good.clone() };
-    assert_eq!(other.verify_next(&CLUSTER, &former()), Err(DescriptorError::Signature));
+    assert_eq!(other.verify_next(&CLUSTER, &previous()), Err(DescriptorError::Signature));
     let other_cluster = ClusterId::from_bytes([8; 32]);
-    assert_eq!(good.verify_next(&other_cluster, &former()), Err(DescriptorError::Signature));
+    assert_eq!(good.verify_next(&other_cluster, &previous()), Err(DescriptorError::Signature));
     let mut purpose = good.clone();
     for (at, key) in [token(), member(0), member(2)].iter().enumerate() {
         purpose.signatures[at].1 = key.sign(Domain::Descriptor, &CLUSTER, &good.bytes);
     }
-    assert_eq!(purpose.verify_next(&CLUSTER, &former()), Err(DescriptorError::Signature));
+    assert_eq!(purpose.verify_next(&CLUSTER, &previous()), Err(DescriptorError::Signature));
 
-    let without = Descriptor { replacement: None, ..former() };
-    let next = Descriptor { former: Some(without.hash()), replacement: None, ..next };
+    let without = Descriptor { replacement: None, ..previous() };
+    let next = Descriptor { previous: Some(without.hash()), replacement: None, ..next };
     let found = signed(&next, &[token(), member(0), member(2)]).verify_next(&CLUSTER, &without);
     assert_eq!(found, Err(DescriptorError::Signature), "no policy");
 }
@@ -224,12 +224,12 @@ fn replacement_requires_token_and_majority() {
 /// A single member can approve node replacements, but not its own.
 #[test]
 fn single_member_cannot_replace_itself() {
-    let former = Descriptor { members: former().members[..1].to_vec(), ..former() };
-    let next = former.with_member_replaced(member_id(0), NEW_MEMBER, new_server().public_key());
+    let previous = Descriptor { members: previous().members[..1].to_vec(), ..previous() };
+    let next = previous.with_member_replaced(member_id(0), NEW_MEMBER, new_server().public_key());
     let signed_next = signed(&next.unwrap(), &[token(), member(0)]);
-    assert!(signed_next.verify_next(&CLUSTER, &former).is_err());
-    let next = former.with_node_replaced(node_id(0), NEW_NODE, new_server().public_key()).unwrap();
-    signed(&next, &[token(), member(0)]).verify_next(&CLUSTER, &former).unwrap();
+    assert!(signed_next.verify_next(&CLUSTER, &previous).is_err());
+    let next = previous.with_node_replaced(node_id(0), NEW_NODE, new_server().public_key()).unwrap();
+    signed(&next, &[token(), member(0)]).verify_next(&CLUSTER, &previous).unwrap();
 }
 
 /// A layout accepts only the node replacements that the verified descriptor chain contains.
@@ -310,7 +310,7 @@ fn each_administrator_counts_once() {
     ];
     for (what, administrators, quorum, signers, expected) in rows {
         let keys = administrators.iter().map(|key| key.public_key()).collect();
-        let descriptor = Descriptor { administrators: keys, quorum: *quorum, ..former() };
+        let descriptor = Descriptor { administrators: keys, quorum: *quorum, ..previous() };
         let sign = |domain| -> Vec<_> {
             let signed = |key: &&Key| (key.public_key(), key.sign(domain, &CLUSTER, BYTES));
             signers.iter().map(signed).collect()

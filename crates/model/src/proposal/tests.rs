@@ -30,7 +30,7 @@ fn descriptor(administrators: &[&Key]) -> Descriptor {
     Descriptor {
         suite: crate::SUITE,
         number: 7,
-        former: None,
+        previous: None,
         nonce: [0; 16],
         authority: Vec::new(),
         administrators: administrators.iter().map(|key| key.public_key()).collect(),
@@ -50,7 +50,7 @@ fn descriptor(administrators: &[&Key]) -> Descriptor {
 fn next(of: &Descriptor) -> Descriptor {
     Descriptor {
         number: of.number + 1,
-        former: Some(of.hash()),
+        previous: Some(of.hash()),
         open_registration: !of.open_registration,
         ..of.clone()
     }
@@ -139,7 +139,7 @@ fn superseded_proposal_is_stale() {
     let current = descriptor(&[&a, &b, &c]);
     let mut proposal = Proposal::of_descriptor(CLUSTER, &next(&current));
     proposal.sign(cluster_state(&current), &a).unwrap();
-    assert_eq!(proposal.review(cluster_state(&next(&current))), Err(ProposalError::InForce));
+    assert_eq!(proposal.review(cluster_state(&next(&current))), Err(ProposalError::Current));
     let other = Descriptor { quorum: 1, ..next(&current) };
     assert_eq!(
         proposal.sign(cluster_state(&other), &b),

@@ -8,7 +8,7 @@ use crate::config::{Reader, host_port};
 /// One override, `OLD=NEW`, both `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Move {
-    former: String,
+    previous: String,
     present: String,
 }
 
@@ -16,9 +16,9 @@ impl FromStr for Move {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let (former, present) = text.split_once('=').ok_or(())?;
+        let (previous, present) = text.split_once('=').ok_or(())?;
         let address = |text: &str| host_port(text.trim()).ok_or(());
-        Ok(Self { former: address(former)?, present: address(present)? })
+        Ok(Self { previous: address(previous)?, present: address(present)? })
     }
 }
 
@@ -36,7 +36,7 @@ impl Moved {
 
     /// Maps a signed address to the server's current one.
     pub fn present<'a>(&'a self, address: &'a str) -> &'a str {
-        let moved = self.0.iter().find(|moved| moved.former == address);
+        let moved = self.0.iter().find(|moved| moved.previous == address);
         moved.map_or(address, |moved| &moved.present)
     }
 }

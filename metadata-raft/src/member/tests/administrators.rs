@@ -33,10 +33,10 @@ impl AdminFixture {
 
     /// Submits the next descriptor with `change` applied, signed by the original administrator.
     async fn descriptor(&self, change: impl FnOnce(&mut Descriptor)) -> Answer {
-        let former = &self.group.latest;
-        let mut next = former.clone();
+        let previous = &self.group.latest;
+        let mut next = previous.clone();
         next.number += 1;
-        next.former = Some(former.hash());
+        next.previous = Some(previous.hash());
         change(&mut next);
         let signed = SignedDescriptor::next(&self.group.id, &next, &[&Key::of("admin")]);
         let request = pb::ChangeDescriptorRequest { descriptor: encode(&signed).into() };

@@ -80,9 +80,9 @@ impl JoinFixture {
         token: &JoinToken,
         change: impl FnOnce(&mut Descriptor),
     ) -> internal_pb::JoinRequest {
-        let former = &self.group.latest;
-        let lost = former.nodes[lost].id;
-        let mut next = former.with_node_replaced(lost, new.id, new.key.public_key()).unwrap();
+        let previous = &self.group.latest;
+        let lost = previous.nodes[lost].id;
+        let mut next = previous.with_node_replaced(lost, new.id, new.key.public_key()).unwrap();
         change(&mut next);
         let descriptor = encode(&next);
         let signature = token.sign(Domain::Replacement, &self.group.id, &descriptor);

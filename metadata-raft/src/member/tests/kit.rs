@@ -144,7 +144,7 @@ impl TestGroup {
         let descriptor = Descriptor {
             suite: SUITE,
             number: 0,
-            former: None,
+            previous: None,
             nonce,
             authority: authority.certificate_pem().as_bytes().to_vec(),
             administrators: vec![admin.public_key()],
@@ -209,7 +209,7 @@ impl TestGroup {
     pub(crate) fn next_descriptor(&mut self, change: impl FnOnce(&mut Descriptor)) -> Vec<u8> {
         let mut next = self.latest.clone();
         next.number += 1;
-        next.former = Some(self.latest.hash());
+        next.previous = Some(self.latest.hash());
         change(&mut next);
         let signed = encode(&SignedDescriptor::next(&self.id, &next, &[&Key::of("admin")]));
         self.successors.push(signed.clone());

@@ -89,7 +89,7 @@ struct Simulation {
     /// Invariant violations observed so far.
     violations: Mutex<Vec<String>>,
     /// Earlier entry rows, which `Flaw::ForgetsTombstones` restores.
-    former: Mutex<PreviousRows>,
+    previous: Mutex<PreviousRows>,
 }
 
 thread_local! {
@@ -142,7 +142,7 @@ pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared
     if simulation.flaw != Some(Flaw::ForgetsTombstones) {
         return;
     }
-    let mut former = simulation.former.lock();
+    let mut previous = simulation.previous.lock();
     for change in submission.0.ops.iter().flat_map(Op::changes) {
         let Object::Entry(name) = &change.object else { continue };
         let key = entry_key(name);
@@ -151,9 +151,9 @@ pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared
         let Some(bytes) = row else { continue };
         let current: Row<EntryLeaf> = decode("entry", &bytes).expect("the entry row decodes");
         if current.leaf.state != EntryState::Deleted {
-            former.insert((key, current.hash), bytes);
+            previous.insert((key, current.hash), bytes);
         } else if let Some(before) = change.expected
-            && let Some(row) = former.get(&(key.clone(), before))
+            && let Some(row) = previous.get(&(key.clone(), before))
         {
             tables.put(Table::Entries, &key, row.clone());
             tables.delete(Table::Removed, &key);

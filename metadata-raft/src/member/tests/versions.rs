@@ -107,8 +107,8 @@ async fn older_binary_rejects_newer_state() {
     let mut group = TestGroup::running(1).await;
     let alice = User::registered(&group, 0, "alice").await;
     alice.create(&group.channel(0), "before", &[1]).await;
-    let in_force = version_at(&group, 0);
-    assert!((CORE_VERSION_FIRST..=CORE_VERSION_MAX).contains(&in_force));
+    let current = version_at(&group, 0);
+    assert!((CORE_VERSION_FIRST..=CORE_VERSION_MAX).contains(&current));
     group.stop_all().await;
     set_version(&group, 0, CORE_VERSION_MAX + 1);
     let path = group.configs[0].store_dir();
@@ -126,7 +126,7 @@ async fn older_binary_rejects_newer_state() {
     }
     assert!(before.len() > 20 && raw_rows(&path) == before, "the store was modified");
 
-    set_version(&group, 0, in_force);
+    set_version(&group, 0, current);
     group.start(0).await.unwrap();
     group.assert_has(&alice, 0, "before").await;
     group.stop_all().await;
@@ -167,8 +167,8 @@ async fn member_stops_at_unsupported_core_version() {
         let expected = format!("gone on to version {version} of the state machine");
         assert!(reason.contains(&expected) && reason.contains("newer program"), "{reason}");
         let rows = raw_rows(&path);
-        let in_force = rows.iter().find(|row| row.0 == "core.meta" && row.1 == meta::CORE_VERSION);
-        assert_eq!(in_force.unwrap().2, encode(&CORE_VERSION_MAX));
+        let current = rows.iter().find(|row| row.0 == "core.meta" && row.1 == meta::CORE_VERSION);
+        assert_eq!(current.unwrap().2, encode(&CORE_VERSION_MAX));
     }
 }
 

@@ -377,7 +377,7 @@ fn listed<T: Tables>(
     answers: &mut ResponseBuilder<'_, T>,
 ) -> Result<pb::Vault, Status> {
     if !without_keys {
-        vault.load_former_keys(answers.tables()).map_err(store_failed)?;
+        vault.load_previous_keys(answers.tables()).map_err(store_failed)?;
     }
     answers.vault(vault)
 }

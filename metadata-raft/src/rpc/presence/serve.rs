@@ -217,7 +217,7 @@ fn difference(
     for (id, peer) in visible {
         match known.get(id) {
             None => updates.push(event(Event::Joined, peer)),
-            Some(former) if former != peer => updates.push(event(Event::Changed, peer)),
+            Some(previous) if previous != peer => updates.push(event(Event::Changed, peer)),
             Some(_) => {}
         }
     }

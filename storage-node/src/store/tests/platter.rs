@@ -261,8 +261,8 @@ impl Disk for Platter {
 
     fn reserve(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.state();
-        let former = state.reserve.unwrap_or(0);
-        if bytes.saturating_sub(former) > state.space().free_bytes {
+        let previous = state.reserve.unwrap_or(0);
+        if bytes.saturating_sub(previous) > state.space().free_bytes {
             return Err(no_space());
         }
         state.reserve = Some(bytes);

@@ -218,8 +218,8 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             let proposal = read_proposal(&file)?;
             let cluster = connect(&global, canonical(dir.dir)?.as_deref()).await?;
             let review = cluster.review(&proposal).await?;
-            let in_force = CurrentSettings::ask(&cluster).await?;
-            print_review(&global, &in_force, &review, &file);
+            let current = CurrentSettings::ask(&cluster).await?;
+            print_review(&global, &current, &review, &file);
             Ok(())
         }
         AdminCommand::Sign { file, yes, key, sign_to } => {
@@ -230,9 +230,9 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
                 let key = operator.key.public_key();
                 return Err(ClientError::from(ProposalError::AlreadySigned { key }).into());
             }
-            let in_force = CurrentSettings::ask(&operator.cluster).await?;
+            let current = CurrentSettings::ask(&operator.cluster).await?;
             if !yes {
-                print_review(&global, &in_force, &review, &file);
+                print_review(&global, &current, &review, &file);
                 if !std::io::stdin().is_terminal() {
                     bail!("proposal not signed; pass --yes, or run the command in a terminal");
                 }
@@ -242,7 +242,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             }
             let review = operator.cluster.sign(&mut proposal, &operator.key).await?;
             if yes {
-                print_review(&global, &in_force, &review, &file);
+                print_review(&global, &current, &review, &file);
             }
             write_signed(&proposal, &file, sign_to.as_deref())?;
             let file = sign_to.unwrap_or(file);
@@ -297,8 +297,8 @@ fn find(descriptor: &Descriptor, text: &str) -> Result<PublicKey> {
     }
 }
 
-fn print_review(global: &Global, in_force: &CurrentSettings, review: &Review, file: &Path) {
-    let changes = in_force.changes(review);
+fn print_review(global: &Global, current: &CurrentSettings, review: &Review, file: &Path) {
+    let changes = current.changes(review);
     if global.json {
         let mut value = review::signatures_json(review, file);
         value["changes"] = changes.into();

@@ -86,13 +86,13 @@ async fn set(
         bail!("--after must be between 5s and 30d");
     }
     let mut operator = Operator::new(global, admin).await?;
-    let former = operator.cluster.descriptor().replacement.clone();
+    let previous = operator.cluster.descriptor().replacement.clone();
     // The servers of a `coffer dev` cluster read the token from this file.
     let dev_token_file = operator.dir.as_deref().map(bootstrap::token_file);
-    let file = token_out.or_else(|| dev_token_file.filter(|_| former.is_none()));
-    let (join_token, created) = match (file, former) {
+    let file = token_out.or_else(|| dev_token_file.filter(|_| previous.is_none()));
+    let (join_token, created) = match (file, previous) {
         (Some(file), _) => (write_token(&file)?, Some(file)),
-        (None, Some(former)) => (former.join_token, None),
+        (None, Some(previous)) => (previous.join_token, None),
         (None, None) => bail!("no join token exists yet; create one with --token-out FILE"),
     };
     let policy = ReplacementPolicy { silent_ms_min, join_token };

@@ -218,13 +218,13 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
         NodeCommand::Remove { node, admin } => {
             let mut operator = Operator::new(&global, admin).await?;
             let id = operator.node(&node)?;
-            let Layouts { current, former } = operator.cluster.layouts().await?;
+            let Layouts { current, previous } = operator.cluster.layouts().await?;
             if current.all_holders().contains(&id) {
                 bail!(
                     "storage node {id} is still in the layout; run `coffer node drain {node}` first"
                 );
             }
-            if former.iter().any(|layout| layout.all_holders().contains(&id)) {
+            if previous.iter().any(|layout| layout.all_holders().contains(&id)) {
                 bail!(
                     "the data of storage node {id} is not yet verified on other nodes; check `coffer status` and \
                      try again"

@@ -136,7 +136,7 @@ fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) 
     let Descriptor {
         suite,
         number: _,
-        former: _,
+        previous: _,
         nonce,
         authority,
         administrators,

@@ -327,8 +327,8 @@ fn layout_text(status: &GetStatusResponse) -> String {
         (Layout::Proven { nodes }, _) => {
             format!("version {version}, verified by all {nodes} nodes")
         }
-        (Layout::Moving { proven, nodes }, former) => format!(
-            "version {version}, verified by {proven} of {nodes} nodes; {former} previous layouts retained"
+        (Layout::Moving { proven, nodes }, previous) => format!(
+            "version {version}, verified by {proven} of {nodes} nodes; {previous} previous layouts retained"
         ),
     }
 }

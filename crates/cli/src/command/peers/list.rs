@@ -56,15 +56,15 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
     };
     let mut events = PeerWatch::of(session, false);
     // After a reconnect, the previous stream's peers are kept until the new stream has sent its initial list.
-    let (mut known, mut former) = (BTreeMap::new(), BTreeMap::new());
+    let (mut known, mut previous) = (BTreeMap::new(), BTreeMap::new());
     loop {
         let Some(event) = events.next().await? else {
-            former.append(&mut known);
+            previous.append(&mut known);
             continue;
         };
         match (event.event(), event.peer) {
             (Event::Joined | Event::Changed, Some(peer)) => {
-                let before = former.remove(&peer.id).or_else(|| known.remove(&peer.id));
+                let before = previous.remove(&peer.id).or_else(|| known.remove(&peer.id));
                 match &before {
                     None => print_event("online", &peer),
                     Some(before) if *before != peer => print_event("changed", &peer),
@@ -77,7 +77,7 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
                 print_event("offline", &peer);
             }
             (Event::Unspecified, None) => {
-                std::mem::take(&mut former).values().for_each(|peer| print_event("offline", peer));
+                std::mem::take(&mut previous).values().for_each(|peer| print_event("offline", peer));
             }
             _ => {}
         }

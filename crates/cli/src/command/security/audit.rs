@@ -430,9 +430,9 @@ async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -
     if !report.faults.is_empty() {
         // Events that arrive while the members are queried in turn look like faults, so report only those that a second
         // pass confirms.
-        let former = report.faults;
+        let previous = report.faults;
         (report, missing) = check(operator, &query).await?;
-        report.faults.retain(|fault| former.contains(fault));
+        report.faults.retain(|fault| previous.contains(fault));
     }
     let value = json!({
         "lines": report.lines,

@@ -160,9 +160,9 @@ fn follow_move(dir: &Path, spec: &ClusterSpec) -> Result<()> {
             .with_context(|| format!("cannot read {}", path.display()))?;
         let configured = text.parse::<toml::Table>().ok();
         let configured = configured.as_ref().and_then(|table| table.get("descriptor")?.as_str());
-        let Some(former) = configured.map(Path::new).filter(|it| it.is_absolute()) else { continue };
-        let Some(former) = former.parent().filter(|former| *former != dir) else { continue };
-        let text = text.replace(&format!("\"{}/", former.display()), "\"../");
+        let Some(previous) = configured.map(Path::new).filter(|it| it.is_absolute()) else { continue };
+        let Some(previous) = previous.parent().filter(|previous| *previous != dir) else { continue };
+        let text = text.replace(&format!("\"{}/", previous.display()), "\"../");
         write_atomically(&path, text.as_bytes(), PRIVATE_FILE)?;
     }
     Ok(())

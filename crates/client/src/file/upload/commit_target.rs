@@ -26,8 +26,8 @@ use crate::types::error::ClientError;
 
 /// The file that an upload creates or updates.
 pub(super) enum CommitTarget {
-    /// A new file. `former` is the tombstone at its name, if any.
-    New { inode: InodeId, former: Option<LeafHash>, versions_before: u64 },
+    /// A new file. `previous` is the tombstone at its name, if any.
+    New { inode: InodeId, previous: Option<LeafHash>, versions_before: u64 },
     Existing(Box<Existing>),
 }
 
@@ -49,9 +49,9 @@ impl CommitTarget {
             }
             check_etag(content.if_etag.as_deref(), None, &target.path)?;
             let inode = content.origin(&target.parent).inode_for(&content.write);
-            let former = target.found.as_ref().map(|found| found.hash);
+            let previous = target.found.as_ref().map(|found| found.hash);
             let versions_before = target.found.as_ref().map_or(0, Found::versions_so_far);
-            return Ok(Self::New { inode, former, versions_before });
+            return Ok(Self::New { inode, previous, versions_before });
         };
         found.secret.keys()?;
         let key = match (found.kind(), found.file_keys()) {
@@ -169,7 +169,7 @@ impl CommitTarget {
         };
         let object_key = Keys::File(&key);
         let (op, blobs) = match self {
-            Self::New { former, .. } => {
+            Self::New { previous, .. } => {
                 let mode = content.mode.unwrap_or(FILE_MODE);
                 let xattrs = content.xattrs.clone().unwrap_or_default();
                 let attrs = Attrs { xattrs, ..plain_attrs(mode, content.mtime_ns) };
@@ -187,7 +187,7 @@ impl CommitTarget {
                 let tag = target.parent.secret.name_tag(target.name);
                 let name = EntryKey { directory: target.parent.inode, tag };
                 let op = Op::Create {
-                    entry: Change { key: name, expected: *former, leaf: entry },
+                    entry: Change { key: name, expected: *previous, leaf: entry },
                     attrs: Change { key: inode, expected: None, leaf: attrs },
                     head: Some(head),
                 };
@@ -222,18 +222,18 @@ impl Existing {
         if content.mode.is_none() && content.xattrs.is_none() {
             return Ok(None);
         }
-        let former = open_attributes(cluster, self.inode, key, existing)?;
-        let mut xattrs = content.xattrs.clone().unwrap_or_else(|| former.xattrs.clone());
+        let previous = open_attributes(cluster, self.inode, key, existing)?;
+        let mut xattrs = content.xattrs.clone().unwrap_or_else(|| previous.xattrs.clone());
         // A local file cannot have this attribute, which a mount stores.
-        if let Some(owner) = former.xattrs.get(OWNER).filter(|_| xattrs.get(OWNER).is_none()) {
+        if let Some(owner) = previous.xattrs.get(OWNER).filter(|_| xattrs.get(OWNER).is_none()) {
             xattrs.insert(OWNER, owner)?;
         }
         let attrs = Attrs {
-            mode: content.mode.map_or(former.mode, Mode::from_bits),
+            mode: content.mode.map_or(previous.mode, Mode::from_bits),
             xattrs,
-            mtime_ns: former.mtime_ns,
+            mtime_ns: previous.mtime_ns,
         };
-        if attrs == former {
+        if attrs == previous {
             return Ok(None);
         }
         let (leaf, sealed) = seal_attributes(cluster, self.inode, key, &attrs, padding);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coffer_crypto::keys::ChildSecret;
-use coffer_crypto::wrap::FormerContext;
+use coffer_crypto::wrap::PreviousContext;
 use coffer_model::id::{InodeId, NameTag};
 use coffer_model::name::FileName;
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, Leaf, Object};
@@ -353,7 +353,7 @@ impl Connection {
         )?;
         let (vault, keys) =
             Box::pin(self.open_vault(record, answer, Reached::Within(&enclosing))).await?;
-        let is_exposed = !vault.is_in_force();
+        let is_exposed = !vault.is_current();
         let secret =
             keys.map_or(Ok(Secret::Closed), |keys| keys_of(inode, kind, keys, &vault, is_exposed))?;
         Ok((vault, secret, is_exposed))
@@ -366,7 +366,7 @@ impl Connection {
         (generation, latest): (u32, ChildSecret),
         given: &[pb::FormerKey],
     ) -> Result<DecryptedKeys, ClientError> {
-        let mut opened = DecryptedKeys { generation, latest, former: Vec::new() };
+        let mut opened = DecryptedKeys { generation, latest, previous: Vec::new() };
         let mut oldest = self.decrypt_previous(inode, &mut opened, given);
         while oldest > FIRST_KEY {
             let page = Box::pin(self.earlier_keys(inode, oldest)).await?;
@@ -386,12 +386,12 @@ impl Connection {
     fn decrypt_previous(&self, inode: InodeId, opened: &mut DecryptedKeys, keys: &[pb::FormerKey]) -> u32 {
         for pb::FormerKey { generation, sealed_under, sealed } in keys {
             let later = opened.all().rfind(|(it, _)| it == sealed_under && it > generation);
-            let context = FormerContext { cluster: self.cluster, inode, generation: *sealed_under };
-            if let Some(Ok(key)) = later.map(|(_, later)| later.unwrap_former(&context, sealed)) {
-                opened.former.push((*generation, key));
+            let context = PreviousContext { cluster: self.cluster, inode, generation: *sealed_under };
+            if let Some(Ok(key)) = later.map(|(_, later)| later.unwrap_previous(&context, sealed)) {
+                opened.previous.push((*generation, key));
             }
         }
-        opened.former.last().map_or(opened.generation, |(generation, _)| *generation)
+        opened.previous.last().map_or(opened.generation, |(generation, _)| *generation)
     }
 
     async fn earlier_keys(

@@ -222,14 +222,14 @@ impl Verifier {
                 return Err(ClientError::tampered("new keys that are none"));
             };
             let user = user_of(op, &self.cluster, name)?.leaf;
-            let (former, until) = (op.header.key, Some(op.header.not_after));
+            let (previous, until) = (op.header.key, Some(op.header.not_after));
             let identities = all.entry(user.principal).or_default();
             match identities.last_mut() {
-                Some(last) if last.key == former => last.until = until,
+                Some(last) if last.key == previous => last.until = until,
                 Some(_) => {
                     return Err(ClientError::tampered("identities that do not follow each other"));
                 }
-                None => identities.push(Identity { key: former, until }),
+                None => identities.push(Identity { key: previous, until }),
             }
             identities.push(Identity::of(user.identity));
         }

@@ -195,7 +195,7 @@ impl Members {
         ensure(logged.is_none() || logged == signed.logged, "a change that is not in the log")?;
         let claim = logged.map(|_| Claim { signed, subject: Subject::Write });
         match claim {
-            _ if !is_by_member => self.confirm_former(session, claim, None).await?,
+            _ if !is_by_member => self.confirm_previous(session, claim, None).await?,
             Some(claim) if self.can_cross_check() => self.note(|it| it.add_write(claim)),
             _ => {}
         }
@@ -325,7 +325,7 @@ impl Members {
         if !is_by_member {
             return match call.method {
                 Method::Submit => Ok(()),
-                _ => self.confirm_former(call.session, claim, sent).await,
+                _ => self.confirm_previous(call.session, claim, sent).await,
             };
         }
         let can_cross_check = self.can_cross_check();

@@ -159,7 +159,7 @@ impl Metadata {
             let fits = path.home() == Some(&owner.name)
                 && path.names().is_empty() == (inode == owner.home);
             ensure(fits, "a share with a path that it cannot have")?;
-            secret = keys_of(inode, kind, keys, &vault, !vault.is_in_force())?;
+            secret = keys_of(inode, kind, keys, &vault, !vault.is_current())?;
         }
         let (owner, since) = (owner.name.clone(), LogTime::from_unix_ms(shared.since_ms));
         Ok(SharedRoot {

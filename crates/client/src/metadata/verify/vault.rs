@@ -31,7 +31,7 @@ struct Content {
     above: Option<Arc<Vault>>,
     /// Secret keys, by epoch, that decrypt the keys of nested vaults.
     keys: Vec<(u32, HpkeSecret)>,
-    is_in_force: bool,
+    is_current: bool,
     /// Whether only the server says that `above` encloses it.
     is_detached: bool,
     /// The record of the group through which the user has a higher role than by their own entry.
@@ -55,7 +55,7 @@ impl Vault {
             record,
             above: None,
             keys: Vec::new(),
-            is_in_force: true,
+            is_current: true,
             is_detached: false,
             group: None,
         };
@@ -119,8 +119,8 @@ impl Vault {
     }
 
     /// Whether the root key is unknown to all revoked users, as far as this user can tell.
-    pub(crate) fn is_in_force(&self) -> bool {
-        self.content.is_in_force
+    pub(crate) fn is_current(&self) -> bool {
+        self.content.is_current
     }
 
     /// Leaves older than this log sequence may have been written under another access list.

@@ -164,7 +164,7 @@ impl Session {
             return Ok(Vec::new());
         }
         for root in self.metadata.own_shares().await?.roots.iter() {
-            if root.group.as_ref() == Some(name) && !root.vault.is_in_force() {
+            if root.group.as_ref() == Some(name) && !root.vault.is_current() {
                 deferred(self.place_rotated(&self.current_path(root).await?, nothing()).await)?;
             }
         }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coffer_crypto::wrap::FormerContext;
+use coffer_crypto::wrap::PreviousContext;
 use coffer_model::access::FormerKey;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::RemotePath;
@@ -146,7 +146,7 @@ impl Session {
     }
 
     fn is_rekey_due(&self, vault: &Vault) -> bool {
-        !vault.is_in_force() && vault.is_open() && self.may_write(vault)
+        !vault.is_current() && vault.is_open() && self.may_write(vault)
     }
 
     pub(crate) fn may_write(&self, vault: &Vault) -> bool {
@@ -160,7 +160,7 @@ impl Session {
         };
         let mut homes = self.connection().group_homes().into_iter();
         homes
-            .find(|home| !home.is_in_force() && home.owner().is_some_and(is_listed))
+            .find(|home| !home.is_current() && home.owner().is_some_and(is_listed))
             .map(|home| home.inode())
     }
 
@@ -266,7 +266,7 @@ impl Session {
     /// Rotates the keys of the user's groups that a member has left.
     pub(crate) async fn rotate_groups(&self) -> Result<(), ClientError> {
         for root in self.metadata.own_shares().await?.roots.iter() {
-            if root.vault.is_group_home() && !root.vault.is_in_force() {
+            if root.vault.is_group_home() && !root.vault.is_current() {
                 self.place_rotated(&root.path, nothing()).await?;
             }
         }
@@ -322,15 +322,15 @@ impl Session {
         let (generation, old) = child_secret(&cluster, directory, &found.entry)?;
         let new = old.object_key().renewed();
         let next = generation.saturating_add(1);
-        let context = FormerContext { cluster, inode: found.inode(), generation: next };
-        let sealed = new.wrap_former(&context, old.object_key())?;
+        let context = PreviousContext { cluster, inode: found.inode(), generation: next };
+        let sealed = new.wrap_previous(&context, old.object_key())?;
         let inode = (found.inode(), found.kind());
         let wrapped = Wrapped::Key(next, &new);
         let adopted_at = found.entry.adopted_at;
         let (leaf, sealed_name) =
             seal_entry(&cluster, directory, &found.name, inode, &wrapped, adopted_at);
         let entry = Change { key: found.key, expected: Some(found.hash), leaf };
-        let op = Op::Renew { entry, former: FormerKey { generation, sealed } };
+        let op = Op::Renew { entry, previous: FormerKey { generation, sealed } };
         Ok(PlannedOp::within(&directory.vault, op, vec![sealed_name]))
     }
 }

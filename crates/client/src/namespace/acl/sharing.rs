@@ -380,7 +380,7 @@ impl Session {
         let List { inode, owner, ref vault, ref members, restricted, .. } = *list;
         // Servers would accept an admin of a new parent, but other clients could not verify that yet.
         if self.connection().role_in(vault) < Some(Role::Admin)
-            && !vault.effective_chain().all(Vault::is_in_force)
+            && !vault.effective_chain().all(Vault::is_current)
         {
             return Ok(Err(Rejection::Denied));
         }

@@ -4,7 +4,7 @@ use coffer_crypto::hpke::{HpkeSecret, VaultKeyContext, seal_root_key};
 use coffer_crypto::keys::ChildSecret;
 use coffer_crypto::path::{PathContext, seal_path};
 use coffer_crypto::random::request_id;
-use coffer_crypto::wrap::FormerContext;
+use coffer_crypto::wrap::PreviousContext;
 use coffer_metadata_core::query;
 use coffer_model::SUITE;
 use coffer_model::access::{AccessLeaf, Member, ParentKey};
@@ -157,9 +157,9 @@ impl Draft<'_> {
         let (cluster, epoch, members) = (fixture.cluster.cluster, leaf.epoch, encode(&members));
         let (generation, current) = self.current_key();
         let rotated = (epoch != generation).then(|| current.object_key().renewed());
-        let former = rotated.as_ref().map(|key| {
-            let sealed = key.wrap_former(
-                &FormerContext { cluster, inode, generation: epoch },
+        let previous = rotated.as_ref().map(|key| {
+            let sealed = key.wrap_previous(
+                &PreviousContext { cluster, inode, generation: epoch },
                 current.object_key(),
             );
             pb::FormerKey { generation, sealed_under: epoch, sealed: sealed.unwrap().into() }
@@ -192,7 +192,7 @@ impl Draft<'_> {
                     (vault.record, vault.sealed_key) =
                         (Some(record.typed()), sealed_key.clone().into());
                     vault.group.clear();
-                    vault.former_keys.splice(..0, former.clone());
+                    vault.former_keys.splice(..0, previous.clone());
                     is_altered = true;
                 }
             });

@@ -234,15 +234,15 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         let payload = match head.base {
             // A restored version need not be re-encrypted.
             Base::Version(version) if restored && self.keeps_history() => {
-                let former = self.version_row(inode, version)?.ok_or(Rejection::Manifest)?;
-                if former.leaf.payload != leaf.payload {
+                let previous = self.version_row(inode, version)?.ok_or(Rejection::Manifest)?;
+                if previous.leaf.payload != leaf.payload {
                     self.allowance = Allowance::Quota;
-                } else if (former.leaf.write, former.leaf.generation)
+                } else if (previous.leaf.write, previous.leaf.generation)
                     != (leaf.write, leaf.generation)
                 {
                     return Err(invalid(Rule::RestoredVersion));
                 }
-                self.context.payload(&leaf.payload, Some(&former.payload))?
+                self.context.payload(&leaf.payload, Some(&previous.payload))?
             }
             _ => self.context.payload(&leaf.payload, None)?,
         };
@@ -251,9 +251,9 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             let key = coffer_model::object::StagedKey { inode: *inode, write: leaf.write };
             self.tables.delete(Table::Staged, &staged_key(&key));
         }
-        if let Some(former) = current {
-            let key = version_key(inode, former.leaf.version);
-            self.tables.put(Table::Versions, &key, encode(&former));
+        if let Some(previous) = current {
+            let key = version_key(inode, previous.leaf.version);
+            self.tables.put(Table::Versions, &key, encode(&previous));
         }
         let row = self.row(object, head.change.expected, leaf, Leaf::Head, payload, Vec::new());
         self.tables.put(Table::Heads, inode.as_bytes(), encode(&row));
@@ -375,10 +375,10 @@ fn fresh_chunks(
     let mut fresh = Vec::new();
     for page in changes.chunk_by(|left, right| left.0 / FANOUT == right.0 / FANOUT) {
         let start = page[0].0 / FANOUT * FANOUT;
-        let former = manifest::read(pages, from.root, from.slots, start, start + FANOUT)?;
+        let previous = manifest::read(pages, from.root, from.slots, start, start + FANOUT)?;
         for (slot, content) in page {
             match content {
-                Slot::Chunk(chunk) if !former.contains(&(*slot, *chunk)) => fresh.push(*chunk),
+                Slot::Chunk(chunk) if !previous.contains(&(*slot, *chunk)) => fresh.push(*chunk),
                 _ => {}
             }
         }

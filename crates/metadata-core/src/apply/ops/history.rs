@@ -15,7 +15,7 @@ use crate::apply::tree::{locate_any, inode_state};
 use crate::apply::{OpError, pending_purge, migration};
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, EntryHistory, OpRef, IntervalBound, Row, Usage, entry_key,
-    former_attrs_key, former_key, left_name_key, load, trash_by_home_key, trash_key,
+    previous_attrs_key, former_key, left_name_key, load, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -201,12 +201,12 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn archive_attrs(
         &mut self,
         inode: &InodeId,
-        former: &Row<AttrsLeaf>,
+        previous: &Row<AttrsLeaf>,
     ) -> Result<(), OpError> {
-        let key = former_attrs_key(inode, former.at);
-        self.tables.put(Table::Former, &key, encode(former));
+        let key = previous_attrs_key(inode, previous.at);
+        self.tables.put(Table::Former, &key, encode(previous));
         let home = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?.home;
-        let bytes = length(&former.payload);
+        let bytes = length(&previous.payload);
         self.charge(&home, inode, Usage { bytes, inodes: 0, rows: 0 })
     }
 

@@ -10,7 +10,7 @@ use super::{Step, check_entry, invalid};
 use crate::access::{generation_at, unshared_home, is_stale};
 use crate::apply::OpError;
 use crate::apply::tree::Location;
-use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, StoredKey, former_key_key, load};
+use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, StoredKey, previous_key_key, load};
 use crate::tables::{Table, Tables};
 
 /// What happens to an item's key when it is moved or restored.
@@ -26,7 +26,7 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn renew(
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
-        former: &FormerKey,
+        previous: &FormerKey,
     ) -> Result<(), OpError> {
         let place = self.writable_directory(&entry.key.directory, None)?;
         let row = self.live_row(entry)?;
@@ -49,7 +49,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_stale(self.tables, &entry.key, new)? {
             return Err(Rejection::KeysStale.into());
         }
-        self.archive_key(&old.inode, old, new, Some(former))?;
+        self.archive_key(&old.inode, old, new, Some(previous))?;
         self.rewrap_entry(entry, &row)
     }
 
@@ -99,12 +99,12 @@ impl<T: Tables> Step<'_, '_, T> {
             {
                 Err(invalid(Rule::NothingToRenew))
             }
-            NewKey::Renewed(former) => {
+            NewKey::Renewed(previous) => {
                 if !is_same_vault {
                     self.adopt(&old.inode, place)?;
                     self.record_move_out(source_place)?;
                 }
-                self.archive_key(&old.inode, old, new, former)
+                self.archive_key(&old.inode, old, new, previous)
             }
         }
     }
@@ -151,32 +151,32 @@ impl<T: Tables> Step<'_, '_, T> {
         inode: &InodeId,
         old: &EntryLeaf,
         new: &EntryLeaf,
-        former: Option<&FormerKey>,
+        previous: Option<&FormerKey>,
     ) -> Result<(), OpError> {
-        match (old.is_vault_root(), former) {
+        match (old.is_vault_root(), previous) {
             (true, None) if new.is_vault_root() => Ok(()),
-            (false, Some(former))
+            (false, Some(previous))
                 if !new.is_vault_root()
-                    && former.generation == old.key_generation()
+                    && previous.generation == old.key_generation()
                     && Some(new.key_generation()) == old.key_generation().checked_add(1) =>
             {
-                self.put_former_key(inode, new.key_generation(), former)
+                self.put_previous_key(inode, new.key_generation(), previous)
             }
             _ => Err(invalid(Rule::NextKey)),
         }
     }
 
-    pub(super) fn put_former_key(
+    pub(super) fn put_previous_key(
         &mut self,
         inode: &InodeId,
         sealed_under: u32,
-        former: &FormerKey,
+        previous: &FormerKey,
     ) -> Result<(), OpError> {
-        if former.sealed.is_empty() || former.sealed.len() > WRAP_BYTES_MAX {
+        if previous.sealed.is_empty() || previous.sealed.len() > WRAP_BYTES_MAX {
             return Err(invalid(Rule::SealedKeyLength));
         }
-        let kept = StoredKey { sealed_under, sealed: former.sealed.clone() };
-        let key = former_key_key(inode, former.generation);
+        let kept = StoredKey { sealed_under, sealed: previous.sealed.clone() };
+        let key = previous_key_key(inode, previous.generation);
         self.tables.put(Table::FormerKeys, &key, encode(&kept));
         Ok(())
     }

@@ -33,13 +33,13 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         vault: &InodeId,
         record: &AccessLeaf,
-        former: &[Member],
+        previous: &[Member],
         members: &[Member],
     ) -> Result<(), OpError> {
         let now = self.context.time;
         let until = |member: &Member| member.until.map_or(u64::MAX, LogTime::unix_ms);
         let (mut losses, mut joined) = (Losses::new(), Vec::new());
-        for old in former {
+        for old in previous {
             let new = members.binary_search_by_key(&old.principal, |member| member.principal);
             let new = new.ok().and_then(|at| members.get(at));
             let is_kept = new.is_some_and(|new| new.role >= old.role && until(new) >= until(old));
@@ -53,7 +53,7 @@ impl<T: Tables> Step<'_, '_, T> {
             if let Some(end) = member.until.filter(|end| *end > now) {
                 losses.entry(end).or_default().insert(member.principal);
             }
-            if former.binary_search_by_key(&member.principal, |old| old.principal).is_err() {
+            if previous.binary_search_by_key(&member.principal, |old| old.principal).is_err() {
                 joined.push(member.principal);
             }
         }

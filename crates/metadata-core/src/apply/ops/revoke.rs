@@ -65,7 +65,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let groups = state.groups.iter().map(with_expiry).collect();
         let lists =
             Lists { members, groups, keys: row.second_payload, next_until: Some(LogTime::ZERO) };
-        let previous = self.former(inode, &place)?;
+        let previous = self.previous(inode, &place)?;
         // A member who is reinstated sees the same history as before.
         let mut rows = Vec::new();
         for Member { principal, until, .. } in lists.members.iter().filter(|_| !is_home) {

@@ -90,22 +90,22 @@ impl<T: Tables> Step<'_, '_, T> {
         if entry.is_some() != is_first {
             return Err(invalid(Rule::AccessRecord));
         }
-        let former = match entry {
+        let previous = match entry {
             Some(entry) => self.first_key(entry, inode)?,
-            None => self.former(inode, &place)?,
+            None => self.previous(inode, &place)?,
         };
-        let current = (former.hash != vault.expected).then_some(former.hash);
+        let current = (previous.hash != vault.expected).then_some(previous.hash);
         if let Some(current) = current {
             return Err(Rejection::Conflict { object: Object::Vault(*inode), current }.into());
         }
         let new = &vault.leaf;
-        let lists = self.lists(new, former.record.as_ref())?;
+        let lists = self.lists(new, previous.record.as_ref())?;
         let members = &lists.members;
         self.check_invariants(new, &place, inode, &lists)?;
-        self.check_members(new, &former, &lists)?;
-        let visible = self.visible_history(&place, &former.members, members)?;
+        self.check_members(new, &previous, &lists)?;
+        let visible = self.visible_history(&place, &previous.members, members)?;
         let mut preserved = None;
-        if self.keeps_continuity() && new.restricted != former.restricted {
+        if self.keeps_continuity() && new.restricted != previous.restricted {
             let mut after = Audience::default();
             after.add_list(self.tables, members.iter().map(|it| it.principal), &lists.groups)?;
             if !new.restricted {
@@ -130,31 +130,31 @@ impl<T: Tables> Step<'_, '_, T> {
         let has_access = |member: &&Member| member.until.is_none_or(|until| until > now);
         let remaining: BTreeSet<PrincipalId> =
             members.iter().filter(has_access).map(|member| member.principal).collect();
-        let revokes_member = former
+        let revokes_member = previous
             .members
             .iter()
             .filter(has_access)
             .any(|member| !remaining.contains(&member.principal));
-        let has_new_parent = new.parent.as_ref().map(|parent| parent.vault) != former.parent;
+        let has_new_parent = new.parent.as_ref().map(|parent| parent.vault) != previous.parent;
         let must_rotate = revokes_member
-            || !former.is_root_key_current
-            || new.restricted && !former.restricted
+            || !previous.is_root_key_current
+            || new.restricted && !previous.restricted
             || has_new_parent && !is_first;
-        self.check_epoch(new, &former, must_rotate)?;
+        self.check_epoch(new, &previous, must_rotate)?;
         // Only if the list shrinks. Otherwise, repeatedly swapping members would bypass the quota.
-        if revokes_member && members.len() < former.members.len() {
+        if revokes_member && members.len() < previous.members.len() {
             self.allowance = Allowance::Unbounded;
         }
-        let inheritance_changed = has_new_parent || new.restricted != former.restricted;
-        let since = if is_first || inheritance_changed { self.at.sequence } else { former.since };
+        let inheritance_changed = has_new_parent || new.restricted != previous.restricted;
+        let since = if is_first || inheritance_changed { self.at.sequence } else { previous.since };
         let hides_history =
-            new.restricted != former.restricted || has_new_parent && !self.keeps_visible_history();
+            new.restricted != previous.restricted || has_new_parent && !self.keeps_visible_history();
         let inherits_since =
-            if hides_history && !is_first { self.at.sequence } else { former.inherits_since };
-        if new.restricted && !former.restricted {
+            if hides_history && !is_first { self.at.sequence } else { previous.inherits_since };
+        if new.restricted && !previous.restricted {
             self.record_lost_inheritance(place.vaults.get(1..).unwrap_or_default())?;
         }
-        self.put_access(vault, former, &place, lists, (since, inherits_since))?;
+        self.put_access(vault, previous, &place, lists, (since, inherits_since))?;
         for (principal, since) in visible {
             let key = access_key(&principal, inode);
             if let Some(mut row) = load::<AccessRow>(self.tables, Table::Access, &key)? {
@@ -196,16 +196,16 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn rekey(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), OpError> {
         let inode = &vault.key;
         let place = self.permitted(locate_live(self.tables, inode, None)?, Role::Writer)?;
-        let former = self.former(inode, &place)?;
-        let Some(record) = former.record.as_ref().filter(|_| place.vault() == inode) else {
+        let previous = self.previous(inode, &place)?;
+        let Some(record) = previous.record.as_ref().filter(|_| place.vault() == inode) else {
             return Err(invalid(Rule::NothingToRenew));
         };
         let (old, new) = (&record.row.leaf, &vault.leaf);
-        if former.hash != vault.expected {
-            let current = former.hash;
+        if previous.hash != vault.expected {
+            let current = previous.hash;
             return Err(Rejection::Conflict { object: Object::Vault(*inode), current }.into());
         }
-        if former.is_root_key_current {
+        if previous.is_root_key_current {
             return Err(invalid(Rule::NothingToRenew));
         }
         if !new.changes_only_keys(old) {
@@ -215,22 +215,22 @@ impl<T: Tables> Step<'_, '_, T> {
         let ids = |groups: &[ListedGroup]| -> Vec<PrincipalId> {
             groups.iter().map(|group| group.principal).collect()
         };
-        if ids(&lists.groups) != ids(&former.groups) {
+        if ids(&lists.groups) != ids(&previous.groups) {
             return Err(invalid(Rule::AccessRecord));
         }
         let wanted = parent_of(self.tables, &place, new.restricted)?;
         if new.parent.as_ref().map(|parent| (parent.vault, parent.epoch)) != wanted {
             return Err(Rejection::AccessChanged.into());
         }
-        self.check_epoch(new, &former, true)?;
-        let has_new_parent = new.parent.as_ref().map(|parent| parent.vault) != former.parent;
+        self.check_epoch(new, &previous, true)?;
+        let has_new_parent = new.parent.as_ref().map(|parent| parent.vault) != previous.parent;
         let since = if has_new_parent {
             let keeps = self.keeps_visible_history();
-            (self.at.sequence, if keeps { former.inherits_since } else { self.at.sequence })
+            (self.at.sequence, if keeps { previous.inherits_since } else { self.at.sequence })
         } else {
-            (former.since, former.inherits_since)
+            (previous.since, previous.inherits_since)
         };
-        self.put_access(vault, former, &place, lists, since)
+        self.put_access(vault, previous, &place, lists, since)
     }
 
     /// Checks the entry of an item that is shared for the first time. The entry stops holding the item's key.
@@ -254,7 +254,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Loads a vault's state before the change.
-    pub(super) fn former(&self, vault: &InodeId, place: &Location) -> Result<Former, OpError> {
+    pub(super) fn previous(&self, vault: &InodeId, place: &Location) -> Result<Former, OpError> {
         if let Some(row) = unshared_home(self.tables, vault)? {
             return Ok(Former { hash: Some(row.hash), ..Former::empty(row.leaf.epoch) });
         }
@@ -279,16 +279,16 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn lists(
         &self,
         new: &AccessLeaf,
-        former: Option<&AccessRecord>,
+        previous: Option<&AccessRecord>,
     ) -> Result<Lists, OpError> {
-        let members = self.context.payload(&new.members, former.map(|it| &*it.row.payload))?;
+        let members = self.context.payload(&new.members, previous.map(|it| &*it.row.payload))?;
         let members: Vec<Member> =
             decode("list of members", &members).map_err(|_| invalid(Rule::VaultMembers))?;
         let ascending = members.windows(2).all(|pair| pair[0].principal < pair[1].principal);
         if !ascending || members.is_empty() || members.len() > VAULT_MEMBERS_MAX {
             return Err(invalid(Rule::VaultMembers));
         }
-        let existing = former.map(|it| it.row.second_payload.as_slice());
+        let existing = previous.map(|it| it.row.second_payload.as_slice());
         let sealed = match self.context.blobs.get(&new.keys) {
             Some(blob) => blob,
             None => existing
@@ -374,16 +374,16 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn check_members(
         &self,
         new: &AccessLeaf,
-        former: &Former,
+        previous: &Former,
         lists: &Lists,
     ) -> Result<(), OpError> {
         let is_group = |groups: &[ListedGroup], member: &Member| {
             groups.iter().any(|group| group.principal == member.principal)
         };
-        let allowed_gateway_custody = former.record.as_ref().is_none_or(|it| it.row.leaf.gateway_custody);
+        let allowed_gateway_custody = previous.record.as_ref().is_none_or(|it| it.row.leaf.gateway_custody);
         let must_check_custody = allowed_gateway_custody && !new.gateway_custody;
         let known: BTreeMap<PrincipalId, &Member> =
-            former.members.iter().map(|member| (member.principal, member)).collect();
+            previous.members.iter().map(|member| (member.principal, member)).collect();
         for member in &lists.members {
             if self.context.core_version >= CORE_VERSION_PUBLIC && member.is_everybody() {
                 self.check_public_grant(new, member)?;
@@ -392,7 +392,7 @@ impl<T: Tables> Step<'_, '_, T> {
             let is_listed_group = is_group(&lists.groups, member);
             let is_known = known.get(&member.principal).is_some_and(|it| {
                 it.identity == member.identity
-                    && is_listed_group == is_group(&former.groups, member)
+                    && is_listed_group == is_group(&previous.groups, member)
             });
             if is_known && !must_check_custody {
                 continue;
@@ -449,20 +449,20 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that the epoch is unchanged, or rises by one and carries a previous key.
-    fn check_epoch(&self, new: &AccessLeaf, former: &Former, must_rotate: bool) -> Result<(), OpError> {
+    fn check_epoch(&self, new: &AccessLeaf, previous: &Former, must_rotate: bool) -> Result<(), OpError> {
         let is_same_key = |record: &AccessRecord| {
             let old = &record.row.leaf;
             (old.key_commitment, old.public_key) == (new.key_commitment, new.public_key)
         };
         let is_valid = match &new.former_key {
             None => {
-                new.epoch == former.epoch
+                new.epoch == previous.epoch
                     && !must_rotate
-                    && former.record.as_ref().is_none_or(is_same_key)
+                    && previous.record.as_ref().is_none_or(is_same_key)
             }
             Some(key) => {
-                Some(new.epoch) == former.epoch.checked_add(1)
-                    && (1..=former.epoch).contains(&key.generation)
+                Some(new.epoch) == previous.epoch.checked_add(1)
+                    && (1..=previous.epoch).contains(&key.generation)
                     && (1..=WRAP_BYTES_MAX).contains(&key.sealed.len())
             }
         };
@@ -473,7 +473,7 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn put_access(
         &mut self,
         vault: &Change<InodeId, AccessLeaf>,
-        former: Former,
+        previous: Former,
         place: &Location,
         lists: Lists,
         (since, inherits_since): (u64, u64),
@@ -484,11 +484,11 @@ impl<T: Tables> Step<'_, '_, T> {
         let list = encode(&members);
         let bytes = length(&encode(leaf)) + length(&list) + length(&keys);
         let row = self.row(object, vault.expected, leaf, Leaf::Access, list, keys);
-        if let Some(hash) = former.hash {
+        if let Some(hash) = previous.hash {
             self.tables.delete(Table::VaultHashes, hash.as_hash().as_bytes());
             self.tables.delete(Table::Vaults, inode.as_bytes());
         }
-        if let Some(mut record) = former.record {
+        if let Some(mut record) = previous.record {
             let key = record.row.hash;
             record.replaced = Some(self.at);
             self.tables.put(Table::AccessRecords, key.as_hash().as_bytes(), encode(&record));
@@ -510,12 +510,12 @@ impl<T: Tables> Step<'_, '_, T> {
         self.tables.put(Table::SharedVaults, inode.as_bytes(), encode(&state));
         let record = AccessRecord { vault: *inode, row, replaced: None };
         self.tables.put(Table::AccessRecords, key.as_hash().as_bytes(), encode(&record));
-        if let Some(former_key) = &leaf.former_key {
-            self.put_former_key(inode, leaf.epoch, former_key)?;
+        if let Some(previous_key) = &leaf.former_key {
+            self.put_previous_key(inode, leaf.epoch, previous_key)?;
         }
-        self.record_reduced_access(inode, leaf, &former.members, &members)?;
-        self.index_members(inode, &former.members, &members)?;
-        if leaf.restricted != former.restricted {
+        self.record_reduced_access(inode, leaf, &previous.members, &members)?;
+        self.index_members(inode, &previous.members, &members)?;
+        if leaf.restricted != previous.restricted {
             let by = if leaf.restricted { 1 } else { -1 };
             add_restricted(self.tables, Some(place), |count| count.saturating_add_signed(by))?;
         }
@@ -526,11 +526,11 @@ impl<T: Tables> Step<'_, '_, T> {
     fn index_members(
         &mut self,
         vault: &InodeId,
-        former: &[Member],
+        previous: &[Member],
         members: &[Member],
     ) -> Result<(), OpError> {
         let mut old_rows: BTreeMap<PrincipalId, AccessRow> = BTreeMap::new();
-        for member in former {
+        for member in previous {
             let key = access_key(&member.principal, vault);
             let row: Option<AccessRow> = load(self.tables, Table::Access, &key)?;
             // A member whose access has expired counts as new.

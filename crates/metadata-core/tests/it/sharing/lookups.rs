@@ -126,7 +126,7 @@ fn earlier_keys_continue_vault_keys() {
     let (tables, home) = (&world.cluster.tables, world.team.2);
     let mut vault = query::vaults(tables, world.principal_of(ALICE), &home).unwrap().remove(0);
     assert_eq!(vault.former_keys, []);
-    vault.load_former_keys(tables).unwrap();
+    vault.load_previous_keys(tables).unwrap();
     let mut keys = vault.former_keys;
     let oldest = keys.last().unwrap().generation;
     assert_eq!(keys.len(), 1024);

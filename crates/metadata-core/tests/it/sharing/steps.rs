@@ -75,10 +75,10 @@ impl World {
     pub(super) fn rotate(&mut self, person: usize, name: EntryKey) -> Result<(), Rejection> {
         let row = self.cluster.entry(&name).unwrap();
         let mut draft = Draft::new();
-        let (mut entry, former) = self.renamed(&mut draft, name, &row.leaf, true);
+        let (mut entry, previous) = self.renamed(&mut draft, name, &row.leaf, true);
         entry.leaf.state = row.leaf.state;
         entry.leaf.adopted_at = row.leaf.adopted_at;
-        draft.push(Op::Renew { entry, former: former.unwrap() });
+        draft.push(Op::Renew { entry, previous: previous.unwrap() });
         self.submit(person, &draft, &[name.directory])
     }
 

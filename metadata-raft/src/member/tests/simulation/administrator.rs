@@ -176,7 +176,7 @@ impl Administrator {
     fn queue_descriptor(&mut self, change: impl FnOnce(&mut Vec<Member>, &[Member])) {
         let mut next = self.latest.clone();
         next.number += 1;
-        next.former = Some(self.latest.hash());
+        next.previous = Some(self.latest.hash());
         change(&mut next.members, &self.listed);
         let signed = encode(&SignedDescriptor::next(&self.cluster, &next, &[&Key::of("admin")]));
         self.latest = next;

@@ -98,9 +98,9 @@ impl Log {
 
     fn set(&mut self, sequence: u64, time: LogTime, change: &AnyChange, cluster: &ClusterId) {
         let chain = self.chains.entry(change.object.clone()).or_default();
-        let former = chain.last();
-        if former.and_then(|former| former.hash) != change.expected {
-            let state = former.and_then(|former| former.entry).map(|(_, state)| state);
+        let previous = chain.last();
+        if previous.and_then(|previous| previous.hash) != change.expected {
+            let state = previous.and_then(|previous| previous.entry).map(|(_, state)| state);
             self.violations.push(match state {
                 Some(EntryState::Deleted) => {
                     format!("op at {sequence} brought back what was deleted")
@@ -112,15 +112,15 @@ impl Log {
             Leaf::Entry(leaf) => Some((leaf.inode, leaf.state)),
             _ => None,
         };
-        let replaced = former.and_then(|former| former.entry);
+        let replaced = previous.and_then(|previous| previous.entry);
         match (entry, replaced) {
             // The inode was deleted or replaced.
             (Some((inode, EntryState::Deleted)), _) => drop(self.unlinked_at.insert(inode, time)),
-            (Some((inode, EntryState::Live)), Some((former, EntryState::Live)))
-                if former != inode =>
+            (Some((inode, EntryState::Live)), Some((previous, EntryState::Live)))
+                if previous != inode =>
             {
-                self.unlinked_at.entry(former).or_insert(time);
-                self.displaced.insert(former);
+                self.unlinked_at.entry(previous).or_insert(time);
+                self.displaced.insert(previous);
             }
             (Some((inode, EntryState::Moved { .. })), _) => drop(self.displaced.insert(inode)),
             _ => {}

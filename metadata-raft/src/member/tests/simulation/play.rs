@@ -158,7 +158,7 @@ pub(super) fn begin(files: &Files, rng: &mut SeededRng, flaw: Option<Flaw>) -> A
         disk: Mutex::new(rng.split()),
         disk_slow_ms: AtomicU64::new(0),
         violations: Mutex::default(),
-        former: Mutex::default(),
+        previous: Mutex::default(),
     });
     PRESENT.set(Some(Arc::clone(&simulation)));
     simulation

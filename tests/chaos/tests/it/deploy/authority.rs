@@ -362,14 +362,14 @@ fn ca_rotates_without_downtime() {
     release.coffer(&["login", "alice"]);
     work(&release, 1_000);
     // `issuer` is the first certificate in `ca.pem`, so both change together, as in one Secret.
-    let former = fs::read(secrets.join("ca-key.pem")).unwrap();
+    let previous = fs::read(secrets.join("ca-key.pem")).unwrap();
     let both = format!("{new}{old}");
     fs::write(secrets.join("ca-key.pem"), fs::read(next.join("ca-key.pem")).unwrap()).unwrap();
     fs::write(secrets.join("ca.pem"), &both).unwrap();
     until_all("the new authority to issue", &trusts(&both));
     fs::write(secrets.join("ca.pem"), &new).unwrap();
     until_all("the old authority to be forgotten", &trusts(&new));
-    assert_ne!(former, fs::read(secrets.join("ca-key.pem")).unwrap());
+    assert_ne!(previous, fs::read(secrets.join("ca-key.pem")).unwrap());
     // A client that pinned the old CA still connects with only the new one.
     work(&release, 1_001);
 

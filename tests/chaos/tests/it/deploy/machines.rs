@@ -278,8 +278,8 @@ fn cluster_recovers_after_all_addresses_change() {
     machines.coffer(&["put", file.to_str().unwrap(), "/alice/file"]);
     machines.kill(None);
 
-    let former = machines.addresses;
-    machines.addresses = former.map(|address| {
+    let previous = machines.addresses;
+    machines.addresses = previous.map(|address| {
         let [a, b, c, host] = address.octets();
         Ipv4Addr::new(a, b, c, host + 10)
     });
@@ -290,7 +290,7 @@ fn cluster_recovers_after_all_addresses_change() {
     let moved: Vec<String> = moved.collect();
     let renew = [&["found", "--renew", "--dir", folder][..]].concat();
     machines.coffer(&[renew, moved.iter().map(String::as_str).collect()].concat());
-    let lines = former.iter().zip(machines.addresses);
+    let lines = previous.iter().zip(machines.addresses);
     let lines: Vec<_> = lines.map(|(from, to)| format!("\"{from}:7421={to}:8421\"")).collect();
     let configs: Vec<PathBuf> = NAMES
         .iter()
@@ -302,7 +302,7 @@ fn cluster_recovers_after_all_addresses_change() {
     }
     for config in &configs {
         let mut text = fs::read_to_string(config).unwrap();
-        for (from, to) in former.iter().zip(machines.addresses) {
+        for (from, to) in previous.iter().zip(machines.addresses) {
             text = text.replace(&format!("{from}:"), &format!("{to}:"));
         }
         let text = text.replace(":7421\"", ":8421\"");

@@ -46,9 +46,9 @@ fn lost_chunks_are_reported_with_their_file() {
     put("bad", 2);
     let mut damaged = 0;
     for (path, now) in segments(&cluster) {
-        let former = before.iter().find(|(known, _)| *known == path);
-        let former = former.map_or(&[][..], |(_, bytes)| bytes);
-        let is_new = |at: &usize| former.get(*at) != now.get(*at);
+        let previous = before.iter().find(|(known, _)| *known == path);
+        let previous = previous.map_or(&[][..], |(_, bytes)| bytes);
+        let is_new = |at: &usize| previous.get(*at) != now.get(*at);
         let written: Vec<usize> = (0..now.len()).filter(is_new).collect();
         // The middle of the new bytes is chunk data, not a record header.
         let Some(middle) = written.get(written.len() / 2) else { continue };

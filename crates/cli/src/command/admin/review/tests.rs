@@ -24,7 +24,7 @@ fn descriptor() -> Descriptor {
     Descriptor {
         suite: SUITE,
         number: 3,
-        former: None,
+        previous: None,
         nonce: [0; 16],
         authority: vec![1],
         administrators: vec![key(1), key(2)],
@@ -94,14 +94,14 @@ fn every_descriptor_change_is_described() {
 #[test]
 fn order_description_includes_current_value() {
     let home = InodeId::from_bytes([4; 16]);
-    let in_force = CurrentSettings {
+    let current = CurrentSettings {
         cluster: ClusterId::from_bytes([1; 32]),
         descriptor: descriptor(),
         retention_ms: 30 * 86_400_000,
         quota_bytes: Some(1 << 30),
     };
     let describe = |what: Decision, user: Option<&str>| {
-        in_force.order_change(&Order { number: 1, what }, user)
+        current.order_change(&Order { number: 1, what }, user)
     };
     let text = describe(Decision::Retention { ms: 5_400_000 }, None);
     assert!(text.contains("for 90 m") && text.contains("(now: 30 d)"), "{text}");

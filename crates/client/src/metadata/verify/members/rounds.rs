@@ -209,7 +209,7 @@ impl Members {
 
     /// Accepts a removed member's answer if a current member confirms it. A member that is being removed keeps
     /// answering until the others have taken over.
-    pub(super) async fn confirm_former(
+    pub(super) async fn confirm_previous(
         &self,
         session: Option<&Credentials>,
         claim: Option<Claim>,

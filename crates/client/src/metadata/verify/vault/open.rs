@@ -251,7 +251,7 @@ impl Connection {
             hash: record.hash,
             above,
             keys: opened.into_iter().flat_map(DecryptedKeys::all).map(key).collect(),
-            is_in_force: !answer.must_renew
+            is_current: !answer.must_renew
                 && signed == actual
                 && !self.has_lost_member(&record, answer),
             is_detached,
@@ -319,10 +319,10 @@ impl Connection {
             if principal != self.principal || opened.is_ok() {
                 return Ok(Some(opened?));
             }
-            let mut former = self.former_hpke.iter().rev();
-            let by_former =
-                former.find_map(|key| open_root_key(key, &context, commitment, sealed).ok());
-            return by_former.map_or(opened, Ok).map(Some).map_err(ClientError::from);
+            let mut previous = self.previous_hpke.iter().rev();
+            let by_previous =
+                previous.find_map(|key| open_root_key(key, &context, commitment, sealed).ok());
+            return by_previous.map_or(opened, Ok).map(Some).map_err(ClientError::from);
         }
         let Some(parent) = leaf.parent.as_ref().filter(|_| !leaf.restricted) else {
             return Ok(None);

@@ -6,7 +6,7 @@ use coffer_crypto::hpke::{HpkePublicKey, HpkeSecret, VaultKeyContext, seal_root_
 use coffer_crypto::keys::{ChildSecret, ObjectKey};
 use coffer_crypto::path::{PathContext, seal_path};
 use coffer_crypto::random::random_bytes;
-use coffer_crypto::wrap::FormerContext;
+use coffer_crypto::wrap::PreviousContext;
 use coffer_model::access::{AccessLeaf, FormerKey, Member, MemberKey, ParentKey};
 use coffer_model::encoding::encode;
 use coffer_model::hash::payload_hash;
@@ -56,8 +56,8 @@ impl Session {
         let new = draft.rotates.then(|| current.renewed());
         let epoch = generation.saturating_add(u32::from(draft.rotates));
         let key = new.as_ref().map_or(current, ChildSecret::object_key);
-        let context = FormerContext { cluster, inode: vault, generation: epoch };
-        let previous = new.as_ref().map(|new| new.wrap_former(&context, current)).transpose()?;
+        let context = PreviousContext { cluster, inode: vault, generation: epoch };
+        let previous = new.as_ref().map(|new| new.wrap_previous(&context, current)).transpose()?;
         // A server that turns the clock back must not cause the key to be encrypted to an expired member.
         let now = self.connection().expiry_time();
         let (mut keys, now) =

@@ -95,11 +95,11 @@ impl Kubernetes {
     pub(crate) fn apply(&mut self, rendered: Rendered, hook: &str) -> Result<()> {
         self.api.apply(&rendered);
         self.publish_objects()?;
-        let former = mem::replace(&mut self.rendered, rendered);
+        let previous = mem::replace(&mut self.rendered, rendered);
         if let Some(job) = self.rendered.hook(hook).cloned()
             && let Err(error) = self.run(&job)
         {
-            self.rendered = former;
+            self.rendered = previous;
             return Err(error);
         }
         for service in &self.rendered.services {
