@@ -1,7 +1,7 @@
 //! Rewrites tonic's errors for undecodable or oversized requests, which have no reason code and blame the server, as
 //! client errors.
 
-use coffer_service::grpc::status::{Reason, reason_of, status};
+use coffer_service::grpc::status::{Reason, status};
 use http::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -29,7 +29,7 @@ pub(crate) fn map_decode_error(response: Response<Body>) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
-    use coffer_service::grpc::status::reason_of;
+    use coffer_service::grpc::status::known_reason;
 
     use super::*;
 
@@ -43,7 +43,7 @@ mod tests {
         ] {
             let response = map_decode_error(response.into_http());
             let mapped = Status::from_header_map(response.headers()).unwrap();
-            assert_eq!((mapped.code(), &*reason_of(&mapped).unwrap().code), (code, reason));
+            assert_eq!((mapped.code(), known_reason(&mapped)), (code, Some(reason)));
         }
         let unknown = map_decode_error(Status::unimplemented("").into_http());
         assert_eq!(Status::from_header_map(unknown.headers()).unwrap().code(), Code::Unimplemented);

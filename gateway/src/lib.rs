@@ -12,14 +12,14 @@ mod authenticator;
 mod chunks;
 mod cluster;
 mod config;
+mod decode_errors;
 mod in_process;
 mod members;
 mod peers;
 mod readiness;
 mod serve;
-mod traffic;
 mod status;
-mod decode_errors;
+mod traffic;
 
 pub use config::{Config, read_config};
 pub use serve::{Error, ROLE, run};

@@ -294,7 +294,8 @@ mod tests {
     #[test]
     fn member_error_outranks_connection_error() {
         let failure = |reason| status(Code::Unavailable, reason, "text", &[]);
-        let (not_leader, broken) = (failure(Reason::NotLeader), relayed(&Status::cancelled("broken")));
+        let (not_leader, broken) =
+            (failure(Reason::NotLeader), relayed(&Status::cancelled("broken")));
         for (previous, later, expected) in [
             (failure(Reason::NoMember), broken.clone(), Reason::PeerUnreachable),
             (not_leader.clone(), broken.clone(), Reason::NotLeader),

@@ -49,8 +49,9 @@ impl Members {
         request: Request<pb::WatchPeersRequest>,
     ) -> Result<Response<PeerEvents>, Status> {
         let forwarded = self.forward(request, Auth::Required, Some("peers".to_owned()))?;
-        let response =
-            self.ask_streaming(async |channel| peers(channel).watch_peers(forwarded.request()).await).await?;
+        let response = self
+            .ask_streaming(async |channel| peers(channel).watch_peers(forwarded.request()).await)
+            .await?;
         Ok(response.map(StreamExt::boxed))
     }
 }

@@ -77,7 +77,8 @@ mod tests {
             }
             transitions
         };
-        let transitions = tokio::select! { transitions = transitions => transitions, () = answers => Vec::new() };
+        let transitions =
+            tokio::select! { transitions = transitions => transitions, () = answers => Vec::new() };
         assert_eq!(transitions, [0, 37 + 20, 37 + 60, 37 + 60 + 2 + 20]);
     }
 }

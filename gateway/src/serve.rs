@@ -41,13 +41,13 @@ use crate::authenticator::Authenticator;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::decode_errors::map_decode_error;
 use crate::in_process::engine;
 use crate::members::Members;
 use crate::peers::PeerCalls;
 use crate::readiness::Readiness;
-use crate::traffic::TrafficCounters;
 use crate::status::ClusterCalls;
-use crate::decode_errors::map_decode_error;
+use crate::traffic::Traffic;
 
 /// The role of a gateway, in its logs, its audit log and its traces.
 pub const ROLE: &str = "gateway";
@@ -180,7 +180,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         ..ObserverOptions::new(ROLE)
     })?;
     let metrics = watch.metrics();
-    let served = TrafficCounters::shown_in(&metrics).map_err(ObserverError::Metrics)?;
+    let served = Traffic::shown_in(&metrics).map_err(ObserverError::Metrics)?;
     let stats = ServerStats::shown_in(&metrics).map_err(ObserverError::Metrics)?;
     let delivered = audit::deliver(watch.outbox(), Arc::clone(&members), shutdown.token());
     shutdown.spawn("audit events", delivered);
@@ -205,7 +205,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         Arc::clone(&process).watch(PROCESS_STATUS_INTERVAL, shutdown.token()),
     );
 
-    let TrafficCounters { sealed, files } = served;
+    let Traffic { sealed, files } = served;
     let in_flight = config.in_flight_bytes;
     let chunks = Chunks::new(cluster, authenticator, in_flight, sealed, shutdown.clone());
     chunks.show_in(&metrics);

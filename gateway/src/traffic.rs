@@ -7,14 +7,14 @@ use coffer_files_api::TrafficCounters;
 use coffer_service::observe::metrics::{Metrics, MetricsError, Sample};
 
 #[derive(Clone, Default)]
-pub(crate) struct TrafficCounters {
+pub(crate) struct Traffic {
     /// Encrypted chunks.
     pub(crate) sealed: Arc<TrafficCounters>,
     /// Plaintext content of the files API.
     pub(crate) files: Arc<TrafficCounters>,
 }
 
-impl TrafficCounters {
+impl Traffic {
     /// Creates the counters and registers them in `metrics`.
     pub(crate) fn shown_in(metrics: &Metrics) -> Result<Self, MetricsError> {
         let all = Self::default();

@@ -4,11 +4,11 @@
 //! [seal](coffer_model::audit::SealChain) that is sent to all other members, so undetected tampering requires access to
 //! all of them. The format is specified in `docs/formats/audit.md`.
 
+mod deduplicator;
 pub(crate) mod detection;
+mod disk_guard;
 pub(crate) mod files;
 mod objects;
-mod deduplicator;
-mod disk_guard;
 pub(crate) mod search;
 pub(crate) mod view;
 
@@ -23,10 +23,10 @@ use serde_json::json;
 
 pub(crate) use self::objects::{enricher, kind_name};
 
-use self::detection::Detection;
-use self::files::SeriesWriter;
 use self::deduplicator::Deduplicator;
+use self::detection::Detection;
 use self::disk_guard::DiskGuard;
+use self::files::SeriesWriter;
 
 /// Subdirectory of the data directory.
 pub(crate) const FOLDER: &str = "audit";

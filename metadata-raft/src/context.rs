@@ -242,7 +242,8 @@ impl MemberContext {
                 status(Code::Unauthenticated, Reason::from(&error), &text, &facts)
             })?
             .into_inner();
-        let remaining_ms = proof.expires_unix_ms.saturating_add(CLOCK_SKEW_MS_MAX).saturating_sub(now);
+        let remaining_ms =
+            proof.expires_unix_ms.saturating_add(CLOCK_SKEW_MS_MAX).saturating_sub(now);
         if let Some(expires) = Instant::now().checked_add(Duration::from_millis(remaining_ms)) {
             self.proofs.insert_until(header, proof.clone(), expires);
         }

@@ -3,8 +3,8 @@
 pub(crate) mod audit;
 pub(crate) mod comparison;
 pub(crate) mod detection;
-pub(crate) mod leader_tasks;
 pub(crate) mod election;
+pub(crate) mod leader_tasks;
 pub(crate) mod membership;
 pub(crate) mod probe;
 mod retention;

@@ -135,7 +135,8 @@ mod tests {
         drop(held);
         clients.reserve(1).unwrap();
         // Capacity that a response did not need is released.
-        let mut responses: Vec<Permit> = (0..32).map(|_| clients.unread(4 << 20).unwrap()).collect();
+        let mut responses: Vec<Permit> =
+            (0..32).map(|_| clients.unread(4 << 20).unwrap()).collect();
         assert!(clients.unread(1).is_err());
         responses.iter_mut().for_each(|permit| shrink(permit, 4096));
         clients.unread(100 << 20).unwrap();

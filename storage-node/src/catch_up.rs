@@ -45,7 +45,8 @@ impl Wait {
         if fetched > self.fetched {
             (self.fetched, self.last_progress) = (fetched, now);
         }
-        now.duration_since(self.last_progress) >= PAUSE_MAX || now.duration_since(self.began) >= WAIT_MAX
+        now.duration_since(self.last_progress) >= PAUSE_MAX
+            || now.duration_since(self.began) >= WAIT_MAX
     }
 }
 

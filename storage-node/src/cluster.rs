@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use coffer_join::volume::{DESCRIPTORS, descriptor_name};
-use coffer_model::descriptor::{Descriptor, DescriptorError, DescriptorChain, SignedDescriptor};
+use coffer_model::descriptor::{Descriptor, DescriptorChain, DescriptorError, SignedDescriptor};
 use coffer_model::encoding::decode;
 use coffer_model::id::{ChunkId, ClusterId, MemberId, NodeId};
 use coffer_model::layout::{Layout, LayoutError};
@@ -232,7 +232,11 @@ impl Cluster {
     }
 }
 
-fn step(followed: &mut DescriptorChain, bytes: &[u8], cluster: &ClusterId) -> Result<(), DescriptorError> {
+fn step(
+    followed: &mut DescriptorChain,
+    bytes: &[u8],
+    cluster: &ClusterId,
+) -> Result<(), DescriptorError> {
     let signed: SignedDescriptor = decode("cluster descriptor", bytes)?;
     followed.step(cluster, &signed)
 }

@@ -26,7 +26,7 @@ use crate::disk::Disk;
 use crate::index::ShardPage;
 use crate::record::RECORD_HEADER_BYTES;
 use crate::scrub::yield_to_callers;
-use crate::store::{Space, Store, StoreError, WriteOrigin, Usage, run_blocking};
+use crate::store::{Space, Store, StoreError, Usage, WriteOrigin, run_blocking};
 
 /// Maximum segments per pass. Each pass scans the index three times.
 const SEGMENTS_PER_PASS: usize = 256;

@@ -106,7 +106,8 @@ impl GarbageCollector {
         };
         let listed = store.index().surplus(self.after.as_ref(), RELEASE_CHUNKS_MAX)?;
         self.after = listed.get(RELEASE_CHUNKS_MAX - 1).copied();
-        let (keep, mut candidates) = (GracePeriod::now(self.keep_purged, cluster, node, store), Vec::new());
+        let (keep, mut candidates) =
+            (GracePeriod::now(self.keep_purged, cluster, node, store), Vec::new());
         for chunk in listed {
             let location = store.index().location(&ShardKey::replica(chunk))?;
             // The absolute difference keeps a timestamp from a fast clock from pinning a chunk.
@@ -125,7 +126,10 @@ impl GarbageCollector {
             let mark = history.mark();
             let request = wire::ReleaseChunksRequest {
                 node_id: Bytes::copy_from_slice(node.as_bytes()),
-                chunk_ids: candidates.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect(),
+                chunk_ids: candidates
+                    .iter()
+                    .map(|id| Bytes::copy_from_slice(id.as_bytes()))
+                    .collect(),
                 mark,
             };
             let mut releases = Vec::new();
@@ -195,7 +199,11 @@ fn verify_release(
 }
 
 /// The chunks in `candidates` that a majority released, each with the latest log time that a majority has reached.
-fn released_by_majority(members: usize, releases: &[Release], candidates: &[ChunkId]) -> Vec<(ChunkId, LogTime)> {
+fn released_by_majority(
+    members: usize,
+    releases: &[Release],
+    candidates: &[ChunkId],
+) -> Vec<(ChunkId, LogTime)> {
     let mut agreed = Vec::new();
     for chunk in candidates {
         let names = |release: &&Release| release.chunks.binary_search(chunk).is_ok();

@@ -175,7 +175,11 @@ impl History {
 
     /// Handles a rollback in which the feed ends at `end`, before the cursor: resets the cursor and restarts
     /// reconciliation.
-    pub(crate) fn handle_rollback<D: Disk>(&self, end: u64, store: &Store<D>) -> Result<(), StoreError> {
+    pub(crate) fn handle_rollback<D: Disk>(
+        &self,
+        end: u64,
+        store: &Store<D>,
+    ) -> Result<(), StoreError> {
         tracing::warn!(position = end, "the metadata members were rolled back to an older state");
         store.record_expected(&[], &[], 0, Some(end))?;
         self.restart_reconciliation(store)

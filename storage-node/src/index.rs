@@ -509,7 +509,11 @@ impl Index {
         }
         for chunk in updates.surplus {
             if self.surplus_since(chunk)?.is_none() {
-                rows.put_cf(self.family(SURPLUS), chunk.as_bytes(), encode(&updates.noticed_unix_ms));
+                rows.put_cf(
+                    self.family(SURPLUS),
+                    chunk.as_bytes(),
+                    encode(&updates.noticed_unix_ms),
+                );
             }
         }
         if let Some(cursor) = updates.cursor {

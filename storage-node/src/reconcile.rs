@@ -237,8 +237,7 @@ impl<D: Disk> Reconciler<D> {
         let proven = self.prove().await;
         // A failed proof must not block garbage collection.
         let Parts { cluster, node, store, clock, history, .. } = &self.parts;
-        let collected =
-            self.gc.step(cluster, *node, store, clock, &self.members, history).await?;
+        let collected = self.gc.step(cluster, *node, store, clock, &self.members, history).await?;
         proven?;
         Ok(collected)
     }
@@ -282,7 +281,11 @@ impl<D: Disk> Reconciler<D> {
             Step::Compare => {}
         }
         let (store, after) = (self.parts.store.clone(), sweep.after);
-        let unreferenced = if self.parts.history.may_delete() { Unreferenced::Unneeded } else { Unreferenced::Unknown };
+        let unreferenced = if self.parts.history.may_delete() {
+            Unreferenced::Unneeded
+        } else {
+            Unreferenced::Unknown
+        };
         let compared = run_blocking(move || {
             let missing = compare(&store, after, &page, unreferenced);
             missing.map(|missing| (missing, page.end))

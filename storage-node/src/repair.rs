@@ -1,36 +1,30 @@
 //! Replica repair: fetches committed chunks that are assigned to this node but missing.
 //!
-//! The worker sends the node's report to the members and receives log time, descriptors, layouts and the addresses of
-//! the other nodes (siblings). It follows the feed of committed chunks from a durable cursor, marks absent ones as
-//! missing and pulls them from siblings. A new chunk may still be in flight from a gateway, so it gets a grace period.
-//! A fetched chunk counts as missing until it has been read back from disk.
+//! Between heartbeats, the worker follows the feed of committed chunks from a durable cursor, marks absent ones as
+//! missing and pulls them from other nodes. A new chunk may still be in flight from a gateway, so it gets a grace
+//! period. A fetched chunk counts as missing until it has been read back from disk.
 //!
 //! [`plan()`] is the pure policy that chooses a source for each chunk.
 
+mod heartbeat;
 mod lost;
 mod plan;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coffer_model::chunk::SealedChunk;
-use coffer_model::encoding::encode;
 use coffer_model::id::{ChunkId, NodeId};
-use coffer_model::log::NodeReport;
-use coffer_model::signing::{Domain, Signer};
 use coffer_model::time::LogTime;
 use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as wire};
 use coffer_service::grpc::call::catch_decode_panic;
-use coffer_service::grpc::status::{Reason, reason_of};
 use coffer_service::observe::audit::{AuditLog, Event};
-use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
 use coffer_service::process::health::Health;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::process::status::{ProcessStatus, StatusMonitor};
+use coffer_service::process::status::StatusMonitor;
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::ProcessId;
@@ -38,6 +32,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use tonic::Status;
 
+pub(crate) use self::heartbeat::Gauges;
 use self::lost::Lost;
 use self::plan::{Plan, live_holders, plan};
 use crate::catch_up::{CaughtUp, Wait};
@@ -45,7 +40,6 @@ use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::disk::Disk;
-use crate::gc::GracePeriod;
 use crate::history::History;
 use crate::index::QUARANTINED;
 use crate::members::{Connections, Failure, Members};
@@ -64,8 +58,7 @@ const STREAMS_PER_SIBLING: usize = 2;
 const ROUND_CHUNKS: usize = 512;
 /// Each round scans at most this multiple of `ROUND_CHUNKS`.
 const ROUND_BATCHES_MAX: usize = 64;
-/// Cap on the reported counts of missing and surplus chunks.
-const COUNTED_MAX: usize = 1_000_000;
+
 /// Chunks with at least this many live holders have the lowest priority.
 const HOLDERS_COUNTED_MAX: usize = 3;
 
@@ -118,57 +111,6 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) process: StatusMonitor,
     /// `None` in simulations.
     pub(crate) audit: Option<AuditLog>,
-}
-
-/// Store metrics, updated with each report.
-pub(crate) struct Gauges {
-    capacity_bytes: IntGauge,
-    used_bytes: IntGauge,
-    chunks: IntGauge,
-    missing: IntGauge,
-    quarantined: IntGauge,
-    lost: IntGauge,
-    surplus: IntGauge,
-    corrupt: IntCounter,
-    fetched: IntCounter,
-    poisoned: IntGauge,
-}
-
-impl Gauges {
-    pub(crate) fn new(metrics: &Metrics) -> Result<Self, MetricsError> {
-        let gauge = |name, help| metrics.gauge(name, help);
-        Ok(Self {
-            capacity_bytes: gauge("coffer_storage_capacity_bytes", "Configured capacity in bytes")?,
-            used_bytes: gauge("coffer_storage_used_bytes", "Chunk bytes stored")?,
-            chunks: gauge("coffer_storage_chunks", "Chunks stored")?,
-            missing: gauge(
-                "coffer_storage_missing_chunks",
-                "Chunks assigned to this node that it has yet to fetch",
-            )?,
-            quarantined: gauge(
-                "coffer_storage_quarantined_chunks",
-                "Corrupt chunks waiting to be fetched again",
-            )?,
-            lost: gauge(
-                "coffer_storage_lost_chunks",
-                "Chunks assigned to this node of which no node has an intact copy",
-            )?,
-            surplus: gauge(
-                "coffer_storage_surplus_chunks",
-                "Stored chunks not known to be needed on this node",
-            )?,
-            fetched: metrics.counter(
-                "coffer_storage_fetched_total",
-                "Chunks fetched from other nodes and verified since startup",
-            )?,
-            corrupt: metrics
-                .counter("coffer_storage_corrupt_total", "Corrupt chunks found since startup")?,
-            poisoned: gauge(
-                "coffer_storage_poisoned",
-                "1 if the store rejects writes after a disk failure",
-            )?,
-        })
-    }
 }
 
 impl<D: Disk> RepairWorker<D> {
@@ -259,27 +201,6 @@ impl<D: Disk> RepairWorker<D> {
         caught_up.is_set() && store.poison().is_none() && !cluster.is_unknown()
     }
 
-    /// Suspends serving while the members reject this node as unknown. Their unsigned claim does not remove the node,
-    /// but it is the only way for a node that was offline to learn that it was replaced.
-    fn update_membership(&self, reported: &Result<(), Status>) {
-        let is_unknown = match reported {
-            Ok(()) => false,
-            Err(error) => {
-                let reason = reason_of(error);
-                if reason.is_none_or(|reason| reason.code != Reason::NotInDescriptor) {
-                    return;
-                }
-                true
-            }
-        };
-        if self.parts.cluster.set_unknown(is_unknown) && is_unknown {
-            tracing::error!(
-                node = %self.parts.node,
-                "the metadata members report that this node is not in the descriptor; rejecting all requests"
-            );
-        }
-    }
-
     /// Follows the feed, then fetches some missing chunks, even if no member responds. Returns whether more work is
     /// ready.
     async fn round(&mut self) -> Result<bool, Failure> {
@@ -296,136 +217,6 @@ impl<D: Disk> RepairWorker<D> {
         }
         let pulled = self.pull().await?;
         Ok(followed? || pulled)
-    }
-
-    async fn report(&mut self) -> Result<(), Status> {
-        // The wall clock keeps numbers increasing across restarts, unless it was ahead and has been corrected.
-        self.reported = now_unix_ms().max(self.reported.saturating_add(1));
-        let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-        let Parts { store, gauges, config, cluster, history, process, .. } = &self.parts;
-        let totals = store.totals();
-        let missing = store.index().count_missing(COUNTED_MAX);
-        let surplus = store.index().count_surplus(COUNTED_MAX);
-        let keep = GracePeriod::now(config.keep_purged, cluster, self.parts.node, store);
-        let (surplus_bytes, surplus_held_until_ms) =
-            store.index().measure_surplus(surplus, |chunk| keep.ms_of(chunk)).unwrap_or_default();
-        // Keep entries whose lookup fails; the next report checks again.
-        self.lost.retain(|chunk| store.index().is_missing(chunk).unwrap_or(true));
-        let others = self.siblings.keys().copied().filter(|other| *other != self.parts.node);
-        let (lost, lost_ids) = self.lost.count(&others.collect());
-        if let Some(chunk) = lost_ids.first().filter(|_| number(lost) > gauges.lost.get()) {
-            tracing::error!(
-                chunks = lost, %chunk,
-                "no storage node has an intact copy of some chunks; run `coffer status` for the next steps"
-            );
-        }
-        let capacity_bytes = store.capacity_bytes();
-        gauges.capacity_bytes.set(number(capacity_bytes));
-        gauges.used_bytes.set(number(totals.bytes));
-        gauges.chunks.set(number(totals.shards));
-        gauges.missing.set(number(missing.chunks));
-        gauges.quarantined.set(number(missing.quarantined));
-        gauges.lost.set(number(lost));
-        gauges.surplus.set(number(surplus));
-        gauges.corrupt.inc_by(store.corrupt().saturating_sub(gauges.corrupt.get()));
-        gauges.fetched.inc_by(self.fetched.saturating_sub(gauges.fetched.get()));
-        gauges.poisoned.set(i64::from(store.poison().is_some()));
-        let report = NodeReport {
-            node: self.parts.node,
-            number: self.reported,
-            address: config.advertise.clone(),
-            capacity_bytes,
-        };
-        let report = encode(&report);
-        let signature = self.parts.identity.sign(Domain::NodeReport, cluster.id(), &report);
-        let request = wire::ReportNodeRequest {
-            report: report.into(),
-            signature: Bytes::copy_from_slice(signature.as_bytes()),
-            used_bytes: totals.bytes,
-            chunks: totals.shards,
-            missing_chunks: missing.chunks,
-            fault: store.fault().unwrap_or_default(),
-            quarantined_chunks: missing.quarantined,
-            surplus_chunks: surplus,
-            surplus_bytes,
-            surplus_held_until_ms,
-            fetched_chunks: self.fetched,
-            descriptor_number: cluster.view().descriptor.number,
-            client_address: config
-                .clients
-                .as_ref()
-                .map_or(String::new(), |it| it.advertise.clone()),
-            process: Some(status_to_proto(process.look())),
-            mark: history.mark(),
-            other_log: history.has_diverged(),
-            lost_chunks: lost,
-            successors: self
-                .restored_descriptor
-                .map(|known| cluster.successors(known))
-                .unwrap_or_default(),
-            lost_chunk_ids: lost_ids
-                .iter()
-                .map(|chunk| Bytes::copy_from_slice(chunk.as_bytes()))
-                .collect(),
-        };
-        // Collect these hints from every member's error, since only the last error is returned.
-        let (later, restored_descriptor) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-        let response = self
-            .members
-            .ask(|mut member| {
-                let (request, later, restored_descriptor) = (request.clone(), &later, &restored_descriptor);
-                async move {
-                    let response = member.report_node(request).await;
-                    response.map(tonic::Response::into_inner).inspect_err(|error| {
-                        later.fetch_max(later_report(error).unwrap_or(0), Ordering::Relaxed);
-                        restored_descriptor.fetch_min(
-                            number_in(error, Reason::Restored).unwrap_or(u64::MAX),
-                            Ordering::Relaxed,
-                        );
-                    })
-                }
-            })
-            .await;
-        self.reported = self.reported.max(later.into_inner());
-        self.restored_descriptor = Some(restored_descriptor.into_inner()).filter(|number| *number < u64::MAX);
-        let response = response?;
-        let timeline = cluster.timeline_after(&response.descriptors);
-        if response.timeline < timeline {
-            return Err(Status::unavailable("the member is from before the latest recovery"));
-        }
-        if timeline > cluster.timeline() {
-            // Do this before storing the descriptor, so that it is repeated after a crash.
-            history.follow_recovery(store).map_err(|error| Status::internal(error.to_string()))?;
-            tracing::warn!(
-                timeline,
-                "the cluster was recovered from an older state; comparing all chunks with it"
-            );
-        }
-        self.parts.clock.learn(LogTime::from_unix_ms(response.log_time_ms));
-        // Check the log before applying layouts, which enable reconciliation and garbage collection.
-        if let Err(error) = history.learn(&response, store).await {
-            tracing::warn!(%error, "cannot save the metadata log position");
-        }
-        // Descriptors first: layouts are verified against the current administrators.
-        for result in [
-            cluster.learn_descriptors(&response.descriptors),
-            cluster.learn_layouts(&response.layout, &response.former_layouts),
-        ] {
-            if let Err(error) = result {
-                tracing::warn!(error = &error as &dyn std::error::Error, "ignoring a response");
-            }
-        }
-        let view = cluster.view();
-        self.siblings = response
-            .nodes
-            .into_iter()
-            .filter_map(|node| {
-                let id = NodeId::try_from(node.node_id.as_ref()).ok()?;
-                Some((id, Sibling { address: node.address, reachable: node.reachable }))
-            })
-            .filter(|(id, _)| view.names(*id))
-            .collect();
-        Ok(())
     }
 
     /// Reads new feed rows and marks absent chunks as missing.
@@ -514,7 +305,8 @@ impl<D: Disk> RepairWorker<D> {
             let listed = store.index().missing(self.cursor.from.as_ref(), ROUND_CHUNKS)?;
             next = self.cursor.after(listed.get(ROUND_CHUNKS - 1).map(|(chunk, _)| *chunk));
             for (chunk, noticed) in listed {
-                if live_holders(view.layouts(), *node, &self.siblings, &chunk) != self.cursor.holders
+                if live_holders(view.layouts(), *node, &self.siblings, &chunk)
+                    != self.cursor.holders
                 {
                     continue;
                 }
@@ -596,16 +388,6 @@ impl<D: Disk> RepairWorker<D> {
     }
 }
 
-fn status_to_proto(status: ProcessStatus) -> wire::ProcessStatus {
-    wire::ProcessStatus {
-        certificate_expiry_ms: status.certificate_expiry_ms,
-        certificate_start_ms: status.certificate_start_ms,
-        volume_size_bytes: status.volume_size_bytes,
-        volume_free_bytes: status.volume_free_bytes,
-        clock_ms: status.clock_ms,
-    }
-}
-
 /// The result of pulling from one sibling.
 #[derive(Default)]
 struct Pulled {
@@ -643,18 +425,11 @@ fn is_settled(noticed_unix_ms: u64, now_unix_ms: u64, settle_ms: u64) -> bool {
     noticed_unix_ms.abs_diff(now_unix_ms) >= settle_ms
 }
 
-/// The newer report number in a `STALE_REPORT` error. Values in the upper half of the range are ignored, so that a
-/// member cannot exhaust the numbers.
-fn later_report(error: &Status) -> Option<u64> {
-    number_in(error, Reason::StaleReport).filter(|number| *number < u64::MAX / 2)
-}
-
-/// The `number` in the metadata of an error with this reason code.
-fn number_in(error: &Status, code: Reason) -> Option<u64> {
-    reason_of(error).filter(|reason| reason.code == code)?.metadata.get("number")?.parse().ok()
-}
-
-fn is_reachable_sibling(node: NodeId, siblings: &BTreeMap<NodeId, Sibling>, other: &NodeId) -> bool {
+fn is_reachable_sibling(
+    node: NodeId,
+    siblings: &BTreeMap<NodeId, Sibling>,
+    other: &NodeId,
+) -> bool {
     *other != node && siblings.get(other).is_some_and(|it| it.reachable)
 }
 

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use coffer_join::token::{JoinToken, TokenError};
-use coffer_join::{JoinParams, JoinError, Newcomer};
+use coffer_join::{JoinError, JoinParams, Newcomer};
 use coffer_model::descriptor::{Descriptor, DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, NodeId};
@@ -36,16 +36,16 @@ use crate::catch_up::CaughtUp;
 use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::{self, Cluster};
 use crate::compact::{self, Compactor};
-use crate::reconcile::{self, Reconciler, Schedule};
-use crate::repair::{self, RepairWorker, Gauges, as_ms};
 use crate::config::Config;
 use crate::disk::SegmentDir;
 use crate::history::History;
 use crate::index::Index;
 use crate::members::Members;
+use crate::reconcile::{self, Reconciler, Schedule};
+use crate::repair::{self, Gauges, RepairWorker, as_ms};
 use crate::revocations::Revocations;
 use crate::scrub::{Meters, Pace, Scrubber};
-use crate::serve::{ServiceState, Service};
+use crate::serve::{Service, ServiceState};
 use crate::store::{Owner, Sizes, Store, StoreError};
 use coffer_tickets::Sessions;
 
@@ -274,7 +274,8 @@ impl Node {
         };
         let owner = Owner { cluster: *cluster.id(), node: id, signer };
         let history = History::open(&index).map_err(|error| Error::Store(error.to_string()))?;
-        let (store, writer) = match Store::open_cancellable(disk, index, owner, sizes, should_stop) {
+        let (store, writer) = match Store::open_cancellable(disk, index, owner, sizes, should_stop)
+        {
             Ok(opened) => opened,
             Err(StoreError::Stopping) => return Ok(None),
             Err(StoreError::Damaged(why)) => return Err(Error::Damaged(why.to_string())),
@@ -390,7 +391,11 @@ impl Node {
         let background = Background::start("background")
             .map_err(|error| Error::Store(format!("cannot start threads: {error}")))?;
         let runtime = background.handle();
-        tasks.spawn_on(runtime, "complete the store", repair_worker.run(health.clone(), tasks.clone()));
+        tasks.spawn_on(
+            runtime,
+            "complete the store",
+            repair_worker.run(health.clone(), tasks.clone()),
+        );
         tasks.spawn_on(runtime, "compare the store", reconciler.run(tasks.clone()));
         tasks.spawn_on(runtime, "compact the store", compactor.run(tasks.clone()));
         tasks.spawn_on(runtime, "scrub the store", scrubber.run(Arc::clone(&clock), tasks.clone()));

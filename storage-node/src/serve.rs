@@ -72,7 +72,11 @@ impl<D: Disk> ServiceState<D> {
 
     /// Checks that the chunks are assigned to this node. Skipped if the caller's layout version is 0 or newer than the
     /// node's.
-    fn check_placement(&self, chunks: &[SealedChunk<Bytes>], layout_version: u64) -> Result<(), Status> {
+    fn check_placement(
+        &self,
+        chunks: &[SealedChunk<Bytes>],
+        layout_version: u64,
+    ) -> Result<(), Status> {
         let view = self.cluster.view();
         let is_checked = layout_version > 0 && layout_version <= view.layout_version();
         if !is_checked || chunks.iter().all(|chunk| view.assigns(self.node, &chunk.id())) {

@@ -45,7 +45,7 @@ pub(crate) use chain::ExtendedShards;
 use recover::{recover, valid_segments};
 use segments::Segments;
 pub(crate) use writer::WriteOrigin;
-use writer::{ActiveSegment, Item, Job, WriterCommand, Receipts, Task, Writer};
+use writer::{ActiveSegment, Item, Job, Receipts, Task, Writer, WriterCommand};
 
 /// Limit on bytes queued for the writer.
 const QUEUE_BYTES: usize = 32 << 20;
@@ -409,7 +409,10 @@ impl<D: Disk> Store<D> {
             return Err(StoreError::Poisoned(why));
         }
         let (reply, receiver) = oneshot::channel();
-        self.commands.send(WriterCommand::Maintain(task, reply)).await.map_err(|_| StoreError::Stopping)?;
+        self.commands
+            .send(WriterCommand::Maintain(task, reply))
+            .await
+            .map_err(|_| StoreError::Stopping)?;
         await_reply(receiver).await?
     }
 
@@ -433,7 +436,8 @@ impl<D: Disk> Store<D> {
     pub(crate) fn space(&self) -> Result<Space, StoreError> {
         let Shared { disk, segment_bytes, tail_bytes, .. } = &*self.shared;
         let disk_space = disk.space()?;
-        let (is_lent, for_chunks) = (disk_space.is_lent(*segment_bytes), disk_space.for_chunks(*segment_bytes));
+        let (is_lent, for_chunks) =
+            (disk_space.is_lent(*segment_bytes), disk_space.for_chunks(*segment_bytes));
         // While the reserve is lent, only compaction writes to the active segment.
         let tail_bytes = if is_lent { tail_bytes.load(Ordering::Relaxed) } else { 0 };
         Ok(Space {
@@ -454,11 +458,16 @@ impl<D: Disk> Store<D> {
 
     /// The capacity to report: the smaller of the configured limit and what the volume can hold.
     pub(crate) fn capacity_bytes(&self) -> u64 {
-        let Shared { disk, segment_bytes, segments, last_capacity, capacity_bytes, .. } = &*self.shared;
+        let Shared { disk, segment_bytes, segments, last_capacity, capacity_bytes, .. } =
+            &*self.shared;
         let mut last_capacity = last_capacity.lock();
         // Keep the last value if the measurement fails.
         if let Ok(disk_space) = disk.space() {
-            *last_capacity = Some(disk_space.reported_capacity(segments.bytes(), *segment_bytes, *last_capacity));
+            *last_capacity = Some(disk_space.reported_capacity(
+                segments.bytes(),
+                *segment_bytes,
+                *last_capacity,
+            ));
         }
         last_capacity.unwrap_or(u64::MAX).min(*capacity_bytes)
     }

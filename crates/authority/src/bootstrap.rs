@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use coffer_metadata_core::layout;
 use coffer_model::SUITE;
 use coffer_model::descriptor::{
-    Descriptor, DescriptorError, DescriptorChain, Member, ReplacementPolicy, SignedDescriptor, StorageNode,
+    Descriptor, DescriptorChain, DescriptorError, Member, ReplacementPolicy, SignedDescriptor,
+    StorageNode,
 };
 use coffer_model::encoding::{decode, encode};
 use coffer_model::enrolment::{Applicant, Statement};
@@ -39,9 +40,7 @@ pub enum BootstrapError {
         source: io::Error,
     },
     #[error("{} is damaged; restore it from a backup", path.display())]
-    Damaged {
-        path: PathBuf,
-    },
+    Damaged { path: PathBuf },
     #[error("the descriptor failed verification")]
     Descriptor(#[from] DescriptorError),
     #[error("the layout failed verification")]
@@ -187,7 +186,8 @@ impl Bootstrap {
             Applicant::Gateway => None,
         });
         let stored = self.keys.get(&(statement.applicant, statement.id));
-        listed.is_none_or(|key| key == statement.key) && stored.is_none_or(|key| *key == statement.key)
+        listed.is_none_or(|key| key == statement.key)
+            && stored.is_none_or(|key| *key == statement.key)
     }
 
     /// Permanently binds the server ID to its key.

@@ -229,7 +229,9 @@ nodes = ["n-0:7422", "n-1:7422"]
             .replace("\"m-0:7421\"", "\"m-0:7421\", \"m-1:7421\"")
             .replace(", \"n-1:7422\"", "")
             + "[names_of]\nstorage = [\"*a.example\"]\n";
-        let Err(ConfigError::Faults(faults)) = parsed(&text) else { panic!("expected configuration errors") };
+        let Err(ConfigError::Faults(faults)) = parsed(&text) else {
+            panic!("expected configuration errors")
+        };
         let keys: Vec<&str> = faults.faults().iter().map(|fault| fault.key.as_str()).collect();
         for key in ["names", "replace_after", "members", "nodes", "names_of.storage"] {
             assert!(keys.iter().any(|found| found.starts_with(key)), "{key} is not among {keys:?}");

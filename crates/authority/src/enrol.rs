@@ -20,7 +20,7 @@ use coffer_service::grpc::retry::{Backoff, Jitter};
 use coffer_service::grpc::status::{Reason, reason_of, retry_delay};
 use coffer_service::process::health::alive_while;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, CaError, new_request};
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, CaError, KEY_FILE, new_request};
 use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::{
@@ -200,7 +200,8 @@ impl Enroller {
                     (format!("bootstrap is waiting for these servers: {awaited:?}"), None)
                 }
                 Err(rejection) => {
-                    let reason = reason_of(&rejection).map(|reason| reason.code).unwrap_or_default();
+                    let reason =
+                        reason_of(&rejection).map(|reason| reason.code).unwrap_or_default();
                     if reason == Reason::ForeignVolume || reason == Reason::IdTaken {
                         let why = rejection.message().to_owned();
                         return Err(EnrolError::Refused { reason, why });

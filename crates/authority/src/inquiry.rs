@@ -15,8 +15,8 @@ use coffer_service::grpc::status::cause_of;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
 use tonic::Code;
 
-use crate::config::Config;
 use crate::bootstrap::{BootstrapError, Records};
+use crate::config::Config;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANNELS_MAX: usize = 128;
@@ -80,7 +80,8 @@ impl Inquiry {
         let mut member = ClusterServiceClient::new(self.channel(address).ok()?);
         loop {
             let known_number = self.descriptor.number;
-            let answer = catch_decode_panic(member.get_descriptor(GetDescriptorRequest { known_number }));
+            let answer =
+                catch_decode_panic(member.get_descriptor(GetDescriptorRequest { known_number }));
             for signed in answer.await.ok()?.into_inner().successors {
                 self.descriptor = self.descriptor.clone().follow(&self.cluster, [signed]).ok()?;
                 self.listed.extend(self.descriptor.nodes.iter().cloned());

@@ -5,16 +5,16 @@
 //! proves that it holds the join token and the key on its volume. A certificate alone does not grant membership; the
 //! descriptor does.
 
+mod bootstrap;
 mod config;
 mod enrol;
-mod bootstrap;
 mod inquiry;
 mod names;
 mod serve;
 
+pub use bootstrap::{BootstrapError, First, Records};
 pub use config::{Admit, Config, EnrolConfig, read_config, read_enrol_config};
 pub use enrol::{EnrolError, Enrolled, enrol};
-pub use bootstrap::{First, BootstrapError, Records};
 pub use inquiry::{Inquiry, InquiryError};
 pub use serve::{Error, run};
 

@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn patterns_apply_per_role() {
-        let names = AllowedNames { gateway: vec!["localhost".parse().unwrap()], ..AllowedNames::default() };
+        let names =
+            AllowedNames { gateway: vec!["localhost".parse().unwrap()], ..AllowedNames::default() };
         assert!(names.allow(Applicant::Gateway, "localhost"));
         assert!(!names.allow(Applicant::Node, "localhost"));
     }

@@ -35,8 +35,8 @@ use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 use tower::Layer;
 
-use crate::config::{Config, TLS_DIR};
 use crate::bootstrap::{Bootstrap, BootstrapError, Plan};
+use crate::config::{Config, TLS_DIR};
 use crate::{ADMINISTRATOR, ROLE};
 
 /// How long requests in flight may take at shutdown.
@@ -160,8 +160,11 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
             "authority serving; the cluster is founded when all of these have applied"
         ),
     }
-    let enrolment =
-        EnrolmentService(Arc::new(Inner { token: token.public_key(), founding: Mutex::new(bootstrap), config }));
+    let enrolment = EnrolmentService(Arc::new(Inner {
+        token: token.public_key(),
+        founding: Mutex::new(bootstrap),
+        config,
+    }));
     let service = AuthorityServiceServer::new(enrolment)
         .max_decoding_message_size(STATEMENT_BYTES_MAX + 2 * RECORD_BYTES_MAX)
         .max_encoding_message_size(4 * RECORD_BYTES_MAX);
@@ -204,7 +207,8 @@ impl OwnCertificate {
         create_private_dir(&dir).map_err(failed(&dir))?;
         let trusted = std::fs::read(&self.config.ca)
             .map_err(|source| Error::Read { path: self.config.ca.clone(), source })?;
-        let chain = issued.certificate_pem + &intermediate_chain(&self.config.issuer, &self.config.ca)?;
+        let chain =
+            issued.certificate_pem + &intermediate_chain(&self.config.issuer, &self.config.ca)?;
         write_atomically(&files.key, issued.key_pem.as_bytes(), PRIVATE_FILE)
             .map_err(failed(&files.key))?;
         write_atomically(&files.certificate, chain.as_bytes(), PRIVATE_FILE)
@@ -351,10 +355,14 @@ impl Inner {
             None => bootstrap.note(statement, Instant::now()),
         };
         if bootstrap.records().is_none() && awaited.is_empty() {
-            let administrator = administrator(&self.config).map_err(|error| internal_error(&error))?;
-            let trusted = read_certificates(&self.config.ca).map_err(|error| internal_error(&error))?;
+            let administrator =
+                administrator(&self.config).map_err(|error| internal_error(&error))?;
+            let trusted =
+                read_certificates(&self.config.ca).map_err(|error| internal_error(&error))?;
             let authority = trusted[0].to_vec();
-            bootstrap.create_records(authority, &administrator).map_err(|error| internal_error(&error))?;
+            bootstrap
+                .create_records(authority, &administrator)
+                .map_err(|error| internal_error(&error))?;
             if let Some(records) = bootstrap.records() {
                 tracing::info!(cluster = %records.cluster, "the cluster is founded");
             }
@@ -400,7 +408,8 @@ impl Inner {
                  bootstrap records",
             ),
             None => {
-                let administrator = administrator(&self.config).map_err(|error| internal_error(&error))?;
+                let administrator =
+                    administrator(&self.config).map_err(|error| internal_error(&error))?;
                 let adopted = bootstrap.adopt_records(
                     cluster,
                     &administrator.public_key(),
@@ -469,7 +478,10 @@ mod tests {
         let (other, _) = BuiltinCa::new_pems().unwrap();
         let issuer = file("issuer.pem", &one);
         assert_eq!(intermediate_chain(&issuer, &file("same.pem", &one)).unwrap(), "");
-        assert_eq!(intermediate_chain(&issuer, &file("both.pem", &format!("{other}{one}"))).unwrap(), "");
+        assert_eq!(
+            intermediate_chain(&issuer, &file("both.pem", &format!("{other}{one}"))).unwrap(),
+            ""
+        );
         assert_eq!(intermediate_chain(&issuer, &file("root.pem", &other)).unwrap(), one);
     }
 }

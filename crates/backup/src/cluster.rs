@@ -175,13 +175,14 @@ impl Cluster {
         loop {
             let known = self.descriptor();
             let known_number = known.number;
-            let response = self.call_any_member(self.last.load(Ordering::Relaxed), |channel| async move {
-                let mut request = Request::new(GetDescriptorRequest { known_number });
-                // This process may use a gateway's certificate, and must not be mistaken for a gateway of an earlier
-                // release.
-                request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
-                ClusterServiceClient::new(channel).get_descriptor(request).await
-            });
+            let response =
+                self.call_any_member(self.last.load(Ordering::Relaxed), |channel| async move {
+                    let mut request = Request::new(GetDescriptorRequest { known_number });
+                    // This process may use a gateway's certificate, and must not be mistaken for a gateway of an earlier
+                    // release.
+                    request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
+                    ClusterServiceClient::new(channel).get_descriptor(request).await
+                });
             let successors = response.await?.1.into_inner().successors;
             let latest = known.follow(&self.access.cluster, successors).map_err(invalid_answer)?;
             if latest.number == known_number {
@@ -202,14 +203,15 @@ impl Cluster {
 
     /// Streams the Raft entries after a point, or a full snapshot.
     pub(crate) async fn metadata(&self, after: Option<BackupPoint>) -> Result<Metadata, Status> {
-        let response = self.call_any_member(self.last.load(Ordering::Relaxed) + 1, |channel| async move {
-            let request =
-                pb::ReadMetadataRequest { proof: self.proof(), after: point_bytes(after) };
-            let mut records = client(channel).read_metadata(request).await?.into_inner();
-            let first = next_message(&mut records).await?.unwrap_or_default();
-            let point = decode("backup point", &first.point).map_err(invalid_answer)?;
-            Ok(Metadata { point, is_state: first.is_state, records })
-        });
+        let response =
+            self.call_any_member(self.last.load(Ordering::Relaxed) + 1, |channel| async move {
+                let request =
+                    pb::ReadMetadataRequest { proof: self.proof(), after: point_bytes(after) };
+                let mut records = client(channel).read_metadata(request).await?.into_inner();
+                let first = next_message(&mut records).await?.unwrap_or_default();
+                let point = decode("backup point", &first.point).map_err(invalid_answer)?;
+                Ok(Metadata { point, is_state: first.is_state, records })
+            });
         let (at, metadata) = response.await?;
         self.last.store(at, Ordering::Relaxed);
         Ok(metadata)

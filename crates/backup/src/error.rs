@@ -25,10 +25,7 @@ pub enum BackupError {
     #[error("{0}")]
     NotFound(String),
     #[error("{file} is damaged: {why}")]
-    Damaged {
-        file: String,
-        why: &'static str,
-    },
+    Damaged { file: String, why: &'static str },
     #[error("{0} was written by a later release; upgrade Coffer")]
     Newer(String),
     #[error(

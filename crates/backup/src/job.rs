@@ -68,8 +68,12 @@ impl Job {
     /// Performs no I/O.
     pub fn new(cluster: Cluster, destination: Destination, options: Options) -> Self {
         let (id, secret) = (cluster.access.cluster, Arc::clone(&cluster.access.secret));
-        let author =
-            WriteContext { destination, cluster: id, secret, recipients: options.recipients.clone() };
+        let author = WriteContext {
+            destination,
+            cluster: id,
+            secret,
+            recipients: options.recipients.clone(),
+        };
         Self { cluster, author, options }
     }
 

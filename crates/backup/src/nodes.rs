@@ -35,8 +35,10 @@ pub(crate) fn id_of(chunk: &pb::ListedChunk) -> Result<ChunkId, Status> {
 
 impl Nodes {
     pub(crate) fn of(cluster: &Cluster, list: &pb::ListChunksResponse) -> Result<Self, Status> {
-        let layouts =
-            list.layouts.iter().map(|signed| Layout::decode_trusted(signed).map_err(invalid_answer));
+        let layouts = list
+            .layouts
+            .iter()
+            .map(|signed| Layout::decode_trusted(signed).map_err(invalid_answer));
         let client = |node: &pb::ListedNode| {
             let id = NodeId::try_from(&node.node_id[..]).ok()?;
             let process = ProcessId::new("storage", *id.as_bytes()).ok()?;
@@ -112,7 +114,8 @@ impl Nodes {
         while !chunks.is_empty() {
             let chunk_ids = chunks.iter().map(|id| id.as_bytes().to_vec().into()).collect();
             let request = pb::PullChunksRequest { chunk_ids, grant: self.grant.clone() };
-            let response = catch_decode_panic(client.pull_chunks(request)).await?.into_inner().chunks;
+            let response =
+                catch_decode_panic(client.pull_chunks(request)).await?.into_inner().chunks;
             // Chunks after the last returned one either did not fit into the response or are absent.
             let Some(last) = response.iter().rposition(|bytes| !bytes.is_empty()) else { break };
             let intact = chunks
@@ -140,8 +143,10 @@ impl Nodes {
             async move {
                 (
                     node,
-                    catch_decode_panic(client.restore_chunks(pb::RestoreChunksRequest { chunks, grant }))
-                        .await,
+                    catch_decode_panic(
+                        client.restore_chunks(pb::RestoreChunksRequest { chunks, grant }),
+                    )
+                    .await,
                 )
             }
         }));

@@ -8,7 +8,7 @@ use coffer_service::clock::now_ms;
 use crate::catalog::{Catalog, Span, chain, coverage, pack_name};
 use crate::cluster::{Cluster, is_other_log};
 use crate::error::BackupError;
-use crate::file::{WriteContext, Content, Reader};
+use crate::file::{Content, Reader, WriteContext};
 use crate::nodes::{BATCH, Nodes, id_of};
 use crate::sets::Tip;
 

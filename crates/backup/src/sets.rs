@@ -9,7 +9,7 @@ use object_store::{ObjectMeta, ObjectStoreExt as _};
 use crate::catalog::{Catalog, changes_name, state_name};
 use crate::cluster::Cluster;
 use crate::error::{BackupError, storage};
-use crate::file::{WriteContext, Content, Reader};
+use crate::file::{Content, Reader, WriteContext};
 
 /// A new set begins when the changes exceed both this size and the snapshot's, to keep restores short. Each file adds
 /// `FILE_WEIGHT_BYTES` for the cost of its request.

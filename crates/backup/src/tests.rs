@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::catalog::{Catalog, changes_name, pack_name, state_name};
 use crate::cluster::merge_chunk_lists;
-use crate::file::{WriteContext, Content};
+use crate::file::{Content, WriteContext};
 use crate::{Backup, BackupError, Destination, Record, Until, sets};
 
 struct Fixture {

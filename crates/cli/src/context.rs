@@ -56,7 +56,8 @@ impl Console {
 
     pub(crate) fn session(&self) -> Result<Session, ClientError> {
         let state = self.session_state()?;
-        let session = Session::resume_with_route(state, &StateDir::standard()?, self.global.path.into())?;
+        let session =
+            Session::resume_with_route(state, &StateDir::standard()?, self.global.path.into())?;
         session.limit_bandwidth(self.global.bwlimit.unwrap_or(0));
         Ok(session)
     }
@@ -142,7 +143,8 @@ impl Console {
         };
         let server_name = self.global.server_name.clone();
         let endpoint = Endpoint { server, server_name, authority };
-        Ok(Engine::connect_with_route(&endpoint, StateDir::standard()?, self.global.path.into()).await?)
+        Ok(Engine::connect_with_route(&endpoint, StateDir::standard()?, self.global.path.into())
+            .await?)
     }
 
     /// Prints a command's output as JSON or text.

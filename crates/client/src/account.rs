@@ -37,7 +37,7 @@ use crate::local::signing_pin::SigningPin;
 use crate::local::state_dir::StateDir;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{FIRST_KEY, HOME_MODE, Keys, seal_attributes};
-use crate::metadata::verify::{Checked, CheckPolicy, Verifier, user_record};
+use crate::metadata::verify::{CheckPolicy, Checked, Verifier, user_record};
 use crate::namespace::usage::has_local_custody;
 use crate::session::Session;
 use crate::session::state::SessionState;
@@ -243,7 +243,11 @@ impl Engine {
 
     /// Checks a user's password without opening a session.
     #[boxed]
-    pub async fn check_password(&self, name: &UserName, password: &str) -> Result<bool, ClientError> {
+    pub async fn check_password(
+        &self,
+        name: &UserName,
+        password: &str,
+    ) -> Result<bool, ClientError> {
         match self.account(name, password).await {
             Ok(_) => Ok(true),
             Err(ClientError::WrongPassword) => Ok(false),
@@ -516,15 +520,23 @@ impl Engine {
         let Keyring { hpke, pins, previous, .. } = opened.keyring;
         let secrets = SessionSecrets { key, hpke, pins, previous };
         let &UserLeaf { principal, home, identity, .. } = user;
-        self.session_state(SessionOwner { name, principal, home, identity }, certificate, secrets).await
+        self.session_state(SessionOwner { name, principal, home, identity }, certificate, secrets)
+            .await
     }
 
-    async fn restore_session_state(&self, stored: GatewaySession) -> Result<SessionState, ClientError> {
+    async fn restore_session_state(
+        &self,
+        stored: GatewaySession,
+    ) -> Result<SessionState, ClientError> {
         let GatewaySession { name, home, identity, certificate, key, hpke, previous } = stored;
         let principal = certificate.certificate.principal;
         let secrets = SessionSecrets { key, hpke, pins: Vec::new(), previous };
-        self.session_state(SessionOwner { name: &name, principal, home, identity }, certificate, secrets)
-            .await
+        self.session_state(
+            SessionOwner { name: &name, principal, home, identity },
+            certificate,
+            secrets,
+        )
+        .await
     }
 
     /// Runs the OPAQUE login and unlocks the keyring with its export key.

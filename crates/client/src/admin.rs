@@ -105,7 +105,10 @@ impl Administration {
                 .map_err(|error| ClientError::tampered(error.to_string()))
         };
         let previous = response.former_layouts.iter().map(|signed| verify(signed));
-        Ok(Layouts { current: verify(&response.layout)?, previous: previous.collect::<Result<_, _>>()? })
+        Ok(Layouts {
+            current: verify(&response.layout)?,
+            previous: previous.collect::<Result<_, _>>()?,
+        })
     }
 
     /// Lists a page of users and groups after the name `after`, with their usage. An empty page is the end. The result
@@ -212,11 +215,11 @@ impl Administration {
         self.pinned.save(&self.state_dir)
     }
 
-    async fn current_state(&self) -> Result<ClusterState, ClientError> {
+    async fn current_state(&self) -> Result<OwnedClusterState, ClientError> {
         let (descriptor, _) =
             fetch_successors(&self.transport, &self.cluster, self.descriptor().clone()).await?;
         let order_number = self.status().await?.order_number;
-        Ok(ClusterState { cluster: self.cluster, descriptor, order_number })
+        Ok(OwnedClusterState { cluster: self.cluster, descriptor, order_number })
     }
 
     async fn check_user(&self, review: &Review) -> Result<(), ClientError> {
@@ -275,13 +278,13 @@ impl Administration {
 }
 
 /// The cluster's current descriptor and order number.
-struct ClusterState {
+struct OwnedClusterState {
     cluster: ClusterId,
     descriptor: Descriptor,
     order_number: u64,
 }
 
-impl ClusterState {
+impl OwnedClusterState {
     fn borrowed(&self) -> ClusterState<'_> {
         ClusterState {
             cluster: self.cluster,

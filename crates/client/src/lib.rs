@@ -63,7 +63,7 @@ pub use namespace::names::Page;
 pub use namespace::usage::HomeUsage;
 pub use namespace::walk::{TreeWalk, Visit};
 pub use peer::lend::{LendOptions, LendReport};
-pub use peer::messages::{Inbox, Incoming, Message, Outgoing, MessageFilter};
+pub use peer::messages::{Inbox, Incoming, Message, MessageFilter, Outgoing};
 pub use peer::published::{PublishOptions, PublishPreview, Published};
 pub use session::Session;
 pub use session::bursts::RansomwareWarning;
@@ -74,10 +74,10 @@ pub use transport::pinning::{
     Authority, Endpoint, Pinned, fetch_authority, is_user_of, known_clusters,
 };
 pub use transport::{
-    ChunkRoute, ClusterTransport, GatewayTransport, PeerEvents, PeersTransport, Reach, Traffic,
-    Transport, RouteStats, tls_advice, on_waiting,
+    ChunkRoute, ClusterTransport, GatewayTransport, PeerEvents, PeersTransport, Reach, RouteStats,
+    Traffic, Transport, on_waiting, tls_advice,
 };
-pub use tree::restore::{RollbackReport, RollbackMode};
+pub use tree::restore::{RollbackMode, RollbackReport};
 pub use tree::sync::{EmptiedDirectory, SyncReport};
 pub use tree::verify::{EntryStatus, VerifyReport};
 pub use types::directory_id::DirectoryId;
@@ -86,7 +86,9 @@ pub use types::filter::Selection;
 pub use types::options::{
     GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions,
 };
-pub use types::progress::{Difference, Note, Progress, Report, NoProgress, Step, Transfer, TreeReport};
-pub use types::stat::{EntryInfo, Departure, DepartureKind, Stat, TrashItem, VersionInfo};
+pub use types::progress::{
+    Difference, NoProgress, Note, Progress, Report, Step, Transfer, TreeReport,
+};
+pub use types::stat::{Departure, DepartureKind, EntryInfo, Stat, TrashItem, VersionInfo};
 pub use types::warning::{Warning, on_warning};
 pub use util::rate_limit::RateLimit;

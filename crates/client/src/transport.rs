@@ -19,20 +19,20 @@ use tonic::Status;
 
 mod addresses;
 mod cluster;
+mod diagnostics;
 mod direct;
 mod gateway;
 mod peers;
 pub(crate) mod pinning;
 mod retry;
 mod servers;
-mod diagnostics;
 
 pub use addresses::is_private_network;
 pub use cluster::{ChunkRoute, ClusterTransport};
+pub use diagnostics::{on_waiting, tls_advice};
 pub use gateway::{GatewayTransport, with_proof};
 pub use peers::{PeerEvents, PeersTransport};
 pub use retry::RetryPolicy;
-pub use diagnostics::{tls_advice, on_waiting};
 
 /// The future of an RPC result.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, Status>>;

@@ -15,10 +15,7 @@ pub enum CryptoError {
     #[error("malformed {0}")]
     Malformed(&'static str),
     #[error("{what} has at most {bytes_max} bytes")]
-    TooLong {
-        what: &'static str,
-        bytes_max: usize,
-    },
+    TooLong { what: &'static str, bytes_max: usize },
     #[error("this is not a recovery code; check it for typing errors")]
     InvalidRecoveryCode,
 }

@@ -120,7 +120,12 @@ impl VaultKeyContext {
 
 impl VaultKeyContext {
     /// The context for encrypting to the parent vault, whose ID replaces the member's.
-    pub const fn of_parent(cluster: ClusterId, vault: InodeId, epoch: u32, parent: InodeId) -> Self {
+    pub const fn of_parent(
+        cluster: ClusterId,
+        vault: InodeId,
+        epoch: u32,
+        parent: InodeId,
+    ) -> Self {
         Self { cluster, vault, epoch, principal: PrincipalId::from_bytes(*parent.as_bytes()) }
     }
 }

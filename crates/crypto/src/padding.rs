@@ -130,7 +130,8 @@ mod tests {
         }
         let files = lengths.len();
         assert!(files > 10_000, "{files} files are too few to compare");
-        let padded = count_unique(lengths.iter().map(|it| (it / SLOT, padded_len(it % SLOT, SLOT))));
+        let padded =
+            count_unique(lengths.iter().map(|it| (it / SLOT, padded_len(it % SLOT, SLOT))));
         let plain = count_unique(lengths);
         let (count, identified) = (trees.len(), count_unique(trees));
         println!(

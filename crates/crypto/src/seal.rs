@@ -75,7 +75,8 @@ pub fn open_version(
 ) -> Result<Plaintext, CryptoError> {
     let VersionContext { cluster, inode, write } = context;
     let place = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
-    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }.open(sealed)
+    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }
+        .open(sealed)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 use crate::content::{frame, unframe};
 use crate::error::CryptoError;
 use crate::hpke::HpkeSecret;
-use crate::keyring::{PreviousFields, FormerKeys, PINS_MAX, Pin};
+use crate::keyring::{FormerKeys, PINS_MAX, Pin, PreviousFields};
 use crate::keys::{Label, derive};
 use crate::padding::Padding;
 use crate::plaintext::Plaintext;
@@ -192,7 +192,8 @@ impl BearerToken {
         }
         let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            let (high, low) = (hex_digit(pair[0]).ok_or(MALFORMED)?, hex_digit(pair[1]).ok_or(MALFORMED)?);
+            let (high, low) =
+                (hex_digit(pair[0]).ok_or(MALFORMED)?, hex_digit(pair[1]).ok_or(MALFORMED)?);
             *byte = high << 4 | low;
         }
         let session = *bytes.first_chunk().expect("64 bytes begin with 32");

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn signature_binds_domain_cluster_and_message() {
-        let (cluster, other_cluster) = (ClusterId::from_bytes([1; 32]), ClusterId::from_bytes([2; 32]));
+        let (cluster, other_cluster) =
+            (ClusterId::from_bytes([1; 32]), ClusterId::from_bytes([2; 32]));
         let (identity, session) = (IdentityKey::generate(), SessionKey::generate());
         let signature = identity.sign(Domain::Session, &cluster, b"certificate");
         let key = identity.public_key();

@@ -129,7 +129,8 @@ mod tests {
     /// Purposes are separated even under the same key and context.
     #[test]
     fn purposes_are_domain_separated() {
-        let slot = |purpose| SivContext { key: Zeroizing::new([1; 64]), purpose, place: &[b"place"] };
+        let slot =
+            |purpose| SivContext { key: Zeroizing::new([1; 64]), purpose, place: &[b"place"] };
         for sealed_for in PURPOSES {
             let sealed = slot(sealed_for).seal(&[], b"secret");
             for opened_for in PURPOSES {
@@ -154,7 +155,8 @@ mod tests {
     /// Headers are separate strings, not one concatenation.
     #[test]
     fn header_boundaries_are_authenticated() {
-        let slot = |place| SivContext { key: Zeroizing::new([1; 64]), purpose: Purpose::Name, place };
+        let slot =
+            |place| SivContext { key: Zeroizing::new([1; 64]), purpose: Purpose::Name, place };
         let sealed = slot(&[b"ab", b"c"]).seal(&[], b"secret");
         assert!(slot(&[b"a", b"bc"]).open(&sealed).is_err());
         assert!(slot(&[b"abc"]).open(&sealed).is_err());

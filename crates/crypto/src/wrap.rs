@@ -83,9 +83,14 @@ impl DirectorySecret {
     }
 
     /// Unwraps this directory's previous secrets.
-    pub fn unwrap_previous(&self, context: &PreviousContext, wrap: &[u8]) -> Result<Self, CryptoError> {
+    pub fn unwrap_previous(
+        &self,
+        context: &PreviousContext,
+        wrap: &[u8],
+    ) -> Result<Self, CryptoError> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
-        let opened = open(self.derive(Label::WrapPrevious), Purpose::PreviousDirectory, place, wrap)?;
+        let opened =
+            open(self.derive(Label::WrapPrevious), Purpose::PreviousDirectory, place, wrap)?;
         Self::from_plaintext(&opened)
     }
 }
@@ -94,11 +99,20 @@ impl FileKey {
     /// Wraps this file's previous key under the current one.
     pub fn wrap_previous(&self, context: &PreviousContext, previous: &Self) -> Vec<u8> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
-        seal(self.derive(Label::WrapPrevious), Purpose::PreviousFile, place, &previous.to_plaintext())
+        seal(
+            self.derive(Label::WrapPrevious),
+            Purpose::PreviousFile,
+            place,
+            &previous.to_plaintext(),
+        )
     }
 
     /// Unwraps this file's previous key.
-    pub fn unwrap_previous(&self, context: &PreviousContext, wrap: &[u8]) -> Result<Self, CryptoError> {
+    pub fn unwrap_previous(
+        &self,
+        context: &PreviousContext,
+        wrap: &[u8],
+    ) -> Result<Self, CryptoError> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
         let opened = open(self.derive(Label::WrapPrevious), Purpose::PreviousFile, place, wrap)?;
         Self::from_plaintext(&opened)
@@ -116,13 +130,19 @@ impl ChildSecret {
             (Self::Directory(secret), ObjectKey::Directory(previous)) => {
                 Ok(secret.wrap_previous(context, previous))
             }
-            (Self::File(key), ObjectKey::File(previous)) => Ok(key.wrap_previous(context, previous)),
+            (Self::File(key), ObjectKey::File(previous)) => {
+                Ok(key.wrap_previous(context, previous))
+            }
             _ => Err(CryptoError::KeyMismatch),
         }
     }
 
     /// Unwraps the previous key.
-    pub fn unwrap_previous(&self, context: &PreviousContext, wrap: &[u8]) -> Result<Self, CryptoError> {
+    pub fn unwrap_previous(
+        &self,
+        context: &PreviousContext,
+        wrap: &[u8],
+    ) -> Result<Self, CryptoError> {
         match self {
             Self::Directory(secret) => secret.unwrap_previous(context, wrap).map(Self::Directory),
             Self::File(key) => key.unwrap_previous(context, wrap).map(Self::File),
@@ -132,7 +152,12 @@ impl ChildSecret {
 
 type Binding<'a> = (&'a ClusterId, &'a InodeId, &'a InodeId, u32);
 
-fn seal(key: Zeroizing<[u8; 64]>, purpose: Purpose, place: Binding<'_>, plaintext: &[u8]) -> Vec<u8> {
+fn seal(
+    key: Zeroizing<[u8; 64]>,
+    purpose: Purpose,
+    place: Binding<'_>,
+    plaintext: &[u8],
+) -> Vec<u8> {
     let (cluster, wrapping, child, generation) = place;
     let place =
         [&cluster.as_bytes()[..], wrapping.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];

@@ -361,7 +361,10 @@ fn assessment_is_deterministic_and_flags_bad_thresholds() {
     assert!(standard.below_thresholds.iter().all(|it| it.missed == it.incidents), "{standard:?}");
     let oversensitive =
         assess(plan, Thresholds { mass_read_files: 100, mass_change_files: 20 }, 0).unwrap();
-    assert!(oversensitive.false_alarm_rate.low > standard.false_alarm_rate.high, "{oversensitive:?}");
+    assert!(
+        oversensitive.false_alarm_rate.low > standard.false_alarm_rate.high,
+        "{oversensitive:?}"
+    );
 }
 
 #[test]

@@ -18,7 +18,7 @@ use coffer_model::id::ClusterId;
 use mdns_sd::{IfKind, ServiceDaemon, ServiceEvent, ServiceInfo, TxtProperties};
 use tokio::time::{Instant, timeout_at};
 
-pub use interfaces::{Interface, InterfaceKind, interfaces, source_address_for, network_changed};
+pub use interfaces::{Interface, InterfaceKind, interfaces, network_changed, source_address_for};
 
 const SERVICE: &str = "_coffer._tcp.local.";
 const VERSION: &str = "1";
@@ -74,8 +74,12 @@ pub enum Reach {
 }
 
 /// Announces a cluster.
-pub fn announce(announcement: &Announcement, reach: &Reach) -> Result<AnnouncementGuard, DiscoveryError> {
-    let port = announcement.at.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0);
+pub fn announce(
+    announcement: &Announcement,
+    reach: &Reach,
+) -> Result<AnnouncementGuard, DiscoveryError> {
+    let port =
+        announcement.at.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0);
     let is_loopback = announcement.at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     let daemon = ServiceDaemon::new()?;
     let kinds = match reach {
@@ -91,8 +95,10 @@ pub fn announce(announcement: &Announcement, reach: &Reach) -> Result<Announceme
     let instance = instance();
     let id = announcement.cluster.to_string();
     let name = announcement.server_name.iter().map(|name| ("name", name.as_str()));
-    let text: Vec<(&str, &str)> =
-        [("txtvers", VERSION), ("id", &id), ("at", &announcement.at)].into_iter().chain(name).collect();
+    let text: Vec<(&str, &str)> = [("txtvers", VERSION), ("id", &id), ("at", &announcement.at)]
+        .into_iter()
+        .chain(name)
+        .collect();
     let host = format!("{instance}.local.");
     let mut service = ServiceInfo::new(SERVICE, &instance, &host, "", port, &text[..])?;
     service = service.enable_addr_auto();

@@ -10,7 +10,7 @@ use coffer_service::observe::audit::{Note, note_of};
 use tonic::{Code, Request, Response, Status};
 use zeroize::Zeroizing;
 
-use crate::convert::{invite_of, error_status, timestamp_ms, user_name};
+use crate::convert::{error_status, invite_of, timestamp_ms, user_name};
 use crate::limits::network;
 use crate::sessions::IDLE_MAX;
 use crate::{Call, Files};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coffer_client::FailureKind;
 use coffer_client::{
-    AccessEffect, ClientError, EntryInfo, Departure, DepartureKind, Moment, Report, Session, Stat, TrashItem,
-    VersionInfo,
+    AccessEffect, ClientError, Departure, DepartureKind, EntryInfo, Moment, Report, Session, Stat,
+    TrashItem, VersionInfo,
 };
 use coffer_model::id::PrincipalId;
 use coffer_model::name::{NameError, RemotePath, UserName};
@@ -172,7 +172,13 @@ pub(crate) fn error_status(error: &ClientError) -> Status {
                 "the cluster is unavailable or has too few storage nodes; try again"
             };
             let code = Code::Unavailable;
-            return status_with_retry(code, Reason::ClusterUnavailable, text, &[], CLUSTER_RETRY_DELAY);
+            return status_with_retry(
+                code,
+                Reason::ClusterUnavailable,
+                text,
+                &[],
+                CLUSTER_RETRY_DELAY,
+            );
         }
         E::Tampered { .. }
         | E::WrongCluster { .. }
@@ -280,7 +286,7 @@ fn name_in(names: &Names, id: &PrincipalId) -> String {
 }
 
 /// Converts the record of how an item left its path.
-fn gone(gone: &Departure, names: &Names) -> pb::Departure {
+fn gone(gone: &Departure, names: &Names) -> pb::Gone {
     let how = match gone.how {
         DepartureKind::Removed => pb::GoneHow::Removed,
         DepartureKind::Moved => pb::GoneHow::Moved,
@@ -288,7 +294,7 @@ fn gone(gone: &Departure, names: &Names) -> pb::Departure {
         DepartureKind::WithDirectory => pb::GoneHow::WithDirectory,
     };
     let at = Some(timestamp_ms(gone.at.unix_ms()));
-    pb::Departure { how: how.into(), at, by: gone.by.to_string(), by_name: name_in(names, &gone.by) }
+    pb::Gone { how: how.into(), at, by: gone.by.to_string(), by_name: name_in(names, &gone.by) }
 }
 
 /// An item in the trash; `replaced` if another item has its path.

@@ -7,7 +7,7 @@ use coffer_proto::v1::find_request::Matching;
 use coffer_service::grpc::status::Reason;
 use tonic::Status;
 
-use super::convert::{entry, invalid, error_status, report};
+use super::convert::{entry, error_status, invalid, report};
 
 /// Maximum number of names scanned per call.
 const NAMES_MAX: usize = 20_000;
@@ -85,7 +85,8 @@ pub(crate) async fn find(
 ) -> Result<(Vec<pb::File>, Option<String>), Status> {
     let limits = FindLimits { found: limit, looked_at: NAMES_MAX };
     let page = session.find_page(below, &|name| wanted.matches(name), limits, token).await;
-    let page = page.inspect_err(|error| report(session, error)).map_err(|error| error_status(&error))?;
+    let page =
+        page.inspect_err(|error| report(session, error)).map_err(|error| error_status(&error))?;
     let files = page.items.into_iter().map(|hit| entry(&hit.directory, hit.entry));
     Ok((files.collect::<Result<_, _>>()?, page.next))
 }

@@ -86,7 +86,9 @@ impl Limits {
         metrics.limit("waiting_calls", move || calls.queue_usage());
         let streams = Arc::clone(&self.streams);
         metrics.limit("streams", move || streams.usage());
-        for (name, semaphore) in [("logins", &self.logins), ("session_openings", &self.session_loads)] {
+        for (name, semaphore) in
+            [("logins", &self.logins), ("session_openings", &self.session_loads)]
+        {
             let semaphore = Arc::clone(semaphore);
             metrics.limit(name, move || semaphore.usage());
         }
@@ -147,7 +149,8 @@ mod tests {
     fn single_user_gets_full_limit() {
         for bounds in [CALLS, STREAMS] {
             let semaphore = FairSemaphore::new(bounds);
-            let held: Vec<_> = (0..bounds.per_key).map(|_| semaphore.try_acquire("alice").unwrap()).collect();
+            let held: Vec<_> =
+                (0..bounds.per_key).map(|_| semaphore.try_acquire("alice").unwrap()).collect();
             let rejected = semaphore.try_acquire("alice").err().unwrap();
             assert_eq!(reason_of(&rejected).unwrap().code, "OVERLOADED");
             assert_eq!(retry_delay(&rejected), Some(bounds.retry_delay));

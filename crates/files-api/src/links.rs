@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coffer_client::{Stat, RouteStats};
+use coffer_client::{RouteStats, Stat};
 use coffer_model::hash::Hash;
 use coffer_model::id::PrincipalId;
 use coffer_model::name::RemotePath;
@@ -17,8 +17,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::semaphore::overloaded;
 use crate::random::random_bytes;
+use crate::semaphore::overloaded;
 use crate::uploads::Owner;
 
 const IDLE_MAX: Duration = Duration::from_secs(10 * 60);

@@ -1,8 +1,8 @@
 //! `PeersService` for users in gateway custody: online peers, publications and messages.
 
 use coffer_client::{
-    ClientError, Inbox, Incoming, Message, Outgoing, PeerEvents, PublishOptions, Published, NoProgress,
-    MessageFilter,
+    ClientError, Inbox, Incoming, Message, MessageFilter, NoProgress, Outgoing, PeerEvents,
+    PublishOptions, Published,
 };
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::{Reason, status};

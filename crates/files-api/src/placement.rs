@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use coffer_client::{
-    ClientError, CopyOptions, Effects, Guards, Moment, Restored, Session, RollbackMode, NoProgress,
+    ClientError, CopyOptions, Effects, Guards, Moment, NoProgress, Restored, RollbackMode, Session,
     VersionSelector,
 };
 use coffer_model::name::RemotePath;
@@ -12,7 +12,7 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::Reason;
 use tonic::{Request, Status};
 
-use crate::convert::{access_effects, exact, file, invalid, moment_of, error_status, remote_path};
+use crate::convert::{access_effects, error_status, exact, file, invalid, moment_of, remote_path};
 use crate::{Call, Files};
 
 /// The session for writing `path`. With a base, the base's path resolves to that directory's ID, even if it has moved.
@@ -140,8 +140,10 @@ impl Files {
             (false, revision) => RollbackMode::ApplyPreviewed(revision),
         };
         let to_status = |error: ClientError| self.refused(hash, &error);
-        let report = session.restore_tree(path, at, mode, Arc::new(NoProgress)).await.map_err(to_status)?;
-        if let Some((_, error)) = report.failures.iter().find(|(_, it)| it.is_verification_failure())
+        let report =
+            session.restore_tree(path, at, mode, Arc::new(NoProgress)).await.map_err(to_status)?;
+        if let Some((_, error)) =
+            report.failures.iter().find(|(_, it)| it.is_verification_failure())
         {
             return Err(self.refused(hash, error));
         }

@@ -124,7 +124,11 @@ impl<K: Copy + Eq + Hash> FairSemaphore<K> {
     }
 
     /// Waits for a permit. `bytes` is the size of the queued request.
-    pub(crate) async fn acquire(self: &Arc<Self>, by: K, bytes: usize) -> Result<FairPermit<K>, Status> {
+    pub(crate) async fn acquire(
+        self: &Arc<Self>,
+        by: K,
+        bytes: usize,
+    ) -> Result<FairPermit<K>, Status> {
         let grant = {
             let mut state = self.state();
             state.remove_cancelled();
@@ -191,7 +195,8 @@ impl<K: Copy + Eq + Hash> FairSemaphore<K> {
             let eligible = state.waiting.iter().enumerate();
             let eligible = eligible.filter(|(_, waiting)| self.has_capacity(state, waiting.by));
             // On a tie, `min_by_key` returns the earliest waiter.
-            let next = eligible.min_by_key(|(_, waiting)| state.held_by(waiting.by)).map(|(at, _)| at);
+            let next =
+                eligible.min_by_key(|(_, waiting)| state.held_by(waiting.by)).map(|(at, _)| at);
             let Some(waiting) = next.and_then(|at| state.waiting.remove(at)) else {
                 return grants;
             };
@@ -292,8 +297,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn busy_user_does_not_delay_others() {
         let semaphore = FairSemaphore::new(BOUNDS);
-        let alice_permits: Vec<_> = (0..4).map(|_| semaphore.try_acquire("alice").unwrap()).collect();
-        let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(semaphore.acquire("alice", 0))).collect();
+        let alice_permits: Vec<_> =
+            (0..4).map(|_| semaphore.try_acquire("alice").unwrap()).collect();
+        let mut waiting: Vec<_> =
+            (0..100).map(|_| Box::pin(semaphore.acquire("alice", 0))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
         let bob_permit = semaphore.acquire("bob", 0).now_or_never().unwrap().unwrap();
 
@@ -314,11 +321,18 @@ mod tests {
         let semaphore = FairSemaphore::new(BOUNDS);
         let held: Vec<_> = (0..4).map(|_| semaphore.try_acquire("alice").unwrap()).collect();
         assert!(is_overloaded(semaphore.try_acquire("alice")));
-        assert!(is_overloaded(semaphore.acquire("alice", 501).now_or_never().unwrap()), "per-key byte limit");
+        assert!(
+            is_overloaded(semaphore.acquire("alice", 501).now_or_never().unwrap()),
+            "per-key byte limit"
+        );
 
-        let mut waiting: Vec<_> = (0..200).map(|_| Box::pin(semaphore.acquire("alice", 0))).collect();
+        let mut waiting: Vec<_> =
+            (0..200).map(|_| Box::pin(semaphore.acquire("alice", 0))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
-        assert!(is_overloaded(semaphore.acquire("alice", 0).now_or_never().unwrap()), "per-key length limit");
+        assert!(
+            is_overloaded(semaphore.acquire("alice", 0).now_or_never().unwrap()),
+            "per-key length limit"
+        );
         assert_eq!(semaphore.queue_usage(), (200, 400));
         // Cancelled waiters leave the queue.
         waiting.truncate(1);

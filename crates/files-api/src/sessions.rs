@@ -206,7 +206,11 @@ impl Sessions {
             let oldest = open.iter().min_by_key(|(_, open)| open.times.used).map(|(hash, _)| *hash);
             oldest.map(|hash| open.remove(&hash));
         }
-        let entry = CachedSession { session, check: token.check(), times: SessionTimes { opened: now, used: now } };
+        let entry = CachedSession {
+            session,
+            check: token.check(),
+            times: SessionTimes { opened: now, used: now },
+        };
         open.insert(token.session(), entry);
     }
 

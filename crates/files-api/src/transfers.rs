@@ -140,7 +140,8 @@ impl Files {
         };
         let reader = reader.map_err(to_status)?.with_read_ahead(READ_AHEAD_BYTES);
         // Etags are never reused, so a match now means that the file was unchanged when opened.
-        if link.revision.is_none() && session.stat(path).await.map_err(to_status)?.etag != stat.etag {
+        if link.revision.is_none() && session.stat(path).await.map_err(to_status)?.etag != stat.etag
+        {
             return Err(to_status(ClientError::Conflict { what: String::new() }));
         }
         Ok(download::messages((reader, session), permit))
@@ -185,7 +186,7 @@ impl TransferService for Files {
             ([_], Kind::Directory) | ([_, _, ..], _) => {
                 (archive_name(&paths), Target::Archive(paths))
             }
-            _ => return Err(refused(ClientError::NotAFile { what: String::new() })),
+            _ => return Err(to_status(ClientError::NotAFile { what: String::new() })),
         };
         let name = name.map_or(default_name, |name| name.as_str().to_owned());
         let link = Link::new(owner, session.revision(), target, name, message.inline)?;

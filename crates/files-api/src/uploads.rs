@@ -27,8 +27,8 @@ use tonic::{Code, Status};
 
 use super::convert::error_status;
 use super::digest::StreamingDigest;
-use super::semaphore::{Bounds, FairPermit, FairSemaphore, Queue};
 use super::random::random_bytes;
+use super::semaphore::{Bounds, FairPermit, FairSemaphore, Queue};
 
 /// Idle timeout of an upload.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -114,7 +114,8 @@ enum Piece {
 
 impl Uploads {
     pub(crate) fn new() -> Self {
-        let (user_permits, session_permits) = (FairSemaphore::new(USER_LIMITS), FairSemaphore::new(SESSION_LIMITS));
+        let (user_permits, session_permits) =
+            (FairSemaphore::new(USER_LIMITS), FairSemaphore::new(SESSION_LIMITS));
         Self { known: Mutex::default(), user_permits, session_permits }
     }
 
@@ -135,12 +136,16 @@ impl Uploads {
         F: Future<Output = Put> + Send + 'static,
     {
         let session_permit = self.session_permits.try_acquire(owner.session)?;
-        let permits = Arc::new(UploadPermit { user: self.user_permits.try_acquire(owner.user)?, session: session_permit });
+        let permits = Arc::new(UploadPermit {
+            user: self.user_permits.try_acquire(owner.user)?,
+            session: session_permit,
+        });
         // The ID is not a secret: only the owning session can use it.
         let id = hex::encode(random_bytes::<16>()?);
         let (pieces, receiver) = mpsc::channel(1);
         let digest = StreamingDigest::default();
-        let (put, task_permits) = (put(digest.of(pieces_until_end(receiver))), Arc::clone(&permits));
+        let (put, task_permits) =
+            (put(digest.of(pieces_until_end(receiver))), Arc::clone(&permits));
         let put = tokio::spawn(with_current_caller(async move {
             let done = put.await;
             task_permits.release();

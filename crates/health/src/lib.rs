@@ -12,7 +12,7 @@ mod processes;
 pub mod samples;
 mod space;
 
-pub use copies::{RepairRate, Progress, copies};
+pub use copies::{Progress, RepairRate, copies};
 pub use processes::{
     CLOCKS_DIFFER_MS, Process, Role, ahead_text, certificates, clock, clock_finding, clocks,
     processes, span_text,
@@ -128,7 +128,8 @@ pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {
 /// Findings for storage nodes that are unreachable, read-only or have seen a different log.
 pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
-    let writable = status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
+    let writable =
+        status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
     if writable < WRITE_QUORUM {
         let what = format!(
             "{writable} storage nodes are writable, but {WRITE_QUORUM} are required; writes are blocked"

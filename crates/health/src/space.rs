@@ -127,8 +127,7 @@ pub fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
             100 - free_percent,
             size_text(*capacity_bytes)
         );
-        let fix =
-            format!("increase its `capacity`, or {}", other_remedies(status.retention_ms));
+        let fix = format!("increase its `capacity`, or {}", other_remedies(status.retention_ms));
         found.push(Finding { level, what, fix });
     }
     found

@@ -7,7 +7,7 @@ type Fault = fn(&mut GetStatusResponse);
 #[track_caller]
 pub(crate) fn check(inject: Fault, expected: &[(Level, &str, &str)]) {
     let mut status = healthy_with_processes();
-    harm(&mut status);
+    inject(&mut status);
     let found = findings(&status);
     assert_eq!(found.len(), expected.len(), "{found:#?}");
     for (found, (level, what, fix)) in found.iter().zip(expected) {

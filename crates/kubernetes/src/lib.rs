@@ -15,7 +15,7 @@ use kube::{Client, Config};
 use zeroize::Zeroizing;
 
 use existing::Existing;
-pub use release::{Fault, BootstrapValue, Rejection, Registration, Release, Role, Set, Volume};
+pub use release::{BootstrapValue, Fault, Registration, Rejection, Release, Role, Set, Volume};
 pub use secret::{Ensured, SecretError};
 
 /// How long to wait for pods to become ready before rejecting an upgrade. An earlier upgrade may still be replacing

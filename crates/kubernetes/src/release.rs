@@ -111,15 +111,9 @@ pub struct Rejection {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A cluster's volumes exist, but the Secret that it was bootstrapped with is missing.
-    SecretLost {
-        secret: String,
-        claims: Vec<String>,
-    },
+    SecretLost { secret: String, claims: Vec<String> },
     /// Pods that hold data would be removed.
-    PodsRemoved {
-        role: Role,
-        pods: Vec<String>,
-    },
+    PodsRemoved { role: Role, pods: Vec<String> },
     /// A StatefulSet's volume claim template would change, which Kubernetes does not allow.
     VolumesChanged {
         set: String,
@@ -127,9 +121,7 @@ pub enum Fault {
         waiting: Vec<String>,
     },
     /// Claims of an earlier release are pending on another storage class, and would never be bound.
-    ClaimsLeft {
-        claims: Vec<String>,
-    },
+    ClaimsLeft { claims: Vec<String> },
     /// A bootstrap-only value has changed.
     BootstrapValueChanged {
         name: String,
@@ -145,10 +137,7 @@ pub enum Fault {
     /// The values close registration, and nothing records the setting of the cluster on the existing volumes.
     RegistrationUnknown,
     /// Pods are down, and the upgrade would stop more than the cluster tolerates.
-    PodsDown {
-        role: Role,
-        pods: Vec<String>,
-    },
+    PodsDown { role: Role, pods: Vec<String> },
 }
 
 impl Rejection {
@@ -430,7 +419,8 @@ impl Release {
                 && retained.iter().any(|other| is_replaced_earlier(&other))
         });
         let pods: Vec<String> = down.map(|(pod, ..)| pod.name.clone()).collect();
-        (serves && !tolerates_one_more && !pods.is_empty()).then_some(Fault::PodsDown { role, pods })
+        (serves && !tolerates_one_more && !pods.is_empty())
+            .then_some(Fault::PodsDown { role, pods })
     }
 }
 

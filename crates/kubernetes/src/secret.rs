@@ -86,7 +86,11 @@ fn api_error(action: &'static str, name: &str) -> impl FnOnce(kube::Error) -> Se
     move |source| SecretError::Api { action, name, source: Box::new(source) }
 }
 
-fn check_existing(name: &str, wanted: &BTreeSet<String>, found: &Secret) -> Result<Ensured, SecretError> {
+fn check_existing(
+    name: &str,
+    wanted: &BTreeSet<String>,
+    found: &Secret,
+) -> Result<Ensured, SecretError> {
     let has = |key: &&String| found.data.as_ref().is_some_and(|data| data.contains_key(*key));
     let missing: Vec<&str> = wanted.iter().filter(|key| !has(key)).map(String::as_str).collect();
     if missing.is_empty() {

@@ -42,14 +42,9 @@ pub enum SetupError {
         source: std::io::Error,
     },
     #[error("the OPAQUE setup {} is secret but has mode {mode:o}; set mode 0600", path.display())]
-    Exposed {
-        path: PathBuf,
-        mode: u32,
-    },
+    Exposed { path: PathBuf, mode: u32 },
     #[error("{} is not an OPAQUE setup of version {VERSION}", path.display())]
-    Malformed {
-        path: PathBuf,
-    },
+    Malformed { path: PathBuf },
     #[error(
         "{} is not the OPAQUE setup that this member was created with, so every login would fail; restore the \
          file whose fingerprint is recorded in {}",
@@ -348,7 +343,11 @@ mod tests {
         let [first, second] = [(); 2].map(|()| CredentialId::generate().unwrap());
         let responses = [None, Some(first), Some(second)]
             .map(|credential| opaque.registration(&name, credential, &message).unwrap());
-        assert!(responses[0] != responses[1] && responses[1] != responses[2] && responses[0] != responses[2]);
+        assert!(
+            responses[0] != responses[1]
+                && responses[1] != responses[2]
+                && responses[0] != responses[2]
+        );
         assert_eq!(opaque.registration(&name, Some(first), &message).unwrap(), responses[1]);
 
         let upload = [3; UPLOAD_BYTES];

@@ -2,7 +2,7 @@
 //! ([`VaultState`], [`AccessRow`]) accompany each access record, so that an op never has to read a long list.
 
 use coffer_model::access::{EVERYBODY, Member};
-use coffer_model::authorize::{AccessList, Grant, AccessEntry, access, highest_role};
+use coffer_model::authorize::{AccessEntry, AccessList, Grant, access, highest_role};
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, GroupLeaf, Role, VaultLeaf};
 use coffer_model::time::LogTime;
@@ -145,10 +145,12 @@ pub(crate) fn lists(
         let Some(VaultState { restricted, groups, .. }) = shared_vault(tables, vault)? else {
             break;
         };
-        let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&principal_id, vault))?;
+        let row: Option<AccessRow> =
+            load(tables, Table::Access, &access_key(&principal_id, vault))?;
         // Only a restricted vault can be public.
         let everybody = if restricted { public_grant(tables, vault)? } else { None };
-        let own = |AccessRow { role, until, .. }| AccessEntry { principal: principal_id, role, until };
+        let own =
+            |AccessRow { role, until, .. }| AccessEntry { principal: principal_id, role, until };
         let mut listed: Vec<AccessEntry> = row.into_iter().chain(everybody).map(own).collect();
         for group in &groups {
             let Some(row) = group_membership(tables, principal_id, group)? else { continue };
@@ -226,7 +228,8 @@ impl<'a> Readers<'a> {
         let mut since = u64::MAX;
         for (Level { inode, .. }, arrival) in place.levels.iter().zip(&self.arrivals).rev() {
             let is_granted = grants.iter().any(|grant| grant.vault == *inode);
-            let listed = if is_granted { listed_since(tables, principal_id, inode, now)? } else { u64::MAX };
+            let listed =
+                if is_granted { listed_since(tables, principal_id, inode, now)? } else { u64::MAX };
             since = arrival.visible_since(principal_id, since, listed);
         }
         Ok(Some(Reader { role, since }))
@@ -249,7 +252,8 @@ impl Arrival {
         // Access that began after the change was interrupted.
         let continuity = self.continuity.as_ref().filter(|it| inherited.min(listed) <= it.at);
         let preserved = continuity.and_then(|it| {
-            let index = it.readers.binary_search_by_key(&principal_id, |(reader, _)| *reader).ok()?;
+            let index =
+                it.readers.binary_search_by_key(&principal_id, |(reader, _)| *reader).ok()?;
             Some(it.readers[index].1)
         });
         preserved.unwrap_or(inherited.max(self.sequence)).min(listed)
@@ -330,7 +334,8 @@ pub(crate) fn generation_at(
             }
             _ => (epoch, None),
         };
-        if wrapping_generation.is_some_and(|wrapping_generation| wrapping_generation != generation) {
+        if wrapping_generation.is_some_and(|wrapping_generation| wrapping_generation != generation)
+        {
             return Ok(None);
         }
         own = own.or(Some(generation));

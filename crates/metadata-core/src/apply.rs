@@ -26,19 +26,19 @@ use coffer_model::time::LogTime;
 use crate::command::{Prepared, Reply};
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_HISTORY, CORE_VERSION_MAX, CORE_VERSION_PUBLIC,
-    CORE_VERSION_RETENTION, CORE_VERSION_REVOKE, LoggedOp, OpRef, StoredResult, Row, Suspension, Usage,
-    inode_usage_key, load, meta, op_key, parse, stored_result_key,
+    CORE_VERSION_RETENTION, CORE_VERSION_REVOKE, LoggedOp, OpRef, Row, StoredResult, Suspension,
+    Usage, inode_usage_key, load, meta, op_key, parse, stored_result_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
 pub(crate) mod collect;
+mod migration;
 pub(crate) mod ops;
 pub(crate) mod pages;
 pub(crate) mod pending_purge;
 mod prune;
 mod purge;
 mod system;
-mod migration;
 pub(crate) mod tree;
 
 pub use system::decision_min_core_version;
@@ -59,9 +59,7 @@ pub enum CoreError {
         "the group has gone on to version {version} of the state machine, and this program knows versions \
          up to {CORE_VERSION_MAX}: start a newer program; nothing is lost"
     )]
-    LaterVersion {
-        version: u32,
-    },
+    LaterVersion { version: u32 },
 }
 
 /// Why an op failed: a rejection or a store error.
@@ -352,7 +350,11 @@ pub(crate) fn suspension(
 }
 
 /// Whether a certificate's times are acceptable when it is logged at `time`.
-pub(crate) fn are_certificate_times_valid(issued: LogTime, expires: LogTime, time: LogTime) -> bool {
+pub(crate) fn are_certificate_times_valid(
+    issued: LogTime,
+    expires: LogTime,
+    time: LogTime,
+) -> bool {
     issued <= time.plus_ms(NOT_AFTER_MS_MAX)
         && expires > time
         && expires > issued

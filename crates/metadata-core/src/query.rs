@@ -23,11 +23,11 @@ use coffer_model::time::LogTime;
 use crate::access::Reader;
 use crate::apply::ops::history::current_entry;
 use crate::apply::tree::{locate_any, locate_live};
-use crate::apply::{OpError, open_session, is_session_valid};
+use crate::apply::{OpError, is_session_valid, open_session};
 use crate::retention::records;
 use crate::state::{
-    InodeState, LoggedOp, OpRef, StoredResult, Row, Usage, after_prefix, load, meta, op_key, page_key,
-    parse, stored_result_key, staged_key, version_key,
+    InodeState, LoggedOp, OpRef, Row, StoredResult, Usage, after_prefix, load, meta, op_key,
+    page_key, parse, staged_key, stored_result_key, version_key,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -37,17 +37,17 @@ mod endings;
 mod listing;
 mod past;
 mod path;
-mod principals;
 mod placement;
 mod policy;
+mod principals;
 mod retention;
 mod trash;
 mod whereabouts;
 
 pub use access::{
     FoundKey, FoundKeys, FoundRecord, FoundVault, ReadsAs, Shared, access_record, downloads,
-    earlier_keys, has_lost_since, may_read, users_of, previous_record, shared_by, shared_with,
-    sharers, vaults, void_tickets,
+    earlier_keys, has_lost_since, may_read, previous_record, shared_by, shared_with, sharers,
+    users_of, vaults, void_tickets,
 };
 pub use audit::{
     administered_homes, existed_at, files_below_since, is_public, is_suspended, listed_in,
@@ -57,11 +57,11 @@ pub use endings::endings;
 pub use listing::{LISTED_ROWS_MAX, list};
 pub use past::{Holding, history_since, holdings, list_at, revision_at, walk_at};
 pub use path::{FoundPath, path, vaults_below};
-pub use principals::{Registrant, groups_without_admin, registrants};
 pub use placement::{
     feed, feed_position, feed_rows, files_of, layouts, proofs, releasable, rows_of,
 };
 pub use policy::{Policy, deleted_inodes, nearly_full_homes, next_purge, policy, purgeable, quota};
+pub use principals::{Registrant, groups_without_admin, registrants};
 pub use retention::{HistorySize, history_size, retention_ops};
 pub(crate) use trash::last_name;
 pub use trash::{TrashPlace, Trashed, trash};

@@ -57,7 +57,7 @@ impl AccessEntry {
     /// role.
     pub fn through_group(self, principal: PrincipalId, role_in_group: Role) -> Self {
         let role_max = if role_in_group == Role::Admin { Role::Admin } else { Role::Writer };
-        Self { principal: principal, role: self.role.min(role_max), until: self.until }
+        Self { principal, role: self.role.min(role_max), until: self.until }
     }
 }
 
@@ -94,7 +94,9 @@ pub struct Grant {
 pub fn access(principal: PrincipalId, lists: &[AccessList], now: LogTime) -> Vec<Grant> {
     let mut grants = Vec::new();
     for list in lists {
-        let applies = |it: &&AccessEntry| it.principal == principal && it.until.is_none_or(|until| until > now);
+        let applies = |it: &&AccessEntry| {
+            it.principal == principal && it.until.is_none_or(|until| until > now)
+        };
         let listed = list.listed.iter().filter(applies);
         grants.extend(listed.map(|it| Grant { vault: list.vault, role: it.role }));
         if list.restricted {

@@ -53,15 +53,9 @@ pub fn join_token_hash(key: &PublicKey) -> Hash {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replaced {
     /// A metadata member.
-    Member {
-        lost: MemberId,
-        new: MemberId,
-    },
+    Member { lost: MemberId, new: MemberId },
     /// A storage node.
-    Node {
-        lost: NodeId,
-        new: NodeId,
-    },
+    Node { lost: NodeId, new: NodeId },
 }
 
 /// What authorises a descriptor as the successor of the previous one.
@@ -202,7 +196,8 @@ impl SignedDescriptor {
         if next.suite != crate::SUITE {
             return Err(DescriptorError::Suite(next.suite));
         }
-        let link = if previous.approves(Domain::Descriptor, cluster, &self.bytes, &self.signatures) {
+        let link = if previous.approves(Domain::Descriptor, cluster, &self.bytes, &self.signatures)
+        {
             Link::Administrators
         } else {
             Link::Replacement(self.verify_replacement(cluster, previous, &next)?)

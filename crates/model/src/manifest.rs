@@ -264,7 +264,12 @@ impl<P: Pages> Writer<'_, P> {
     }
 
     /// Truncates the subtree `node` to `keep` slots.
-    fn truncate_subtree(&mut self, node: Root, level: u32, keep: u64) -> Result<Root, ManifestError> {
+    fn truncate_subtree(
+        &mut self,
+        node: Root,
+        level: u32,
+        keep: u64,
+    ) -> Result<Root, ManifestError> {
         if node.is_none() || level == 0 || keep == 0 {
             return Ok(None);
         }

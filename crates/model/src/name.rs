@@ -119,7 +119,9 @@ impl FromStr for UserName {
         let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let allowed = |byte: u8| is_alphanumeric(byte) || matches!(byte, b'.' | b'_' | b'-');
         let bytes = text.as_bytes();
-        if (2..=32).contains(&bytes.len()) && is_alphanumeric(bytes[0]) && bytes.iter().copied().all(allowed)
+        if (2..=32).contains(&bytes.len())
+            && is_alphanumeric(bytes[0])
+            && bytes.iter().copied().all(allowed)
         {
             Ok(Self(text.to_owned()))
         } else {

@@ -76,17 +76,11 @@ pub enum Op {
         attrs: Change<InodeId, AttrsLeaf>,
     },
     /// Replaces the keyring and login record, as in a password change. The identity, home and ID are unchanged.
-    UpdateUser {
-        user: Change<UserName, UserLeaf>,
-    },
+    UpdateUser { user: Change<UserName, UserLeaf> },
     /// A new session. Signed by the identity.
-    OpenSession {
-        session: Change<CertificateHash, SessionLeaf>,
-    },
+    OpenSession { session: Change<CertificateHash, SessionLeaf> },
     /// Closes a session before it expires.
-    CloseSession {
-        session: Change<CertificateHash, SessionLeaf>,
-    },
+    CloseSession { session: Change<CertificateHash, SessionLeaf> },
     /// Creates a file, directory or symlink under an unused name. If the name has a tombstone, its inode moves to the
     /// trash.
     Create {
@@ -97,10 +91,7 @@ pub enum Op {
         head: Option<HeadChange>,
     },
     /// Commits a new version, optionally with new attributes.
-    Commit {
-        head: HeadChange,
-        attrs: Option<Change<InodeId, AttrsLeaf>>,
-    },
+    Commit { head: HeadChange, attrs: Option<Change<InodeId, AttrsLeaf>> },
     /// Stages part of a large change until a version of the same write commits it.
     Stage {
         /// The partial version.
@@ -112,9 +103,7 @@ pub enum Op {
         receipts_until: Option<LogTime>,
     },
     /// New mode, times or attributes.
-    SetAttrs {
-        attrs: Change<InodeId, AttrsLeaf>,
-    },
+    SetAttrs { attrs: Change<InodeId, AttrsLeaf> },
     /// Renames an inode. An existing inode at the destination moves to the trash.
     Rename {
         /// The source entry, as a `Moved` tombstone.
@@ -134,9 +123,7 @@ pub enum Op {
         entry: Change<EntryKey, EntryLeaf>,
     },
     /// Stores the encrypted keys of a session in gateway custody. Signed by that session. Since core version 2.
-    SealSession {
-        sealed: Change<CertificateHash, SealedSessionLeaf>,
-    },
+    SealSession { sealed: Change<CertificateHash, SealedSessionLeaf> },
     /// A precondition: if the file's head differs, this op and the next one in the bundle are rejected. Since core
     /// version 5.
     Require {

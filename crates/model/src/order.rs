@@ -55,10 +55,7 @@ pub enum Decision {
         expires: LogTime,
     },
     /// Suspends or reinstates a user, and ends all their sessions. Since core version 6.
-    Suspend {
-        principal: PrincipalId,
-        suspended: bool,
-    },
+    Suspend { principal: PrincipalId, suspended: bool },
     /// How long a purge request or a changed retention rule waits before it takes effect. Since core version 9.
     PurgeHold {
         /// Milliseconds of log time.

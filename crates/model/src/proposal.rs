@@ -66,10 +66,7 @@ pub enum Proposed {
     /// The next descriptor.
     Descriptor(Box<Descriptor>),
     /// The next order, and the unverified name of the user it refers to.
-    Order {
-        order: Order,
-        user: Option<UserName>,
-    },
+    Order { order: Order, user: Option<UserName> },
 }
 
 /// The current cluster state, against which a proposal is validated.
@@ -135,24 +132,15 @@ pub enum ProposalError {
     #[error("the cluster would reject this proposal: {0}")]
     Refused(&'static str),
     #[error("administrator {key} has already signed; a different administrator must sign")]
-    AlreadySigned {
-        key: PublicKey,
-    },
+    AlreadySigned { key: PublicKey },
     #[error("{key} is not an administrator key of this cluster")]
-    NotAnAdministrator {
-        key: PublicKey,
-    },
+    NotAnAdministrator { key: PublicKey },
     #[error("the signature of {key} does not match this proposal")]
-    SignatureMismatch {
-        key: PublicKey,
-    },
+    SignatureMismatch { key: PublicKey },
     #[error(
         "{signed} of {quorum} administrators have signed; collect the remaining signatures first"
     )]
-    TooFew {
-        signed: usize,
-        quorum: u8,
-    },
+    TooFew { signed: usize, quorum: u8 },
     #[error("a proposal can have at most {SIGNATURES_MAX} signatures")]
     TooManySignatures,
 }

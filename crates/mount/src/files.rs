@@ -18,7 +18,11 @@ pub(crate) const WRITER: u64 = 1;
 
 impl Vfs {
     /// Looks an inode up by its path. Fails with `ESTALE` if the path leads to another inode.
-    pub(crate) async fn revalidate_path(&self, inode: &Arc<Inode>, to_read: bool) -> Result<Lookup> {
+    pub(crate) async fn revalidate_path(
+        &self,
+        inode: &Arc<Inode>,
+        to_read: bool,
+    ) -> Result<Lookup> {
         self.check_reachable()?;
         // The kernel may still know a removed inode under another spelling of its name.
         let path = self.path(inode).map_err(|_| Errno::ESTALE)?;
@@ -27,7 +31,9 @@ impl Vfs {
         // A virtual directory that only contains shares has no ID, and can become a share itself.
         let is_any = is_root && cached.id.is_none();
         match lookup.info {
-            Some(info) if info.kind == cached.kind && (is_any || info.id == cached.id) => Ok(lookup),
+            Some(info) if info.kind == cached.kind && (is_any || info.id == cached.id) => {
+                Ok(lookup)
+            }
             _ => Err(Errno::ESTALE.into()),
         }
     }

@@ -165,7 +165,8 @@ impl Vfs {
                 home.checked = Some(Instant::now());
                 match usage {
                     Ok(Ok(usage)) => {
-                        (home.usage, home.full) = (Some(usage), home.full.filter(|at| *at > requested_at));
+                        (home.usage, home.full) =
+                            (Some(usage), home.full.filter(|at| *at > requested_at));
                     }
                     Ok(Err(ClientError::Denied { .. })) => home.usage = None,
                     Ok(Err(_)) | Err(_) => {}

@@ -93,7 +93,8 @@ impl Vfs {
         if let Some(vacancy) = lookup.vacancy() {
             self.vacancies.insert(parent.number, Arc::new(vacancy));
         }
-        let inode = lookup.info.map(|it| self.inodes.child((parent, name), it, requested_at, is_counted));
+        let inode =
+            lookup.info.map(|it| self.inodes.child((parent, name), it, requested_at, is_counted));
         Ok((inode, lookup))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use coffer_client::{ClientError, MemoryBudget, Session, FailureKind, Vacancy};
+use coffer_client::{ClientError, FailureKind, MemoryBudget, Session, Vacancy};
 use coffer_model::name::{FileName, RemotePath};
 use coffer_service::cache::BoundedCache;
 use fuser::Errno;

@@ -14,7 +14,11 @@ pub(crate) fn reachable(listen: SocketAddr, with_loopback: bool) -> Vec<String> 
     select_addresses(&interfaces(), listen, with_loopback)
 }
 
-fn select_addresses(interfaces: &[Interface], listen: SocketAddr, with_loopback: bool) -> Vec<String> {
+fn select_addresses(
+    interfaces: &[Interface],
+    listen: SocketAddr,
+    with_loopback: bool,
+) -> Vec<String> {
     let is_eligible = |interface: &&Interface| {
         let is_family = listen.is_ipv6() || interface.address.is_ipv4();
         let is_allowed = with_loopback || !interface.address.is_loopback();
@@ -22,7 +26,8 @@ fn select_addresses(interfaces: &[Interface], listen: SocketAddr, with_loopback:
     };
     let mut found: Vec<&Interface> = interfaces.iter().filter(is_eligible).collect();
     // Tunnels and container bridges are reachable by few peers, so they go last.
-    found.sort_by_key(|interface| (interface.used_for != InterfaceKind::Network, interface.address));
+    found
+        .sort_by_key(|interface| (interface.used_for != InterfaceKind::Network, interface.address));
     let address = |it: &Interface| SocketAddr::new(it.address, listen.port()).to_string();
     found.into_iter().take(ADDRESSES_PER_PEER).map(address).collect()
 }

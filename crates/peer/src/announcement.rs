@@ -5,7 +5,8 @@ use std::time::Duration;
 use coffer_client::Session;
 use coffer_client::transport::is_private_network;
 use coffer_discovery::{
-    Announcement, AnnouncementGuard, Reach, InterfaceKind, announce, browse, interfaces, source_address_for, network_changed,
+    Announcement, AnnouncementGuard, InterfaceKind, Reach, announce, browse, interfaces,
+    network_changed, source_address_for,
 };
 use coffer_service::process::shutdown::Shutdown;
 use tokio::net::lookup_host;
@@ -58,7 +59,8 @@ async fn announce_on_current_network(session: &Session) {
 /// Whether enough other machines announce the same gateway. If there are too many, those with the lowest instance names
 /// continue.
 async fn has_enough_announcers(announcement: &Announcement, own_name: Option<&str>) -> bool {
-    let announcements = browse(LISTEN_FOR, |id| *id == announcement.cluster).await.unwrap_or_default();
+    let announcements =
+        browse(LISTEN_FOR, |id| *id == announcement.cluster).await.unwrap_or_default();
     let before = announcements.iter().filter(|it| {
         it.announcement == *announcement && own_name.is_none_or(|own| it.instance.as_str() < own)
     });

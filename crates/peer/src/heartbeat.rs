@@ -86,7 +86,8 @@ impl Heartbeat {
                         // A new leader lacks the file list, so resend it immediately.
                         continue;
                     }
-                    Duration::from_millis(response.next_ms.into()).clamp(INTERVAL_MIN, DEFAULT_INTERVAL * 12)
+                    Duration::from_millis(response.next_ms.into())
+                        .clamp(INTERVAL_MIN, DEFAULT_INTERVAL * 12)
                 }
                 Ok(Err(error)) if error.is_temporary() => {
                     if !std::mem::replace(&mut is_failing, true) {

@@ -89,7 +89,12 @@ impl Lending {
     }
 }
 
-async fn copy(session: &Session, share: &Share, rate_limit: u64, state: &watch::Sender<CacheState>) {
+async fn copy(
+    session: &Session,
+    share: &Share,
+    rate_limit: u64,
+    state: &watch::Sender<CacheState>,
+) {
     let mut restore_at = Instant::now();
     loop {
         let restores = Instant::now() >= restore_at;
@@ -97,7 +102,8 @@ async fn copy(session: &Session, share: &Share, rate_limit: u64, state: &watch::
         let lent = session.lend(&share.paths, &share.cache, &options).await;
         if restores {
             let is_temporary = lent.as_ref().is_err_and(ClientError::is_temporary);
-            restore_at = Instant::now() + if is_temporary { RESTORE_RETRY_DELAY } else { RESTORE_EVERY };
+            restore_at =
+                Instant::now() + if is_temporary { RESTORE_RETRY_DELAY } else { RESTORE_EVERY };
         }
         match lent {
             Ok(lent) => {

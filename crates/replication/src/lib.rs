@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request, Status};
 
-use quorum::{ReceiptCollector, Tally, Presence};
+use quorum::{Presence, ReceiptCollector, Tally};
 
 mod quorum;
 mod view;
@@ -92,7 +92,8 @@ impl Replicator<'_> {
         held: Arc<dyn Any + Send + Sync>,
     ) -> Result<Vec<pb::Stored>, Failure> {
         let batches = group_by_node(self.view, chunks.iter().map(|(id, _)| id));
-        let (responses, mut incoming) = mpsc::channel::<Answer<Vec<pb::Stored>>>(batches.len().max(1));
+        let (responses, mut incoming) =
+            mpsc::channel::<Answer<Vec<pb::Stored>>>(batches.len().max(1));
         let mut positions_of = BTreeMap::new();
         let mut failures = Vec::new();
         for NodeBatch { node, positions } in batches {
@@ -115,7 +116,8 @@ impl Replicator<'_> {
             positions_of.insert(node.id, positions);
             let (responses, held) = (responses.clone(), Arc::clone(&held));
             tasks.spawn("put to a storage node", async move {
-                let stored = catch_decode_panic(client(node.connections.next()).put_chunks(request)).await;
+                let stored =
+                    catch_decode_panic(client(node.connections.next()).put_chunks(request)).await;
                 drop((permit, held));
                 let stored = node.note_if_broken(stored.map(|it| it.into_inner().stored));
                 // The receiver is gone once a quorum has responded.
@@ -174,7 +176,8 @@ impl Replicator<'_> {
                 });
                 async move {
                     let response =
-                        catch_decode_panic(client(node.connections.next()).get_chunks(request)).await;
+                        catch_decode_panic(client(node.connections.next()).get_chunks(request))
+                            .await;
                     let fetched = node.note_if_broken(response.map(|it| it.into_inner().fetched));
                     (node, positions, fetched)
                 }
@@ -220,7 +223,8 @@ impl Replicator<'_> {
         held: Arc<dyn Any + Send + Sync>,
     ) -> Result<pb::RenewReceiptsResponse, Failure> {
         let batches = group_by_node(self.view, ids);
-        let (responses, mut incoming) = mpsc::channel::<Answer<Vec<pb::Stored>>>(batches.len().max(1));
+        let (responses, mut incoming) =
+            mpsc::channel::<Answer<Vec<pb::Stored>>>(batches.len().max(1));
         let mut positions_of = BTreeMap::new();
         for NodeBatch { node, positions } in batches {
             let request = self.request(pb::RenewReceiptsRequest {
@@ -231,7 +235,8 @@ impl Replicator<'_> {
             let (responses, held) = (responses.clone(), Arc::clone(&held));
             tasks.spawn("renew at a storage node", async move {
                 let response =
-                    catch_decode_panic(client(node.connections.next()).renew_receipts(request)).await;
+                    catch_decode_panic(client(node.connections.next()).renew_receipts(request))
+                        .await;
                 drop(held);
                 let stored = node.note_if_broken(response.map(|it| it.into_inner().stored));
                 // The receiver is gone once the outcome is decided.
@@ -271,7 +276,10 @@ impl Replicator<'_> {
 }
 
 /// Pairs the collected receipts with their chunk IDs.
-fn stored<'a>(ids: impl IntoIterator<Item = &'a ChunkId>, collector: ReceiptCollector) -> Vec<pb::Stored> {
+fn stored<'a>(
+    ids: impl IntoIterator<Item = &'a ChunkId>,
+    collector: ReceiptCollector,
+) -> Vec<pb::Stored> {
     let stored = |(id, receipts)| pb::Stored { chunk_id: id_bytes(id), receipts };
     ids.into_iter().zip(collector.receipts()).map(stored).collect()
 }
@@ -336,7 +344,8 @@ fn is_caller_error(failure: &Status) -> bool {
 /// Chooses the error to report when there is no quorum, preferring permanent errors to transient ones. An expired proof
 /// is blamed on the node's clock, unless every node reports it and none has `answered`.
 fn select_failure(failures: Vec<Status>, answered: bool) -> Failure {
-    let is_proof_expired = |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);
+    let is_proof_expired =
+        |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);
     let is_proof_valid = answered || !failures.iter().all(is_proof_expired);
     let is_node_clock_skew = |failure: &Status| is_proof_valid && is_proof_expired(failure);
     let is_final = |failure: &&Status| {

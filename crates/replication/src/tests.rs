@@ -182,7 +182,8 @@ impl Nodes {
         for number in 0..3 {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = format!("http://{}", listener.local_addr().unwrap());
-            let service = ChunkServiceServer::new(FakeNode { behaviours: Arc::clone(&behaviours), number });
+            let service =
+                ChunkServiceServer::new(FakeNode { behaviours: Arc::clone(&behaviours), number });
             let incoming = TcpIncoming::from(listener);
             tokio::spawn(Server::builder().add_service(service).serve_with_incoming(incoming));
             let channel = Endpoint::from_shared(address).unwrap().connect_lazy();
@@ -207,7 +208,9 @@ impl Nodes {
         let replicator = Replicator { view, proof: &proof };
         let (id, bytes) = chunk(b"one");
         let unavailable = |failure: Failure| match failure {
-            Failure::Refused(refusal) => assert_eq!(refusal.code(), Code::Unavailable, "{behaviours:?}"),
+            Failure::Refused(refusal) => {
+                assert_eq!(refusal.code(), Code::Unavailable, "{behaviours:?}")
+            }
             Failure::Moved => panic!("nothing moved"),
         };
         let put = replicator.put(&ticket, &[(id, bytes)], &tasks, Arc::new(())).await;
@@ -254,7 +257,8 @@ fn node_id(number: usize) -> NodeId {
 /// never counts as lacking the chunk.
 #[tokio::test]
 async fn all_response_combinations_distinguish_absent_from_unknown() {
-    const ALL: [Behaviour; 4] = [Behaviour::Has, Behaviour::Lacks, Behaviour::Fails, Behaviour::RejectsAsExpired];
+    const ALL: [Behaviour; 4] =
+        [Behaviour::Has, Behaviour::Lacks, Behaviour::Fails, Behaviour::RejectsAsExpired];
     let nodes = Nodes::start().await;
     for first in ALL {
         for second in ALL {
@@ -277,7 +281,11 @@ async fn all_response_combinations_distinguish_absent_from_unknown() {
                     (0, 0) => Renewal::Unavailable,
                     _ => Renewal::Unknown,
                 };
-                assert_eq!(nodes.ask(behaviours).await, (have >= 2, get, renewal), "{behaviours:?}");
+                assert_eq!(
+                    nodes.ask(behaviours).await,
+                    (have >= 2, get, renewal),
+                    "{behaviours:?}"
+                );
             }
         }
     }
@@ -294,7 +302,8 @@ async fn renewal_does_not_wait_for_hung_node() {
             let mut behaviours = [others; 3];
             behaviours[hangs] = Behaviour::Hangs;
             *nodes.behaviours.lock() = behaviours;
-            let renewed = replicator.renew(&Bytes::new(), &[id], &tasks, Arc::new(())).await.unwrap();
+            let renewed =
+                replicator.renew(&Bytes::new(), &[id], &tasks, Arc::new(())).await.unwrap();
             assert_eq!(!renewed.stored[0].receipts.is_empty(), is_present);
             assert!(renewed.unknown.is_empty());
         }
@@ -308,7 +317,10 @@ async fn unreachable_holder_counts_as_unknown() {
     let known = all.view.nodes().filter(|node| node.id != node_id(2)).cloned();
     let table = (0..3u16 << 10).map(|at| at % 3).collect();
     let layout = Layout::new(1, 10, 3, (0..3).map(node_id).collect(), table).unwrap();
-    let nodes = Nodes { behaviours: Arc::clone(&all.behaviours), view: View::new(layout, Vec::new(), known) };
+    let nodes = Nodes {
+        behaviours: Arc::clone(&all.behaviours),
+        view: View::new(layout, Vec::new(), known),
+    };
     let answers = nodes.ask([Behaviour::Lacks; 3]).await;
     assert_eq!(answers, (false, Get::Unavailable, Renewal::NotHere));
 }

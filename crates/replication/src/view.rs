@@ -83,7 +83,11 @@ pub struct View {
 
 impl View {
     /// `previous` contains the previous layouts that are not retired, newest first.
-    pub fn new(layout: Layout, previous: Vec<Layout>, nodes: impl IntoIterator<Item = Node>) -> Self {
+    pub fn new(
+        layout: Layout,
+        previous: Vec<Layout>,
+        nodes: impl IntoIterator<Item = Node>,
+    ) -> Self {
         let nodes = nodes.into_iter().map(|node| (node.id, node)).collect();
         Self { layout, previous, nodes }
     }

@@ -187,8 +187,12 @@ fn parse_in<T>(
     for (name, value) in variables {
         overlay(&mut table, &name, &name[prefix.len()..], value, &mut context);
     }
-    let reader =
-        Reader { table: &table, path: String::new(), read_keys: RefCell::default(), context: &context };
+    let reader = Reader {
+        table: &table,
+        path: String::new(),
+        read_keys: RefCell::default(),
+        context: &context,
+    };
     let built = build(&reader);
     reader.report_unknown_keys();
     let faults = context.faults.into_inner();
@@ -240,7 +244,13 @@ fn whitespace_hint(text: &str) -> Option<String> {
 }
 
 /// Applies one environment variable to the table.
-fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, context: &mut ReadContext) {
+fn overlay(
+    table: &mut Table,
+    variable: &str,
+    levels: &str,
+    value: String,
+    context: &mut ReadContext,
+) {
     let path: Vec<String> = levels.split(LEVEL_SEPARATOR).map(str::to_ascii_lowercase).collect();
     let key = path.join(".");
     let (last, parents) = path.split_last().expect("splitting gives at least one part");
@@ -250,7 +260,10 @@ fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, conte
         let Value::Table(child) = child else {
             let expected = format!("{level} to be a table, but the file sets it to another type");
             context.variables.insert(key.clone(), variable.to_owned());
-            context.fault(&key, FaultKind::Wrong { value: display_value(&Value::String(value)), expected });
+            context.fault(
+                &key,
+                FaultKind::Wrong { value: display_value(&Value::String(value)), expected },
+            );
             return;
         };
         table = child;
@@ -422,7 +435,11 @@ impl<'t> Reader<'t> {
         });
         let mut built = Vec::new();
         for (index, table) in tables.unwrap_or_default().into_iter().enumerate() {
-            built.push(self.read_nested(table, format!("{}[{index}]", self.full_key(key)), &mut build));
+            built.push(self.read_nested(
+                table,
+                format!("{}[{index}]", self.full_key(key)),
+                &mut build,
+            ));
         }
         built
     }
@@ -488,7 +505,12 @@ impl<'t> Reader<'t> {
         self.optional(key, expected, all).unwrap_or_default()
     }
 
-    fn read_nested<T>(&self, table: &Table, path: String, build: impl FnOnce(&Reader<'_>) -> T) -> T {
+    fn read_nested<T>(
+        &self,
+        table: &Table,
+        path: String,
+        build: impl FnOnce(&Reader<'_>) -> T,
+    ) -> T {
         let reader = Reader { table, path, read_keys: RefCell::default(), context: self.context };
         let built = build(&reader);
         reader.report_unknown_keys();
@@ -619,7 +641,8 @@ fn number_in(range: &RangeInclusive<u64>) -> String {
 }
 
 fn size_in(range: &RangeInclusive<u64>) -> String {
-    let (start, end) = (format_in_units(*range.start(), &SIZES), format_in_units(*range.end(), &SIZES));
+    let (start, end) =
+        (format_in_units(*range.start(), &SIZES), format_in_units(*range.end(), &SIZES));
     format!("a size from {start} to {end}, such as \"256MiB\"")
 }
 

@@ -9,4 +9,4 @@ mod sessions;
 
 pub use authorizer::{Admitted, Audience, Authorizer, MemberKeys};
 pub use clock::Present;
-pub use sessions::{SessionQuery, Refusal, Sessions};
+pub use sessions::{Refusal, SessionQuery, Sessions};

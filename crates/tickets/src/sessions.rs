@@ -340,7 +340,8 @@ mod tests {
             sessions.learn(&query, &[], &[], now);
         }
         sessions.state().asked = None;
-        let asked: Vec<usize> = (0..4).map(|_| sessions.next_query(now).0.sessions().len()).collect();
+        let asked: Vec<usize> =
+            (0..4).map(|_| sessions.next_query(now).0.sessions().len()).collect();
         assert_eq!(asked, [SESSIONS_PER_FEED, SESSIONS_PER_FEED, 1, SESSIONS_PER_FEED]);
         let max = u32::try_from(SESSIONS_MAX).unwrap();
         for number in count..max {

@@ -46,7 +46,9 @@ impl Members {
                 let connections = self.connections();
                 let connection = connections.iter().find(|connection| connection.id == Some(only));
                 let reply = match connection {
-                    Some(connection) => catch_decode_panic(call(connection.channel.clone())).await.ok(),
+                    Some(connection) => {
+                        catch_decode_panic(call(connection.channel.clone())).await.ok()
+                    }
                     None => None,
                 };
                 // A member that is down has its own alert, and fails no user's call.

@@ -252,7 +252,8 @@ impl SeriesWriter {
 
 /// Replaces a file with its compressed version.
 fn compress(path: &Path) -> io::Result<PathBuf> {
-    let (compressed, temporary) = (path.with_extension(COMPRESSED), path.with_extension("under-way"));
+    let (compressed, temporary) =
+        (path.with_extension(COMPRESSED), path.with_extension("under-way"));
     let mut to =
         OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
     zstd::stream::copy_encode(File::open(path)?, &mut to, COMPRESSION_LEVEL)?;

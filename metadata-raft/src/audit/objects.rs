@@ -9,7 +9,7 @@ use coffer_metadata_core::{TableError, query};
 use coffer_model::id::InodeId;
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
-use coffer_service::observe::audit::{Enricher, Decision, Event, Objects};
+use coffer_service::observe::audit::{Decision, Enricher, Event, Objects};
 
 use crate::storage::store::{Store, View};
 
@@ -34,17 +34,17 @@ pub(crate) const fn kind_name(kind: Kind) -> &'static str {
 
 /// Returns the callback that enriches events from `store`. A file is old once it has existed for `aged_after`.
 pub(crate) fn enricher(store: &Arc<Store>, aged_after: Duration) -> Enricher {
-    let mut completer = Enricher {
+    let mut resolver = ObjectResolver {
         // Weak, because shutdown waits until all references to the store are dropped.
         store: Arc::downgrade(store),
         cache: HashMap::new(),
         aged_after_ms: u64::try_from(aged_after.as_millis()).unwrap_or(u64::MAX),
         tree_rows: (Instant::now(), 0),
     };
-    Box::new(move |event| completer.enrich(event))
+    Box::new(move |event| resolver.enrich(event))
 }
 
-struct Enricher {
+struct ObjectResolver {
     store: Weak<Store>,
     cache: HashMap<InodeId, (InodeId, Kind)>,
     aged_after_ms: u64,
@@ -64,7 +64,7 @@ impl LazyView {
     }
 }
 
-impl Enricher {
+impl ObjectResolver {
     fn enrich(&mut self, mut event: Event) -> Vec<Event> {
         let mut view = LazyView(Weak::clone(&self.store), None);
         let ids = std::mem::take(&mut event.objects.ids);

@@ -34,7 +34,12 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn new(folder: &Path, series: Series, since_ms: u64, from: Option<Position>) -> io::Result<Self> {
+    fn new(
+        folder: &Path,
+        series: Series,
+        since_ms: u64,
+        from: Option<Position>,
+    ) -> io::Result<Self> {
         let files = list_files(folder, series)?;
         let begin = || {
             // Lines with exactly this timestamp may be in the preceding file.
@@ -139,7 +144,8 @@ pub(crate) fn page(
         return Ok(Err(InvalidToken));
     }
     let cursors = request.series.iter().zip(positions);
-    let cursors = cursors.map(|(series, from)| Cursor::new(folder, *series, request.since_ms, from));
+    let cursors =
+        cursors.map(|(series, from)| Cursor::new(folder, *series, request.since_ms, from));
     let mut cursors = cursors.collect::<io::Result<Vec<Cursor>>>()?;
     let (mut lines, mut bytes) = (Vec::new(), 0);
     loop {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::files::list_files;
 use super::search::{SearchRequest, page};
-use super::view::{Visibility, Viewer};
+use super::view::{Viewer, Visibility};
 use super::*;
 use crate::config::DetectionConfig;
 
@@ -42,7 +42,8 @@ fn batch(series: Series, first: u64, times: impl IntoIterator<Item = u64>) -> Ba
 
 /// Reads all pages of the given series.
 fn read(folder: &Path, series: &[Series], since_ms: u64, lines_max: usize) -> Vec<Value> {
-    let mut request = SearchRequest { series: series.to_vec(), since_ms, lines_max, ..SearchRequest::default() };
+    let mut request =
+        SearchRequest { series: series.to_vec(), since_ms, lines_max, ..SearchRequest::default() };
     let mut all = Vec::new();
     loop {
         let found = page(folder, &request, |line| Some(line.to_owned())).unwrap().unwrap();
@@ -162,7 +163,8 @@ fn other_users_events_are_redacted() {
         json!({"principal": me, "from": "192.0.2.1", "action": "read", "decision": "allowed"}),
     );
     assert_eq!(all.show(&own), Some(own.clone()));
-    let failed_login = line(json!({"object": "name 01", "from": "192.0.2.9", "decision": "failed"}));
+    let failed_login =
+        line(json!({"object": "name 01", "from": "192.0.2.9", "decision": "failed"}));
     assert_eq!(all.show(&failed_login), Some(failed_login));
     let other = json!({"principal": "ef", "home": home, "from": "192.0.2.7", "user_agent": "x", "action": "remove",
         "decision": "allowed", "ids": [me]});

@@ -194,7 +194,11 @@ pub(crate) async fn readings(
 }
 
 /// Fetches and verifies one member's reading.
-async fn fetch_reading(group: &Group, channels: &MemberChannels, member: MemberId) -> Option<ClockReading> {
+async fn fetch_reading(
+    group: &Group,
+    channels: &MemberChannels,
+    member: MemberId,
+) -> Option<ClockReading> {
     let answer =
         channels.raft(member)?.read_clock(pb::ReadClockRequest {}).await.ok()?.into_inner();
     let reading: ClockReading = decode("clock reading", &answer.reading).ok()?;

@@ -24,7 +24,8 @@ pub(crate) struct Volume {
 
 impl Volume {
     fn has_space(self) -> bool {
-        let reserve = (self.size_bytes / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
+        let reserve =
+            (self.size_bytes / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
         self.size_bytes == 0 || self.free_bytes >= reserve
     }
 }

@@ -60,10 +60,7 @@ pub enum GroupError {
         "member {member} with key {key} is not in the descriptor; mount an existing member's volume, or ask \
          an administrator to add this member"
     )]
-    NotAMember {
-        member: MemberId,
-        key: PublicKey,
-    },
+    NotAMember { member: MemberId, key: PublicKey },
 }
 
 /// Derives a member ID: the first eight bytes of the volume's random ID, little-endian.
@@ -134,7 +131,10 @@ pub fn known_descriptor(config: &Config) -> Result<(ClusterId, Descriptor), Grou
     Records::read(config).map(|records| (records.cluster, records.descriptor))
 }
 
-fn listed_member_id(descriptor: &Descriptor, identity: &ProcessIdentity) -> Result<MemberId, GroupError> {
+fn listed_member_id(
+    descriptor: &Descriptor,
+    identity: &ProcessIdentity,
+) -> Result<MemberId, GroupError> {
     use coffer_model::signing::Signer as _;
     let (member, key) = (member_id(identity), identity.public_key());
     if descriptor.member_key(member) == Some(key) {

@@ -52,8 +52,9 @@ impl Liveness {
         let members = descriptor.members.iter().map(|member| ServerId::Member(member.id));
         let servers: Vec<ServerId> =
             members.chain(descriptor.nodes.iter().map(|node| ServerId::Node(node.id))).collect();
-        let was_running =
-            state.refreshed_at.is_none_or(|refreshed_at| now.saturating_duration_since(refreshed_at) < PAUSE_THRESHOLD);
+        let was_running = state.refreshed_at.is_none_or(|refreshed_at| {
+            now.saturating_duration_since(refreshed_at) < PAUSE_THRESHOLD
+        });
         if !was_running {
             tracing::warn!("this member was paused; resetting its failure detection timers");
             state.last.clear();
@@ -86,9 +87,9 @@ impl Liveness {
     /// Time since the last contact with a server. Zero if the server is unknown or this member was paused.
     pub(crate) fn unreachable_for(&self, server: ServerId, now: Instant) -> Duration {
         let state = self.0.lock();
-        let was_running = state
-            .refreshed_at
-            .is_some_and(|refreshed_at| now.saturating_duration_since(refreshed_at) < PAUSE_THRESHOLD);
+        let was_running = state.refreshed_at.is_some_and(|refreshed_at| {
+            now.saturating_duration_since(refreshed_at) < PAUSE_THRESHOLD
+        });
         match state.last.get(&server) {
             Some(last) if was_running => now.saturating_duration_since(*last),
             _ => Duration::ZERO,

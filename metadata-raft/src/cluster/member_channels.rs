@@ -219,7 +219,8 @@ impl MemberChannels {
 
     /// Whether a member has answered no probe for `UNREACHABLE_AFTER`.
     pub(crate) fn is_unreachable(&self, member: MemberId) -> bool {
-        self.last_probe(member).is_some_and(|last_probe| last_probe.at.elapsed() > UNREACHABLE_AFTER)
+        self.last_probe(member)
+            .is_some_and(|last_probe| last_probe.at.elapsed() > UNREACHABLE_AFTER)
     }
 
     pub(crate) fn address(&self, member: MemberId) -> Option<String> {

@@ -76,7 +76,9 @@ impl Nodes {
         if let Some(newest) = newest.filter(|newest| *newest > report.number) {
             return Err(Stale(newest));
         }
-        state.reports.insert(report.node, LastReport { report: report.clone(), condition, at: now });
+        state
+            .reports
+            .insert(report.node, LastReport { report: report.clone(), condition, at: now });
         let changed = logged.is_none_or(|logged| {
             logged.address != report.address || logged.capacity_bytes != report.capacity_bytes
         });

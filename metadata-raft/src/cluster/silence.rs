@@ -28,7 +28,11 @@ struct State {
 
 impl RaftMute {
     /// Evaluates a leader's probe responses. Returns whether it is now muted, for `length`.
-    pub(crate) fn record_probes(&self, answers: &[Option<pb::GreetResponse>], length: Duration) -> bool {
+    pub(crate) fn record_probes(
+        &self,
+        answers: &[Option<pb::GreetResponse>],
+        length: Duration,
+    ) -> bool {
         let unreached = answers.iter().flatten().filter(|answer| answer.unreached).count();
         let mut state = self.0.lock();
         // Only a majority can elect another leader.

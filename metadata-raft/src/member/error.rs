@@ -48,10 +48,7 @@ pub enum MemberError {
          the member with one on an empty volume (`coffer member replace`)",
         path.display()
     )]
-    StoreLost {
-        path: PathBuf,
-        cluster: coffer_model::id::ClusterId,
-    },
+    StoreLost { path: PathBuf, cluster: coffer_model::id::ClusterId },
     #[error(transparent)]
     JoinToken(#[from] TokenError),
     #[error("cannot write {}", path.display())]
@@ -71,17 +68,13 @@ pub enum MemberError {
     #[error(transparent)]
     Watch(#[from] ObserverError),
     #[error("member {member} was removed from the cluster, and its volume cannot rejoin")]
-    Dismissed {
-        member: MemberId,
-    },
+    Dismissed { member: MemberId },
     #[error(
         "the log of member {member} has diverged from the majority's: a volume was restored from an old copy, \
          or the cluster was bootstrapped again. If the majority is correct, give this member an empty volume \
          (`coffer member replace`); otherwise stop the other members first. Nothing was changed"
     )]
-    OtherLog {
-        member: MemberId,
-    },
+    OtherLog { member: MemberId },
     #[error("the gRPC server failed")]
     Server(#[source] tonic::transport::Error),
     #[error("the member stopped: {0}")]

@@ -109,7 +109,8 @@ pub(crate) fn register_integrity(
 /// Registers the usage of the read and proposal queues.
 pub(crate) fn register_queues(metrics: &Metrics, reads: &Reads, proposer: &Proposer) {
     let permits = Arc::downgrade(&reads.permits());
-    metrics.limit("reads", move || permits.upgrade().map_or((0, 0), |permits| Reads::usage(&permits)));
+    metrics
+        .limit("reads", move || permits.upgrade().map_or((0, 0), |permits| Reads::usage(&permits)));
     let queue = proposer.queue_usage();
     metrics.limit("changes", queue);
 }
@@ -268,7 +269,8 @@ fn take_sample(view: &View, conditions: &Conditions) -> Result<LeaderSample, Tab
     };
     let due_ms = query::next_purge(view)?.map(|due| due.unix_ms());
     Ok(LeaderSample {
-        nodes_unreachable: conditions.values().filter(|(is_reachable, _)| !is_reachable).count() as u64,
+        nodes_unreachable: conditions.values().filter(|(is_reachable, _)| !is_reachable).count()
+            as u64,
         partitions: layouts.as_ref().map_or(0, |it| 1 << it.current().partition_bits()),
         partitions_unwritable: lacking(REPLICAS_DURABLE, |condition| condition.fault.is_empty()),
         partitions_unreachable: lacking(1, |_| true),

@@ -29,18 +29,21 @@ use coffer_simulation::copy_dir;
 use tonic::{Code, Request, Status};
 
 use self::kit::{
-    Draft, Key, TEST_TIMEOUT, TestGroup, User, chunk_id, directory, eventually, member_client, node_id,
-    tag, with_header,
+    Draft, Key, TEST_TIMEOUT, TestGroup, User, chunk_id, directory, eventually, member_client,
+    node_id, tag, with_header,
 };
 use super::*;
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::GroupError;
+use crate::cluster::member_channels::MemberChannels;
 use crate::storage::codec::{decode_log_id, encode_vote};
 use crate::storage::snapshot::{Header, stream};
 use crate::storage::store::{Meta, View, WriteFault, all_rows};
 use crate::storage::types::{LogId, StoredMembership, Vote};
 
 mod administrators;
+mod catch_up;
+mod failover;
 mod integrity;
 mod join;
 mod kit;
@@ -359,111 +362,6 @@ async fn follower_reads_are_linearisable() {
     assert!(submits.iter().all(|line| line.contains(&alice.principal.to_string())), "{text}");
 }
 
-/// An administrator replaces a lost member. The new member counts towards the quorum, and the old volume cannot rejoin.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_member_is_replaced() {
-    let mut group = TestGroup::running(3).await;
-    let first = group.leader().await;
-    let alice = User::registered(&group, first, "alice").await;
-    let before = alice.create(&group.channel(first), "before", &[1]).await;
-    // Lose the leader.
-    group.crash(first).await;
-    let lost = group.descriptor.members[first].id;
-    let new = group.new_member().await;
-    let error = group.start(3).await.unwrap_err();
-    assert!(matches!(error, MemberError::Group(GroupError::NotAMember { .. })), "{error}");
-    let unsigned = group.latest.clone();
-    let signed = group.next_descriptor(|next| {
-        next.members.retain(|member| member.id != lost);
-        next.members.push(new.clone());
-    });
-
-    let channel = group.channel(group.any());
-    let change = async |descriptor: Vec<u8>| {
-        let request = pb::ChangeDescriptorRequest { descriptor: descriptor.into() };
-        AdminServiceClient::new(channel.clone()).change_descriptor(request).await
-    };
-    let stranger = Descriptor { number: 1, previous: Some(unsigned.hash()), ..unsigned };
-    let stranger = SignedDescriptor::next(&group.id, &stranger, &[&Key::of("mallory")]);
-    let error = eventually(async || match change(encode(&stranger)).await {
-        Err(status) if status.code() == Code::Unavailable => Err(status),
-        other => Ok(other),
-    });
-    assert_eq!(reason(&error.await.unwrap_err()), "RECORD_REFUSED");
-    eventually(async || change(signed.clone()).await).await;
-    // Resubmitting the current descriptor is harmless.
-    change(signed.clone()).await.unwrap();
-
-    group.start(3).await.unwrap();
-    let wanted: BTreeSet<u64> = group.latest.members.iter().map(|it| it.id.as_u64()).collect();
-    let raft = &group.members[3].as_ref().unwrap().raft;
-    let waiting = raft.wait(Some(TEST_TIMEOUT));
-    let made = waiting.metrics(
-        |metrics| {
-            let membership = metrics.membership_config.membership();
-            membership.get_joint_config() == std::slice::from_ref(&wanted)
-        },
-        "the group is the descriptor's",
-    );
-    made.await.unwrap();
-    // With a second original member down, the quorum needs the new one.
-    let second = group.any();
-    group.crash(second).await;
-    let channel = group.channel(3);
-    let after = alice.create(&channel, "after", &[2]).await;
-    assert!(after > before);
-    for name in ["before", "after"] {
-        let read = alice.walk(&channel, name).await;
-        let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
-        assert_eq!(walk.steps.len(), 1, "{name}");
-    }
-    group.start(second).await.unwrap();
-    // The old volume restarts, learns of its removal and exits with an error.
-    group.start(first).await.unwrap();
-    let old = group.members[first].take().unwrap();
-    let ended = tokio::time::timeout(TEST_TIMEOUT, old.until(&Shutdown::new())).await.unwrap();
-    assert!(matches!(ended, Err(MemberError::Dismissed { member }) if member == lost), "{ended:?}");
-    group.stop_all().await;
-}
-
-/// Proves S19 of docs/semantics.md.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_writes_survive_failover_and_restart() {
-    let mut group = TestGroup::running(3).await;
-    let first_leader = group.leader().await;
-    let survivor = follower_of(first_leader);
-    let channel = group.channel(survivor);
-    let alice = User::registered(&group, survivor, "alice").await;
-    let before = alice.create(&channel, "before", &[1]).await;
-    group.crash(first_leader).await;
-
-    let during = alice.create(&channel, "during", &[2]).await;
-    assert!(during > before);
-    let second_leader = group.leader().await;
-    assert_ne!(second_leader, first_leader);
-    // The crashed member catches up.
-    group.start(first_leader).await.unwrap();
-    let back = group.channel(first_leader);
-    // System ops may have advanced the revision.
-    assert!(alice.walk(&back, "during").await.revision >= during);
-
-    group.stop_all().await;
-    for number in 0..3 {
-        group.start(number).await.unwrap();
-    }
-    for number in 0..3 {
-        let channel = group.channel(number);
-        for name in ["before", "during"] {
-            let read = alice.walk(&channel, name).await;
-            let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
-            assert_eq!(walk.steps.len(), 1, "{name} at member {number}");
-        }
-    }
-    let after = alice.create(&channel, "after", &[3]).await;
-    assert!(after > during);
-    group.stop_all().await;
-}
-
 /// A group of three whose followers have crashed, with a channel to the leader and a registered user.
 async fn isolated_leader() -> (TestGroup, usize, Channel, User) {
     let mut group = TestGroup::running(3).await;
@@ -474,104 +372,6 @@ async fn isolated_leader() -> (TestGroup, usize, Channel, User) {
         group.crash(other).await;
     }
     (group, leader, channel, alice)
-}
-
-/// A leader without a quorum serves neither reads nor writes. The pending write is applied once after the quorum
-/// returns.
-/// Proves S6, S23 of docs/semantics.md.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_without_quorum_serves_nothing() {
-    let (mut group, leader, channel, alice) = isolated_leader().await;
-    let submission = alice.submission(Draft::default().file(alice.home, "a", &[], 0));
-    let mut request = alice.request(pb::SubmitRequest { submission: submission.clone().into() });
-    request.set_timeout(Duration::from_millis(300));
-    let unanswered = directory(&channel).submit(request).await.unwrap_err();
-    assert!(
-        matches!(unanswered.code(), Code::DeadlineExceeded | Code::Cancelled | Code::Unavailable),
-        "{unanswered:?}"
-    );
-    // Reads fail with `NO_QUORUM` until the leader steps down.
-    let stepped_down = async {
-        loop {
-            let request = alice.request(alice.walk_request("a", 0));
-            let error = directory(&channel).read(request).await.unwrap_err();
-            assert_eq!(error.code(), Code::Unavailable);
-            match reason(&error).as_str() {
-                "NO_QUORUM" => {}
-                "NOT_LEADER" => return,
-                other => panic!("{other}"),
-            }
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, stepped_down).await.unwrap();
-
-    group.start(follower_of(leader)).await.unwrap();
-    let (outcomes, _) = alice.send(&channel, submission.clone()).await;
-    assert!(outcomes[0].is_ok(), "{outcomes:?}");
-    let read = alice.walk(&channel, "a").await;
-    let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
-    assert_eq!(walk.steps.len(), 1);
-    group.stop_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_leader_waits_for_successor() {
-    let mut group = TestGroup::running(3).await;
-    let leader = group.leader().await;
-    let channel = group.channel(follower_of(leader));
-    let alice = User::registered(&group, leader, "alice").await;
-    let shutdown = Shutdown::new();
-    let mut stopping = group.members[leader].take().unwrap();
-    // Elections take longer on a busy machine.
-    stopping.timing.step_down = TEST_TIMEOUT;
-    let raft = stopping.raft.clone();
-    shutdown.request("the test says so");
-    tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
-    let last_known = raft.metrics().borrow().current_leader;
-    let own = group.descriptor.members[leader].id.as_u64();
-    assert!(last_known.is_some_and(|last| last != own), "{last_known:?}");
-    alice.create(&channel, "still here", &[]).await;
-    group.stop_all().await;
-}
-
-/// With `step_down` at zero, only an explicit handover can produce a successor in time.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_leader_hands_over() {
-    let mut group = TestGroup::running(3).await;
-    let leader = group.leader().await;
-    let channel = group.channel(follower_of(leader));
-    let alice = User::registered(&group, leader, "alice").await;
-    let shutdown = Shutdown::new();
-    let mut stopping = group.members[leader].take().unwrap();
-    stopping.timing.step_down = Duration::ZERO;
-    let raft = stopping.raft.clone();
-    shutdown.request("the test says so");
-    tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
-    let last_known = raft.metrics().borrow().current_leader;
-    let own = group.descriptor.members[leader].id.as_u64();
-    assert!(last_known.is_some_and(|last| last != own), "{last_known:?}");
-    alice.create(&channel, "still here", &[]).await;
-    group.stop_all().await;
-}
-
-/// A submission that can never commit fails with `STOPPING` instead of waiting for the drain timeout.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_leader_fails_pending_submissions() {
-    let (mut group, leader, channel, alice) = isolated_leader().await;
-    let mut stopping = group.members[leader].take().unwrap();
-    let raft = stopping.raft.clone();
-    let before = raft.metrics().borrow().last_log_index;
-    let submission = alice.submission(Draft::default().file(alice.home, "a", &[], 0));
-    let request = alice.request(pb::SubmitRequest { submission: submission.into() });
-    let waiting = tokio::spawn(async move { directory(&channel).submit(request).await });
-    until("the entry is appended", || raft.metrics().borrow().last_log_index > before).await;
-    let shutdown = Shutdown::new();
-    stopping.timing.step_down = Duration::ZERO;
-    shutdown.request("the test says so");
-    tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
-    let error = waiting.await.unwrap().unwrap_err();
-    assert_eq!((error.code(), reason(&error).as_str()), (Code::Unavailable, "STOPPING"));
-    group.stop_all().await;
 }
 
 /// Proves S24 of docs/semantics.md.
@@ -926,10 +726,7 @@ async fn startup_rejects_locked_or_foreign_volume() {
         ..group.configs[0].clone()
     };
     let error = startup_error(foreign).await;
-    assert!(
-        matches!(error, MemberError::Identity(IdentityError::ForeignVolume { .. })),
-        "{error}"
-    );
+    assert!(matches!(error, MemberError::Identity(IdentityError::ForeignVolume { .. })), "{error}");
 
     // A new volume with another's certificate, then one that is not in the descriptor.
     let stranger = Config { data_dir: group.dir.path().join("new"), ..group.configs[0].clone() };
@@ -1070,7 +867,13 @@ impl TestGroup {
     }
 
     /// Creates files until a member's log is truncated beyond `index`.
-    async fn fill_until_truncated(&self, user: &User, number: usize, index: u64, label: &str) -> u64 {
+    async fn fill_until_truncated(
+        &self,
+        user: &User,
+        number: usize,
+        index: u64,
+        label: &str,
+    ) -> u64 {
         let (channel, mut count, mut revision) = (self.channel(number), 0, 0);
         // Chunk IDs unique to this call.
         let first = label.bytes().map(u64::from).sum::<u64>() * 1000;
@@ -1109,257 +912,6 @@ impl TestGroup {
         let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
         assert_eq!(walk.steps.len(), 1, "{name} at member {number}");
     }
-}
-
-/// A member behind the truncated log receives an identical state by snapshot while the group keeps serving. It can then
-/// restart and form a quorum.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lagging_member_catches_up_by_snapshot() {
-    let mut group = TestGroup::prepared(3).await;
-    group.policy = SHORT_LOG;
-    for number in 0..3 {
-        group.start(number).await.unwrap();
-    }
-    let leader = group.leader().await;
-    let (lagging, third) = (follower_of(leader), follower_of(follower_of(leader)));
-    let alice = User::registered(&group, leader, "alice").await;
-    alice.create(&group.channel(leader), "before", &[1]).await;
-    let last = group.running_member(lagging).raft.metrics().borrow().last_log_index.unwrap();
-    group.crash(lagging).await;
-    let revision = group.fill_until_truncated(&alice, leader, last + 1, "while away").await;
-
-    group.start(lagging).await.unwrap();
-    // The group keeps serving.
-    let during = alice.create(&group.channel(leader), "during", &[2]).await;
-    assert!(during > revision);
-    group.assert_same_state(leader, lagging).await;
-    let generation = |store: &Store| {
-        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap()
-    };
-    assert!(generation(&group.running_member(lagging).store).is_some(), "it came by snapshot");
-    for name in ["before", "while away 0", "during"] {
-        group.assert_has(&alice, lagging, name).await;
-    }
-    until("a matching comparison", || group.state_of(lagging).unchecked_seconds.is_none()).await;
-    // The snapshot survives a restart, and the log continues from it.
-    group.crash(lagging).await;
-    group.start(lagging).await.unwrap();
-    group.assert_same_state(leader, lagging).await;
-
-    // The quorum now depends on the member that installed the snapshot.
-    group.crash(third).await;
-    group.fill_until_truncated(&alice, leader, group.first_log_index(leader) + 100, "with two").await;
-    group.start(third).await.unwrap();
-    group.assert_same_state(leader, third).await;
-    group.crash(leader).await;
-    alice.create(&group.channel(lagging), "without the leader", &[3]).await;
-    group.assert_same_state(lagging, third).await;
-    group.assert_has(&alice, third, "before").await;
-    group.stop_all().await;
-
-    // All members restart with truncated logs.
-    for number in 0..3 {
-        group.start(number).await.unwrap();
-    }
-    for number in 0..3 {
-        for name in ["before", "with two 0", "without the leader"] {
-            group.assert_has(&alice, number, name).await;
-        }
-    }
-    group.stop_all().await;
-}
-
-/// An empty member catches up by snapshot if the log was truncated, and from the log otherwise.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_member_catches_up() {
-    for (policy, by_snapshot) in [(SHORT_LOG, true), (LogPolicy::STANDARD, false)] {
-        let mut group = TestGroup::prepared(3).await;
-        group.policy = policy;
-        let initial_volume = volumes::copy_of_volume(&group, 2, "founding");
-        for number in 0..3 {
-            group.start(number).await.unwrap();
-        }
-        group.leader().await;
-        group.crash(2).await;
-        volumes::replace_volume(&group, 2, &initial_volume);
-        let leader = group.leader().await;
-        // Log time starts without the missing member's clock.
-        while group.log_time().await == 0 {}
-        let alice = User::registered(&group, leader, "alice").await;
-        if policy == SHORT_LOG {
-            group.fill_until_truncated(&alice, leader, 50, "early").await;
-        } else {
-            for number in 0..20 {
-                alice.create(&group.channel(leader), &format!("early {number}"), &[number]).await;
-            }
-        }
-        group.start(2).await.unwrap();
-        group.assert_same_state(leader, 2).await;
-        let store = &group.running_member(2).store;
-        let found = store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
-        // The log may be truncated again during the transfer, causing a second snapshot.
-        assert_eq!(found.is_some(), by_snapshot, "{found:?}");
-        until("it votes", || group.running_member(2).context.voting.is_voter()).await;
-        group.crash(leader).await;
-        group.assert_has(&alice, 2, "early 3").await;
-        group.stop_all().await;
-    }
-}
-
-/// A short absence needs no snapshot, even across a truncation.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn briefly_absent_member_catches_up_from_log() {
-    let mut group = TestGroup::prepared(3).await;
-    group.policy = LogPolicy { kept_entries: 95, ..SHORT_LOG };
-    for number in 0..3 {
-        group.start(number).await.unwrap();
-    }
-    let leader = group.leader().await;
-    let lagging = follower_of(leader);
-    let alice = User::registered(&group, leader, "alice").await;
-    // Stop just before the next truncation.
-    let channel = group.channel(leader);
-    let last = || group.running_member(leader).raft.metrics().borrow().last_log_index.unwrap();
-    let mut number = 0;
-    while last() < group.first_log_index(leader) + 98 {
-        alice.create(&channel, &format!("file {number}"), &[number]).await;
-        number += 1;
-    }
-    let begin = group.first_log_index(leader);
-    let raft = group.running_member(lagging).raft.clone();
-    let reached = last();
-    until("it has all", || raft.metrics().borrow().last_log_index >= Some(reached)).await;
-    drop(raft);
-    group.crash(lagging).await;
-    group.fill_until_truncated(&alice, leader, begin, "away").await;
-    group.start(lagging).await.unwrap();
-    group.assert_same_state(leader, lagging).await;
-    let store = &group.running_member(lagging).store;
-    let generation =
-        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
-    assert_eq!(generation, None, "no snapshot was needed");
-    group.stop_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_is_truncated_by_size() {
-    let mut group = TestGroup::prepared(1).await;
-    let (bytes_max, kept_bytes) = (2 << 20, 1 << 20);
-    group.policy = LogPolicy {
-        bytes_max,
-        kept_bytes,
-        check_interval: SHORT_LOG.check_interval,
-        ..LogPolicy::STANDARD
-    };
-    group.start(0).await.unwrap();
-    let channel = group.channel(0);
-    let alice = User::registered(&group, 0, "alice").await;
-    let mut number = 0;
-    while group.first_log_index(0) == 0 {
-        let draft = Draft::default().file(alice.home, &format!("file {number}"), &[], 60 << 10);
-        alice.send(&channel, alice.submission(draft)).await;
-        number += 1;
-        assert!(number < 200, "the log was not truncated");
-    }
-    assert!(number >= 30, "two megabytes had to be there: {number}");
-    // Only the log shrank; the state is intact.
-    let store = &group.running_member(0).store;
-    let kept: usize = store.entries(0, u64::MAX, usize::MAX).unwrap().iter().map(Vec::len).sum();
-    assert!(kept < 3 << 20, "{kept}");
-    group.assert_has(&alice, 0, "file 0").await;
-    group.crash(0).await;
-    group.start(0).await.unwrap();
-    group.assert_has(&alice, 0, "file 0").await;
-    group.stop_all().await;
-}
-
-/// Damaged snapshots and unauthorised senders are rejected, and the member's state is unaffected.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_or_unauthorised_snapshots_are_rejected() {
-    let mut group = TestGroup::running(3).await;
-    let leader = group.leader().await;
-    let follower = follower_of(leader);
-    let alice = User::registered(&group, leader, "alice").await;
-    alice.create(&group.channel(leader), "before", &[1]).await;
-    let peer = |number: usize| {
-        let certificate = &group.configs[number].tls.certificate;
-        process_of_certificate(&read_certificates(certificate).unwrap()).unwrap()
-    };
-    let vote = group.running_member(leader).raft.metrics().borrow().vote;
-    let leader_id = openraft::CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-    let header = Header {
-        cluster: group.id,
-        vote,
-        last: LogId::new(leader_id, 1 << 40),
-        membership: StoredMembership::default(),
-    };
-    let view = View::of(&group.running_member(leader).store);
-    let messages = |header: &Header| {
-        let mut messages = Vec::new();
-        let take = |message: Vec<u8>| {
-            messages.push(message);
-            true
-        };
-        stream(header, &view, take).unwrap();
-        messages
-    };
-    let send = async |channel: &Channel, messages: &[Vec<u8>]| {
-        let messages: Vec<_> = messages
-            .iter()
-            .map(|message| internal_pb::StreamSnapshotRequest { message: message.clone().into() })
-            .collect();
-        internal_pb::snapshot_service_client::SnapshotServiceClient::new(channel.clone())
-            .stream_snapshot(tokio_stream::iter(messages))
-            .await
-    };
-    let as_leader = group.channel_as(follower, &peer(leader));
-    let good = messages(&header);
-    let end = good.len() - 1;
-    let mut flipped = good.clone();
-    let middle = flipped[1].len() / 2;
-    flipped[1][middle] ^= 1;
-    let mut later = good.clone();
-    later[0][0] = 2;
-    let mut longer = good.clone();
-    longer.push(good[end].clone());
-    let foreign =
-        Header { cluster: coffer_model::id::ClusterId::from_bytes([7; 32]), ..header.clone() };
-    let candidate =
-        Header { vote: Vote::new(vote.leader_id.term, vote.leader_id.node_id), ..header.clone() };
-    let rows = [
-        (&as_leader, good[..end].to_vec(), "SNAPSHOT_DAMAGED"),
-        (&as_leader, good[..1].to_vec(), "SNAPSHOT_DAMAGED"),
-        (&as_leader, vec![], "SNAPSHOT_DAMAGED"),
-        (&as_leader, flipped, "SNAPSHOT_DAMAGED"),
-        (&as_leader, longer, "SNAPSHOT_DAMAGED"),
-        (&as_leader, later, "SNAPSHOT_VERSION"),
-        (&as_leader, messages(&foreign), "SNAPSHOT_FOREIGN"),
-        (&as_leader, messages(&candidate), "NOT_YOURS"),
-        (&group.channel_as(follower, &peer(follower_of(follower))), good.clone(), "NOT_YOURS"),
-        (&group.node_channel(follower, 0), good.clone(), "NOT_A_MEMBER"),
-        (&group.channel(follower), good.clone(), "NOT_IN_DESCRIPTOR"),
-    ];
-    for (channel, messages, expected) in rows {
-        let error = send(channel, &messages).await.unwrap_err();
-        assert_eq!(reason(&error), expected, "{error}");
-    }
-    // A snapshot from a deposed leader, or of entries already applied, is ignored. The response carries the current
-    // vote.
-    let previous = Header { vote: Vote::new_committed(0, vote.leader_id.node_id), ..header.clone() };
-    let known = Header { last: LogId::new(leader_id, 0), ..header };
-    for header in [previous, known] {
-        let answer = send(&as_leader, &messages(&header)[..1]).await.unwrap().into_inner();
-        assert_eq!(answer.message, encode_vote(&vote));
-    }
-    drop(view);
-    let store = &group.running_member(follower).store;
-    assert_eq!(
-        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap(),
-        None
-    );
-    alice.create(&group.channel(leader), "after", &[2]).await;
-    group.assert_same_state(leader, follower).await;
-    group.stop_all().await;
 }
 
 #[test]

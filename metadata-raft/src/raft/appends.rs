@@ -82,7 +82,8 @@ impl Appends {
                 in_flight
             }
             _ => {
-                let (vote, prev_log_id, limit) = (request.vote, request.prev_log_id, timeout_for(&request));
+                let (vote, prev_log_id, limit) =
+                    (request.vote, request.prev_log_id, timeout_for(&request));
                 let answer = tokio::spawn(within(limit, send(request, limit)));
                 InFlightAppend { vote, prev_log_id, last, answer: AbortOnDropHandle::new(answer) }
             }

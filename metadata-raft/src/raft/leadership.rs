@@ -38,7 +38,8 @@ impl Leadership {
         let leader = metrics.current_leader.map(MemberId::from_u64)?;
         let since_quorum_ack = Duration::from_millis(metrics.millis_since_quorum_ack.unwrap_or(0));
         let has_contact = || self.has_quorum_contact(metrics.membership_config.membership());
-        (leader != self.me || since_quorum_ack <= self.leader_timeout || has_contact()).then_some(leader)
+        (leader != self.me || since_quorum_ack <= self.leader_timeout || has_contact())
+            .then_some(leader)
     }
 
     /// Whether a majority has responded recently. openraft does not count the extra heartbeats sent during slow

@@ -332,7 +332,8 @@ impl RaftNetwork<TypeConfig> for Connection {
             }
             Err(error) => return Err(snapshot_failure(AnyError::new(&error))),
         }
-        let vote = decode_vote(&answer?.message).map_err(|error| snapshot_failure(AnyError::new(&error)))?;
+        let vote = decode_vote(&answer?.message)
+            .map_err(|error| snapshot_failure(AnyError::new(&error)))?;
         if vote > own_vote {
             self.higher_votes.notify(vote, self.group.me).await;
         }

@@ -209,8 +209,13 @@ impl Batcher {
             if tick.is_some() {
                 last_tick = Some(Instant::now());
             }
-            self.send(batch, tick.map(|readings| SystemOp::Tick { readings }), entry_permit, shutdown)
-                .await;
+            self.send(
+                batch,
+                tick.map(|readings| SystemOp::Tick { readings }),
+                entry_permit,
+                shutdown,
+            )
+            .await;
         }
     }
 
@@ -360,8 +365,7 @@ mod tests {
         // A snapshot installed before the proposal is irrelevant.
         let mut later = receiver;
         later.mark_unchanged();
-        let waiting =
-            tokio::time::timeout(SNAPSHOT_GRACE * 100, unless_superseded(never(), later));
+        let waiting = tokio::time::timeout(SNAPSHOT_GRACE * 100, unless_superseded(never(), later));
         assert!(waiting.await.is_err());
     }
 }

@@ -118,9 +118,11 @@ impl Reads {
     /// Like [`Self::confirm`], optionally on behalf of a follower.
     pub(crate) async fn confirm_for(&self, is_for_follower: bool) -> Result<(), ReadError> {
         let (answer, confirmed) = oneshot::channel();
-        self.requests.try_send(ConfirmRequest { answer, is_for_follower }).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => ReadError::Busy,
-            mpsc::error::TrySendError::Closed(_) => ReadError::Stopped,
+        self.requests.try_send(ConfirmRequest { answer, is_for_follower }).map_err(|error| {
+            match error {
+                mpsc::error::TrySendError::Full(_) => ReadError::Busy,
+                mpsc::error::TrySendError::Closed(_) => ReadError::Stopped,
+            }
         })?;
         confirmed.await.unwrap_or(Err(ReadError::Stopped))
     }

@@ -91,7 +91,8 @@ impl PreviousMembers {
         let (known, cluster) = (self.context.group.descriptor(), self.context.cluster());
         let mut absent = self.context.group.others();
         absent.retain(|member| {
-            !self.context.channels.votes(member.id) || self.context.channels.is_unreachable(member.id)
+            !self.context.channels.votes(member.id)
+                || self.context.channels.is_unreachable(member.id)
         });
         let requests = absent
             .iter()

@@ -51,10 +51,7 @@ pub enum RestoreError {
     #[error(
         "the backup is of cluster {found}, but this member is configured for cluster {expected}"
     )]
-    Foreign {
-        expected: ClusterId,
-        found: ClusterId,
-    },
+    Foreign { expected: ClusterId, found: ClusterId },
     #[error("the volume {} is or was a member's; restore the backup to a new, empty volume", .0.display())]
     NotEmpty(PathBuf),
     #[error("the volume {} holds no metadata; to restore a backup, pass --from", .0.display())]

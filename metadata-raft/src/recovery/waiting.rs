@@ -220,7 +220,8 @@ impl Waiter {
             self.store.put_meta(&mut batch, Meta::Restored, &encode(&restored));
         }
         self.store.put_changes(&mut batch, tables.into_changes());
-        let write_error = |error: &dyn std::error::Error| store_failed(TableError(error.to_string()));
+        let write_error =
+            |error: &dyn std::error::Error| store_failed(TableError(error.to_string()));
         if is_own_recovery {
             // Administrators have accepted this state, and no other member is left to compare it with.
             trust_state(&self.config.data_dir).map_err(|error| write_error(&error))?;
@@ -327,7 +328,8 @@ fn next_after(
         |error: &dyn std::error::Error| invalid(Reason::RecordRefused, &error.to_string());
     let signed: SignedDescriptor =
         decode("signed descriptor", signed).map_err(|error| invalid_record(&error))?;
-    let next: Descriptor = decode("descriptor", &signed.bytes).map_err(|error| invalid_record(&error))?;
+    let next: Descriptor =
+        decode("descriptor", &signed.bytes).map_err(|error| invalid_record(&error))?;
     if next.number < current.number || next == *current {
         return Ok(None);
     }

@@ -108,7 +108,10 @@ fn access_list(list: &Hash, payloads: &Payloads) -> Vec<Member> {
 }
 
 /// Adds each op's outcome and groups the acts.
-pub(crate) fn with_outcomes(mut acts: Vec<AuditedAction>, outcomes: &Outcomes) -> Vec<AuditedAction> {
+pub(crate) fn with_outcomes(
+    mut acts: Vec<AuditedAction>,
+    outcomes: &Outcomes,
+) -> Vec<AuditedAction> {
     for (act, outcome) in acts.iter_mut().zip(outcomes) {
         if let Err(rejection) = outcome {
             let (decision, reason) = decision_and_reason(rejection);
@@ -137,8 +140,9 @@ fn act(op: &Op, payloads: &Payloads) -> AuditedAction {
         Op::SetAttrs { attrs } => object_by_id(attrs.key.as_bytes()),
         Op::Require { inode, .. } | Op::CountDownload { inode } => object_by_id(inode.as_bytes()),
         Op::Share { vault, .. } | Op::Revoke { vault } => {
-            let members =
-                access_list(&vault.leaf.members, payloads).into_iter().filter(|it| !it.is_revoked());
+            let members = access_list(&vault.leaf.members, payloads)
+                .into_iter()
+                .filter(|it| !it.is_revoked());
             let people = members.take(PEOPLE_MAX).map(|it| *it.principal.as_bytes()).collect();
             Objects { people, ..object_by_id(vault.key.as_bytes()) }
         }
@@ -147,7 +151,9 @@ fn act(op: &Op, payloads: &Payloads) -> AuditedAction {
             object_by_id(target.directory.as_bytes())
         }
         Op::Rekey { vault } => object_by_id(vault.key.as_bytes()),
-        Op::Register { vault, .. } | Op::RenewUser { vault, .. } => object_by_id(vault.key.as_bytes()),
+        Op::Register { vault, .. } | Op::RenewUser { vault, .. } => {
+            object_by_id(vault.key.as_bytes())
+        }
         Op::CreateGroup { vault, .. } => object_by_id(vault.key.as_bytes()),
         Op::UpdateUser { user } => {
             let has_login =

@@ -407,7 +407,11 @@ fn current(view: &View) -> Result<Descriptor, Status> {
 
 /// A new member follows only a leader that half of the others follow, so two that are added to a group of one would wait for
 /// each other indefinitely.
-fn check_enough_voters(voters: &[u64], previous: &Descriptor, next: &Descriptor) -> Result<(), Status> {
+fn check_enough_voters(
+    voters: &[u64],
+    previous: &Descriptor,
+    next: &Descriptor,
+) -> Result<(), Status> {
     let voting = next.members.iter().filter(|member| voters.contains(&member.id.as_u64())).count();
     if next.members.len() <= previous.members.len() || 2 * voting >= next.members.len() {
         return Ok(());
@@ -418,7 +422,11 @@ fn check_enough_voters(voters: &[u64], previous: &Descriptor, next: &Descriptor)
 }
 
 /// Rejects removing a storage node to which an active layout assigns chunks. A replaced node is already gone.
-fn check_holders_remain(view: &View, previous: &Descriptor, next: &Descriptor) -> Result<(), Status> {
+fn check_holders_remain(
+    view: &View,
+    previous: &Descriptor,
+    next: &Descriptor,
+) -> Result<(), Status> {
     let layouts = layouts(view)?;
     let gone = layouts
         .layouts
@@ -438,9 +446,14 @@ fn check_holders_remain(view: &View, previous: &Descriptor, next: &Descriptor) -
 }
 
 /// Layouts are verified against the current descriptor, so their signers must remain administrators.
-fn check_layout_signers_remain(view: &View, cluster: &ClusterId, next: &Descriptor) -> Result<(), Status> {
+fn check_layout_signers_remain(
+    view: &View,
+    cluster: &ClusterId,
+    next: &Descriptor,
+) -> Result<(), Status> {
     let signed = layouts(view)?.signed;
-    let has_valid_signer = |signed: &Vec<u8>| Layout::is_signed_by(signed, cluster, &next.administrators);
+    let has_valid_signer =
+        |signed: &Vec<u8>| Layout::is_signed_by(signed, cluster, &next.administrators);
     if signed.iter().all(has_valid_signer) {
         return Ok(());
     }

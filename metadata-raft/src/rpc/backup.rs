@@ -173,9 +173,8 @@ impl Backups {
                 self.secret.verifies(Purpose::Call, &encode(&(caller, proof.clock_ms)), &proof.mac)
             },
         );
-        let (caller, proof) = proven.ok_or_else(|| {
-            denied("a backup needs this cluster's login secret (`opaque_setup`)")
-        })?;
+        let (caller, proof) = proven
+            .ok_or_else(|| denied("a backup needs this cluster's login secret (`opaque_setup`)"))?;
         if proof.clock_ms.abs_diff(self.context.group.clock.unix_ms()) > CALLER_SKEW_MS_MAX {
             return Err(denied("the clock of the backup process is more than two minutes off"));
         }

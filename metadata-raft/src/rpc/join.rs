@@ -101,7 +101,11 @@ struct ValidReplacement {
 impl Cosigner {
     /// Co-signs a replacement if the policy allows it and the lost server has been unreachable from this member for
     /// long enough.
-    pub(crate) async fn cosign(&self, replacement: &ReplacementRequest, view: View) -> Result<Signature, Status> {
+    pub(crate) async fn cosign(
+        &self,
+        replacement: &ReplacementRequest,
+        view: View,
+    ) -> Result<Signature, Status> {
         let valid = self.validate(replacement, view).await?;
         self.check_downtime(&valid)?;
         Ok(self.sign(replacement))
@@ -113,13 +117,21 @@ impl Cosigner {
     }
 
     /// Validates everything except the lost server's downtime.
-    async fn validate(&self, replacement: &ReplacementRequest, view: View) -> Result<ValidReplacement, Status> {
+    async fn validate(
+        &self,
+        replacement: &ReplacementRequest,
+        view: View,
+    ) -> Result<ValidReplacement, Status> {
         let (replacement, cluster) = (replacement.clone(), self.context.cluster());
         reading(move || {
             let previous = latest_descriptor(&view).map_err(store_failed)?.ok_or_else(busy)?;
             let next = replacement.decode()?;
             policy_of(&previous)?;
-            if !previous.is_signed_by_join_token(&cluster, &replacement.descriptor, &[replacement.token]) {
+            if !previous.is_signed_by_join_token(
+                &cluster,
+                &replacement.descriptor,
+                &[replacement.token],
+            ) {
                 let text = "the join token does not match the cluster's replacement policy";
                 return Err(status(Code::PermissionDenied, Reason::WrongToken, text, &[]));
             }
@@ -248,7 +260,11 @@ impl JoinService for Join {
         let caller = self.admit_caller(&request, Call::Join)?;
         let _permit = self.permits.try_acquire().map_err(|_| busy())?;
         let message = request.get_ref();
-        let replacement = ReplacementRequest::new(&message.descriptor, &message.token_key, &message.token_signature)?;
+        let replacement = ReplacementRequest::new(
+            &message.descriptor,
+            &message.token_key,
+            &message.token_signature,
+        )?;
         let next = replacement.decode()?;
         if let Caller::Newcomer(peer) = &caller
             && !is_listed(&next, peer)
@@ -292,7 +308,8 @@ impl Join {
         }
         let now = Instant::now();
         let mut recent_calls = self.recent_calls.lock();
-        recent_calls.retain(|_, call_key| now.saturating_duration_since(*call_key) < CALL_INTERVAL_MIN);
+        recent_calls
+            .retain(|_, call_key| now.saturating_duration_since(*call_key) < CALL_INTERVAL_MIN);
         let call_key = (peer.clone(), call);
         if recent_calls.len() >= RECENT_CALLS_MAX || recent_calls.contains_key(&call_key) {
             let text = "too many join requests; try again shortly";
@@ -311,7 +328,11 @@ impl Join {
 
     /// Collects the signatures of the join token and a majority of members. The leader checks first, and asks no others
     /// if it can reach the lost server.
-    async fn collect(&self, replacement: &ReplacementRequest, view: View) -> Result<SignedDescriptor, Status> {
+    async fn collect(
+        &self,
+        replacement: &ReplacementRequest,
+        view: View,
+    ) -> Result<SignedDescriptor, Status> {
         let context = &self.cosigner.context;
         let valid = self.cosigner.validate(replacement, view).await?;
         self.cosigner.check_downtime(&valid)?;
@@ -349,8 +370,12 @@ impl Join {
                 Ok(Ok((key, signature))) => {
                     let signature = <[u8; 64]>::try_from(&signature[..]).map(Signature::from_bytes);
                     let Ok(signature) = signature else { continue };
-                    let good =
-                        key.verify(Domain::Replacement, &cluster, &replacement.descriptor, &signature);
+                    let good = key.verify(
+                        Domain::Replacement,
+                        &cluster,
+                        &replacement.descriptor,
+                        &signature,
+                    );
                     if good.is_ok() {
                         signatures.push((key, signature));
                     }
@@ -360,7 +385,9 @@ impl Join {
                     let details = status.details().to_vec().into();
                     error = Status::with_details(status.code(), status.message(), details);
                 }
-                Ok(Err(status)) => tracing::info!(%status, "a member did not co-sign the replacement"),
+                Ok(Err(status)) => {
+                    tracing::info!(%status, "a member did not co-sign the replacement")
+                }
                 Err(_) => {}
             }
         }
@@ -431,7 +458,8 @@ fn check_core_version(view: &View) -> Result<(), Status> {
 
 fn check_layouts(view: &View, lost: NodeId) -> Result<(), Status> {
     let layouts = layouts(view)?;
-    if !layouts.current().nodes().contains(&lost) || layouts.previous().len() < PREVIOUS_LAYOUTS_MAX {
+    if !layouts.current().nodes().contains(&lost) || layouts.previous().len() < PREVIOUS_LAYOUTS_MAX
+    {
         return Ok(());
     }
     let text = "too many layout changes are still in progress";
@@ -476,7 +504,8 @@ fn find_node(
     if let Some(node) = nodes().find(|node| is_at(node.id, &request.address)) {
         return Ok(node.id.to_string());
     }
-    let downtime = |node: NodeId| context.liveness.unreachable_for(ServerId::Node(node), Instant::now());
+    let downtime =
+        |node: NodeId| context.liveness.unreachable_for(ServerId::Node(node), Instant::now());
     let in_zone: Vec<NodeId> =
         nodes().filter(|node| node.zone == request.zone).map(|node| node.id).collect();
     let downtime_min = Duration::from_millis(policy.silent_ms_min);
@@ -529,8 +558,10 @@ fn seen_too_recently(downtime: Duration, wanted_ms: u64) -> Status {
         downtime.as_secs(),
         required.as_secs()
     );
-    let facts =
-        [("silent_ms", downtime.as_millis().to_string()), ("left_ms", left.as_millis().to_string())];
+    let facts = [
+        ("silent_ms", downtime.as_millis().to_string()),
+        ("left_ms", left.as_millis().to_string()),
+    ];
     let retry = left.min(RETRY_MAX);
     status_with_retry(Code::FailedPrecondition, Reason::NotSilent, &text, &facts, retry)
 }

@@ -221,7 +221,8 @@ impl LoginService for Login {
             Ok((attempt, answer, user.map(|user| (user.at, user.principal))))
         })
         .await?;
-        let number = self.attempts.keep(PendingLogin { name, from, attempt, record }, Instant::now())?;
+        let number =
+            self.attempts.keep(PendingLogin { name, from, attempt, record }, Instant::now())?;
         let attempt = AttemptId { member: self.context.group.me, number };
         Ok(Response::new(pb::StartLoginResponse {
             message: message.into(),

@@ -116,7 +116,8 @@ pub(crate) fn release(
         return Err(invalid(Reason::TooManyChunks, "at most 4096 chunks are allowed per call"));
     }
     let requested = message.chunk_ids.iter().map(|id| ChunkId::try_from(id.as_ref()));
-    let requested: Vec<ChunkId> = requested.collect::<Result<_, _>>().map_err(|_| chunk_invalid())?;
+    let requested: Vec<ChunkId> =
+        requested.collect::<Result<_, _>>().map_err(|_| chunk_invalid())?;
     if !requested.windows(2).all(|pair| pair[0] < pair[1]) {
         return Err(invalid(
             Reason::ChunkIdInvalid,

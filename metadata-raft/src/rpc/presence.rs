@@ -175,7 +175,8 @@ impl Presence {
             self.changed();
         }
         let timeout = interval(state.peers.len()) * MISSED_HEARTBEATS_MAX;
-        let is_gone = |peer: &&Peer| at.now.saturating_duration_since(peer.last_heartbeat) >= timeout;
+        let is_gone =
+            |peer: &&Peer| at.now.saturating_duration_since(peer.last_heartbeat) >= timeout;
         let gone: Vec<CertificateHash> =
             state.peers.values().filter(is_gone).map(|peer| peer.session).collect();
         for session in &gone {
@@ -275,7 +276,8 @@ impl Presence {
         let own = fetching.iter().position(|(session, _)| session == caller);
         // A caller without a peer gets the newest block.
         let index = own.unwrap_or(fetching.len().saturating_sub(1));
-        let block = fetching.chunks(BLOCK_PEERS).nth(index / BLOCK_PEERS).unwrap_or_default().iter();
+        let block =
+            fetching.chunks(BLOCK_PEERS).nth(index / BLOCK_PEERS).unwrap_or_default().iter();
         let block = block.filter(|(_, since)| is_recent(*since, at.now));
         let fetching = block.filter_map(|(session, _)| known(session)).collect();
         let all = (file, HASH_MIN)..=(file, HASH_MAX);
@@ -351,7 +353,8 @@ impl State {
     fn forget_fetching(&mut self, file: &FileVersion, session: &CertificateHash) {
         let Some(all) = self.fetching.get_mut(file) else { return };
         let is_last = |peer_session: &CertificateHash| {
-            peer_session == session || !self.fetched.get(peer_session).is_some_and(|files| files.contains(file))
+            peer_session == session
+                || !self.fetched.get(peer_session).is_some_and(|files| files.contains(file))
         };
         if all.iter().all(|(peer_session, _)| is_last(peer_session)) {
             self.fetching.remove(file);
@@ -365,7 +368,9 @@ impl State {
                 .iter()
                 .filter(|it| {
                     let all = self.fetching.get(*it).map_or(&[][..], Vec::as_slice);
-                    !all.iter().any(|(peer_session, since)| peer_session == session && is_recent(*since, now))
+                    !all.iter().any(|(peer_session, since)| {
+                        peer_session == session && is_recent(*since, now)
+                    })
                 })
                 .copied()
                 .collect();

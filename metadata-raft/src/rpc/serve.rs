@@ -44,7 +44,7 @@ use crate::rpc::acts::LOSE_CHUNK;
 use crate::rpc::admin::Admin;
 use crate::rpc::cluster::Cluster;
 use crate::rpc::directory::Directory;
-use crate::rpc::join::{ReplacementRequest, Cosigner};
+use crate::rpc::join::{Cosigner, ReplacementRequest};
 use crate::rpc::login::Login;
 use crate::rpc::login::throttle::LoginThrottle;
 use crate::rpc::placement;
@@ -122,7 +122,10 @@ impl Internal {
 type OwnedFile = (InodeId, Option<String>);
 
 /// Groups lost chunk IDs by file.
-fn lost_files(view: &View, lost: &[ChunkId]) -> Result<BTreeMap<OwnedFile, Vec<String>>, TableError> {
+fn lost_files(
+    view: &View,
+    lost: &[ChunkId],
+) -> Result<BTreeMap<OwnedFile, Vec<String>>, TableError> {
     let mut files = BTreeMap::<OwnedFile, Vec<String>>::new();
     for chunk in lost {
         for file in query::files_of(view, chunk, FILES_PER_CHUNK_MAX)? {
@@ -454,7 +457,11 @@ impl MemberService for Internal {
         self.context.member(&request)?;
         note(&request, |subject| subject.object = Some("replacement".to_owned()));
         let message = request.get_ref();
-        let replacement = ReplacementRequest::new(&message.descriptor, &message.token_key, &message.token_signature)?;
+        let replacement = ReplacementRequest::new(
+            &message.descriptor,
+            &message.token_key,
+            &message.token_signature,
+        )?;
         let cosigner = Cosigner { context: self.context.clone(), reads: self.reads.clone() };
         let signature = cosigner.cosign(&replacement, self.reads.local()).await?;
         let signature = signature.as_bytes().to_vec().into();
@@ -472,7 +479,10 @@ impl MemberService for Internal {
         }
         // Follower reads advance log time like local ones.
         self.proposer.nudge_tick();
-        self.reads.confirm_for(true).await.map_err(|error| self.context.read_error_status(error))?;
+        self.reads
+            .confirm_for(true)
+            .await
+            .map_err(|error| self.context.read_error_status(error))?;
         let applied = self.context.leadership.raft.metrics().borrow().last_applied;
         Ok(Response::new(pb::GetReadIndexResponse {
             applied_index: applied.map_or(0, |applied| applied.index),

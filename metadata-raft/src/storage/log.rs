@@ -115,7 +115,12 @@ impl LogStore {
     }
 
     /// The last index to purge, if the log exceeds the policy.
-    pub(crate) fn purge_point(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
+    pub(crate) fn purge_point(
+        &self,
+        applied: u64,
+        sent: Option<u64>,
+        policy: &LogPolicy,
+    ) -> Option<u64> {
         self.sizes.lock().purge_point(applied, sent, policy)
     }
 

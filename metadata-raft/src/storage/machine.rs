@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 #[cfg(test)]
-use crate::member::simulation::{self, Flaw, has_flaw, forget_tombstones};
+use crate::member::simulation::{self, Flaw, forget_tombstones, has_flaw};
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id, encode_membership};
 use crate::storage::integrity::Integrity;
 use crate::storage::log::{blocking, read_error, write_error};
@@ -286,7 +286,9 @@ fn prepare(cluster: &ClusterId, cache: &PreparedCache, commands: Vec<Command>) -
     thread::scope(|scope| {
         let running: Vec<_> = batches
             .into_iter()
-            .map(|batch| scope.spawn(move || batch.into_iter().map(prepare_one).collect::<Vec<_>>()))
+            .map(|batch| {
+                scope.spawn(move || batch.into_iter().map(prepare_one).collect::<Vec<_>>())
+            })
             .collect();
         running
             .into_iter()

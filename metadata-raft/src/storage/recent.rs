@@ -32,7 +32,8 @@ impl Recent {
     pub(crate) fn keep(&self, store: &Arc<Store>) -> Result<(), TableError> {
         let revision = query::revision(&**store)?;
         if self.0.lock().back().is_none_or(|last| last.revision < revision) {
-            let kept = RetainedView { revision, since: Instant::now(), view: Arc::new(View::of(store)) };
+            let kept =
+                RetainedView { revision, since: Instant::now(), view: Arc::new(View::of(store)) };
             self.0.lock().push_back(kept);
             self.sweep();
         }

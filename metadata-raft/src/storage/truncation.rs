@@ -131,7 +131,12 @@ impl LogSizes {
 
     /// The last index to purge, or `None` if the log is within its limits. Never exceeds `applied`, nor `sent`, the
     /// last entry of a snapshot in flight, unless the log is far over its limits.
-    pub(crate) fn purge_point(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
+    pub(crate) fn purge_point(
+        &self,
+        applied: u64,
+        sent: Option<u64>,
+        policy: &LogPolicy,
+    ) -> Option<u64> {
         let first = self.spans.front()?.first;
         let entries = applied.checked_sub(first)?.saturating_add(1);
         let bytes = self.spans.iter().fold(0u64, |sum, span| sum.saturating_add(span.bytes));
@@ -246,7 +251,8 @@ impl Truncation {
 
     async fn truncate_if_needed(&self) {
         let Some(applied) = self.raft.metrics().borrow().last_applied else { return };
-        let Some(upto) = self.log.purge_point(applied.index, self.sent.first(), &self.policy) else {
+        let Some(upto) = self.log.purge_point(applied.index, self.sent.first(), &self.policy)
+        else {
             return;
         };
         // Raft purges only entries that a snapshot covers.
@@ -296,7 +302,11 @@ mod tests {
             (5000, 999, None),
             (5000, 2000, Some(1700)),
         ] {
-            assert_eq!(log(0..=last, 10).purge_point(applied, None, &POLICY), expected, "{last} {applied}");
+            assert_eq!(
+                log(0..=last, 10).purge_point(applied, None, &POLICY),
+                expected,
+                "{last} {applied}"
+            );
         }
         assert_eq!(LogSizes::default().purge_point(1 << 40, None, &POLICY), None);
         // Nothing to do right after a purge.
@@ -334,7 +344,11 @@ mod tests {
             // Beyond four times the limit, the snapshot is not waited for.
             (4000, 100, Some(3700)),
         ] {
-            assert_eq!(log(0..=last, 10).purge_point(last, Some(sent), &POLICY), expected, "{last} {sent}");
+            assert_eq!(
+                log(0..=last, 10).purge_point(last, Some(sent), &POLICY),
+                expected,
+                "{last} {sent}"
+            );
         }
         let mut sizes = log(0..=1200, 10);
         sizes.purged(100);
@@ -353,8 +367,9 @@ mod tests {
         let sizes = LogSizes::estimated(100, 100_099, 1 << 30);
         assert_eq!(sizes.spans.front().unwrap().first, 100);
         assert_eq!(sizes.spans.back().unwrap().last, 100_099);
-        let upto =
-            sizes.purge_point(100_099, None, &LogPolicy { kept_entries: 1 << 40, ..POLICY }).unwrap();
+        let upto = sizes
+            .purge_point(100_099, None, &LogPolicy { kept_entries: 1 << 40, ..POLICY })
+            .unwrap();
         // A hundredth of the bytes is kept.
         assert!((98_500..100_000).contains(&upto), "{upto}");
         assert_eq!(LogSizes::estimated(5, 5, 7).spans, [Span { first: 5, last: 5, bytes: 7 }]);

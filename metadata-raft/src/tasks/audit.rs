@@ -34,7 +34,12 @@ pub(crate) async fn deliver(
         async move {
             if context.leadership.is_mine() {
                 let (instance, term) = (events.instance.clone(), context.leadership.term());
-                return store_batches(&events, batches, Sender { instance, sent_ms: unix_ms(), term }).await;
+                return store_batches(
+                    &events,
+                    batches,
+                    Sender { instance, sent_ms: unix_ms(), term },
+                )
+                .await;
             }
             let request = pb::AppendEventsRequest {
                 batches: encode(&batches).into(),
@@ -44,7 +49,8 @@ pub(crate) async fn deliver(
             let leader = context.other_leader().ok_or(NotDelivered)?;
             let channel = context.channels.calls(leader).ok_or(NotDelivered)?;
             let mut client = MemberServiceClient::new(channel);
-            let answer = timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request))).await;
+            let answer =
+                timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request))).await;
             match answer {
                 Ok(Ok(answer)) => Ok(answer.get_ref().clock_ms),
                 // Includes a leader of an older release, which lacks this RPC.
@@ -56,7 +62,11 @@ pub(crate) async fn deliver(
 }
 
 /// Stores a process's events and returns the local time.
-async fn store_batches(events: &Arc<Events>, batches: Vec<Batch>, sender: Sender) -> Result<u64, NotDelivered> {
+async fn store_batches(
+    events: &Arc<Events>,
+    batches: Vec<Batch>,
+    sender: Sender,
+) -> Result<u64, NotDelivered> {
     let (events, now_ms) = (Arc::clone(events), unix_ms());
     let stored =
         blocking(move || batches.iter().for_each(|batch| events.append(batch, &sender, now_ms)));
@@ -70,7 +80,8 @@ impl Events {
         request: pb::AppendEventsRequest,
         term: u64,
     ) -> Result<u64, NotDelivered> {
-        let batches: Vec<Batch> = decode("audit events", &request.batches).map_err(|_| NotDelivered)?;
+        let batches: Vec<Batch> =
+            decode("audit events", &request.batches).map_err(|_| NotDelivered)?;
         if !request.is_for_all {
             let sender = Sender { instance: request.instance, sent_ms: request.clock_ms, term };
             return store_batches(self, batches, sender).await;
@@ -116,7 +127,9 @@ pub(crate) async fn seal_each_minute(
             let Some(channel) = context.channels.calls(member.id) else { continue };
             let mut client = MemberServiceClient::new(channel);
             // An unreachable member misses this seal, but the next one covers the same lines.
-            let _ = timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request.clone()))).await;
+            let _ =
+                timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request.clone())))
+                    .await;
         }
     }
 }

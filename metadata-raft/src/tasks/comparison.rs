@@ -85,14 +85,16 @@ impl Comparisons {
         }
         if let Some(sender) = self.context.integrity.unchecked_from().filter(|_| others.len() > 1) {
             // An unchecked sender may only have passed on the state of its own sender.
-            let origin = self.request_hash(sender, 0).await.and_then(|answer| answer.unchecked_from);
+            let origin =
+                self.request_hash(sender, 0).await.and_then(|answer| answer.unchecked_from);
             others.retain(|member| *member != sender && Some(member.as_u64()) != origin);
         }
         let revision = Some(self.recent.latest()).filter(|revision| *revision > 0)?;
         let (view, began) = (self.recent.at(revision), Instant::now());
         let (mut own, mut theirs) = (None, Vec::new());
         while !(others.is_empty() && own.is_some()) {
-            let answers = join_all(others.iter().map(|member| self.request_hash(*member, revision))).await;
+            let answers =
+                join_all(others.iter().map(|member| self.request_hash(*member, revision))).await;
             for (member, answer) in std::mem::take(&mut others).into_iter().zip(answers) {
                 match answer.filter(|answer| answer.unchecked_from.is_none()) {
                     Some(answer) if answer.hash.is_empty() => others.push(member),

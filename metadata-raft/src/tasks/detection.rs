@@ -101,7 +101,8 @@ async fn call(
     request: pb::ExchangeRecordsRequest,
 ) -> Option<pb::ExchangeRecordsResponse> {
     let mut client = AuditSyncServiceClient::new(context.channels.calls(member)?);
-    let response = timeout(EXCHANGE_TIMEOUT, catch_decode_panic(client.exchange_records(request))).await;
+    let response =
+        timeout(EXCHANGE_TIMEOUT, catch_decode_panic(client.exchange_records(request))).await;
     Some(response.ok()?.ok()?.into_inner())
 }
 
@@ -116,7 +117,8 @@ pub(crate) async fn assess_weekly(
             sleep(detection.config.assess_delay).await;
             let now_ms = unix_ms();
             let last_ms = detection.detector().alerts.assessment().map(|last| last.time_ms);
-            let is_due = last_ms.is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= ASSESS_INTERVAL_MS);
+            let is_due =
+                last_ms.is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= ASSESS_INTERVAL_MS);
             if is_due && detection.config.enabled && context.leadership.is_mine() {
                 assess_once(&detection, &context, now_ms).await;
             }

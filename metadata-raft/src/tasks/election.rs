@@ -114,7 +114,11 @@ async fn elect(context: &MemberContext, follower: MemberId) -> Result<(), &'stat
     let request = catch_decode_panic(client.take_lead(pb::TakeLeadRequest {}));
     let answer = timeout(ELECTION_TIMEOUT, request).await;
     answer.map_err(|_| "it does not answer")?.map_err(|_| "it refuses")?;
-    if wait_for_other_leader(context, ELECTION_TIMEOUT).await { Ok(()) } else { Err("it is not elected") }
+    if wait_for_other_leader(context, ELECTION_TIMEOUT).await {
+        Ok(())
+    } else {
+        Err("it is not elected")
+    }
 }
 
 impl MemberContext {
@@ -199,7 +203,10 @@ async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) 
     // If the candidate wins without our vote, its heartbeat arrives soon. If only the candidate has lost contact, the
     // old leader's heartbeat does.
     let soon = Instant::now() + leadership.heartbeat;
-    sleep_until(last_heartbeat.map_or(soon, |last_heartbeat| soon.max(last_heartbeat + leadership.lease))).await;
+    sleep_until(
+        last_heartbeat.map_or(soon, |last_heartbeat| soon.max(last_heartbeat + leadership.lease)),
+    )
+    .await;
     let mut now = vote();
     let has_another = now != before && !is_for(&now, me) && !is_for(&now, candidate);
     if has_another || leadership.heartbeats.last() != last_heartbeat || leadership.is_mine() {

@@ -70,7 +70,9 @@ impl MembershipReconciler {
             };
             if has_leader {
                 leaderless_since = None;
-            } else if leaderless_since.get_or_insert_with(Instant::now).elapsed() > LEADERLESS_TIMEOUT {
+            } else if leaderless_since.get_or_insert_with(Instant::now).elapsed()
+                > LEADERLESS_TIMEOUT
+            {
                 leaderless_since = None;
                 latest = self.fetch_newer_descriptor().await.or(latest);
             }

@@ -79,7 +79,9 @@ impl Prober {
     fn mute_if_unreachable(&self, answers: &[Option<pb::GreetResponse>]) {
         let leadership = &self.context.leadership;
         // Twice the time needed to detect that there is no leader.
-        if leadership.is_mine() && leadership.silence.record_probes(answers, leadership.leader_timeout * 2) {
+        if leadership.is_mine()
+            && leadership.silence.record_probes(answers, leadership.leader_timeout * 2)
+        {
             tracing::warn!("the other members cannot reach this leader; stepping down");
         }
     }
@@ -89,8 +91,12 @@ impl Prober {
         let own = self.process.look();
         let own = Volume { size_bytes: own.volume_size_bytes, free_bytes: own.volume_free_bytes };
         let others = self.context.group.others().into_iter().map(|member| {
-            let reported = self.context.liveness.process(ServerId::Member(member.id)).unwrap_or_default();
-            Volume { size_bytes: reported.volume_size_bytes, free_bytes: reported.volume_free_bytes }
+            let reported =
+                self.context.liveness.process(ServerId::Member(member.id)).unwrap_or_default();
+            Volume {
+                size_bytes: reported.volume_size_bytes,
+                free_bytes: reported.volume_free_bytes,
+            }
         });
         let volumes: Vec<Volume> = others.chain([own]).collect();
         if self.context.disk_space.note(&volumes) {

@@ -79,8 +79,8 @@ impl Retention {
             self.rules = self.run(progress).await;
         }
         if let Some(done) = self.rules.take_if(|progress| progress.scan.is_done()) {
-            self.next_rules_scan =
-                Instant::now() + (done.took * SCAN_PAUSE_FACTOR).clamp(SCAN_PAUSE_MIN, SCAN_PAUSE_MAX);
+            self.next_rules_scan = Instant::now()
+                + (done.took * SCAN_PAUSE_FACTOR).clamp(SCAN_PAUSE_MIN, SCAN_PAUSE_MAX);
         }
     }
 

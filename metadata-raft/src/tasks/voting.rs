@@ -77,7 +77,11 @@ impl Candidacy {
         {
             self.context.voting.state().followed = Some(leader);
         }
-        if self.has_caught_up().await { self.begin("it has all that was committed").await } else { false }
+        if self.has_caught_up().await {
+            self.begin("it has all that was committed").await
+        } else {
+            false
+        }
     }
 
     async fn begin(&self, why: &'static str) -> bool {
@@ -129,8 +133,10 @@ impl Candidacy {
     async fn committed(&self) -> Option<u64> {
         let leader = self.context.leadership.leader()?;
         let mut client = self.context.channels.raft(leader)?;
-        let answer =
-            timeout(CALL_TIMEOUT, catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})));
+        let answer = timeout(
+            CALL_TIMEOUT,
+            catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})),
+        );
         Some(answer.await.ok()?.ok()?.into_inner().applied_index)
     }
 

@@ -103,7 +103,8 @@ fn check_space_is_reclaimed<D: Disk>(disk: impl Fn() -> D) {
     let before = disk().segments().unwrap().len();
     let (kept, gone): (Vec<_>, Vec<_>) =
         (0..).zip(chunks.clone()).partition::<Vec<(u64, _)>, _>(|(at, _)| at % 5 == 0);
-    let [kept, gone] = [kept, gone].map(|batch| batch.into_iter().map(|it| it.1).collect::<Vec<_>>());
+    let [kept, gone] =
+        [kept, gone].map(|batch| batch.into_iter().map(|it| it.1).collect::<Vec<_>>());
     delete(&opened, &gone).unwrap();
     let leased: Vec<LogTime> = kept.iter().map(|chunk| keep_until(&opened, chunk)).collect();
     assert_eq!(opened.store.totals().bytes, 12 * 2000);

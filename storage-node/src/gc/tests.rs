@@ -50,7 +50,11 @@ fn release_needs_majority_and_uses_majority_time() {
         (1, vec![release(1, 5, &[3])], vec![]),
         (3, vec![], vec![]),
     ] {
-        assert_eq!(released_by_majority(members, &releases, &asked), expected, "{releases:?} of {members}");
+        assert_eq!(
+            released_by_majority(members, &releases, &asked),
+            expected,
+            "{releases:?} of {members}"
+        );
     }
 }
 
@@ -64,7 +68,9 @@ fn release_must_match_member_node_and_cluster() {
             signature: Bytes::copy_from_slice(signature.as_bytes()),
         }
     };
-    let check = |response: &wire::ReleaseChunksResponse| verify_release(response, &CLUSTER, NODE, &member(1));
+    let check = |response: &wire::ReleaseChunksResponse| {
+        verify_release(response, &CLUSTER, NODE, &member(1))
+    };
     let good = release(1, 5, &[1, 2]);
     assert_eq!(check(&signed(&good, 1, Domain::Release, &CLUSTER)), Some(good.clone()));
     let other_cluster = ClusterId::from_bytes([9; 32]);

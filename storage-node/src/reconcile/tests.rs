@@ -46,7 +46,8 @@ fn out_of_order_pages_are_rejected() {
         assert_eq!(page.is_some(), is_valid, "{rows:?} up to {end:?} after {after:?}");
     }
     let broken = Bytes::from_static(b"short");
-    let next_chunk = wire::ReadRowsResponse { next_chunk: broken.clone(), ..rows_response(&[], None) };
+    let next_chunk =
+        wire::ReadRowsResponse { next_chunk: broken.clone(), ..rows_response(&[], None) };
     assert_eq!(Page::parse(&next_chunk, None), None);
     let mut row = rows_response(&[1], None);
     row.rows[0].chunk_id = broken;

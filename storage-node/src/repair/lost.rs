@@ -44,7 +44,9 @@ impl Lost {
             range.filter(|(_, absent)| is_lost(absent)).map(|(chunk, _)| *chunk)
         };
         let mut reported: Vec<ChunkId> =
-            lost(self.last_reported.map_or(Bound::Unbounded, Bound::Excluded)).take(REPORTED_MAX).collect();
+            lost(self.last_reported.map_or(Bound::Unbounded, Bound::Excluded))
+                .take(REPORTED_MAX)
+                .collect();
         if reported.is_empty() {
             reported = lost(Bound::Unbounded).take(REPORTED_MAX).collect();
         }

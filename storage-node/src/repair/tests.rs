@@ -98,7 +98,8 @@ fn sources_are_current_then_previous_then_others() {
         }
         assert_eq!(others, BTreeSet::from([node(6), node(7), node(8)]));
         // If no holder is reachable, other nodes are tried at once.
-        let asked = |pass| choose_source(&layouts, node(1), &reachable_siblings(&[1, 6, 7]), &chunk, pass);
+        let asked =
+            |pass| choose_source(&layouts, node(1), &reachable_siblings(&[1, 6, 7]), &chunk, pass);
         assert_ne!(asked(0), asked(1));
         let siblings = reachable_siblings(&[1]);
         assert_eq!(choose_source(&layouts, node(1), &siblings, &chunk, 0), None);

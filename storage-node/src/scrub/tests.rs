@@ -47,7 +47,10 @@ fn pause_respects_schedule_and_rate_limit() {
         assert_eq!(pause, expected, "{position} after {elapsed:?}, {read} bytes {since:?} ago");
     }
     let stopped = Pace { pass: DAY, bytes_per_second: 0 };
-    assert!(stopped.pause(&shard(0), none, 1, none) >= second, "a zero rate must not divide by zero");
+    assert!(
+        stopped.pause(&shard(0), none, 1, none) >= second,
+        "a zero rate must not divide by zero"
+    );
 }
 
 /// Checks both limits over random shards and read times, on a simulated clock.
@@ -115,7 +118,8 @@ const ONE_A_SECOND: Pace = Pace { pass: Duration::ZERO, bytes_per_second: RECORD
 async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
     let metrics = Metrics::new("storage", [], []).unwrap();
     let meters = Meters::new(&metrics).unwrap();
-    let ([read, by_previous_name], position) = (meters.read.clone(), meters.position_percent.clone());
+    let ([read, by_previous_name], position) =
+        (meters.read.clone(), meters.position_percent.clone());
     let shutdown = Shutdown::new();
     let scrubber = Scrubber::new(store.clone(), ONE_A_SECOND, meters).unwrap();
     let task = tokio::spawn(scrubber.run(clock(), shutdown.child()));

@@ -298,8 +298,7 @@ async fn invalid_session_proof_is_rejected() {
     for (index, request) in requests.into_iter().enumerate() {
         let response = fixture.service.get_chunks(request).await;
         let is_expired = [2, 3].contains(&index);
-        let expected =
-            if is_expired { "SESSION_PROOF_EXPIRED" } else { "SESSION_PROOF_INVALID" };
+        let expected = if is_expired { "SESSION_PROOF_EXPIRED" } else { "SESSION_PROOF_INVALID" };
         assert_refused(response, Code::Unauthenticated, expected);
     }
     fixture.service.get_chunks(with_proof(message(), &proof())).await.unwrap();
@@ -327,7 +326,11 @@ async fn write_ticket_enforces_byte_allowance() {
     assert_refused(too_much, denied, "TICKET_BUDGET");
     // Rejected bytes are not charged.
     fixture.put(ticket.clone(), bytes(&[chunk(3, 400)])).await.unwrap();
-    assert_refused(fixture.put(ticket.clone(), bytes(&[chunk(4, 1)])).await, denied, "TICKET_BUDGET");
+    assert_refused(
+        fixture.put(ticket.clone(), bytes(&[chunk(4, 1)])).await,
+        denied,
+        "TICKET_BUDGET",
+    );
     fixture.renew(ticket, &[chunk(1, 600).id()]).await.unwrap();
     assert_eq!(fixture.opened.store.totals().bytes, 1000);
 }

@@ -41,16 +41,16 @@ use crate::callers::Callers;
 use crate::catch_up::CaughtUp;
 use crate::clock::LogClock;
 use crate::cluster::Cluster;
-use crate::reconcile::{Reconciler, Parts as ComparerParts, Schedule};
-use crate::repair::{RepairWorker, Gauges, Parts, as_ms};
 use crate::config::Config;
 use crate::history::History;
 use crate::index::Index;
 use crate::kit::{self, administrator};
 use crate::members::Members;
+use crate::reconcile::{Parts as ComparerParts, Reconciler, Schedule};
+use crate::repair::{Gauges, Parts, RepairWorker, as_ms};
 use crate::revocations::Revocations;
 use crate::run::ROLE;
-use crate::serve::{ServiceState, Service};
+use crate::serve::{Service, ServiceState};
 use crate::store::platter::{Fault, Platter};
 use crate::store::{Owner, Sizes, Store};
 
@@ -314,8 +314,10 @@ impl Nodes {
             members: Members::new(Arc::clone(&cluster), &self.tls),
         };
         STARTING.set(None);
-        let service =
-            Service(Arc::new(ServiceState::new(store.clone(), clock, cluster, sessions, id)), callers);
+        let service = Service(
+            Arc::new(ServiceState::new(store.clone(), clock, cluster, sessions, id)),
+            callers,
+        );
         let routes = Routes::new(
             ChunkServiceServer::new(service.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -10,7 +10,7 @@ use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
 use coffer_model::log::SystemOp;
 use coffer_model::order::{Decision, Order};
-use coffer_simulation::{Host, NetStats, Net, FaultRates, seeded_runtime};
+use coffer_simulation::{FaultRates, Host, Net, NetStats, seeded_runtime};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::BEGAN;

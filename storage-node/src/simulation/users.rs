@@ -73,7 +73,12 @@ pub(super) struct User {
 }
 
 impl User {
-    pub(super) fn new(number: usize, world: &Arc<World>, net: &Arc<Net>, numbers: SeededRng) -> Self {
+    pub(super) fn new(
+        number: usize,
+        world: &Arc<World>,
+        net: &Arc<Net>,
+        numbers: SeededRng,
+    ) -> Self {
         let key = |what: u8| Key::of(what + u8::try_from(number).unwrap());
         let (identity, session) = (key(0x60), key(0x70));
         let issued = LogTime::from_unix_ms(now());

@@ -309,7 +309,9 @@ impl MemberService for MemberServer {
         };
         let address = |report: NodeReport| wire::NodeAddress {
             node_id: Bytes::copy_from_slice(report.node.as_bytes()),
-            reachable: last_seen.get(&report.node).is_some_and(|at| at.elapsed() < UNREACHABLE_AFTER),
+            reachable: last_seen
+                .get(&report.node)
+                .is_some_and(|at| at.elapsed() < UNREACHABLE_AFTER),
             address: report.address,
         };
         let response = self.local(|tables, layouts| {
@@ -387,7 +389,8 @@ impl MemberService for MemberServer {
         let signature = Signature::from_bytes(message.signature[..].try_into().unwrap());
         let op = SystemOp::ShareProof { proof: message.proof.to_vec(), signature };
         self.world.propose(Command::System(op));
-        let is_known = self.world.with_state(|tables| query::proofs(tables).unwrap().contains(&proof));
+        let is_known =
+            self.world.with_state(|tables| query::proofs(tables).unwrap().contains(&proof));
         if is_known {
             return Ok(Response::new(wire::ProveShareResponse {}));
         }

@@ -46,7 +46,13 @@ impl<D: Disk> Store<D> {
                 stored_surplus.push(*chunk);
             }
         }
-        let updates = ChunkUpdates { missing: &absent, noticed_unix_ms, expected, surplus: &stored_surplus, cursor };
+        let updates = ChunkUpdates {
+            missing: &absent,
+            noticed_unix_ms,
+            expected,
+            surplus: &stored_surplus,
+            cursor,
+        };
         self.index().note(&updates)?;
         Ok(missing)
     }

@@ -188,7 +188,8 @@ pub(super) fn next_record<S: Segment>(
 ) -> Result<Option<u64>, StoreError> {
     let mut from = at + RECORD_ALIGNMENT as u64;
     while from + RECORD_HEADER_BYTES as u64 <= length {
-        let bytes = usize::try_from((length - from).min(SEARCH_BYTES as u64)).map_err(disk_error)?;
+        let bytes =
+            usize::try_from((length - from).min(SEARCH_BYTES as u64)).map_err(disk_error)?;
         let block = unless_damaged(segment.read(from, bytes))?;
         let Some(block) = block else {
             // Skip the unreadable block. Its chunks are found missing through the feed.

@@ -1,7 +1,7 @@
 //! Tests of the store, on real files and on a fault-injecting disk.
 
-mod files;
 mod deletion;
+mod files;
 pub(crate) mod platter;
 mod quarantine;
 mod recovery;
@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use super::recover::{ASIDE_PER_START_MAX, SEARCH_BYTES};
 use super::*;
 use crate::clock::HOLD_MS;
-use crate::disk::{SegmentDir, Segment};
+use crate::disk::{Segment, SegmentDir};
 use crate::history::Mark;
 use crate::index::IndexBatch;
 use crate::kit::{CLUSTER, Key, NODE, Opened, START, checked, chunk, ids, open, open_as, wait};

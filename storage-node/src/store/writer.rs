@@ -92,7 +92,10 @@ impl Job {
 }
 
 /// Collects queued jobs for one flush, up to `FLUSH_BYTES`. Stops at any other command and returns it.
-fn gather(first: Job, queue: &mut mpsc::Receiver<WriterCommand>) -> (Vec<Job>, Option<WriterCommand>) {
+fn gather(
+    first: Job,
+    queue: &mut mpsc::Receiver<WriterCommand>,
+) -> (Vec<Job>, Option<WriterCommand>) {
     let mut jobs = vec![first];
     let mut bytes = 0;
     while bytes < FLUSH_BYTES {
@@ -449,7 +452,9 @@ impl<D: Disk> Writer<D> {
                     return Err(FlushError::Refused(StoreError::CapacityFull));
                 }
                 if self.is_lent && job.origin == WriteOrigin::Callers {
-                    return Err(FlushError::Refused(self.shared.report_shortage(Shortage::DiskSpace)));
+                    return Err(FlushError::Refused(
+                        self.shared.report_shortage(Shortage::DiskSpace),
+                    ));
                 }
                 // The quarantined copy may have a longer lease.
                 let keep_until = existing.map_or(keep_until, |it| it.keep_until.max(keep_until));

@@ -91,9 +91,7 @@ pub enum Failure {
     /// Every write fails with `EIO`.
     Write,
     /// Every write and sync is delayed.
-    Slow {
-        delay_ms: u64,
-    },
+    Slow { delay_ms: u64 },
 }
 
 impl Failure {

@@ -225,7 +225,8 @@ impl Cluster {
     pub fn processes(&self) -> Result<Vec<String>> {
         let text = fs::read(self.cluster_dir().join("cluster.json"))?;
         let cluster_json: Value = serde_json::from_slice(&text)?;
-        let processes = cluster_json["processes"].as_array().context("cluster.json lists processes")?;
+        let processes =
+            cluster_json["processes"].as_array().context("cluster.json lists processes")?;
         Ok(processes.iter().filter_map(|it| it["name"].as_str().map(str::to_owned)).collect())
     }
 
@@ -233,7 +234,8 @@ impl Cluster {
     pub fn members(&self) -> Result<Vec<String>> {
         let text = fs::read(self.cluster_dir().join("cluster.json"))?;
         let cluster_json: Value = serde_json::from_slice(&text)?;
-        let processes = cluster_json["processes"].as_array().context("cluster.json lists processes")?;
+        let processes =
+            cluster_json["processes"].as_array().context("cluster.json lists processes")?;
         // IDs are fixed-length hexadecimal, so they sort correctly as text.
         let text =
             |process: &Value, key: &str| process[key].as_str().unwrap_or_default().to_owned();
@@ -315,7 +317,8 @@ impl Cluster {
 
     /// Waits for a process that the test started to exit.
     pub fn wait_process(&self, name: &str) -> Result<ExitStatus> {
-        let mut child = self.children().remove(name).context("the test did not start this process")?;
+        let mut child =
+            self.children().remove(name).context("the test did not start this process")?;
         let status = wait_for(&format!("{name} to end"), || Ok(child.try_wait()?));
         status.inspect_err(|_| drop(child.kill()))
     }
@@ -338,7 +341,8 @@ impl Cluster {
 
     /// Sends SIGKILL to a process that the test started, and reaps it.
     pub fn kill_child(&self, name: &str) -> Result<()> {
-        let mut child = self.children().remove(name).context("the test did not start this process")?;
+        let mut child =
+            self.children().remove(name).context("the test did not start this process")?;
         child.kill()?;
         child.wait()?;
         Ok(())
@@ -522,9 +526,10 @@ impl Cluster {
             else {
                 return Ok(None);
             };
-            let is_healthy = members.iter().all(|it| it["reachable"] == true && it["voter"] == true)
-                && members.iter().any(|it| it["leader"] == true)
-                && nodes.iter().all(|it| it["reachable"] == true && it["missing_chunks"] == 0);
+            let is_healthy =
+                members.iter().all(|it| it["reachable"] == true && it["voter"] == true)
+                    && members.iter().any(|it| it["leader"] == true)
+                    && nodes.iter().all(|it| it["reachable"] == true && it["missing_chunks"] == 0);
             Ok(is_healthy.then_some(()))
         })
     }
@@ -537,7 +542,8 @@ impl Cluster {
         let id = leader.and_then(|member| member["id"].as_str()).context("there is no leader")?;
         let cluster_json: Value =
             serde_json::from_slice(&fs::read(self.cluster_dir().join("cluster.json"))?)?;
-        let processes = cluster_json["processes"].as_array().context("cluster.json lists processes")?;
+        let processes =
+            cluster_json["processes"].as_array().context("cluster.json lists processes")?;
         let process = processes.iter().find(|process| process["id"] == id);
         let name = process.and_then(|process| process["name"].as_str());
         Ok(name.context("the leader is one of our processes")?.to_owned())

@@ -58,9 +58,7 @@ pub enum Broken {
     /// No order of the operations explains the observations.
     NoOrder(Event),
     /// The search exceeded its state limit.
-    Undecided {
-        entry: String,
-    },
+    Undecided { entry: String },
 }
 
 impl fmt::Display for Broken {
@@ -137,9 +135,7 @@ fn step(current: Option<u64>, act: Act) -> Option<Option<u64>> {
     match act {
         Act::Write(value) => Some(Some(value)),
         Act::Remove { existed: None } => Some(None),
-        Act::Remove { existed: Some(existed) } => {
-            (existed == current.is_some()).then_some(None)
-        }
+        Act::Remove { existed: Some(existed) } => (existed == current.is_some()).then_some(None),
         Act::Read(seen) => (seen == current).then_some(current),
         Act::WrongBytes => None,
     }

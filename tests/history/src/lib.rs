@@ -60,20 +60,14 @@ pub enum Action {
         version: Option<u64>,
     },
     /// Read a version and its value.
-    Read {
-        value: u64,
-        version: u64,
-    },
+    Read { value: u64, version: u64 },
 }
 
 /// A consistency violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
     /// One version was seen with two values.
-    TwoValues {
-        register: usize,
-        version: u64,
-    },
+    TwoValues { register: usize, version: u64 },
     /// A read returned a value that had not been written.
     OutOfThinAir(Operation),
     /// A write was acknowledged with a version no later than one that existed before it began.

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 mod net;
 mod scheduling;
 
-pub use net::{Host, Link, NetStats, Net, FaultRates};
+pub use net::{FaultRates, Host, Link, Net, NetStats};
 pub use scheduling::seeded_runtime;
 
 /// Parses a numeric environment variable.

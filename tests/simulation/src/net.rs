@@ -222,7 +222,12 @@ impl Net {
     }
 
     /// Draws from the generator of one directed link.
-    fn draw<T>(&self, from: Host, to: Host, draw: impl FnOnce(&mut SeededRng, &FaultRates) -> T) -> T {
+    fn draw<T>(
+        &self,
+        from: Host,
+        to: Host,
+        draw: impl FnOnce(&mut SeededRng, &FaultRates) -> T,
+    ) -> T {
         let State { seed, links, rates, .. } = &mut *self.state();
         let place = |host| match host {
             Host::Member(n) => n as u64,
@@ -382,12 +387,16 @@ impl FaultyService {
         } else {
             let Ok(bytes) = collect_body(body).await else { return };
             if let Some(later) = net.duplicate_delay(*from, *to) {
-                let duplicate = Request::from_parts(parts.clone(), Body::new(Once(Some(bytes.clone()))));
+                let duplicate =
+                    Request::from_parts(parts.clone(), Body::new(Once(Some(bytes.clone()))));
                 let (line, served) = (self.line.clone(), self.served.clone());
                 let duplicate_path = path.clone();
                 tokio::spawn(async move {
                     pause(later).await;
-                    if matches!(line.net.carry(line.from, line.to, &duplicate_path).await, Delivery::Arrives) {
+                    if matches!(
+                        line.net.carry(line.from, line.to, &duplicate_path).await,
+                        Delivery::Arrives
+                    ) {
                         let _ = handle(served, duplicate).await;
                     }
                 });

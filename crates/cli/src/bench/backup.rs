@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use coffer_backup::{Cluster, Destination, Job, Options, ROLE};
-use coffer_client::{PutOptions, Session, NoProgress};
+use coffer_client::{NoProgress, PutOptions, Session};
 use coffer_crypto::backup::BackupKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::observe::metrics::Metrics;

@@ -172,7 +172,13 @@ pub(super) async fn measure(
         client.await.context("a client task failed")??;
     }
     let counters = log.counters();
-    Ok(Measured { clients: args.clients, samples, done: counters.done, failed: counters.failed, baseline })
+    Ok(Measured {
+        clients: args.clients,
+        samples,
+        done: counters.done,
+        failed: counters.failed,
+        baseline,
+    })
 }
 
 /// Alternates writes and reads until stopped.
@@ -206,7 +212,8 @@ async fn leader(session: &Session, cluster: &TempCluster) -> Result<String> {
             let id = status.ok().and_then(|status| {
                 status.members.into_iter().find(|member| member.leader).map(|member| member.id)
             });
-            let leader_process = cluster.spec.processes.iter().find(|it| Some(&it.id) == id.as_ref());
+            let leader_process =
+                cluster.spec.processes.iter().find(|it| Some(&it.id) == id.as_ref());
             if let Some(process) = leader_process {
                 return process.name.clone();
             }
@@ -238,7 +245,8 @@ impl Measured {
             .map(|event| {
                 let stalls = self.stalls(event);
                 let (median, longest) = (quantile(&stalls, 0.5), quantile(&stalls, 1.0));
-                let summary = json!({ "stalls_s": stalls, "median_s": median, "longest_s": longest });
+                let summary =
+                    json!({ "stalls_s": stalls, "median_s": median, "longest_s": longest });
                 (event.name().to_owned(), summary)
             })
             .collect();

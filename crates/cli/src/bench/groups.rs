@@ -98,7 +98,11 @@ pub(super) async fn measure(
     })
 }
 
-async fn read_on_new_machine(user: &User, cluster: &TempCluster, group: &UserName) -> Result<Reads> {
+async fn read_on_new_machine(
+    user: &User,
+    cluster: &TempCluster,
+    group: &UserName,
+) -> Result<Reads> {
     let runtime = TempDir::new_in("/dev/shm").context("cannot create a session directory")?;
     let run = async |state: &TempDir, args: [&str; 2]| {
         let output = Command::new(std::env::current_exe()?)

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::{Moment, PutOptions, Session, RollbackMode, NoProgress};
+use coffer_client::{Moment, NoProgress, PutOptions, RollbackMode, Session};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -151,7 +151,8 @@ async fn save(session: &Session, args: HistoryArgs) -> Result<()> {
             let temporary = path(&format!("/bench/saved/.{editor}.tmp"))?;
             let mut save = editor;
             while save < args.saves {
-                let number = editor + save / CONCURRENCY * CONCURRENCY % (args.names / CONCURRENCY * CONCURRENCY);
+                let number = editor
+                    + save / CONCURRENCY * CONCURRENCY % (args.names / CONCURRENCY * CONCURRENCY);
                 session.put_bytes(b"saved", &temporary, &PutOptions::standard()).await?;
                 session.rename(&temporary, &path(&format!("/bench/saved/{number}"))?).await?;
                 save += CONCURRENCY;

@@ -56,9 +56,13 @@ mod tests {
         let pattern: Arc<[u8]> = vec![7; PATTERN_BYTES].into();
         let length = PATTERN_BYTES * 2 + 5;
         let mut bytes = Vec::new();
-        Noise::new(&pattern, 1, length).read_to_end(&mut bytes).expect("reading from memory cannot fail");
+        Noise::new(&pattern, 1, length)
+            .read_to_end(&mut bytes)
+            .expect("reading from memory cannot fail");
         assert_eq!(bytes.len(), length);
-        Noise::new(&pattern, 2, MIB).read_to_end(&mut bytes).expect("reading from memory cannot fail");
+        Noise::new(&pattern, 2, MIB)
+            .read_to_end(&mut bytes)
+            .expect("reading from memory cannot fail");
         let mut slots: Vec<&[u8]> = bytes.chunks(MIB).collect();
         let count = slots.len();
         slots.sort_unstable();

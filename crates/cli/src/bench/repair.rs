@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::{PutOptions, Session, NoProgress};
+use coffer_client::{NoProgress, PutOptions, Session};
 use coffer_proto::v1::NodeStatus;
 use parking_lot::Mutex;
 use rustix::process::Signal;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use coffer_client::{AccountOptions, PutOptions, Session, NoProgress};
+use coffer_client::{AccountOptions, NoProgress, PutOptions, Session};
 use coffer_model::name::UserName;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::{GetOptions, PutOptions, PutTreeOptions, Session, NoProgress, SyncOptions};
+use coffer_client::{GetOptions, NoProgress, PutOptions, PutTreeOptions, Session, SyncOptions};
 use coffer_model::name::RemotePath;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -290,7 +290,8 @@ impl Workloads<'_> {
         self.measure(&Metric::files("tree_put"), f64::from(count), put).await?;
         let get = async {
             let options = GetOptions::standard();
-            let report = session.get_tree(&remote, &downloaded, &options, Arc::new(NoProgress)).await?;
+            let report =
+                session.get_tree(&remote, &downloaded, &options, Arc::new(NoProgress)).await?;
             ensure!(report.failed == 0, "{} files failed", report.failed);
             Ok(Vec::new())
         };

@@ -10,11 +10,11 @@ pub(crate) mod join;
 mod members;
 mod nodes;
 mod orders;
+mod review;
 #[cfg(feature = "server")]
 pub(crate) mod secrets;
 pub(crate) mod smoke_test;
 pub(crate) mod users;
-mod review;
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};

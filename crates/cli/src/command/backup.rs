@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use coffer_backup::{Cluster, BackupStats, Destination, Job, Options, ROLE};
+use coffer_backup::{BackupStats, Cluster, Destination, Job, Options, ROLE};
 use coffer_client::ClientError;
 use coffer_service::config::units;
 use coffer_service::observe::metrics::Metrics;

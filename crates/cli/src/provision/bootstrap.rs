@@ -129,9 +129,7 @@ pub(crate) fn create_server(dir: &Path, role: Role) -> Result<NewServer> {
     // Never reuse a name: a removed server's directory may still exist.
     let name = (1u32..)
         .map(|number| format!("{stem}-{number}"))
-        .find(|name| {
-            spec.processes.iter().all(|it| it.name != *name) && !dir.join(name).exists()
-        })
+        .find(|name| spec.processes.iter().all(|it| it.name != *name) && !dir.join(name).exists())
         .context("too many servers")?;
     let (id, key) = match role {
         Role::Metadata => {
@@ -167,7 +165,11 @@ pub(crate) fn token_file(dir: &Path) -> PathBuf {
 
 /// Updates the server list to match `descriptor`, so that `coffer dev` starts the added servers and stops the removed
 /// ones.
-pub(crate) fn sync_dev_cluster(dir: &Path, descriptor: &Descriptor, successors: &[Vec<u8>]) -> Result<()> {
+pub(crate) fn sync_dev_cluster(
+    dir: &Path,
+    descriptor: &Descriptor,
+    successors: &[Vec<u8>],
+) -> Result<()> {
     // New servers need the whole descriptor chain.
     write_atomically(&successors_file(dir), &encode(&successors.to_vec()), PRIVATE_FILE)?;
     let is_listed = |process: &Process| match process.role {

@@ -28,7 +28,7 @@ use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use serde_json::json;
 
 use crate::provision::bootstrap::{
-    CLUSTER_FILE, Bootstrapper, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,
+    Bootstrapper, CLUSTER_FILE, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,
     descriptor_file,
 };
 use crate::provision::machines::folder::{MachineSetup, port_of, volume};
@@ -242,7 +242,11 @@ fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
         create_private_dir(&home)?;
         if number < members {
             let (id, key) = init_member(&volume(&home, Role::Metadata))?;
-            initial_members.push(Member { id, key, address: machine.host_port(port_of(Role::Metadata, port)) });
+            initial_members.push(Member {
+                id,
+                key,
+                address: machine.host_port(port_of(Role::Metadata, port)),
+            });
         }
         let (id, key) = init_node(&volume(&home, Role::Storage))?;
         nodes.push(StorageNode { id, key, zone: machine.name.clone(), weight: 1 });
@@ -321,7 +325,8 @@ fn check(args: &FoundArgs) -> Result<()> {
 
 fn next_steps(args: &FoundArgs, record: &Record) -> String {
     let (dir, cluster) = (args.dir.display(), &record.cluster);
-    let member_machines: Vec<_> = args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
+    let member_machines: Vec<_> =
+        args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
     let mut text = format!(
         "cluster {cluster}\n\n\
          Copy {dir}/<machine> to each machine, then delete the local copy: copying it again would overwrite the \

@@ -184,11 +184,8 @@ impl TempCluster {
     pub(crate) async fn start(dir: &Path) -> Result<Self> {
         let gateway = SocketAddr::from(([127, 0, 0, 1], 0));
         let spec = load_or_bootstrap(dir, Size { members: 3, nodes: 3, gateway })?;
-        let starter = Starter {
-            kind: Kind::processes()?,
-            dir: dir.to_owned(),
-            logging: LogArgs::from_env(),
-        };
+        let starter =
+            Starter { kind: Kind::processes()?, dir: dir.to_owned(), logging: LogArgs::from_env() };
         let mut running = start_all(&starter, &spec).await?;
         if let Err(error) = wait_until_ready(dir, &spec, &mut running).await {
             stop_all(running).await;
@@ -282,7 +279,8 @@ async fn wait_until_ready(
     let wanted = spec.processes.iter().filter(|it| it.role == Role::Storage).count();
     loop {
         for running in running.iter_mut() {
-            let Ok(exit_status) = tokio::time::timeout(Duration::ZERO, running.ended()).await else {
+            let Ok(exit_status) = tokio::time::timeout(Duration::ZERO, running.ended()).await
+            else {
                 continue;
             };
             let name = &running.process.name;
@@ -298,7 +296,10 @@ async fn wait_until_ready(
                 let status = answer.into_inner();
                 let reachable = status.nodes.iter().filter(|node| node.reachable).count();
                 let has_leader = status.members.iter().any(|member| member.leader);
-                if has_leader && reachable == wanted && is_ready(channel.clone()).await.unwrap_or(false) {
+                if has_leader
+                    && reachable == wanted
+                    && is_ready(channel.clone()).await.unwrap_or(false)
+                {
                     return Ok(started.elapsed());
                 }
                 format!("{reachable} of {wanted} storage nodes have reported")

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use coffer_client::{
-    ClientError, EntryInfo, DepartureKind, Note, RansomwareWarning, Stat, FailureKind, Traffic, VersionInfo,
-    RouteStats,
+    ClientError, DepartureKind, EntryInfo, FailureKind, Note, RansomwareWarning, RouteStats, Stat,
+    Traffic, VersionInfo,
 };
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;

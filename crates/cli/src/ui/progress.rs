@@ -89,7 +89,8 @@ impl Progress {
     }
 
     fn sources(&self) -> String {
-        let routes = self.session.as_ref().map(Session::ways).filter(|routes| routes.peers.bytes > 0);
+        let routes =
+            self.session.as_ref().map(Session::ways).filter(|routes| routes.peers.bytes > 0);
         let Some(routes) = routes else { return String::new() };
         let [peers, servers] =
             [routes.peers.bytes, routes.direct.bytes + routes.gateway.bytes].map(output::size_text);

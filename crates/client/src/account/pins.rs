@@ -26,7 +26,8 @@ impl Engine {
         let (cluster, user) = (self.pinned.cluster, &account.user.leaf);
         let Some(dir) = self.state_dir.of_user(&cluster, name) else { return Ok(()) };
         let own = (name, user.principal, user.identity);
-        let people = KnownIdentities::load(Some(dir.join("people")), own, &account.opened.keyring.pins)?;
+        let people =
+            KnownIdentities::load(Some(dir.join("people")), own, &account.opened.keyring.pins)?;
         let pins = merge_pins(&account.opened.keyring.pins, people.pins(), name);
         let needs_mark = !account.sealed.requires_signed_answers()
             && self.signed_answers_mark(name).await?.is_some();

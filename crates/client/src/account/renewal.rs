@@ -2,7 +2,7 @@
 
 use coffer_crypto::hpke::{HpkeSecret, VaultKeyContext, open_vault_key, seal_vault_key};
 use coffer_crypto::keyring::{
-    PREVIOUS_MAX, Keyring, KeyringKey, KeyringOwner, RecoveryCode, SealedKeyring,
+    Keyring, KeyringKey, KeyringOwner, PREVIOUS_MAX, RecoveryCode, SealedKeyring,
 };
 use coffer_crypto::session::SessionSecrets;
 use coffer_crypto::sign::SessionKey;
@@ -106,7 +106,9 @@ impl Engine {
         let secrets = SessionSecrets { key: session, hpke, pins: Vec::new(), previous: Vec::new() };
         let session_owner = SessionOwner { name, principal, home, identity };
         let identities = opened.keyring.previous.iter().map(|keys| keys.identity).collect();
-        let state = self.session_state_with_identities(session_owner, certificate, secrets, identities).await?;
+        let state = self
+            .session_state_with_identities(session_owner, certificate, secrets, identities)
+            .await?;
         let keys = NewKeys::generate(&state, &opened.keyring)?;
         let owner = KeyringOwner { cluster: self.pinned.cluster, principal };
         let (key, recovery_code) = (KeyringKey::generate(), RecoveryCode::generate());
@@ -119,7 +121,8 @@ impl Engine {
         let sealed = SealedKeyring::seal(&owner, epoch, &key, &keys.keyring, wraps)?.encode();
         let (_, op) = keys.record(&state, (&user.leaf, user.hash), sealed, login_record);
         let signer = (name, principal, &opened.keyring.identity);
-        let outcome = self.submit_as(signer, &clock, &[op], Some(CheckPolicy::Confirmation)).await?;
+        let outcome =
+            self.submit_as(signer, &clock, &[op], Some(CheckPolicy::Confirmation)).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
         Ok(Registered { recovery_code })
     }

@@ -12,7 +12,7 @@ use coffer_model::name::UserName;
 
 use super::Engine;
 use crate::metadata::commit::{OpOutcome, PlannedOp, Signing, submit};
-use crate::metadata::verify::{CosignedCheckpoint, Members, CheckPolicy};
+use crate::metadata::verify::{CheckPolicy, CosignedCheckpoint, Members};
 use crate::types::clock::LogClock;
 use crate::types::error::ClientError;
 use crate::util::boxed;

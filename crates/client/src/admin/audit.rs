@@ -154,7 +154,10 @@ impl Session {
     /// The audit events that the user may see: their own, those about their name, and a reduced view of others' actions
     /// in their home.
     #[boxed]
-    pub async fn audit_events(&self, query: EventQuery) -> Result<AuditEvents<'_>, ClientError> {
+    pub async fn audit_events<'a>(
+        &'a self,
+        query: EventQuery,
+    ) -> Result<AuditEvents<'a>, ClientError> {
         let connection = self.connection();
         AuditEvents::begin(&*connection.transport, Requester::User(connection), query).await
     }
@@ -202,8 +205,18 @@ impl<'a> AuditEvents<'a> {
                 last_digest: String::new(),
             });
         }
-        let (recent_order, recent_keys, keeps_duplicates) = (VecDeque::new(), BTreeSet::new(), false);
-        Ok(Self { transport, requester, members, query, silent: unreachable, keeps_duplicates, recent_order, recent_keys })
+        let (recent_order, recent_keys, keeps_duplicates) =
+            (VecDeque::new(), BTreeSet::new(), false);
+        Ok(Self {
+            transport,
+            requester,
+            members,
+            query,
+            silent: unreachable,
+            keeps_duplicates,
+            recent_order,
+            recent_keys,
+        })
     }
 
     /// Returns events as stored, including duplicates, for a [`LogCheck`].
@@ -227,7 +240,9 @@ impl<'a> AuditEvents<'a> {
         let cursors = self.members.iter().filter_map(|cursor| match cursor.events.is_empty() {
             true if cursor.is_exhausted => None,
             true => Some(format!("{}:{}:", cursor.member, cursor.token)),
-            false => Some(format!("{}:{}:{}", cursor.member, cursor.fetched_with, cursor.last_digest)),
+            false => {
+                Some(format!("{}:{}:{}", cursor.member, cursor.fetched_with, cursor.last_digest))
+            }
         });
         Some(cursors.collect::<Vec<_>>().join(";")).filter(|position| !position.is_empty())
     }
@@ -310,14 +325,16 @@ impl<'a> AuditEvents<'a> {
         match response.map_err(|error| ClientError::of_status(&error)) {
             Ok(response) => {
                 cursor.is_exhausted = response.next_page_token.is_empty();
-                cursor.fetched_with = std::mem::replace(&mut cursor.token, response.next_page_token);
+                cursor.fetched_with =
+                    std::mem::replace(&mut cursor.token, response.next_page_token);
                 // Skip lines that cannot be parsed.
                 let lines = response.events.into_iter();
                 cursor.events = lines
                     .filter_map(|it| AuditEvent::parse(it, &response.names, &response.member))
                     .collect();
                 if !cursor.last_digest.is_empty() {
-                    let taken = cursor.events.iter().position(|event| event.digest() == cursor.last_digest);
+                    let taken =
+                        cursor.events.iter().position(|event| event.digest() == cursor.last_digest);
                     cursor.events.drain(..taken.map_or(0, |index| index + 1));
                 }
                 if cursor.events.is_empty() {

@@ -68,7 +68,8 @@ impl Session {
         if let Some((log, user_dir)) =
             connection.members.changes.as_ref().zip(connection.members.user_dir())
         {
-            let previous: Vec<LocalKey> = connection.previous_hpke.iter().map(LocalKey::of).collect();
+            let previous: Vec<LocalKey> =
+                connection.previous_hpke.iter().map(LocalKey::of).collect();
             for (dir, common) in timeline::earlier(user_dir, &recoveries).into_iter().rev() {
                 let recorded = log.read(&dir, &previous)?;
                 let reaches_back =

@@ -190,11 +190,15 @@ impl PeerPool {
             Some(PeerConnection::Failed(at)) if at.elapsed() < FAILED_PEER_BACKOFF => return None,
             _ => {}
         }
-        let gateway_is_local = self.connection.transport.peers().is_some_and(|peers| peers.is_on_loopback());
+        let gateway_is_local =
+            self.connection.transport.peers().is_some_and(|peers| peers.is_on_loopback());
         let addresses = source.addresses.iter().take(coffer_proto::ADDRESSES_PER_PEER);
         let addresses = addresses.filter_map(|address| address.parse().ok());
-        let addresses: Vec<SocketAddr> =
-            addresses.filter(|it| is_allowed_peer_address(*it, gateway_is_local) && self.admit_connection_attempt()).collect();
+        let addresses: Vec<SocketAddr> = addresses
+            .filter(|it| {
+                is_allowed_peer_address(*it, gateway_is_local) && self.admit_connection_attempt()
+            })
+            .collect();
         let certificate = CertificateDer::from(source.certificate.to_vec());
         let tls = Arc::new(client_config_without_certificate(&[certificate]).ok()?);
         let connecting = addresses.into_iter().map(|address| {
@@ -212,7 +216,9 @@ impl PeerPool {
         let reached = if connecting.is_empty() { None } else { select_ok(connecting).await.ok() };
         let peer = reached
             .map(|(channel, _)| Peer { channel, calls: Arc::new(Semaphore::new(CALLS_PER_PEER)) });
-        let link = peer.clone().map_or_else(|| PeerConnection::Failed(Instant::now()), PeerConnection::Open);
+        let link = peer
+            .clone()
+            .map_or_else(|| PeerConnection::Failed(Instant::now()), PeerConnection::Open);
         self.links.lock().insert(id, link);
         peer
     }
@@ -251,7 +257,9 @@ mod tests {
             ("169.254.169.254:7427", false, false),
             ("[2001:db8::1]:7427", false, false),
         ] {
-            let allowed = [false, true].map(|with_local_gateway| is_allowed_peer_address(address.parse().unwrap(), with_local_gateway));
+            let allowed = [false, true].map(|with_local_gateway| {
+                is_allowed_peer_address(address.parse().unwrap(), with_local_gateway)
+            });
             assert_eq!(allowed, [with_remote_gateway, with_local_gateway], "{address}");
         }
     }

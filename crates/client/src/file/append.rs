@@ -18,7 +18,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::op::{Base, Rejection};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::file::edit::{PreparedVersion, EditPlan, too_many_slots};
+use crate::file::edit::{EditPlan, PreparedVersion, too_many_slots};
 use crate::file::reader::Content;
 use crate::metadata::commit::SLOT_CHANGE_BYTES;
 use crate::types::clock::now_ns;
@@ -166,13 +166,15 @@ impl Session {
         let edge = old_length / class.bytes();
         if edge < offset / class.bytes() && !old_length.is_multiple_of(class.bytes()) {
             let plan = EditPlan { old_length, length: offset, offset, bytes: &[] };
-            let (slot, entry, until) = self.edit_slot(content, &plan, &encryptor, edge, counters).await?;
+            let (slot, entry, until) =
+                self.edit_slot(content, &plan, &encryptor, edge, counters).await?;
             changes.push((slot, entry));
             lease.add(self.connection().clock.now(), until);
         }
         let parts = stream::try_unfold(incoming, move |mut incoming| async move {
             let (at, slot) = (incoming.at, incoming.at / class.bytes());
-            let slot_remaining = usize::try_from((slot + 1) * class.bytes() - at).unwrap_or(usize::MAX);
+            let slot_remaining =
+                usize::try_from((slot + 1) * class.bytes() - at).unwrap_or(usize::MAX);
             let bytes = incoming.next(slot_remaining).await?;
             Ok::<_, ClientError>((!bytes.is_empty()).then_some(((slot, at, bytes), incoming)))
         });

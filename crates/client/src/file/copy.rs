@@ -20,7 +20,7 @@ use crate::namespace::resolve::want_small_file;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions};
-use crate::types::progress::{Progress, NoProgress};
+use crate::types::progress::{NoProgress, Progress};
 use crate::util::boxed;
 
 /// Entries listed per page. The small files of a page are copied concurrently.
@@ -297,8 +297,7 @@ impl CopyJob<'_> {
             if let Some(source) = found.directory().cloned() {
                 let existing = current.as_ref().map(|it| directory_of(it, &to)).transpose()?;
                 let attributes = (stat.mode, stat.mtime_ns);
-                let target =
-                    self.enter(&source, attributes, &to, existing, &parent.target).await?;
+                let target = self.enter(&source, attributes, &to, existing, &parent.target).await?;
                 directories.push(Pending { from, source, to, target });
                 continue;
             }

@@ -14,7 +14,7 @@ use futures_util::stream::{StreamExt, TryStreamExt};
 
 use crate::file::reader::{Content, FileReader, SLOTS_AHEAD};
 use crate::file::upload::blocking;
-use crate::local::arrival::{StagedEntry, Destination};
+use crate::local::arrival::{Destination, StagedEntry};
 use crate::local::dir::LocalDir;
 use crate::local::pairing::spelling_in;
 use crate::local::unfinished::{PartialDownload, remove_expired_downloads};
@@ -158,7 +158,9 @@ impl Session {
         let class = content.head.class.bytes();
         let (source, target) = (&content, &file);
         let jobs = match &content.sources {
-            Some(sources) => self.jobs_for_peer_download(Arc::clone(&content), Arc::clone(sources)).boxed(),
+            Some(sources) => {
+                self.jobs_for_peer_download(Arc::clone(&content), Arc::clone(sources)).boxed()
+            }
             None => self.jobs(Arc::clone(&content), 0, slots).boxed(),
         };
         let fetched = jobs
@@ -237,13 +239,14 @@ impl Session {
             }
         };
         require_file(&found, &what)?;
-        let content = self.version_of(&found, inode_version, &what).await.map_err(|error| match error {
-            // Report the version number that was requested, not the file's own numbering.
-            ClientError::NotFound { .. } => {
-                ClientError::not_found(format!("version {version} of {path}"))
-            }
-            error => error,
-        });
+        let content =
+            self.version_of(&found, inode_version, &what).await.map_err(|error| match error {
+                // Report the version number that was requested, not the file's own numbering.
+                ClientError::NotFound { .. } => {
+                    ClientError::not_found(format!("version {version} of {path}"))
+                }
+                error => error,
+            });
         Ok((found, content?))
     }
 }
@@ -280,7 +283,10 @@ fn require_file(found: &Found, path: &str) -> Result<(), ClientError> {
 
 /// Counts the user as a downloader of the publication that contains `path`, if any. Only failed verification is an error: a
 /// download must not fail over a counter.
-pub(crate) async fn count_download(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+pub(crate) async fn count_download(
+    session: &Session,
+    path: &RemotePath,
+) -> Result<(), ClientError> {
     let is_publication =
         |path: &RemotePath| matches!(path.names(), [first, _] if first.as_str() == PUBLIC);
     let publication = path.prefixes().find(is_publication);

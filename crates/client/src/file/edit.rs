@@ -33,7 +33,7 @@ use crate::session::Session;
 use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::{PutOptions, WriteOptions};
-use crate::types::progress::{Report, NoProgress, TransferCounters};
+use crate::types::progress::{NoProgress, Report, TransferCounters};
 use crate::util::boxed;
 
 /// Slots read, encrypted and stored concurrently.
@@ -43,10 +43,17 @@ const SLOTS_IN_FLIGHT: usize = 64;
 #[derive(Clone, Copy)]
 enum Edit<'a> {
     /// Writes at an offset, extending the file if needed.
-    Write { offset: u64, bytes: &'a [u8] },
-    Append { bytes: &'a [u8] },
+    Write {
+        offset: u64,
+        bytes: &'a [u8],
+    },
+    Append {
+        bytes: &'a [u8],
+    },
     /// Truncates the file, or extends it with zeros.
-    Resize { length: u64 },
+    Resize {
+        length: u64,
+    },
 }
 
 /// An edit resolved against the file's length: the new length, and the bytes to write at `offset`.
@@ -247,7 +254,11 @@ impl Session {
         if plan.length <= u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX) {
             let old = self.first_bytes(content, plan.old_length.min(plan.length)).await?;
             let inline = plan.content(0, class.bytes(), &old);
-            return Ok(PreparedVersion { length: plan.length, inline: Some(inline), ..PreparedVersion::empty() });
+            return Ok(PreparedVersion {
+                length: plan.length,
+                inline: Some(inline),
+                ..PreparedVersion::empty()
+            });
         }
         let slots = plan.slots(class.bytes());
         if slots.len() > CHANGES_MAX {
@@ -306,7 +317,9 @@ impl Session {
         };
         let permit = self.chunks().reserve_upload(class).await?;
         let (bytes, worker_encryptor) = (plan.content(slot, class, &old), Arc::clone(encryptor));
-        let Some((chunk, entry)) = self.compute(move || worker_encryptor.slot(slot, bytes)).await?? else {
+        let Some((chunk, entry)) =
+            self.compute(move || worker_encryptor.slot(slot, bytes)).await??
+        else {
             counters.hole();
             return Ok((slot, Slot::Hole, None));
         };

@@ -22,14 +22,22 @@ const PROBE_BYTES: u64 = 64 << 10;
 #[derive(Clone)]
 pub(crate) enum Source {
     /// A regular file, with its length and mtime when it was opened.
-    File { file: Arc<File>, path: PathBuf, length: u64, mtime_ns: i64 },
+    File {
+        file: Arc<File>,
+        path: PathBuf,
+        length: u64,
+        mtime_ns: i64,
+    },
     Memory(Arc<[u8]>),
     /// A version of a remote file, and its length.
     Remote(Arc<tokio::sync::Mutex<Remote>>, u64),
     /// An async stream of buffers.
     Pieces(Arc<tokio::sync::Mutex<Pieces>>),
     /// A blocking reader.
-    Stream { reader: Arc<Mutex<Box<dyn Read + Send>>>, path: PathBuf },
+    Stream {
+        reader: Arc<Mutex<Box<dyn Read + Send>>>,
+        path: PathBuf,
+    },
 }
 
 /// A remote file with a read-ahead buffer.
@@ -166,7 +174,11 @@ impl Source {
 
     /// Reads up to `count` bytes at `offset`, fewer only at the end. Streams and remote files must be read
     /// sequentially.
-    pub(crate) async fn read_at_offset(&self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
+    pub(crate) async fn read_at_offset(
+        &self,
+        offset: u64,
+        count: usize,
+    ) -> Result<Vec<u8>, ClientError> {
         if let Self::Remote(remote, _) = self {
             return remote.lock().await.read(count).await;
         }

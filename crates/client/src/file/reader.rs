@@ -474,7 +474,11 @@ impl Session {
 }
 
 /// Checks a decrypted slot's length and strips its padding. Only the last slot may be partial or padded.
-fn strip_padding(content: &Content, slot: u64, plaintext: &mut Plaintext) -> Result<(), ClientError> {
+fn strip_padding(
+    content: &Content,
+    slot: u64,
+    plaintext: &mut Plaintext,
+) -> Result<(), ClientError> {
     let content_len = usize::try_from(content.slot_bytes(slot)).unwrap_or(usize::MAX);
     let last = slot + 1 == content.head.slots;
     let fits = if last {

@@ -17,7 +17,7 @@ use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{Directory, Found, attrs_and_head};
 use crate::metadata::verify::Checked;
 use crate::namespace::effects::{AccessEffect, Effects};
-use crate::namespace::names::{self, check_etag, new_directory_attributes, required};
+use crate::namespace::names::{self, check_etag, head_guard, new_directory_attributes};
 use crate::namespace::relink::Target;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -72,7 +72,8 @@ impl Session {
         match (method, &wanted) {
             (Method::Copy { restricts }, Some(head)) => {
                 let if_etag = if_etag.or(guard.as_deref());
-                Box::pin(session.restore_by_copy(&item.found, head, to, if_etag, restricts)).await?;
+                Box::pin(session.restore_by_copy(&item.found, head, to, if_etag, restricts))
+                    .await?;
             }
             _ => Box::pin(session.restore_by_link(&item, wanted, method, to, if_etag)).await?,
         }
@@ -116,7 +117,9 @@ impl Session {
             return names::undelete(self, path).await.map(|()| Vec::new());
         }
         // The empty etag protects an item created at the path concurrently.
-        self.restore_if(path, VersionSelector::Last, path, Some("")).await.map(|restored| restored.access)
+        self.restore_if(path, VersionSelector::Last, path, Some(""))
+            .await
+            .map(|restored| restored.access)
     }
 
     /// False for a cluster of a release without history, or one that is still upgrading from it.
@@ -152,9 +155,9 @@ impl Session {
                 // A trash row is identified by its current path and the revision of its removal.
                 let is_row = |period: &Period| {
                     period.to == Some(revision)
-                        && period
-                            .gone
-                            .is_some_and(|gone| matches!(gone.how, DepartureKind::Removed | DepartureKind::Replaced))
+                        && period.gone.is_some_and(|gone| {
+                            matches!(gone.how, DepartureKind::Removed | DepartureKind::Replaced)
+                        })
                 };
                 let row = match self.periods_with_trash(path).await {
                     Err(ClientError::NotFound { .. }) => None,
@@ -196,7 +199,8 @@ impl Session {
             return Err(ClientError::Purged);
         }
         // A file that still exists elsewhere may have had just that version purged.
-        let has_moved = version.is_some() && period.gone.is_some_and(|gone| gone.how == DepartureKind::Moved);
+        let has_moved =
+            version.is_some() && period.gone.is_some_and(|gone| gone.how == DepartureKind::Moved);
         if let Some(left) = period.to.filter(|_| has_moved)
             && let Err(error) = self.found_at(path, left).await
             && (matches!(error, ClientError::Purged)
@@ -242,7 +246,12 @@ impl Session {
                         .zip(found.head.as_ref())
                         .filter(|(past, latest)| past.leaf.version != latest.leaf.version);
                     let Some((past, latest)) = differs else { return Ok(()) };
-                    match self.metadata.changes()?.apply(restore_version_op(found, past, latest)).await? {
+                    match self
+                        .metadata
+                        .changes()?
+                        .apply(restore_version_op(found, past, latest))
+                        .await?
+                    {
                         Ok(_) => return Ok(()),
                         Err(rejection) => rejection,
                     }
@@ -256,7 +265,7 @@ impl Session {
                     }
                     names::check_parent_access(&located.parent, to)?;
                     let guards =
-                        if_etag.and(located.current()).and_then(required).into_iter().collect();
+                        if_etag.and(located.current()).and_then(head_guard).into_iter().collect();
                     match self
                         .link_displacing(&source, Target { path: to, located: &located }, guards)
                         .await?

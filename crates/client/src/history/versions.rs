@@ -145,8 +145,8 @@ impl Session {
     ) -> Result<Vec<Period>, ClientError> {
         let mut periods = Vec::new();
         for above in above {
-            let with_trash =
-                scope == Scope::WithTrash && above.gone.is_none_or(|gone| gone.how != DepartureKind::Moved);
+            let with_trash = scope == Scope::WithTrash
+                && above.gone.is_none_or(|gone| gone.how != DepartureKind::Moved);
             let tag = above.directory.secret.name_tag(name);
             let held = match self
                 .metadata
@@ -178,7 +178,9 @@ impl Session {
                     },
                     to: end.or(above.to),
                     since: since.max(above.since),
-                    gone: gone.or(above.gone.map(|gone| Departure { how: DepartureKind::WithDirectory, ..gone })),
+                    gone: gone.or(above
+                        .gone
+                        .map(|gone| Departure { how: DepartureKind::WithDirectory, ..gone })),
                     is_numbered: above.is_numbered,
                 });
             }

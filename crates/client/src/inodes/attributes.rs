@@ -8,7 +8,7 @@ use coffer_model::id::InodeId;
 use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::{Kind, LeafHash};
 
-use crate::local::xattrs::{USER_XATTR_PREFIX, OWNER};
+use crate::local::xattrs::{OWNER, USER_XATTR_PREFIX};
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;

@@ -386,7 +386,11 @@ impl Draft {
     }
 
     /// Uploads in the background and drops plaintext, so that the draft stays within its bounds.
-    async fn flush_and_evict(&mut self, is_sequential: bool, current: u64) -> Result<(), ClientError> {
+    async fn flush_and_evict(
+        &mut self,
+        is_sequential: bool,
+        current: u64,
+    ) -> Result<(), ClientError> {
         let is_exhausted = self.budget.is_exhausted();
         if self.is_unlinked {
             return if is_exhausted { Err(self.out_of_memory()) } else { Ok(()) };
@@ -432,7 +436,11 @@ impl Draft {
     /// The base slots that a truncation removed and that lie within `length` again.
     fn superseded(&self, length: u64) -> std::ops::Range<u64> {
         let class = self.class.bytes();
-        let end = if self.base_valid_length == 0 { 0 } else { length.min(self.base_length).div_ceil(class) };
+        let end = if self.base_valid_length == 0 {
+            0
+        } else {
+            length.min(self.base_length).div_ceil(class)
+        };
         self.base_valid_length.div_ceil(class)..end
     }
 

@@ -114,7 +114,8 @@ impl Session {
             return Ok(None);
         }
         let mut shares = self.metadata.shares_below(found.inode()).await?.into_iter();
-        let share = shares.find(|it| it.entry.as_ref().is_some_and(|(_, it)| self.has_access_list(it)));
+        let share =
+            shares.find(|it| it.entry.as_ref().is_some_and(|(_, it)| self.has_access_list(it)));
         Ok(share.map(|share| share.path))
     }
 

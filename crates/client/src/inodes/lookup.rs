@@ -97,10 +97,7 @@ impl Session {
             verified,
         };
         let cluster = &self.connection().cluster;
-        match self
-            .place(path, if to_read { want_small_file() } else { attrs_and_head() })
-            .await?
-        {
+        match self.place(path, if to_read { want_small_file() } else { attrs_and_head() }).await? {
             Place::Top | Place::ShareAncestor(_) => {
                 lookup.info = Some(InodeInfo::bare(None, Kind::Directory, VIRTUAL_MODE));
             }

@@ -17,7 +17,7 @@ use rustix::fs::{fsync, syncfs};
 use rustix::io::Errno;
 
 use crate::local::dir::{EntryState, LocalDir, MODE_MASK};
-use crate::local::unfinished::{TempName, PartialDownload};
+use crate::local::unfinished::{PartialDownload, TempName};
 use crate::local::xattrs;
 use crate::types::error::ClientError;
 

@@ -123,7 +123,8 @@ impl ChunkCache {
             // Reload only if the file has changed: it excludes this process's additions until the next trim.
             if written != free_space.written || written.is_none() {
                 let text = fs::read_to_string(&path).unwrap_or_default();
-                *free_space = FreeSpace { left: text.trim().parse().unwrap_or(0), checked_at: None, written };
+                *free_space =
+                    FreeSpace { left: text.trim().parse().unwrap_or(0), checked_at: None, written };
             }
             free_space.checked_at = Some(Instant::now());
         }
@@ -324,7 +325,11 @@ mod tests {
             let (id, sealed) = chunk(number, 400);
             writer.put(&id, &sealed);
             let (inode, version) = file(number);
-            assert_eq!(writer.finish(inode, version, &[id]), number < 3, "the third file does not fit");
+            assert_eq!(
+                writer.finish(inode, version, &[id]),
+                number < 3,
+                "the third file does not fit"
+            );
             let old = File::open(path.join("files").join(format!("{inode}-7")));
             let time = SystemTime::UNIX_EPOCH + Duration::from_secs(number.into());
             let _ = old.map(|file| file.set_modified(time).unwrap());

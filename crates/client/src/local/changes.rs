@@ -128,8 +128,10 @@ impl ChangeLog {
                 let record;
                 (record, rest) =
                     tail.split_at(tail.len().min(u32::from_le_bytes(*length) as usize));
-                let plaintext =
-                    [&self.key].into_iter().chain(previous).find_map(|key| key.decrypt(record).ok());
+                let plaintext = [&self.key]
+                    .into_iter()
+                    .chain(previous)
+                    .find_map(|key| key.decrypt(record).ok());
                 match plaintext.and_then(|it| decode::<(u8, Vec<Change>)>("changes", &it).ok()) {
                     Some((FORMAT, changes)) => recorded.changes.extend(changes),
                     _ => recorded.has_gaps = true,

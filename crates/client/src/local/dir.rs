@@ -209,7 +209,8 @@ impl LocalDir {
         };
         let (mtime_ns, length) =
             (mtime_ns(&raw_stat), u64::try_from(raw_stat.st_size).unwrap_or_default());
-        let ctime_ns = (kind == Kind::Directory || raw_stat.st_nlink <= 1).then(|| ctime_ns(&raw_stat));
+        let ctime_ns =
+            (kind == Kind::Directory || raw_stat.st_nlink <= 1).then(|| ctime_ns(&raw_stat));
         let stat = Stat {
             inode: None,
             directory: None,
@@ -429,7 +430,12 @@ impl AsFd for LocalDir {
 }
 
 /// Renames a file or directory, failing if the new name exists.
-fn rename_no_replace(from: &OwnedFd, name: &OsStr, to: &OwnedFd, free: &OsStr) -> Result<(), Errno> {
+fn rename_no_replace(
+    from: &OwnedFd,
+    name: &OsStr,
+    to: &OwnedFd,
+    free: &OsStr,
+) -> Result<(), Errno> {
     match renameat_with(from, name, to, free, RenameFlags::NOREPLACE) {
         Err(Errno::INVAL | Errno::NOSYS) => {}
         renamed => return renamed,

@@ -173,7 +173,8 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(temp_dir.path().join("outer/inner")).unwrap();
         for dir in ["outer/inner", "outer"] {
-            fs::set_permissions(temp_dir.path().join(dir), fs::Permissions::from_mode(0o555)).unwrap();
+            fs::set_permissions(temp_dir.path().join(dir), fs::Permissions::from_mode(0o555))
+                .unwrap();
         }
         let root = Arc::new(LocalDir::open(temp_dir.path()).unwrap());
         let state =

@@ -144,7 +144,8 @@ impl PartialDownload {
 pub(crate) fn remove_expired_downloads(dir: &LocalDir) {
     let Ok(names) = dir.names() else { return };
     let now = coffer_service::clock::since_epoch();
-    let oldest = i64::try_from(now.saturating_sub(PARTIAL_DOWNLOAD_TTL).as_nanos()).unwrap_or_default();
+    let oldest =
+        i64::try_from(now.saturating_sub(PARTIAL_DOWNLOAD_TTL).as_nanos()).unwrap_or_default();
     for name in names.take(NAMES_SEARCHED_MAX).flatten().filter(|name| is_temp_name(name)) {
         // Use ctime, because a file that awaits its flush already has its final mtime.
         let found = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW);

@@ -29,7 +29,7 @@ use crate::types::clock::{self, LogClock};
 use crate::types::error::{ClientError, bundle_rejection};
 use crate::util::batch::{Batcher, Limits, Pending, Weight};
 
-use crate::metadata::verify::{Members, CheckPolicy, Vault};
+use crate::metadata::verify::{CheckPolicy, Members, Vault};
 use crate::transport::Credentials;
 
 /// Maximum size of a bundle with its payloads, a quarter of the submission limit.
@@ -141,7 +141,11 @@ impl PlannedOp {
     fn need(&self) -> Option<CheckPolicy> {
         let handles_keys =
             matches!(self.op, Op::Share { .. } | Op::Rekey { .. } | Op::Revoke { .. });
-        handles_keys.then_some(if self.is_grant { CheckPolicy::Confirmation } else { CheckPolicy::Warn })
+        handles_keys.then_some(if self.is_grant {
+            CheckPolicy::Confirmation
+        } else {
+            CheckPolicy::Warn
+        })
     }
 
     /// Sets the request ID, so that the op is applied once however often it is sent.
@@ -296,14 +300,22 @@ async fn submit_all(
             ops.extend(item);
         }
         let heads: Vec<_> = ops.iter().map(PlannedOp::head).collect();
-        match submit_with_current_records(&signing, login.credentials.key(), connection, &ops, &counts).await
+        match submit_with_current_records(
+            &signing,
+            login.credentials.key(),
+            connection,
+            &ops,
+            &counts,
+        )
+        .await
         {
             Ok(Submitted { outcomes, revision, position }) => {
                 if revision > 0 {
                     connection.admit_revision(revision, 0, &position).await?;
                 }
                 // Raise the watermarks of the versions just written.
-                let written = heads.into_iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
+                let written =
+                    heads.into_iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
                 for (inode, version) in written.filter_map(|(head, _)| head) {
                     connection.seen.note_head(inode, version, revision);
                 }
@@ -339,12 +351,16 @@ async fn submit_with_current_records(
 ) -> Result<Submitted, ClientError> {
     let mut submitted = submit(signing, key, ops).await?;
     for _ in 0..RESUBMIT_ATTEMPTS {
-        let (mut numbers, mut retry_ops, mut current_records) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let (mut numbers, mut retry_ops, mut current_records) =
+            (Vec::new(), Vec::new(), BTreeMap::new());
         for item in resubmittable_items(ops, counts, &submitted.outcomes) {
             let mut recited = Vec::with_capacity(item.len());
             for op in &ops[item.clone()] {
                 // A user who has lost access gets the error when the caller repeats its lookup.
-                let Ok(op) = cite_current_records(connection, op, &mut current_records).await else { break };
+                let Ok(op) = cite_current_records(connection, op, &mut current_records).await
+                else {
+                    break;
+                };
                 recited.push(op);
             }
             if recited.len() == item.len() && fits(&retry_ops, &recited) {
@@ -367,7 +383,11 @@ async fn submit_with_current_records(
 }
 
 /// The op ranges of the groups that were rejected for a changed access list, or because their parent directory was.
-fn resubmittable_items(ops: &[PlannedOp], counts: &[usize], outcomes: &[OpOutcome]) -> Vec<Range<usize>> {
+fn resubmittable_items(
+    ops: &[PlannedOp],
+    counts: &[usize],
+    outcomes: &[OpOutcome],
+) -> Vec<Range<usize>> {
     let (mut stale, mut at) = (Vec::new(), 0);
     for count in counts {
         let item = at..at + count;
@@ -377,7 +397,9 @@ fn resubmittable_items(ops: &[PlannedOp], counts: &[usize], outcomes: &[OpOutcom
             || !stale.is_empty() && outcomes.contains(&Err(Rejection::NotFound));
         // An op with its own request ID has a final outcome, and cannot be resubmitted.
         let can_resubmit = |op: &PlannedOp| op.request.is_none() && op.target_inode().is_some();
-        if is_stale && !outcomes.iter().any(Result::is_ok) && ops[item.clone()].iter().all(can_resubmit)
+        if is_stale
+            && !outcomes.iter().any(Result::is_ok)
+            && ops[item.clone()].iter().all(can_resubmit)
         {
             stale.push(item);
         }
@@ -468,7 +490,8 @@ pub(crate) async fn submit(
             return Err(ClientError::tampered(what));
         }
         let logged = Logged::new(response.revision, signing.principal, request, &outcomes);
-        let settled = ops.iter().zip(outcomes).map(|(op, outcome)| resolve_replay(&cluster, op, outcome));
+        let settled =
+            ops.iter().zip(outcomes).map(|(op, outcome)| resolve_replay(&cluster, op, outcome));
         Ok((settled.collect::<Vec<_>>(), logged))
     };
     let logged = |response: &pb::SubmitResponse| {

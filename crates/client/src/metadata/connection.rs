@@ -12,7 +12,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::local::watermarks::Watermarks;
 use crate::metadata::known_keys::KnownIdentities;
-use crate::metadata::verify::{Descriptors, Members, CheckPolicy, Vault, Verifier};
+use crate::metadata::verify::{CheckPolicy, Descriptors, Members, Vault, Verifier};
 use crate::transport::{Credentials, Transport};
 use crate::types::clock::LogClock;
 use crate::types::error::ClientError;

@@ -53,7 +53,14 @@ impl Directory {
     /// A directory whose keys were never rotated.
     pub(crate) fn new(inode: InodeId, secret: DirectorySecret, vault: &Arc<Vault>) -> Self {
         let vault = Arc::clone(vault);
-        Self { inode, secret, generation: FIRST_KEY, previous: Vec::new(), vault, is_exposed: false }
+        Self {
+            inode,
+            secret,
+            generation: FIRST_KEY,
+            previous: Vec::new(),
+            vault,
+            is_exposed: false,
+        }
     }
 
     /// The root of a home, with its current key generation and all previous keys.

@@ -102,12 +102,19 @@ impl KnownIdentities {
 
     /// Checks an identity against its pin, or pins it on first use.
     pub(crate) fn meet(&self, found_principal: &Principal) -> Result<(), ClientError> {
-        if self.current()?.get(&found_principal.name) == Some(&(Some(found_principal.id), found_principal.identity)) {
+        if self.current()?.get(&found_principal.name)
+            == Some(&(Some(found_principal.id), found_principal.identity))
+        {
             return Ok(());
         }
-        self.pin(&found_principal.name, (found_principal.id, found_principal.identity), |principal, identity| {
-            found_principal.has_identity(identity) && principal.is_none_or(|it| it == found_principal.id)
-        })
+        self.pin(
+            &found_principal.name,
+            (found_principal.id, found_principal.identity),
+            |principal, identity| {
+                found_principal.has_identity(identity)
+                    && principal.is_none_or(|it| it == found_principal.id)
+            },
+        )
     }
 
     /// Replaces whatever is pinned for a name.
@@ -165,12 +172,16 @@ impl Metadata {
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
         let _guard = self.connection().members.guard();
         let found = self.connection().principal_named(name).await?;
-        let found_principal = found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
+        let found_principal =
+            found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
         self.admit(found_principal).await
     }
 
     /// Like [`Self::meet`], by ID.
-    pub(crate) async fn pinned_principal_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
+    pub(crate) async fn pinned_principal_by_id(
+        &self,
+        id: PrincipalId,
+    ) -> Result<Principal, ClientError> {
         let _guard = self.connection().members.guard();
         self.admit(self.principal_by_id(id).await?).await
     }

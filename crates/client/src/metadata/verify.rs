@@ -46,7 +46,7 @@ use self::identity::Identity;
 pub(crate) use self::identity::user_record;
 pub(crate) use self::listing::{LIST_ATTEMPTS, ListError, Listing, Position};
 pub use self::members::CosignedCheckpoint;
-pub(crate) use self::members::{Descriptors, Members, CheckPolicy, check_in_background};
+pub(crate) use self::members::{CheckPolicy, Descriptors, Members, check_in_background};
 pub(crate) use self::path::{Current, Traced};
 pub(crate) use self::principal::Principal;
 pub(crate) use self::query::{QueryBatcher, id_bytes};

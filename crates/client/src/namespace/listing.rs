@@ -138,7 +138,11 @@ impl Session {
     }
 
     /// Rollback check: a cached version must not be older than one seen since.
-    fn check_not_rolled_back(&self, listed: &CachedEntry, revision: u64) -> Result<(), ClientError> {
+    fn check_not_rolled_back(
+        &self,
+        listed: &CachedEntry,
+        revision: u64,
+    ) -> Result<(), ClientError> {
         match listed.info.stat.inode.filter(|_| listed.version > 0) {
             Some(inode) => self.connection().seen.check_head(inode, listed.version, revision),
             None => Ok(()),

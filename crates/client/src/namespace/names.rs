@@ -116,7 +116,8 @@ impl Session {
         page_size: u32,
         token: Option<&str>,
     ) -> Result<Page<EntryInfo>, ClientError> {
-        if path.home().is_none() || matches!(self.start(path).await?, (Place::ShareAncestor(_), _)) {
+        if path.home().is_none() || matches!(self.start(path).await?, (Place::ShareAncestor(_), _))
+        {
             // These listings have a single page, so no token is valid.
             if token.is_some() {
                 return Err(ClientError::WrongPageToken);
@@ -206,7 +207,8 @@ impl Session {
             return self.locate(from, nothing()).await?.live(from).map(|_| Effects::default());
         }
         check_paths(from, to)?;
-        let source = move_source(self.locate(from, guards.want(&guards.source)).await?, from, guards)?;
+        let source =
+            move_source(self.locate(from, guards.want(&guards.source)).await?, from, guards)?;
         let target = self.locate(to, guards.want(&guards.target)).await?;
         let access = self.rename_effects(&source, &target, to, guards).await?;
         self.check_writable(&source.parent.vault, from)?;
@@ -415,7 +417,11 @@ impl Session {
         let roots = roots.iter().filter(|root| !root.has_messages());
         let others: BTreeSet<&UserName> = roots.map(|root| &root.owner).collect();
         for owner in others {
-            homes.push(EntryInfo { name: file_name(owner)?, deleted: false, stat: virtual_directory_stat() });
+            homes.push(EntryInfo {
+                name: file_name(owner)?,
+                deleted: false,
+                stat: virtual_directory_stat(),
+            });
         }
         homes.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(homes)
@@ -513,7 +519,11 @@ fn check_paths(from: &RemotePath, to: &RemotePath) -> Result<(), ClientError> {
 }
 
 /// Checks the source of a move.
-fn move_source(located: Located, path: &RemotePath, guards: &Guards) -> Result<Current, ClientError> {
+fn move_source(
+    located: Located,
+    path: &RemotePath,
+    guards: &Guards,
+) -> Result<Current, ClientError> {
     let parent = Arc::clone(&located.parent);
     let found = located.live(path)?;
     check_parent_access(&parent, path)?;
@@ -530,7 +540,10 @@ impl Guards {
 }
 
 /// Rejects moving or removing a share root if the user has no access to its parent directory.
-pub(crate) fn check_parent_access(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
+pub(crate) fn check_parent_access(
+    parent: &Directory,
+    path: &RemotePath,
+) -> Result<(), ClientError> {
     if parent.is_inaccessible() {
         let what = format!("moving or removing {path} requires access to its parent directory");
         return Err(ClientError::Denied { what });

@@ -128,7 +128,8 @@ impl Session {
         };
         let mut reparented = Vec::new();
         for (_, share) in &shares {
-            if (crosses_vaults || share.vault.has_new_parent()) && self.metadata.is_in_place(share).await?
+            if (crosses_vaults || share.vault.has_new_parent())
+                && self.metadata.is_in_place(share).await?
             {
                 reparented.push(share);
             }
@@ -195,7 +196,8 @@ impl Session {
             |wrapped: &Wrapped<'_>| seal_entry(&cluster, parent, name, inode, wrapped, adopted_at);
         // The root of a vault has its key in its access record.
         let is_root = found.entry.is_vault_root();
-        let rotates = found.is_exposed && !is_root || old_parent.vault.inode() != parent.vault.inode();
+        let rotates =
+            found.is_exposed && !is_root || old_parent.vault.inode() != parent.vault.inode();
         let mut previous = None;
         let (leaf, sealed_name) = if is_root {
             seal(&Wrapped::VaultRoot)

@@ -192,7 +192,8 @@ impl Session {
                     let what = format!("{} is not shared with you", path_prefix(path, done));
                     return Err(ClientError::Denied { what });
                 }
-                at = next.ok_or_else(|| ClientError::NotADirectory { what: path_prefix(path, done) })?;
+                at = next
+                    .ok_or_else(|| ClientError::NotADirectory { what: path_prefix(path, done) })?;
                 done += 1;
                 if guess.directories.get(number).is_some_and(|guessed| *guessed != at.inode) {
                     break;

@@ -195,10 +195,12 @@ impl Session {
             }
             from = to;
         }
-        let (local_cache, inode, version) = (Arc::clone(cache), content.inode, content.head.version);
+        let (local_cache, inode, version) =
+            (Arc::clone(cache), content.inode, content.head.version);
         // Inline content needs no replica.
         let is_complete =
-            blocking(move || Ok(ids.is_empty() || local_cache.finish(inode, version, &ids))).await?;
+            blocking(move || Ok(ids.is_empty() || local_cache.finish(inode, version, &ids)))
+                .await?;
         if is_complete {
             round.unfinished.remove(&inode);
         }
@@ -211,8 +213,9 @@ impl Session {
         content: &Content,
         cache: &Arc<ChunkCache>,
     ) -> Result<Space, ClientError> {
-        if cache.fits(content.length.saturating_add(content.head.slots.saturating_mul(CHUNK_OVERHEAD_MAX)))
-        {
+        if cache.fits(
+            content.length.saturating_add(content.head.slots.saturating_mul(CHUNK_OVERHEAD_MAX)),
+        ) {
             return Ok(Space::Enough);
         }
         let (mut missing, mut all, mut from) = (0u64, 0u64, 0);

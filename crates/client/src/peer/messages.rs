@@ -338,9 +338,9 @@ async fn gather(
                 && or_omit(session, &root.path, shares_with(session, root).await)?;
         unknown_senders += usize::from(!is_known);
         let is_asked_for = match wanted {
-            MessageFilter::From(from) | MessageFilter::AllFrom(from) | MessageFilter::FilesFrom(from) => {
-                *from == root.owner
-            }
+            MessageFilter::From(from)
+            | MessageFilter::AllFrom(from)
+            | MessageFilter::FilesFrom(from) => *from == root.owner,
             MessageFilter::New | MessageFilter::All | MessageFilter::Files => is_known,
         };
         if is_asked_for {
@@ -361,7 +361,8 @@ async fn gather(
 
 /// Truncates the inbox to the per-call limits, keeping the first or the latest messages, and sorts it.
 fn truncate_inbox(inbox: &mut Inbox, latest: bool) {
-    let sort_key = |message: &Message| (message.from.clone(), message.group.clone(), message.number);
+    let sort_key =
+        |message: &Message| (message.from.clone(), message.group.clone(), message.number);
     if latest {
         inbox.messages.sort_by_key(|message| std::cmp::Reverse(message.time_ns));
     } else {

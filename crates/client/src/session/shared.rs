@@ -281,7 +281,11 @@ impl Session {
         }
     }
 
-    pub(crate) fn cached_directory(&self, directory: InodeId, tag: NameTag) -> Option<Arc<Directory>> {
+    pub(crate) fn cached_directory(
+        &self,
+        directory: InodeId,
+        tag: NameTag,
+    ) -> Option<Arc<Directory>> {
         self.shared.directories.get(&(directory, tag))
     }
 }

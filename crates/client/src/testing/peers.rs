@@ -81,7 +81,11 @@ struct FakeChunkService {
 }
 
 impl FakePeer {
-    pub(crate) async fn start(cluster: &Arc<FakeCluster>, dir: &Path, behaviour: PeerBehaviour) -> Self {
+    pub(crate) async fn start(
+        cluster: &Arc<FakeCluster>,
+        dir: &Path,
+        behaviour: PeerBehaviour,
+    ) -> Self {
         let files =
             peer_certificate_into(dir, &CertificateHash::from_hash(Hash::from_bytes([1; 32])))
                 .unwrap();
@@ -131,7 +135,11 @@ impl ChunkService for FakeChunkService {
         let proof = request.metadata().get_bin(PROOF_HEADER).unwrap().to_bytes().unwrap();
         let (bytes, _): (Vec<u8>, Signature) = decode("proof", &proof).unwrap();
         let session_proof: SessionProof = decode("proof", &bytes).unwrap();
-        assert_eq!(session_proof.audience.as_bytes(), self.id.as_bytes(), "the proof must be for this peer");
+        assert_eq!(
+            session_proof.audience.as_bytes(),
+            self.id.as_bytes(),
+            "the proof must be for this peer"
+        );
         let [chunk_id] = &request.get_ref().chunk_ids[..] else { panic!("one chunk in a call") };
         let id = ChunkId::try_from(&chunk_id[..]).unwrap();
         let chunk = self.chunks.get(&id).cloned().unwrap_or_default();

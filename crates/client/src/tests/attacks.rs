@@ -69,7 +69,9 @@ async fn two_files() -> (World, pb::ReadResponse, pb::ReadResponse) {
 async fn lookup_response(world: &World, name: &str) -> pb::ReadResponse {
     let recorded = Arc::new(parking_lot::Mutex::new(None));
     let recorder = Arc::clone(&recorded);
-    read_with(world, name, move |response| *recorder.lock() = Some(response.clone())).await.unwrap();
+    read_with(world, name, move |response| *recorder.lock() = Some(response.clone()))
+        .await
+        .unwrap();
     let response = recorded.lock().take();
     response.unwrap()
 }
@@ -271,7 +273,8 @@ async fn rejects_substituted_session_certificate() {
     let reader = world.new_session("reader").await;
     let mut first = None;
     *world.cluster.on_read.lock() = Some(Box::new(move |response| {
-        let sessions = response.answers.iter().any(|it| matches!(it.answer, Some(Answer::Object(_))));
+        let sessions =
+            response.answers.iter().any(|it| matches!(it.answer, Some(Answer::Object(_))));
         if sessions {
             match &first {
                 None => first = Some(response.clone()),
@@ -417,7 +420,9 @@ async fn tampered_chunks_yield_no_plaintext() {
             }
         },
         |response| response.fetched.iter_mut().for_each(|chunk| chunk.data.truncate(1000)),
-        |response| response.fetched.iter_mut().for_each(|chunk| chunk.data = "something else".into()),
+        |response| {
+            response.fetched.iter_mut().for_each(|chunk| chunk.data = "something else".into())
+        },
         |response| response.fetched.clear(),
     ];
     for (number, tamper) in tamperings.into_iter().enumerate() {
@@ -457,7 +462,8 @@ async fn rejects_tampered_manifest_pages() {
     world.put("/ada/two", &noise(3 * MIB, 2)).await;
     let mut two = lookup_response(&world, "/ada/two").await;
     let other = steps(&mut two).remove(0).pages.clone();
-    let swap = move |response: &mut pb::ReadResponse| steps(response).remove(0).pages = other.clone();
+    let swap =
+        move |response: &mut pb::ReadResponse| steps(response).remove(0).pages = other.clone();
     assert!(is_tampered(read_with(&world, "/ada/one", swap).await));
     let drop_all = |response: &mut pb::ReadResponse| steps(response).remove(0).pages.clear();
     assert!(is_tampered(read_with(&world, "/ada/one", drop_all).await));
@@ -518,7 +524,7 @@ async fn commit_requires_two_valid_receipts() {
     ];
     for (number, (tamper, forged)) in tamperings.into_iter().enumerate() {
         *world.cluster.on_put.lock() = Some(Box::new(move |response| {
-            response.stored.iter_mut().for_each(|it| lie(&mut it.receipts))
+            response.stored.iter_mut().for_each(|it| tamper(&mut it.receipts))
         }));
         let rejected = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
         let typed = match rejected {

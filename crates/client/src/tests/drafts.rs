@@ -32,7 +32,8 @@ async fn random_edits_match_a_vector() {
     let world = World::new().await;
     for seed in 0..24 {
         let random = noise(4000, seed);
-        let mut random = random.chunks(4).map(|it| u32::from_le_bytes(it.try_into().unwrap()) as usize);
+        let mut random =
+            random.chunks(4).map(|it| u32::from_le_bytes(it.try_into().unwrap()) as usize);
         let mut below = |bound: usize| random.next().unwrap() % bound;
         // Sizes near the inline limit, and for small and large slots.
         let size = [9000, 300_000, 3 * MIB + 5][usize::from(seed) % 3];

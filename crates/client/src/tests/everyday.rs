@@ -90,7 +90,11 @@ async fn procfs_files_and_xattrs_round_trip() {
     attributes.insert(b"user.tag", b"blue").unwrap();
     xattrs::write(&fs::File::open(&from).unwrap(), &from, &attributes);
     world.session.put_file(&from, &path("/ada/x"), &options, &NoProgress).await.unwrap();
-    world.session.get_file(&path("/ada/x"), &to, &GetOptions::standard(), &NoProgress).await.unwrap();
+    world
+        .session
+        .get_file(&path("/ada/x"), &to, &GetOptions::standard(), &NoProgress)
+        .await
+        .unwrap();
     let kept = xattrs::read(&fs::File::open(&to).unwrap(), &to);
     assert_eq!(kept.get(b"user.tag"), Some(&b"blue"[..]));
 }

@@ -32,7 +32,8 @@ fn key(it: &Alteration<'_>, lookups: &[&str]) -> Option<String> {
     // These fields select the encryption key, so they are altered in every operation.
     if matches!(
         (field, how),
-        ("Entry.vault", Mutation::Foreign | Mutation::Stale) | ("SharedVault.vault", Mutation::Stale)
+        ("Entry.vault", Mutation::Foreign | Mutation::Stale)
+            | ("SharedVault.vault", Mutation::Stale)
     ) && it.is_present()
     {
         return Some(format!("{} {field} {how:?}", it.scenario.operation.name));

@@ -253,5 +253,8 @@ async fn access_continues_after_member_removal() {
     // Access through a group is reported too.
     let shared = ada.shared_with(&user("carol")).await.unwrap();
     let reported: Vec<String> = shared.iter().map(|item| item.path.to_string()).collect();
-    assert!(reported.contains(&"/ada/f".to_owned()) && reported.contains(&"/team".to_owned()), "{reported:?}");
+    assert!(
+        reported.contains(&"/ada/f".to_owned()) && reported.contains(&"/team".to_owned()),
+        "{reported:?}"
+    );
 }

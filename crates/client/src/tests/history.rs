@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::history::past::Moment;
 use crate::history::versions::VersionSelector;
-use crate::tree::restore::{RollbackReport, RollbackMode};
+use crate::tree::restore::{RollbackMode, RollbackReport};
 use crate::types::options::Guards;
 use crate::types::progress::NoProgress;
 use crate::types::stat::DepartureKind;
@@ -39,8 +39,12 @@ async fn path_history_spans_replacements() {
     world.put("/ada/doc", b"333").await;
     world.put("/ada/tmp", b"4444").await;
     world.session.rename(&path("/ada/tmp"), &path("/ada/doc")).await.unwrap();
-    let expected =
-        [(4, 4, None), (3, 3, Some(DepartureKind::Replaced)), (2, 2, Some(DepartureKind::Removed)), (1, 1, None)];
+    let expected = [
+        (4, 4, None),
+        (3, 3, Some(DepartureKind::Replaced)),
+        (2, 2, Some(DepartureKind::Removed)),
+        (1, 1, None),
+    ];
     assert_eq!(rows(&world, "/ada/doc").await, expected);
     // The temporary name keeps its own history.
     assert_eq!(rows(&world, "/ada/tmp").await, [(1, 4, Some(DepartureKind::Moved))]);
@@ -91,7 +95,8 @@ async fn restores_single_file_of_removed_directory() {
     let before = session.versions(&path("/ada/p/both")).await.unwrap()[1].revision;
     restore(&world, "/ada/p/both", VersionSelector::Revision(before)).await;
     assert!(world.get("/ada/p/both").await.unwrap() == b"old");
-    let result = session.restore(&path("/ada/p/both"), VersionSelector::Last, &path("/ada/p/both")).await;
+    let result =
+        session.restore(&path("/ada/p/both"), VersionSelector::Last, &path("/ada/p/both")).await;
     assert!(matches!(result, Err(ClientError::Exists { .. })), "{result:?}");
 }
 
@@ -121,7 +126,11 @@ async fn trash_lists_original_paths_and_expiry() {
     };
     let named = in_order(trash_rows("/", false).await.into_iter().map(|(path, ..)| path).collect());
     assert_eq!(named, in_order(all.iter().map(|(path, ..)| path.clone()).collect()));
-    assert!(trash_rows("/ada/a", true).await.contains(&("/ada/a/b/four".to_owned(), DepartureKind::Replaced, 4)));
+    assert!(trash_rows("/ada/a", true).await.contains(&(
+        "/ada/a/b/four".to_owned(),
+        DepartureKind::Replaced,
+        4
+    )));
     let item = &session.trash(&path("/ada"), false).await.unwrap()[0];
     assert_eq!(item.by, session.principal());
     assert_eq!(item.kept_until, item.deleted.plus_ms(30 * 86_400_000));
@@ -182,7 +191,11 @@ async fn rollback_ignores_items_moved_out() {
     for mode in [RollbackMode::Preview, RollbackMode::Apply] {
         let report = session.restore_tree(&path("/ada/in"), then, mode, Arc::new(NoProgress)).await;
         let report = report.unwrap();
-        assert_eq!((report.added, report.changed, report.deleted, report.failed), (0, 0, 0, 2), "{mode:?}");
+        assert_eq!(
+            (report.added, report.changed, report.deleted, report.failed),
+            (0, 0, 0, 2),
+            "{mode:?}"
+        );
     }
     assert_eq!(tree(session).await, before);
 }
@@ -250,7 +263,8 @@ async fn previewed_rollback_keeps_later_writes() {
     }
     let roll_back =
         async |mode| session.restore_tree(&home, then, mode, Arc::new(NoProgress)).await.unwrap();
-    let counts = |report: &RollbackReport| (report.added, report.changed, report.deleted, report.failed);
+    let counts =
+        |report: &RollbackReport| (report.added, report.changed, report.deleted, report.failed);
     let preview = roll_back(RollbackMode::Preview).await;
     assert_eq!(counts(&preview), (0, 2, 1, 0));
     world.put("/ada/busy", b"just now").await;

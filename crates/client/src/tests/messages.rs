@@ -7,7 +7,7 @@ use super::sharing::{People, names, write};
 use super::*;
 use crate::namespace::acl::groups::GroupChange;
 use crate::namespace::acl::sharing::AccessChange;
-use crate::peer::messages::{Outgoing, MessageFilter};
+use crate::peer::messages::{MessageFilter, Outgoing};
 
 #[tokio::test]
 async fn directory_delivery_is_atomic() {
@@ -35,7 +35,11 @@ async fn directory_delivery_is_atomic() {
     assert!(fs::read(dir.path().join("v1.0 (2)/sub/large")).unwrap() == content);
 
     ada.send(bob.name(), Outgoing::Local(&local.join("small")), &NoProgress).await.unwrap();
-    assert_eq!(texts(&bob.inbox(&MessageFilter::Files).await.unwrap()), ["small: 1"], "Ada is known now");
+    assert_eq!(
+        texts(&bob.inbox(&MessageFilter::Files).await.unwrap()),
+        ["small: 1"],
+        "Ada is known now"
+    );
 }
 
 #[tokio::test]
@@ -100,7 +104,8 @@ async fn messages_arrive_after_a_revocation() {
     let wanted = MessageFilter::AllFrom(ada.name().clone());
     let inbox = bob.inbox(&wanted).await.unwrap();
     assert_eq!(texts(&inbox), ["before", "d: 1", "before", "d: 1"]);
-    let local = bob.receive(&inbox.messages[3], people.world.dir.path(), Arc::new(NoProgress)).await;
+    let local =
+        bob.receive(&inbox.messages[3], people.world.dir.path(), Arc::new(NoProgress)).await;
     assert_eq!(fs::read(local.unwrap().join("f")).unwrap(), b"x");
     assert_eq!(eve.inbox(&wanted).await.unwrap().messages, []);
 }
@@ -126,7 +131,9 @@ async fn restricted_content_is_previewed_and_then_delivered() {
         assert_eq!(Vec::from_iter(ada.restricted_content(&path(item)).await.unwrap()), restricted);
         ada.send(bob.name(), Outgoing::StoredTree(&path(item)), &NoProgress).await.unwrap();
         let inbox = bob.inbox(&MessageFilter::FilesFrom(ada.name().clone())).await.unwrap();
-        bob.receive(inbox.messages.last().unwrap(), dir.path(), Arc::new(NoProgress)).await.unwrap();
+        bob.receive(inbox.messages.last().unwrap(), dir.path(), Arc::new(NoProgress))
+            .await
+            .unwrap();
         assert_eq!(fs::read(dir.path().join(received)).unwrap(), b"x");
     }
 }

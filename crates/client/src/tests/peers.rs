@@ -8,7 +8,7 @@ use super::sharing::{People, names, write};
 use super::*;
 use crate::local::cache::ChunkCache;
 use crate::peer::lend::{LendOptions, LendReport};
-use crate::peer::messages::{Incoming, Outgoing, MessageFilter};
+use crate::peer::messages::{Incoming, MessageFilter, Outgoing};
 use crate::peer::published::PublishOptions;
 use crate::testing::peers::{FakePeer, PeerBehaviour};
 
@@ -64,8 +64,13 @@ async fn downloads_from_peers() {
 /// an honest peer.
 #[tokio::test]
 async fn faulty_peer_never_corrupts_download() {
-    let bad =
-        [PeerBehaviour::Corrupt, PeerBehaviour::Stalls, PeerBehaviour::Rejects, PeerBehaviour::Empty, PeerBehaviour::Leaves { after: 2 }];
+    let bad = [
+        PeerBehaviour::Corrupt,
+        PeerBehaviour::Stalls,
+        PeerBehaviour::Rejects,
+        PeerBehaviour::Empty,
+        PeerBehaviour::Leaves { after: 2 },
+    ];
     // Build all networks first: that work would delay the handshakes, which time out after a second.
     let mut networks = Vec::new();
     for behaviour in bad {
@@ -77,7 +82,11 @@ async fn faulty_peer_never_corrupts_download() {
         network.get(&network.world.session).await;
         if behaviour == PeerBehaviour::Corrupt {
             let lies = network.peers[0].served();
-            assert_eq!(network.get(&network.world.session).await, 0, "the honest peer serves all chunks");
+            assert_eq!(
+                network.get(&network.world.session).await,
+                0,
+                "the honest peer serves all chunks"
+            );
             assert_eq!(network.peers[0].served(), lies, "the liar is not asked again");
         }
         // Certificates decide which peer serves which chunk. In 1 of 256 runs, all chunks go to the faulty peer first.
@@ -172,7 +181,8 @@ async fn publications_are_readable_by_all_users() {
     write(ada, "/ada/diary", b"mine").await.unwrap();
     assert_eq!(bob.search("").await.unwrap(), []);
 
-    let at = ada.publish(&path("/ada/trips"), &about("From the North Sea"), &NoProgress).await.unwrap();
+    let at =
+        ada.publish(&path("/ada/trips"), &about("From the North Sea"), &NoProgress).await.unwrap();
     assert_eq!(at.to_string(), "/ada/public/trips");
     write(ada, "/ada/poem", b"short").await.unwrap();
     ada.publish(&path("/ada/poem"), &PublishOptions::default(), &NoProgress).await.unwrap();
@@ -265,7 +275,11 @@ async fn messages_arrive_once_in_order() {
     assert!(ada.read_range(from, None, 0, u64::MAX).await.unwrap() == photo);
     ada.mark_received(&files.messages[0]).await.unwrap();
     assert_eq!(texts(&ada.inbox(&MessageFilter::Files).await.unwrap()), ["notes: 6"]);
-    assert_eq!(ada.inbox(&MessageFilter::New).await.unwrap().messages.len(), 2, "they are messages too");
+    assert_eq!(
+        ada.inbox(&MessageFilter::New).await.unwrap().messages.len(),
+        2,
+        "they are messages too"
+    );
 
     assert!(carol.read_range(from, None, 0, 1).await.is_err(), "nobody else reads them");
     assert_eq!(names(ada, "/ada").await, ["work"], "they are not among the files");

@@ -10,7 +10,8 @@ use super::sharing::{People, is_denied, names, write};
 use super::*;
 use crate::DirectoryId;
 use crate::{
-    AccessChange, AccessEffect, CopyOptions, Effects, Guards, Moment, RollbackReport, RollbackMode, VersionSelector,
+    AccessChange, AccessEffect, CopyOptions, Effects, Guards, Moment, RollbackMode, RollbackReport,
+    VersionSelector,
 };
 
 struct Fixture {
@@ -339,7 +340,8 @@ async fn interrupted_rollback_finds_parked_items() {
             (seen > writes).then(|| tonic::Status::invalid_argument("interrupted"))
         }));
         let (root, moment) = (path("/ada/p"), Moment::Revision(then));
-        let first = ada.restore_tree(&root, moment, RollbackMode::Apply, Arc::new(NoProgress)).await;
+        let first =
+            ada.restore_tree(&root, moment, RollbackMode::Apply, Arc::new(NoProgress)).await;
         assert!(!first.is_ok_and(|report| report.failed == 0));
         assert_eq!(names(bob, "/ada/p").await, ["hr"]);
         *cluster.on_submit.lock() = None;

@@ -196,7 +196,10 @@ async fn queries_require_read_access() {
                 for query in queries {
                     let answer = caller.connection().ask(vec![query]).await;
                     let what = format!("{kind} of {folder} by the {who}");
-                    if allowed == Allowed::All || who == "owner" || allowed == Allowed::Readers && may_read {
+                    if allowed == Allowed::All
+                        || who == "owner"
+                        || allowed == Allowed::Readers && may_read
+                    {
                         let answer = answer.unwrap_or_else(|error| panic!("{what}: {error}"));
                         assert!(kind == "trash" || !is_empty(&answer.answers[0]), "{what}");
                     } else {

@@ -136,8 +136,10 @@ async fn rollback_keeps_file_with_purged_predecessor() {
     let ada = login(&cluster, &user).await;
     // The directory is reported as incomplete, and the file as kept.
     for (moment, failed_and_deleted) in [(with_first, (2, 0)), (empty, (0, 1))] {
-        let report =
-            ada.restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress)).await.unwrap();
+        let report = ada
+            .restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress))
+            .await
+            .unwrap();
         assert_eq!((report.failed, report.deleted), failed_and_deleted);
     }
 }

@@ -207,8 +207,9 @@ async fn incomplete_restore_removes_nothing() {
     let mut failure = Some(tonic::Status::invalid_argument("rejected"));
     *people.world.cluster.on_submit.lock() = Some(Box::new(move || failure.take()));
     for (failed, left) in [(2, "a.locked"), (0, "a")] {
-        let report =
-            ada.restore_tree(&path("/ada/p"), then, RollbackMode::Apply, Arc::new(NoProgress)).await;
+        let report = ada
+            .restore_tree(&path("/ada/p"), then, RollbackMode::Apply, Arc::new(NoProgress))
+            .await;
         assert_eq!(report.unwrap().failed, failed);
         assert_eq!(names(&ada, "/ada/p").await, [left]);
     }

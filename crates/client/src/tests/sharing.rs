@@ -354,7 +354,8 @@ async fn nested_shares_grant_access_independently() {
 async fn admin_keeps_access_after_list_change() {
     let people = People::new().await;
     let ada = &people.world.session;
-    let ((carol, elsewhere), dan) = (people.join_on_two_machines("carol").await, people.join("dan").await);
+    let ((carol, elsewhere), dan) =
+        (people.join_on_two_machines("carol").await, people.join("dan").await);
     ada.mkdir(&path("/ada/m"), true).await.unwrap();
     write(ada, "/ada/m/f", b"1").await.unwrap();
     people.give(ada, "/ada/m", "carol", Role::Admin).await;
@@ -405,7 +406,8 @@ async fn restriction_does_not_affect_siblings() {
     assert_eq!(seen, ["/ada/w/file", "/ada/w/open", "/ada/w/secret"]);
     let fetched = people.dir.path().join("fetched");
     let options = crate::GetOptions::standard();
-    let report = bob.get_tree(&path("/ada/w"), &fetched, &options, Arc::new(NoProgress)).await.unwrap();
+    let report =
+        bob.get_tree(&path("/ada/w"), &fetched, &options, Arc::new(NoProgress)).await.unwrap();
     assert_eq!((report.files, report.failed), (1, 2), "{:?}", report.failures);
     assert!(!fetched.join("secret").exists());
     let copied = bob.copy(&path("/ada/w"), &path("/bob/w"), true, &NoProgress).await;

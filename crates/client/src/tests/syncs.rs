@@ -20,7 +20,7 @@ use crate::tree::sync::{EmptiedDirectory, SyncReport};
 use crate::types::error::ClientError;
 use crate::types::filter::{Selection, TRASH};
 use crate::types::options::{GetOptions, PutTreeOptions, SyncOptions};
-use crate::types::progress::{Difference, Progress, NoProgress, Step};
+use crate::types::progress::{Difference, NoProgress, Progress, Step};
 
 mod access;
 mod disks;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{MIB, World, noise, path};
-use crate::local::arrival::{StagedEntry, Destination};
+use crate::local::arrival::{Destination, StagedEntry};
 use crate::local::dir::LocalDir;
 use crate::local::disk::{DiskProfile, simulated};
 use crate::local::unfinished::PartialDownload;
@@ -17,7 +17,7 @@ use crate::metadata::inode::plain_attrs;
 use crate::types::error::ClientError;
 use crate::types::filter::TRASH;
 use crate::types::options::{GetOptions, PutOptions, PutTreeOptions};
-use crate::types::progress::{Progress, NoProgress, TreeReport};
+use crate::types::progress::{NoProgress, Progress, TreeReport};
 
 /// The comparable state of a local tree: path, kind and mode, mtime and content. Excludes the sync trash.
 pub(super) fn tree_state(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
@@ -161,8 +161,11 @@ async fn links_below_the_target_are_not_followed() {
     symlink(&outside, copy.join("dir")).unwrap();
     symlink(outside.join("file"), copy.join("file")).unwrap();
     let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-    let got =
-        world.session.get_tree(&path("/ada/t"), &copy, &options, Arc::new(NoProgress)).await.unwrap();
+    let got = world
+        .session
+        .get_tree(&path("/ada/t"), &copy, &options, Arc::new(NoProgress))
+        .await
+        .unwrap();
     // The directory fails. The file replaces the symlink, not its target.
     assert_eq!((got.files, got.failed), (1, 1), "{:?}", got.failures);
     assert!(fs::read(copy.join("file")).unwrap() == b"theirs");
@@ -354,7 +357,8 @@ async fn private_folder_stays_private() {
                 counted.fetch_add(1, Ordering::Relaxed);
             };
             let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-            let got = world.session.get_tree(remote, &copy, &options, Arc::new(BeforeRead(check_mode)));
+            let got =
+                world.session.get_tree(remote, &copy, &options, Arc::new(BeforeRead(check_mode)));
             assert_clean(&got.await.unwrap());
             assert_eq!(checks.load(Ordering::Relaxed), 2);
             assert_eq!((mode(&copy), mode(&copy.join("below"))), (0o700, 0o500));

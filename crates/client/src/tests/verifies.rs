@@ -91,7 +91,10 @@ async fn entry_dropped_by_all_members_is_missing() {
     tables.write(removals);
     world.cluster.restore(&tables);
     for _ in 0..2 {
-        assert_eq!(changes(&world.new_session("state").await, "/ada").await, ["/ada/docs/a Missing"]);
+        assert_eq!(
+            changes(&world.new_session("state").await, "/ada").await,
+            ["/ada/docs/a Missing"]
+        );
     }
 }
 
@@ -102,7 +105,10 @@ async fn early_purge_is_reported() {
     world.cluster.order(Decision::Retention { ms: DAY_MS });
     world.cluster.pass(2 * DAY_MS);
     world.cluster.remove_history();
-    assert_eq!(changes(&world.new_session("state").await, "/ada").await, ["/ada/docs/a PurgedEarly"]);
+    assert_eq!(
+        changes(&world.new_session("state").await, "/ada").await,
+        ["/ada/docs/a PurgedEarly"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,8 +132,7 @@ async fn inventory_alone_detects_rollback() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn verify_detects_hiding_or_unreachable_member()
- {
+async fn verify_detects_hiding_or_unreachable_member() {
     let world = world().await;
     let new = world.new_session("new").await;
     world.cluster.set_gateway(|_, request, forward| {

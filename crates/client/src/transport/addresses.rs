@@ -127,7 +127,11 @@ mod tests {
             (private, "203.0.113.8:7444", Some("203.0.113.8:7444")),
             ("127.0.0.1:1", "127.0.0.1:2", Some("127.0.0.1:2")),
         ] {
-            assert_eq!(allowed(gateway, advertised).await.as_deref(), expected, "{gateway} {advertised}");
+            assert_eq!(
+                allowed(gateway, advertised).await.as_deref(),
+                expected,
+                "{gateway} {advertised}"
+            );
         }
     }
 }

@@ -14,11 +14,13 @@ use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
 use futures_util::future::BoxFuture;
 
-use crate::transport::direct::{Direct, WaitPolicy, DirectOutcome};
+use crate::transport::direct::{Direct, DirectOutcome, WaitPolicy};
 use crate::transport::gateway::GatewayTransport;
 use crate::transport::pinning::Pinned;
 use crate::transport::retry::{CHUNK_TIMEOUT, RetryPolicy};
-use crate::transport::{Answer, Credentials, PeersTransport, Reach, Traffic, Transport, RouteStats};
+use crate::transport::{
+    Answer, Credentials, PeersTransport, Reach, RouteStats, Traffic, Transport,
+};
 
 /// The route for chunk traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

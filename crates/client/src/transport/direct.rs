@@ -157,7 +157,13 @@ impl Direct {
         authorities: Vec<Vec<u8>>,
         followed: DescriptorChain,
     ) -> Self {
-        let state = State { followed, discovered: None, is_discovering: false, last_discovery: None, misses: 0 };
+        let state = State {
+            followed,
+            discovered: None,
+            is_discovering: false,
+            last_discovery: None,
+            misses: 0,
+        };
         Self {
             gateway,
             cluster,
@@ -184,7 +190,8 @@ impl Direct {
         policy: WaitPolicy,
     ) -> DirectOutcome<pb::PutChunksResponse> {
         let discovered = self.discovered(policy).await;
-        let Some(discovered) = discovered.filter(|discovered| discovered.can_put(ids, policy)) else {
+        let Some(discovered) = discovered.filter(|discovered| discovered.can_put(ids, policy))
+        else {
             return DirectOutcome::Unreachable;
         };
         let chunks: Vec<(ChunkId, Bytes)> =
@@ -252,7 +259,9 @@ impl Direct {
         let renew = spread.renew(&request.ticket, &ids, &self.tasks, Arc::new(()));
         match self.outcome(self.with_timeout(renew).await) {
             // A gateway may reach the nodes that did not respond.
-            DirectOutcome::Done(response) if policy == WaitPolicy::Short && !response.unknown.is_empty() => {
+            DirectOutcome::Done(response)
+                if policy == WaitPolicy::Short && !response.unknown.is_empty() =>
+            {
                 let message = "too few storage nodes confirmed that they hold the chunks";
                 DirectOutcome::Failed(status(Code::Unavailable, Reason::TooFewNodes, message, &[]))
             }
@@ -275,7 +284,8 @@ impl Direct {
 
     /// Runs discovery if it is due, and reports how many nodes were reached.
     pub(super) async fn reach(self: &Arc<Self>) -> Option<Reach> {
-        let discovered = timeout(REACHABILITY_TIMEOUT, self.discovered(WaitPolicy::UntilKnown)).await.ok()??;
+        let discovered =
+            timeout(REACHABILITY_TIMEOUT, self.discovered(WaitPolicy::UntilKnown)).await.ok()??;
         let reached = discovered.view.nodes().filter(|node| !node.is_broken()).count();
         Some(Reach { open: discovered.open, reached })
     }
@@ -303,7 +313,12 @@ impl Direct {
             Err(Failure::Moved) => {
                 self.rediscover();
                 let message = "the storage layout has changed";
-                DirectOutcome::Failed(status(Code::Unavailable, Reason::LayoutChanged, message, &[]))
+                DirectOutcome::Failed(status(
+                    Code::Unavailable,
+                    Reason::LayoutChanged,
+                    message,
+                    &[],
+                ))
             }
         }
     }
@@ -320,7 +335,9 @@ impl Direct {
             return known;
         }
         let wait = match policy {
-            WaitPolicy::Short => WAIT_MAX.saturating_sub(started.map_or(WAIT_MAX, |it| it.elapsed())),
+            WaitPolicy::Short => {
+                WAIT_MAX.saturating_sub(started.map_or(WAIT_MAX, |it| it.elapsed()))
+            }
             WaitPolicy::UntilKnown => DISCOVERY_TIMEOUT,
         };
         let seen = *rounds.borrow_and_update();
@@ -345,7 +362,9 @@ impl Direct {
             _ if policy == WaitPolicy::UntilKnown => REDISCOVER_WITHOUT_FALLBACK,
             _ => REDISCOVER_AFTER * (1 << state.misses.min(DOUBLINGS_MAX)),
         };
-        if state.is_discovering || state.last_discovery.is_some_and(|attempt| attempt.elapsed() < pause) {
+        if state.is_discovering
+            || state.last_discovery.is_some_and(|attempt| attempt.elapsed() < pause)
+        {
             return;
         }
         (state.is_discovering, state.last_discovery) = (true, Some(Instant::now()));
@@ -353,13 +372,19 @@ impl Direct {
         drop(state);
         let direct = Arc::clone(self);
         tokio::spawn(async move {
-            let attempt = timeout(DISCOVERY_TIMEOUT, direct.discover(followed, previous.as_deref())).await;
-            direct.store_discovery(attempt.unwrap_or_else(|_| Err("timed out".to_owned())), previous);
+            let attempt =
+                timeout(DISCOVERY_TIMEOUT, direct.discover(followed, previous.as_deref())).await;
+            direct
+                .store_discovery(attempt.unwrap_or_else(|_| Err("timed out".to_owned())), previous);
         });
     }
 
     /// Stores the result of a discovery round.
-    fn store_discovery(&self, result: Result<(DescriptorChain, Option<Discovered>), String>, previous: Option<Arc<Discovered>>) {
+    fn store_discovery(
+        &self,
+        result: Result<(DescriptorChain, Option<Discovered>), String>,
+        previous: Option<Arc<Discovered>>,
+    ) {
         let mut state = self.state.lock();
         state.is_discovering = false;
         let was_broken = previous.is_some_and(|previous| !previous.all_reachable());
@@ -370,8 +395,10 @@ impl Direct {
             }
             Err(error) => tracing::debug!(error, "storage node discovery failed"),
         }
-        let all_reachable = state.discovered.as_ref().is_some_and(|discovered| discovered.all_reachable());
-        state.misses = if all_reachable && !was_broken { 0 } else { state.misses.saturating_add(1) };
+        let all_reachable =
+            state.discovered.as_ref().is_some_and(|discovered| discovered.all_reachable());
+        state.misses =
+            if all_reachable && !was_broken { 0 } else { state.misses.saturating_add(1) };
         drop(state);
         self.rounds.send_modify(|count| *count += 1);
     }
@@ -383,7 +410,8 @@ impl Direct {
         previous: Option<&Discovered>,
     ) -> Result<(DescriptorChain, Option<Discovered>), String> {
         let cluster_status = self.gateway.get_status(None, pb::GetStatusRequest {}).await;
-        let cluster_status = cluster_status.map_err(|error| one_line(error.message()).into_owned())?;
+        let cluster_status =
+            cluster_status.map_err(|error| one_line(error.message()).into_owned())?;
         if cluster_status.nodes.iter().all(|node| node.client_address.is_empty()) {
             return Ok((followed, None));
         }
@@ -457,7 +485,9 @@ impl<T> DirectOutcome<T> {
 async fn reach(id: NodeId, address: &str, at: &str, tls: &Arc<ClientConfig>) -> Option<Node> {
     let channels = connections(id, address, at, tls).await;
     let (first, others) = channels
-        .inspect_err(|error| tracing::debug!(node = %id, address, error, "storage node unreachable"))
+        .inspect_err(
+            |error| tracing::debug!(node = %id, address, error, "storage node unreachable"),
+        )
         .ok()?;
     let in_flight = Arc::new(Semaphore::new(NODE_IN_FLIGHT_BYTES));
     Some(Node::new(id, Connections::new(first, others), in_flight, true))

@@ -20,16 +20,14 @@ use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::pieces::attach;
 use coffer_service::grpc::watch::set_wrapped_method;
-use coffer_service::tls::{insecure_bootstrap_config, client_config_without_certificate};
+use coffer_service::tls::{client_config_without_certificate, insecure_bootstrap_config};
 use rustls::pki_types::CertificateDer;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
+use crate::transport::diagnostics::{self, FIRST_NOTICE_AFTER, UNTRUSTED_ATTEMPTS_MIN};
 use crate::transport::retry::{CALL_TIMEOUT, CHUNK_TIMEOUT, RetryPolicy};
-use crate::transport::servers::{
-    Connections, Servers, is_clock_skew, server_time, wrong_clock,
-};
-use crate::transport::diagnostics::{self, UNTRUSTED_ATTEMPTS_MIN, FIRST_NOTICE_AFTER};
+use crate::transport::servers::{Connections, Servers, is_clock_skew, server_time, wrong_clock};
 use crate::transport::{Answer, Credentials, PeersTransport, Transport, is_single_attempt};
 use crate::types::error::ClientError;
 
@@ -115,7 +113,9 @@ impl GatewayTransport {
                     .attempt(&connections, timeout, response)
                     .await
                     .map(Response::into_inner);
-                response.map_err(|failure| self.permanent_if_untrusted(number, untrusted_count, failure))
+                response.map_err(|failure| {
+                    self.permanent_if_untrusted(number, untrusted_count, failure)
+                })
             }
         };
         let fail_over = |failure: &Status| {
@@ -125,7 +125,8 @@ impl GatewayTransport {
             }
             self.servers.failed(number, failure);
             is_clock_skew(failure)
-                && skew_failures.fetch_add(1, Ordering::Relaxed) + 1 < self.servers.skew_attempts_max()
+                && skew_failures.fetch_add(1, Ordering::Relaxed) + 1
+                    < self.servers.skew_attempts_max()
         };
         match self.retry.call_with_failover(timeout, attempt, fail_over).await {
             Err(rejection) if is_clock_skew(&rejection) => {
@@ -133,7 +134,10 @@ impl GatewayTransport {
                 Err(self.diagnose_clock_skew(address, rejection).await)
             }
             response => response.map_err(|failure| {
-                diagnostics::with_address(self.servers.address(last_server.load(Ordering::Relaxed)), failure)
+                diagnostics::with_address(
+                    self.servers.address(last_server.load(Ordering::Relaxed)),
+                    failure,
+                )
             }),
         }
     }
@@ -146,12 +150,17 @@ impl GatewayTransport {
         untrusted_count: &AtomicUsize,
         failure: Status,
     ) -> Status {
-        let Some(untrusted) = diagnostics::untrusted_error(self.servers.address(number), &failure) else {
+        let Some(untrusted) = diagnostics::untrusted_error(self.servers.address(number), &failure)
+        else {
             untrusted_count.store(0, Ordering::Relaxed);
             return failure;
         };
         let attempts = untrusted_count.fetch_add(1, Ordering::Relaxed) + 1;
-        if attempts < UNTRUSTED_ATTEMPTS_MIN.max(self.servers.count()) { failure } else { untrusted }
+        if attempts < UNTRUSTED_ATTEMPTS_MIN.max(self.servers.count()) {
+            failure
+        } else {
+            untrusted
+        }
     }
 
     /// After every gateway has rejected the proof's time, compares with the cluster's log time to report which clock is
@@ -251,7 +260,8 @@ impl Transport for GatewayTransport {
         }
         Box::pin(async move {
             let (number, connections) = self.servers.current();
-            let response = catch_decode_panic(send(&connections, with_proof(session, request))).await;
+            let response =
+                catch_decode_panic(send(&connections, with_proof(session, request))).await;
             response
                 .map(Response::into_inner)
                 .inspect_err(|failure| self.servers.failed(number, failure))

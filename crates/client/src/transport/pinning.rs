@@ -93,7 +93,8 @@ impl Pinned {
 
     /// Verifies the descriptor chain, each descriptor against its predecessor.
     pub fn followed(&self) -> Result<DescriptorChain, ClientError> {
-        let mut followed = DescriptorChain::new(self.descriptor.verify_first(Some(self.cluster))?.1);
+        let mut followed =
+            DescriptorChain::new(self.descriptor.verify_first(Some(self.cluster))?.1);
         followed.follow(&self.cluster, &self.successors)?;
         Ok(followed)
     }
@@ -112,13 +113,17 @@ impl Pinned {
     /// Connects to the cluster at `endpoint`. Pins it in `state_dir` on first contact, and otherwise checks it against
     /// the pin.
     #[boxed]
-    pub async fn connect_and_pin(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
+    pub async fn connect_and_pin(
+        endpoint: &Endpoint,
+        state_dir: &StateDir,
+    ) -> Result<Self, ClientError> {
         let path = pin_path(state_dir, &endpoint.server);
         let known = match &path {
             Some(path) => read_if_exists(path)?.map(|bytes| parse(path, &bytes)).transpose()?,
             None => None,
         };
-        let connect_error = |why: String| ClientError::Connect { server: endpoint.server.clone(), why };
+        let connect_error =
+            |why: String| ClientError::Connect { server: endpoint.server.clone(), why };
         let server_name = match &endpoint.server_name {
             Some(name) => name.clone(),
             None if endpoint.server.contains(',') => String::new(),

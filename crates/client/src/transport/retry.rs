@@ -142,7 +142,8 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(*seconds)).await;
             Err(timed_out())
         };
-        let result = RetryPolicy::default().call_with_failover(CHUNK_TIMEOUT, send, |_| false).await;
+        let result =
+            RetryPolicy::default().call_with_failover(CHUNK_TIMEOUT, send, |_| false).await;
         (count.get(), result.is_ok())
     }
 

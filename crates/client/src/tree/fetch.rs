@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::file::reader::Content;
 use crate::file::upload::blocking;
-use crate::local::arrival::{StagedEntry, Destination, publish_all};
+use crate::local::arrival::{Destination, StagedEntry, publish_all};
 use crate::local::dir::{EntryState, LocalDir};
 use crate::local::disk::DiskProfile;
 use crate::local::unfinished::remove_expired_downloads;

@@ -68,8 +68,9 @@ impl Session {
         let snapshot = self.snapshot(remote).await?;
         let (root, attributes) = snapshot.tree(remote).await?;
         let path = local.to_owned();
-        let make =
-            move || TargetDir::begin(LocalDir::make(&path, attributes.is_some())?, attributes, None);
+        let make = move || {
+            TargetDir::begin(LocalDir::make(&path, attributes.is_some())?, attributes, None)
+        };
         let top = Frame::begin(root, remote.exact(), blocking(make).await?).await?;
         let in_flight = InFlight::new(FILES_IN_FLIGHT);
         let mut walk = Walk {
@@ -188,7 +189,9 @@ impl Walk {
                 Ok(placed) if found.kind() == Kind::Directory => {
                     frame.waiting.push((found, placed, display_path))
                 }
-                Ok(placed) => self.file(Arc::clone(&frame.into), found, placed, display_path).await?,
+                Ok(placed) => {
+                    self.file(Arc::clone(&frame.into), found, placed, display_path).await?
+                }
             }
             self.reap()?;
         }

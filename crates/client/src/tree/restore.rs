@@ -201,7 +201,11 @@ fn preview(plan: &Plan, tally: &mut RollbackProgress) {
     }
 }
 
-async fn execute(session: &Session, plan: &Plan, tally: &mut RollbackProgress) -> Result<(), ClientError> {
+async fn execute(
+    session: &Session,
+    plan: &Plan,
+    tally: &mut RollbackProgress,
+) -> Result<(), ClientError> {
     let mut execution = Execution {
         session,
         tally,
@@ -274,7 +278,12 @@ impl Execution<'_> {
                 work.push(apply::revert(self.session, item, at).boxed());
             }
             for ((item, _), result) in batch.iter().zip(join_all(work).await) {
-                if !self.tally.record_step(Step::Change("then"), &item.path, item.then.kind(), result)? {
+                if !self.tally.record_step(
+                    Step::Change("then"),
+                    &item.path,
+                    item.then.kind(),
+                    result,
+                )? {
                     failed.push(item.path.clone());
                 }
             }

@@ -116,7 +116,8 @@ impl Uploader {
         let mut requested = None;
         if let Some(name) = at.names().last().filter(|_| !self.session.must_resolve(parent, None)) {
             let previous = tombstone.map(|tombstone| tombstone.hash);
-            let (directory, op) = self.session.new_directory(parent, name, previous, mode, mtime_ns);
+            let (directory, op) =
+                self.session.new_directory(parent, name, previous, mode, mtime_ns);
             requested = Some((directory, self.session.metadata.changes()?.enqueue(op).await?));
         }
         Ok(NewDirectory {

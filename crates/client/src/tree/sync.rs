@@ -82,7 +82,11 @@ impl SyncReport {
         if deleted > names / 2 && self.emptied.len() < EMPTIED_MAX {
             let path = if display_path.is_empty() { ROOT } else { display_path }.to_owned();
             let count = |count| u64::try_from(count).unwrap_or(u64::MAX);
-            self.emptied.push(EmptiedDirectory { path, deleted: count(deleted), names: count(names) });
+            self.emptied.push(EmptiedDirectory {
+                path,
+                deleted: count(deleted),
+                names: count(names),
+            });
         }
     }
 }

@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use self::vanished::Vanished;
 use crate::file::upload::blocking;
-use crate::local::inventory::{Inventory, Record, Records, Observation};
+use crate::local::inventory::{Inventory, Observation, Record, Records};
 use crate::metadata::inode::{Directory, Found, attrs_and_head, join};
-use crate::metadata::verify::{Listing, CheckPolicy, Position};
+use crate::metadata::verify::{CheckPolicy, Listing, Position};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -144,11 +144,15 @@ impl Verification {
                 match self.compare(&folder, None).await {
                     Ok(below) => folders.extend(below),
                     Err(error @ ClientError::Tampered { .. }) => {
-                        self.report.changes.push((folder.path.to_string(), EntryStatus::Invalid(error)));
+                        self.report
+                            .changes
+                            .push((folder.path.to_string(), EntryStatus::Invalid(error)));
                     }
                     // It was unshared or purged during the walk.
                     Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => {
-                        self.report.changes.push((folder.path.to_string(), EntryStatus::Inaccessible));
+                        self.report
+                            .changes
+                            .push((folder.path.to_string(), EntryStatus::Inaccessible));
                     }
                     Err(error) => return Err(error),
                 }
@@ -268,11 +272,15 @@ impl Verification {
             (Some(_), None) => Some(EntryStatus::Inaccessible),
             _ if found.is_closed() && found.kind() == Kind::Directory => {
                 let inventory = self.inventory.clone();
-                blocking(move || inventory.forget_tree(inode)).await?.then_some(EntryStatus::Inaccessible)
+                blocking(move || inventory.forget_tree(inode))
+                    .await?
+                    .then_some(EntryStatus::Inaccessible)
             }
             _ => None,
         };
-        self.report.changes.extend(entry_status.map(|entry_status| (path.to_string(), entry_status)));
+        self.report
+            .changes
+            .extend(entry_status.map(|entry_status| (path.to_string(), entry_status)));
         // Refresh an unchanged record daily, so that a later log search can start at a recent position.
         let is_current = |known: &Record| {
             (known.leaf, known.version) == (found.hash, version)

@@ -566,12 +566,14 @@ mod tests {
             [("1000000", "minutes ahead of"), ("99999999999999", "minutes behind")]
         {
             let metadata = [(SERVER_TIME, server.to_owned())];
-            let rejection = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &metadata);
+            let rejection =
+                status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &metadata);
             let error = ClientError::of_status(&rejection);
             assert!(error.to_string().contains(expected), "{error}");
         }
         for metadata in [vec![], vec![(SERVER_TIME, "noon".to_owned())]] {
-            let rejection = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &metadata);
+            let rejection =
+                status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &metadata);
             let error = ClientError::of_status(&rejection);
             assert!(error.to_string().contains("clock is far from the cluster's"), "{error}");
         }

@@ -21,7 +21,9 @@ pub(crate) fn explain_proxy_error(detail: String) -> String {
     } else {
         "check the proxy's log"
     };
-    format!("a proxy in front of the cluster responded with {http_status}: {hint}; see docs/proxies.md")
+    format!(
+        "a proxy in front of the cluster responded with {http_status}: {hint}; see docs/proxies.md"
+    )
 }
 
 #[cfg(test)]
@@ -38,7 +40,10 @@ mod tests {
         };
         assert!(page("413 Payload Too Large").contains("`client_max_body_size 0;`"));
         assert!(page("502 Bad Gateway").contains("with 502 Bad Gateway: check the proxy's log"));
-        assert!(explain_proxy_error("received fatal alert: ProtocolVersion".to_owned()).contains("TLS 1.3"));
+        assert!(
+            explain_proxy_error("received fatal alert: ProtocolVersion".to_owned())
+                .contains("TLS 1.3")
+        );
         let other = "received message with invalid compression flag: 7".to_owned();
         assert_eq!(explain_proxy_error(other.clone()), other);
     }

@@ -138,7 +138,9 @@ async fn run<I, O, C, F>(
     let mut window = Window::new();
     let mut open = true;
     while open || !queue.is_empty() || !calls.is_empty() {
-        while let Some(capacity) = queue.front().and_then(|first| window.budget_for(first.weight.bytes)) {
+        while let Some(capacity) =
+            queue.front().and_then(|first| window.budget_for(first.weight.bytes))
+        {
             let limits = Limits { bytes_max: limits.bytes_max.min(capacity), ..limits };
             let weights: Vec<&Weight> = queue.iter().map(|waiting| &waiting.weight).collect();
             let next = plan(&limits, &weights, calls.len());

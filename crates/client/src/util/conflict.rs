@@ -39,7 +39,15 @@ impl ConflictQueues {
         let at = self.hasher.hash_one(&what) % QUEUES as u64;
         let queue = &self.queues[usize::try_from(at).unwrap_or_default()];
         let (queue, jitter) = (Arc::clone(queue), Jitter::random());
-        ConflictRetry { what, queue, queue_guard: None, deadline: None, conflicts: 0, missing: 0, jitter }
+        ConflictRetry {
+            what,
+            queue,
+            queue_guard: None,
+            deadline: None,
+            conflicts: 0,
+            missing: 0,
+            jitter,
+        }
     }
 }
 

@@ -185,7 +185,7 @@ fn reference_seal(
 
 proptest! {
     #[test]
-    fn another_implementation_seals_the_same(
+    fn ciphertext_matches_reference_implementation(
         key: [u8; 32],
         salt: [u8; SALT_BYTES],
         context in proptest::collection::vec(any::<u8>(), 0..80),
@@ -198,7 +198,7 @@ proptest! {
     }
 
     #[test]
-    fn random_flips_are_refused(position in 0..40_000usize, flip in 1u8..) {
+    fn bit_flips_are_rejected(position in 0..40_000usize, flip in 1u8..) {
         let mut changed = sealed(39_000);
         let position = position % changed.len();
         changed[position] ^= flip;
@@ -206,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         prop_assert_eq!(open(bytes).err(), Some(CryptoError::Tampered));
     }
 }

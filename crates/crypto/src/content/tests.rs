@@ -112,7 +112,7 @@ fn padded_lengths_fall_into_few_buckets() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let plaintext = Plaintext::from(bytes);
         let _ = Attrs::decode(&plaintext);
         let _ = VersionInfo::decode(&plaintext);

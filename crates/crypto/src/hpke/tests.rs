@@ -43,14 +43,20 @@ fn vault_key_is_bound_to_recipient_and_context() {
         VaultKeyContext { epoch: 4, ..context() },
         VaultKeyContext { principal: PrincipalId::from_bytes([9; 16]), ..context() },
     ] {
-        assert_eq!(open_error(&member, &wrong_context, &expected, &sealed), Some(CryptoError::Tampered));
+        assert_eq!(
+            open_error(&member, &wrong_context, &expected, &sealed),
+            Some(CryptoError::Tampered)
+        );
     }
     let stranger = HpkeSecret::generate();
     assert_eq!(open_error(&stranger, &context(), &expected, &sealed), Some(CryptoError::Tampered));
     for position in 0..sealed.len() {
         let mut changed = sealed.clone();
         changed[position] ^= 1;
-        assert_eq!(open_error(&member, &context(), &expected, &changed), Some(CryptoError::Tampered));
+        assert_eq!(
+            open_error(&member, &context(), &expected, &changed),
+            Some(CryptoError::Tampered)
+        );
     }
     for length in [0, 31, 32, 48, sealed.len() - 1] {
         let short = &sealed[..length];

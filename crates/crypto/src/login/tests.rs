@@ -102,7 +102,7 @@ fn only_correct_password_yields_export_key() {
     let (state, message) = login_start(&right).unwrap();
     let (response, verify) = server.login(&alice, Some(&record), &message);
     let (proof, export_key) = login_finish(state, &right, &response, &alice).unwrap();
-    assert!(proves(&proof));
+    assert!(verify(&proof));
     assert!(export_key.0 == registered.0);
 
     let wrong = password("correct horse");

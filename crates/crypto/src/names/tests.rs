@@ -103,7 +103,7 @@ fn non_canonical_name_is_rejected() {
 
 proptest! {
     #[test]
-    fn any_name_comes_back(text in "[^/\\p{Cc}\u{202A}-\u{202E}\u{2066}-\u{2069}]{1,60}", random: [u8; 16]) {
+    fn names_round_trip(text in "[^/\\p{Cc}\u{202A}-\u{202E}\u{2066}-\u{2069}]{1,60}", random: [u8; 16]) {
         let Ok(name) = text.parse::<FileName>() else { return Ok(()) };
         let secret = directory(1);
         let sealed = secret.seal_name(&context(), &random, &name);
@@ -112,7 +112,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_name_is_refused(position in 0..64usize, flip in 1u8..) {
+    fn modified_name_is_rejected(position in 0..64usize, flip in 1u8..) {
         let secret = directory(1);
         let mut sealed = secret.seal_name(&context(), &[5; 16], &name("mine"));
         sealed[position] ^= flip;

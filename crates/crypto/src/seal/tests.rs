@@ -66,7 +66,7 @@ fn attributes_and_versions_are_not_interchangeable() {
 
 proptest! {
     #[test]
-    fn changed_or_cut_bytes_are_refused(position in 0..46usize, flip in 1u8.., length in 0..46usize) {
+    fn modified_or_truncated_bytes_are_rejected(position in 0..46usize, flip in 1u8.., length in 0..46usize) {
         let key = file(1);
         let sealed = seal_attrs((&key).into(), &attrs(), &[5; 16], PLAINTEXT);
         let mut changed = sealed.clone();

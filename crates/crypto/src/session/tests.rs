@@ -12,7 +12,11 @@ const CLUSTER: ClusterId = ClusterId::from_bytes([1; 32]);
 
 /// A deterministic encrypted session.
 pub(crate) fn vector(cluster: ClusterId, principal: PrincipalId) -> Vec<u8> {
-    let stored = gateway_session(cluster, principal, SessionKey::from_secret_bytes(&Zeroizing::new([0xbb; 32])));
+    let stored = gateway_session(
+        cluster,
+        principal,
+        SessionKey::from_secret_bytes(&Zeroizing::new([0xbb; 32])),
+    );
     let session = stored.certificate.certificate.hash();
     BearerToken { session, key: [0xcc; 32] }.seal(&cluster, &stored)
 }
@@ -64,7 +68,8 @@ fn session_file_round_trips() {
 
 #[test]
 fn gateway_session_requires_its_token() {
-    let mut stored = gateway_session(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
+    let mut stored =
+        gateway_session(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
     stored.previous = secrets().previous;
     let session = stored.certificate.certificate.hash();
     let (token, other) = (BearerToken::generate(session), BearerToken::generate(session));
@@ -78,7 +83,8 @@ fn gateway_session_requires_its_token() {
     assert!(opened.certificate == stored.certificate && opened.identity == stored.identity);
     assert!(token.check().is_of(&presented) && !token.check().is_of(&other));
 
-    let open_error = |token: &BearerToken, cluster, sealed: &[u8]| token.open(cluster, sealed).err();
+    let open_error =
+        |token: &BearerToken, cluster, sealed: &[u8]| token.open(cluster, sealed).err();
     assert_eq!(open_error(&other, &CLUSTER, &sealed), Some(CryptoError::Tampered));
     let elsewhere = ClusterId::from_bytes([9; 32]);
     assert_eq!(open_error(&token, &elsewhere, &sealed), Some(CryptoError::Tampered));

@@ -59,7 +59,10 @@ fn wrap_is_bound_to_context() {
         WrapContext { generation: 5, ..context() },
         WrapContext { directory: context().child, child: context().directory, ..context() },
     ] {
-        assert_eq!(bytes_of(directory(1).unwrap(&wrong_context, &wrap)), Err(CryptoError::Tampered));
+        assert_eq!(
+            bytes_of(directory(1).unwrap(&wrong_context, &wrap)),
+            Err(CryptoError::Tampered)
+        );
     }
     assert_eq!(bytes_of(directory(2).unwrap(&context(), &wrap)), Err(CryptoError::Tampered));
 }
@@ -99,14 +102,14 @@ fn wrap_kinds_are_not_interchangeable() {
 
 proptest! {
     #[test]
-    fn a_changed_wrap_is_refused(position in 0..DIRECTORY_WRAP_BYTES, flip in 1u8..) {
+    fn modified_wrapped_key_is_rejected(position in 0..DIRECTORY_WRAP_BYTES, flip in 1u8..) {
         let mut wrap = directory(1).wrap(&context(), &ChildSecret::Directory(directory(2)));
         wrap[position] ^= flip;
         prop_assert_eq!(bytes_of(directory(1).unwrap(&context(), &wrap)), Err(CryptoError::Tampered));
     }
 
     #[test]
-    fn any_bytes_are_refused(wrap in proptest::collection::vec(any::<u8>(), 0..100)) {
+    fn arbitrary_bytes_are_rejected(wrap in proptest::collection::vec(any::<u8>(), 0..100)) {
         prop_assert!(directory(1).unwrap(&context(), &wrap).is_err());
         prop_assert!(directory(1).unwrap_previous(&previous(), &wrap).is_err());
         prop_assert!(file(1).unwrap_previous(&previous(), &wrap).is_err());

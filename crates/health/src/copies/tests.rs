@@ -18,7 +18,10 @@ fn lost_chunks_are_not_called_repair() {
     status.nodes[2].reachable = true;
     lacks(&mut status.nodes[2]);
     let advice = fix(&status);
-    assert!(advice.contains("no intact replica remains") && !advice.contains("automatic"), "{advice}");
+    assert!(
+        advice.contains("no intact replica remains") && !advice.contains("automatic"),
+        "{advice}"
+    );
     // Once the nodes have confirmed the loss, it is reported as a single finding.
     status.nodes.iter_mut().for_each(|node| node.lost_chunks = 10);
     let [found] = &copies(&status)[..] else { panic!("{:?}", copies(&status)) };
@@ -39,7 +42,8 @@ fn repair_rate_from_two_samples() {
         fetched_chunks,
         ..NodeStatus::default()
     };
-    let expected_rate = |chunks_per_second, seconds_left| Some(RepairRate { chunks_per_second, seconds_left });
+    let expected_rate =
+        |chunks_per_second, seconds_left| Some(RepairRate { chunks_per_second, seconds_left });
     let rows = [
         (sample(100, 0), sample(90, 10), expected_rate(10, 9)),
         // More chunks went missing meanwhile, so the fetched count gives the rate.

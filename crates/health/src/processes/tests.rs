@@ -1,5 +1,5 @@
 use super::*;
-use crate::samples::{NOW, process, healthy_with_processes};
+use crate::samples::{NOW, healthy_with_processes, process};
 use crate::tests::check;
 
 /// Rows are (lifetime, remaining) in days. An automatically renewed certificate is reported only once renewal is

@@ -1,5 +1,5 @@
 use super::*;
-use crate::samples::{process, healthy, healthy_with_processes};
+use crate::samples::{healthy, healthy_with_processes, process};
 use crate::tests::check;
 
 const MIB: u64 = 1 << 20;

@@ -121,8 +121,9 @@ pub(crate) fn ideal(nodes: &[StorageNode], partitions: f64) -> Vec<f64> {
         let members = |zone: usize| -> Vec<usize> {
             open.iter().copied().filter(|at| zones[&nodes[*at].id] == zone).collect()
         };
-        let is_full =
-            |zone: &usize| rest * weight_of(&members(*zone)) > zone_capacity * weight * (1.0 + 1e-9);
+        let is_full = |zone: &usize| {
+            rest * weight_of(&members(*zone)) > zone_capacity * weight * (1.0 + 1e-9)
+        };
         let Some(full) = (0..zone_count).find(is_full) else {
             for at in &open {
                 ideal[*at] = rest * f64::from(nodes[*at].weight) / weight;

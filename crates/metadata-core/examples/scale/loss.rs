@@ -110,10 +110,12 @@ impl Placement {
     /// must then fail while the partitions shared by the first two are being copied. `window` gives that duration for a
     /// number of partitions; on average it is at most half the repair time.
     pub(crate) fn rate_fewest_first(&self, times: &Times, window: impl Fn(u32) -> f64) -> f64 {
-        let (rate, unavailability) = (times.rate(Part::Node(0)), times.unavailability(Part::Node(0)));
+        let (rate, unavailability) =
+            (times.rate(Part::Node(0)), times.unavailability(Part::Node(0)));
         let third = |pair| rate * window(self.shared[&pair]).min(times.node_repair / 2.0);
-        let of_set =
-            |set: &Vec<usize>| pairs(set).map(|pair| 2.0 * rate * unavailability * third(pair)).sum::<f64>();
+        let of_set = |set: &Vec<usize>| {
+            pairs(set).map(|pair| 2.0 * rate * unavailability * third(pair)).sum::<f64>()
+        };
         self.sets.iter().map(of_set).sum()
     }
 }

@@ -16,10 +16,8 @@ pub(crate) fn simulate(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, se
     let mut rng = SplitMix64(seed);
     // Future failures. Times are integer millionths of an hour, so that they are `Ord`.
     let ticks = |hours: f64| (hours * 1e6) as u64;
-    let mut losses: BinaryHeap<Reverse<(u64, Part)>> = of_part
-        .keys()
-        .map(|part| Reverse((ticks(rng.life(times.of(*part).0)), *part)))
-        .collect();
+    let mut losses: BinaryHeap<Reverse<(u64, Part)>> =
+        of_part.keys().map(|part| Reverse((ticks(rng.life(times.of(*part).0)), *part))).collect();
     let mut repaired_at: BTreeMap<Part, u64> = BTreeMap::new();
     let mut seen = 0;
     while let Some(Reverse((now, part))) = losses.pop() {

@@ -58,9 +58,13 @@ fn loss_model_matches_simulation() {
     for (count, zones) in [(10, 5), (100, 4)] {
         let placement = Placement::of(&Planned::first(&Fleet::new(Kind::Even, count, zones), BITS));
         for cuts in [placement.node_cuts(), placement.zone_cuts()] {
-            let (predicted, observed) = (rate(&cuts, &times), monte_carlo::simulate(&cuts, &times, 2000, 7));
+            let (predicted, observed) =
+                (rate(&cuts, &times), monte_carlo::simulate(&cuts, &times, 2000, 7));
             let relative_error = (observed / predicted - 1.0).abs();
-            assert!(relative_error < 0.15, "{count} nodes: {predicted} an hour, and {observed} were seen");
+            assert!(
+                relative_error < 0.15,
+                "{count} nodes: {predicted} an hour, and {observed} were seen"
+            );
         }
     }
 }

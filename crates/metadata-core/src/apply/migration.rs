@@ -9,8 +9,8 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
 use crate::apply::ops::history::{archive_entry, versions_of};
 use crate::apply::pending_purge;
 use crate::state::{
-    InodeState, EntryHistory, OpRef, IntervalBound, Row, after_prefix, entry_key, left_name_key, load, meta,
-    parse, trash_by_home_key, trash_key,
+    EntryHistory, InodeState, IntervalBound, OpRef, Row, after_prefix, entry_key, left_name_key,
+    load, meta, parse, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -38,7 +38,12 @@ pub(crate) fn step<T: Tables>(tables: &mut Overlay<T>) -> Result<bool, TableErro
             match table {
                 Table::Trash => migrate_trash_row(tables, &directory, &row.leaf.inode)?,
                 _ if row.leaf.state == EntryState::Live => {}
-                _ => migrate_tombstone(tables, EntryKey { directory, tag: tag(&row_key)? }, &row_key, row)?,
+                _ => migrate_tombstone(
+                    tables,
+                    EntryKey { directory, tag: tag(&row_key)? },
+                    &row_key,
+                    row,
+                )?,
             }
             key = row_key;
         }

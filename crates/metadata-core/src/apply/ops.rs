@@ -27,7 +27,7 @@ use coffer_model::op::{Change, Op, Rejection, Rule};
 
 use self::keys::NewKey;
 use crate::access::{self, Lists};
-use crate::apply::tree::{Location, locate_any, directory, inode_state, locate_live};
+use crate::apply::tree::{Location, directory, inode_state, locate_any, locate_live};
 use crate::apply::{Context, OpError, add_usage, charge, pending_purge};
 use crate::query;
 use crate::state::{
@@ -191,7 +191,11 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Locates a live directory, and checks write access and that a child would not exceed the depth limit.
-    fn writable_directory(&self, inode: &InodeId, avoid: Option<&InodeId>) -> Result<Location, OpError> {
+    fn writable_directory(
+        &self,
+        inode: &InodeId,
+        avoid: Option<&InodeId>,
+    ) -> Result<Location, OpError> {
         directory(self.tables, inode)?;
         let place = self.permitted(locate_live(self.tables, inode, avoid)?, Role::Writer)?;
         if place.depth() + 1 >= PATH_DEPTH_MAX {

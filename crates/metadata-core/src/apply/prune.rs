@@ -9,7 +9,7 @@ use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::{collect, refund};
 use crate::retention::records::{attrs_before, attrs_end, version_end};
 use crate::retention::scope::Scope;
-use crate::state::{Event, OpRef, Row, Usage, previous_attrs_key, load, staged_key, version_key};
+use crate::state::{Event, OpRef, Row, Usage, load, previous_attrs_key, staged_key, version_key};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// Removes those of the records that retention allows. Returns whether any were removed.

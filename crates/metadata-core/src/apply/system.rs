@@ -14,13 +14,13 @@ use coffer_model::signing::{Domain, PublicKey, Signature};
 use coffer_model::time::LogTime;
 
 use crate::access::group;
-use crate::apply::{append, cluster, collect, core_version, prune, purge, migration};
+use crate::apply::{append, cluster, collect, core_version, migration, prune, purge};
 use crate::query::{log_time, policy};
 use crate::retention::rules;
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_CHANGES, CORE_VERSION_FIRST, CORE_VERSION_HISTORY,
-    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, CORE_VERSION_RETENTION, PREVIOUS_LAYOUTS_MAX,
-    InodeState, Layouts, OpRef, Suspension, load, meta,
+    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, CORE_VERSION_RETENTION, InodeState, Layouts, OpRef,
+    PREVIOUS_LAYOUTS_MAX, Suspension, load, meta,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -328,8 +328,10 @@ fn order<T: Tables>(
                 return Ok(false);
             }
             let frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
-            let previous: Option<Suspension> = load(tables, Table::Suspended, principal.as_bytes())?;
-            let at = previous.filter(|_| !suspended).map_or(frontier.size(), |previous| previous.at);
+            let previous: Option<Suspension> =
+                load(tables, Table::Suspended, principal.as_bytes())?;
+            let at =
+                previous.filter(|_| !suspended).map_or(frontier.size(), |previous| previous.at);
             let suspension = Suspension { is_suspended: suspended, at };
             tables.put(Table::Suspended, principal.as_bytes(), encode(&suspension));
         }

@@ -368,7 +368,8 @@ impl Hops {
                     }
                 }
             }
-            let mut open: Vec<usize> = (0..self.nodes).filter(|new| edges[*new].is_none()).collect();
+            let mut open: Vec<usize> =
+                (0..self.nodes).filter(|new| edges[*new].is_none()).collect();
             for partition in partitions {
                 if open.is_empty() {
                     break;

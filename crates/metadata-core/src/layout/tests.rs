@@ -245,7 +245,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_the_nodes_become_the_next_layout_fits_them(
+    fn next_layout_fits_any_node_set(
         before in cluster(),
         changes in prop::collection::vec(cluster(), 1..3),
     ) {
@@ -258,7 +258,7 @@ proptest! {
 
     /// When one node joins, leaves or changes weight, exactly the minimum number of replicas moves.
     #[test]
-    fn only_what_has_to_moves_when_one_node_changes(
+    fn single_node_change_moves_minimum(
         nodes in cluster(),
         which in any::<prop::sample::Index>(),
         zone in prop::sample::select(&["a", "b", "c", "d", "e"][..]),
@@ -339,7 +339,12 @@ fn node_shares_partitions_with_many_others() {
         .filter(|node| !siblings.contains(node))
         .collect();
     // The lost node held 31 partitions, each with two other nodes.
-    assert!(siblings.len() > 30 && new_holders.len() > 10, "{} {}", siblings.len(), new_holders.len());
+    assert!(
+        siblings.len() > 30 && new_holders.len() > 10,
+        "{} {}",
+        siblings.len(),
+        new_holders.len()
+    );
 }
 
 #[test]

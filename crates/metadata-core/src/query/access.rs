@@ -12,11 +12,11 @@ use coffer_model::time::LogTime;
 
 use super::{FoundLeaf, QueryError, log_time};
 use crate::access::{self, Reader, record, shared_vault};
-use crate::apply::tree::{locate_any, inode_state};
+use crate::apply::tree::{inode_state, locate_any};
 use crate::query::last_name;
 use crate::state::{
-    AccessRecord, AccessRow, StoredKey, LOSS_RETENTION_MS, ListedGroup, LoggedOp, OpRef, after_prefix,
-    previous_key_key, load, loss_key, op_key, parse,
+    AccessRecord, AccessRow, LOSS_RETENTION_MS, ListedGroup, LoggedOp, OpRef, StoredKey,
+    after_prefix, load, loss_key, op_key, parse, previous_key_key,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -70,7 +70,11 @@ impl FoundVault {
     }
 
     /// The keys with which a user can decrypt this vault.
-    pub fn keys_of(&self, tables: &impl Tables, user: PrincipalId) -> Result<FoundKeys, TableError> {
+    pub fn keys_of(
+        &self,
+        tables: &impl Tables,
+        user: PrincipalId,
+    ) -> Result<FoundKeys, TableError> {
         let members: Vec<Member> = parse(Table::AccessRecords, &self.record.payload)?;
         let keys: Vec<MemberKey> = parse(Table::AccessRecords, &self.keys)?;
         let sealed_to = |user: &PrincipalId| {
@@ -180,7 +184,8 @@ pub(super) fn vault_with_keys(
     let (keys, since) = (row.second_payload, state.since);
     let previous_keys = keys_before(tables, vault, state.epoch, count)?;
     let place = locate_any(tables, vault)?;
-    let is_root_key_current = access::is_root_key_current(tables, &place, &state, log_time(tables)?)?;
+    let is_root_key_current =
+        access::is_root_key_current(tables, &place, &state, log_time(tables)?)?;
     let mut renewals = Vec::new();
     for user in &state.renewed {
         renewals.extend(super::renewals(tables, user)?);
@@ -248,9 +253,9 @@ pub fn shared_with(
     let now = log_time(tables)?;
     // A group's shares are visible to all its members.
     let is_member = match access::group(tables, principal)? {
-        Some(group) => {
-            tables.get(Table::Access, &crate::state::access_key(&caller, &group.leaf.home))?.is_some()
-        }
+        Some(group) => tables
+            .get(Table::Access, &crate::state::access_key(&caller, &group.leaf.home))?
+            .is_some(),
         None => caller == *principal || *principal == EVERYBODY,
     };
     for (key, value) in rows {

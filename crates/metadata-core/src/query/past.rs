@@ -7,14 +7,16 @@ use coffer_model::object::{AttrsLeaf, EntryKey, EntryLeaf, EntryState, HeadLeaf,
 use coffer_model::time::LogTime;
 
 use super::listing::entry_tag;
-use super::{FoundEntry, FoundLeaf, QueryError, Want, found, entry_access, pages, readable, revision};
+use super::{
+    FoundEntry, FoundLeaf, QueryError, Want, entry_access, found, pages, readable, revision,
+};
 use crate::access::Reader;
 use crate::apply::{pending_purge, tree};
 use crate::query::{LISTED_ROWS_MAX, core_version};
 use crate::retention::records;
 use crate::state::{
-    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, OpRef, IntervalBound, Row, after_prefix, entry_key,
-    previous_attrs_key, former_key, load, meta, parse,
+    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, IntervalBound, OpRef, Row, after_prefix,
+    entry_key, former_key, load, meta, parse, previous_attrs_key,
 };
 use crate::tables::{Table, TableError, Tables};
 

@@ -145,7 +145,9 @@ pub fn releasable(
     let mut free = Vec::new();
     for chunk in chunks {
         let is_referenced = row_after(tables, chunk, 0)?;
-        if !is_referenced || (!holds(&layouts.layouts, node, chunk) && proven(tables, layouts, chunk)?) {
+        if !is_referenced
+            || (!holds(&layouts.layouts, node, chunk) && proven(tables, layouts, chunk)?)
+        {
             free.push(*chunk);
         }
     }
@@ -171,7 +173,8 @@ fn row_after(tables: &impl Tables, chunk: &ChunkId, after: u64) -> Result<bool, 
 }
 
 fn holds(layouts: &[Layout], node: NodeId, chunk: &ChunkId) -> bool {
-    let assigns = |layout: &Layout| layout.holds(node, Partition::of(chunk, layout.partition_bits()));
+    let assigns =
+        |layout: &Layout| layout.holds(node, Partition::of(chunk, layout.partition_bits()));
     layouts.iter().any(assigns)
 }
 

@@ -92,7 +92,9 @@ impl Predecessor {
             }
             match name_status(tables, &holder.leaf.inode)? {
                 NameStatus::Purged => return Ok(Successor::Purged),
-                NameStatus::Deleted(ended) if ended.at < before => return Ok(Successor::Deleted(ended)),
+                NameStatus::Deleted(ended) if ended.at < before => {
+                    return Ok(Successor::Deleted(ended));
+                }
                 // The file that replaced it has no row left.
                 NameStatus::Saved(saved) if saved.ended.at < before && saved.name == name => {
                     return Ok(Successor::Purged);
@@ -152,7 +154,9 @@ fn name_status(tables: &impl Tables, inode: &InodeId) -> Result<NameStatus, Tabl
     if state.linked {
         return Ok(NameStatus::Linked);
     }
-    let Some((name, row)) = last_name(tables, inode, &state)? else { return Ok(NameStatus::Purged) };
+    let Some((name, row)) = last_name(tables, inode, &state)? else {
+        return Ok(NameStatus::Purged);
+    };
     let (is_replaced, held) = (row.leaf.state == EntryState::Live, Holding::of(row)?);
     let Some(ended) = held.ended.as_ref().map(|end| Event { at: end.at, time: end.time }) else {
         return Ok(NameStatus::Purged);

@@ -7,7 +7,7 @@ use coffer_model::id::InodeId;
 use coffer_model::object::{AttrsLeaf, EntryKey, HeadLeaf};
 
 use crate::state::{
-    ATTRS_TAG, Event, OpRef, Row, after_prefix, entry_key, previous_attrs_key, load, parse,
+    ATTRS_TAG, Event, OpRef, Row, after_prefix, entry_key, load, parse, previous_attrs_key,
     version_key,
 };
 use crate::tables::{Table, TableError, Tables};

@@ -153,8 +153,9 @@ impl Scan {
                 let row: Row<AttrsLeaf> = parse(table, value)?;
                 let ended = stored_end(&row)?.or(newer.replace(row.event()));
                 let is_removable = ended.is_some_and(|ended| scope.may_prune(row.time, ended));
-                records
-                    .extend(is_removable.then_some(HistoryRecord::Attrs(row.at.sequence, row.at.index)));
+                records.extend(
+                    is_removable.then_some(HistoryRecord::Attrs(row.at.sequence, row.at.index)),
+                );
             } else if scope.may_prune_staged(parse::<Row<StagedLeaf>>(table, value)?.event()) {
                 records.push(HistoryRecord::Staged(parse(table, &key[prefix.len()..])?));
             }

@@ -154,9 +154,12 @@ fn reads_require_reader_role() {
         let gone = query::write_home(tables, alice.principal, &inode("gone"));
         assert!(matches!(gone, Err(QueryError::NotFound)), "{gone:?}");
         // User and session records are readable for signature checks, but without the keyring.
-        let user = query::object(tables, caller, &Object::User(alice.name.clone())).unwrap().unwrap();
+        let user =
+            query::object(tables, caller, &Object::User(alice.name.clone())).unwrap().unwrap();
         assert_eq!(user.payload, b"");
-        assert!(query::object(tables, caller, &Object::Session(alice.certificate)).unwrap().is_some());
+        assert!(
+            query::object(tables, caller, &Object::Session(alice.certificate)).unwrap().is_some()
+        );
     }
 }
 

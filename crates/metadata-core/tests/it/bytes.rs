@@ -99,7 +99,7 @@ proptest! {
 
     /// Any mutated op with a valid signature is applied or rejected, and the invariants hold.
     #[test]
-    fn no_signed_op_breaks_anything(
+    fn mutated_op_preserves_invariants(
         which in any::<prop::sample::Index>(),
         bends in prop::collection::vec(mutation(), 1..3),
     ) {
@@ -129,7 +129,7 @@ proptest! {
 
     /// Any mutated header with a valid signature leaves the invariants intact.
     #[test]
-    fn no_signed_header_breaks_anything(bends in prop::collection::vec(mutation(), 1..3)) {
+    fn mutated_header_preserves_invariants(bends in prop::collection::vec(mutation(), 1..3)) {
         let (mut cluster, mut alice, draft) = fixture();
         let ops: Vec<Vec<u8>> = draft.ops.iter().map(encode).collect();
         let mut bundle = sign_raw(alice.header(&cluster), ops, &alice.session);
@@ -147,7 +147,7 @@ proptest! {
     /// A relay that tampers with unsigned payloads can make ops fail, but cannot change what an applied op does or
     /// costs.
     #[test]
-    fn what_travels_unsigned_changes_nothing_that_was_signed(
+    fn mutated_payloads_cannot_alter_signed_ops(
         bends in prop::collection::vec(mutation(), 1..4),
     ) {
         let (mut cluster, mut alice, draft) = fixture();
@@ -172,7 +172,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_at_all_break_anything(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_change_nothing(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         let (mut cluster, ..) = fixture();
         let before = cluster.tables.clone();
         let reply = cluster.apply(&Command::Submission(bytes.clone()));
@@ -198,7 +198,7 @@ proptest! {
 
     /// Everything that is signed, hashed or replicated re-encodes to the bytes from which it was decoded.
     #[test]
-    fn one_value_has_one_encoding(
+    fn encodings_are_canonical(
         which in 0usize..6,
         bends in prop::collection::vec(mutation(), 1..4),
     ) {

@@ -93,7 +93,11 @@ fn name_history_lists_previous_inodes() {
         check_logged(&mut cluster, SystemOp::Purge { inode });
     }
     assert_eq!(name_history(&cluster, &alice, &doc), [(saves(2), 4)]);
-    assert_eq!(name_history(&cluster, &alice, &tmp), [(saves(2), 2)], "the live inode keeps its previous name");
+    assert_eq!(
+        name_history(&cluster, &alice, &tmp),
+        [(saves(2), 2)],
+        "the live inode keeps its previous name"
+    );
     check(&cluster);
 }
 
@@ -315,8 +319,8 @@ fn legacy_history_migrates_during_writes() {
         draft.create_file(cluster, at("removed"), inode("removed anew"), &[]);
         draft.undelete(cluster, at("back"), inode("back"), Kind::File);
     });
-    assert_eq!(held(&cluster, &alice, &at("back")).len(), 2);
-    assert_eq!(held(&cluster, &alice, &at("removed")).len(), 2);
+    assert_eq!(name_history(&cluster, &alice, &at("back")).len(), 2);
+    assert_eq!(name_history(&cluster, &alice, &at("removed")).len(), 2);
     cluster.tick_by(RETENTION_MS);
     let gone = inode("gone");
     while query::purgeable(&cluster.tables, 9).unwrap().contains(&gone) {
@@ -327,7 +331,7 @@ fn legacy_history_migrates_during_writes() {
     assert_eq!(query::history_since(&cluster.tables).unwrap(), Some(cluster.revision()));
     check(&cluster);
     let held = |name: &str| {
-        let held = held(&cluster, &alice, &at(name));
+        let held = name_history(&cluster, &alice, &at(name));
         held.into_iter().map(|(inode, _)| inode).collect::<Vec<_>>()
     };
     assert_eq!(held("removed"), [inode("removed anew"), inode("removed")]);

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use borsh::BorshDeserialize;
 use coffer_metadata_core::query::{self, op_proof};
 use coffer_metadata_core::state::{
-    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, LoggedOp, OpRef, PendingPurge, StoredResult, Row, Usage,
-    meta,
+    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, LoggedOp, OpRef, PendingPurge, Row, StoredResult,
+    Usage, meta,
 };
 use coffer_metadata_core::{MemoryTables, Table};
 use coffer_model::encoding::decode;
@@ -395,7 +395,9 @@ fn check_history(state: &State, is_retained: bool) {
     let all: Vec<_> = previous.chain(removed).collect();
     for (key, began, row) in &all {
         let id = row.leaf.inode;
-        let Some(inode) = state.inodes.get(&id) else { panic!("{key:?}: history of a purged inode") };
+        let Some(inode) = state.inodes.get(&id) else {
+            panic!("{key:?}: history of a purged inode")
+        };
         let last = !inode.linked && inode.parent == Some(**key);
         let left = state.left.contains(&(id, *began, **key));
         assert!(last || left || state.purging(&id), "{key:?}: no purge finds it");
@@ -418,7 +420,8 @@ fn check_history(state: &State, is_retained: bool) {
 fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     assert_eq!(state.rows, state.feed, "the rows by chunk and by position are the same");
     for row in state.rows.values() {
-        let known = state.inodes.contains_key(&row.inode) || state.pending_purges.contains_key(&row.inode);
+        let known =
+            state.inodes.contains_key(&row.inode) || state.pending_purges.contains_key(&row.inode);
         assert!(known, "a chunk row of a purged inode");
     }
     let rows: BTreeSet<(InodeId, [u8; 32], u32)> =
@@ -457,7 +460,8 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
             .range((*id, 0)..=(*id, u64::MAX))
             .map(|((_, number), _)| *number)
             .collect();
-        let is_retained = |number: &u64| previous.contains(number) || !pruned.contains(&(*id, *number));
+        let is_retained =
+            |number: &u64| previous.contains(number) || !pruned.contains(&(*id, *number));
         let expected: Vec<u64> = (1..row.leaf.version).filter(is_retained).collect();
         assert_eq!(previous, expected, "{id}: only a logged step removes a version");
     }
@@ -563,15 +567,26 @@ fn check_purge_queue(tables: &MemoryTables, state: &State) {
         !overdue.contains(id)
             && (!has_rules || pending.purge.is_some() || deleted.contains(&pending.deleted_key(id)))
     };
-    let expected: BTreeSet<Vec<u8>> =
-        state.pending_purges.iter().filter(is_queued).map(|(id, pending)| pending.deleted_key(id)).collect();
+    let expected: BTreeSet<Vec<u8>> = state
+        .pending_purges
+        .iter()
+        .filter(is_queued)
+        .map(|(id, pending)| pending.deleted_key(id))
+        .collect();
     assert_eq!(deleted, expected);
     for (id, inode) in &state.inodes {
-        assert_eq!(state.pending_purges.contains_key(id), !inode.linked, "{id}: must be either queued or linked");
+        assert_eq!(
+            state.pending_purges.contains_key(id),
+            !inode.linked,
+            "{id}: must be either queued or linked"
+        );
     }
     let known = |id: &&InodeId| state.inodes.contains_key(id);
     for id in state.pending_purges.keys().filter(|id| !known(id)) {
-        assert!(staged_for(state, id) || state.purging(id), "{id}: queued without an inode or partial version");
+        assert!(
+            staged_for(state, id) || state.purging(id),
+            "{id}: queued without an inode or partial version"
+        );
     }
     let deleted = state.pending_purges.keys().filter(known).count() as u64;
     assert_eq!(query::deleted_inodes(tables).unwrap(), deleted);

@@ -561,7 +561,12 @@ impl Draft {
         self.push(Op::Commit { head, attrs: None })
     }
 
-    pub(crate) fn set_attrs(&mut self, cluster: &Cluster, inode: InodeId, label: &str) -> &mut Self {
+    pub(crate) fn set_attrs(
+        &mut self,
+        cluster: &Cluster,
+        inode: InodeId,
+        label: &str,
+    ) -> &mut Self {
         let expected = cluster.attrs(inode).map(|row| row.hash);
         let attrs = self.attrs(inode, expected, label);
         self.push(Op::SetAttrs { attrs })

@@ -30,7 +30,9 @@ fn tag() -> impl Strategy<Value = NameTag> {
 }
 
 fn names() -> impl Strategy<Value = Vec<(NameTag, EntryStatus)>> {
-    let status = prop::sample::select(&[EntryStatus::Live, EntryStatus::Live, EntryStatus::Deleted, EntryStatus::MovedAway][..]);
+    let status = prop::sample::select(
+        &[EntryStatus::Live, EntryStatus::Live, EntryStatus::Deleted, EntryStatus::MovedAway][..],
+    );
     let map = prop::collection::btree_map(tag(), status, 0..24);
     map.prop_map(|names| names.into_iter().collect())
 }
@@ -44,7 +46,11 @@ fn neighbours() -> [InodeId; 3] {
     [far, before, [0xff; 16]].map(InodeId::from_bytes)
 }
 
-fn fill(cluster: &mut Cluster, user: &mut User, directories: &[(InodeId, Vec<(NameTag, EntryStatus)>)]) {
+fn fill(
+    cluster: &mut Cluster,
+    user: &mut User,
+    directories: &[(InodeId, Vec<(NameTag, EntryStatus)>)],
+) {
     let mut draft = Draft::new();
     for (number, (directory, _)) in directories.iter().enumerate() {
         draft.create_directory(
@@ -90,7 +96,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn pages_of_any_size_give_the_same_names(
+    fn listing_is_independent_of_page_size(
         first in names(),
         second in names(),
         third in names(),
@@ -106,18 +112,18 @@ proptest! {
             let expected: Vec<NameTag> = names
                 .iter()
                 .filter(|(tag, _)| from.is_none_or(|from| *tag > from))
-                .filter(|(_, fate)| *fate == EntryStatus::Live || (deleted && *fate == EntryStatus::Deleted))
+                .filter(|(_, status)| *status == EntryStatus::Live || (deleted && *status == EntryStatus::Deleted))
                 .map(|(tag, _)| *tag)
                 .collect();
             for page in [1, 2, 3, 7, 100, usize::MAX] {
                 let (mut found, mut after): (Vec<FoundEntry>, _) = (Vec::new(), from);
                 loop {
-                    let (some, next) = query::list(
+                    let (entries, next) = query::list(
                         &cluster.tables, user.principal, directory, after.as_ref(), page, &want, deleted,
                     ).unwrap();
-                    prop_assert!(some.len() <= page);
-                    prop_assert!(next.is_none() || some.len() == page, "a short page ends the list");
-                    found.extend(some);
+                    prop_assert!(entries.len() <= page);
+                    prop_assert!(next.is_none() || entries.len() == page, "a short page ends the list");
+                    found.extend(entries);
                     if next.is_none() {
                         break;
                     }

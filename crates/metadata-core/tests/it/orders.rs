@@ -200,7 +200,8 @@ fn invite(expires: LogTime) -> Decision {
 fn register(cluster: &mut Cluster, name: &str, secret: &[u8]) -> Result<u64, Rejection> {
     // Use a fresh request ID, or the previous result would be returned.
     let requests = cluster.revision();
-    let mut user = User { invite: Some(payload_hash(secret)), requests, ..User::unregistered(name) };
+    let mut user =
+        User { invite: Some(payload_hash(secret)), requests, ..User::unregistered(name) };
     let mut draft = Draft::new();
     let registration = user.registration(&mut draft);
     draft.blob(secret);
@@ -226,7 +227,11 @@ fn invite_admits_one_user() {
     assert_eq!(register(&mut cluster, "bob", SECRET), rejected, "it is used up");
     cluster.apply_order(invite(later));
     assert_eq!(register(&mut cluster, "alice", SECRET), Err(Rejection::NameTaken));
-    assert_eq!(register(&mut cluster, "bob", SECRET), Ok(256), "a rejected op does not consume the invite");
+    assert_eq!(
+        register(&mut cluster, "bob", SECRET),
+        Ok(256),
+        "a rejected op does not consume the invite"
+    );
     cluster.apply_order(invite(later));
     cluster.tick_to(later.unix_ms());
     assert_eq!(register(&mut cluster, "carol", SECRET), rejected, "the invite has expired");

@@ -63,7 +63,7 @@ fn scanned(
 
 proptest! {
     #[test]
-    fn an_overlay_reads_as_if_it_were_written(
+    fn overlay_reads_match_written_tables(
         layers in prop::collection::vec(changes(), 1..4),
         scans in prop::collection::vec((table(), bytes(), bytes(), 0usize..6), 1..12),
         keys in prop::collection::vec((table(), bytes()), 1..12),

@@ -84,7 +84,7 @@ fn rotation_requires_both_identities() {
     for (number, (corrupt, expected)) in broken.into_iter().enumerate() {
         let mut draft = Draft::new();
         let mut renewal = Renewal::of(&cluster, &mut draft, &alice, "new");
-        spoil(&mut renewal);
+        corrupt(&mut renewal);
         let op = renewal.op(&cluster, &alice.identity);
         draft.push(op);
         let reply = cluster.submit(&alice.by_identity(&cluster, &draft));

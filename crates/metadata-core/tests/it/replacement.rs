@@ -100,8 +100,11 @@ fn member_replacement_keeps_layout() {
     let mut cluster = with_policy();
     let new = Key::of("a new member");
     let previous = cluster.descriptor();
-    let next =
-        previous.with_member_replaced(cluster.members[2].0, MemberId::from_u64(77), new.public_key());
+    let next = previous.with_member_replaced(
+        cluster.members[2].0,
+        MemberId::from_u64(77),
+        new.public_key(),
+    );
     let next = next.unwrap();
     let op = cluster.replacement(&next, &token(), 1);
     check_ignored("one of three members", &mut cluster, op);

@@ -256,7 +256,9 @@ fn suspension_stops_purges_and_rules() {
     let mut world = World::with_history();
     world.request(directory_target(world.home), ALL);
     world.set_rule(world.home, "none");
-    world.cluster.apply_order(Decision::Suspend { principal: world.alice.principal, suspended: true });
+    world
+        .cluster
+        .apply_order(Decision::Suspend { principal: world.alice.principal, suspended: true });
     (0..40).for_each(|_| world.cluster.tick_by(DAY_MS));
     world.settle();
     assert_eq!(world.kept(), (3, 1));
@@ -356,7 +358,8 @@ fn long_history_prune_frees_predicted_size() {
     }
     let measure = |world: &World| {
         let (tables, caller) = (&world.cluster.tables, world.alice.principal);
-        let size = query::history_size(tables, caller, &directory_target(inode("docs")), &[]).unwrap();
+        let size =
+            query::history_size(tables, caller, &directory_target(inode("docs")), &[]).unwrap();
         (size.version_bytes + size.trash_bytes, query::usage(tables, &world.home).unwrap().bytes)
     };
     let (history, used) = measure(&world);

@@ -242,10 +242,10 @@ fn failed_read_aborts_query() {
             failed_in: Cell::new(None),
         };
         let healthy = tables(0);
-        ask(&healthy).unwrap_or_else(|error| panic!("query {number}: {error}"));
+        run_query(&healthy).unwrap_or_else(|error| panic!("query {number}: {error}"));
         assert!(healthy.reads.get() > 0);
         for fails_at in 1..=healthy.reads.get() {
-            let result = ask(&tables(fails_at));
+            let result = run_query(&tables(fails_at));
             assert!(result.is_err(), "query {number}, read {fails_at}: {result:?}");
         }
     }

@@ -201,7 +201,8 @@ impl TreeModel {
 
     /// Whether the inode and all its ancestors are linked.
     pub(crate) fn alive(&self, inode: InodeId) -> bool {
-        self.inodes.contains_key(&inode) && self.ancestry(inode).iter().all(|(_, item)| item.is_linked)
+        self.inodes.contains_key(&inode)
+            && self.ancestry(inode).iter().all(|(_, item)| item.is_linked)
     }
 
     pub(crate) fn depth(&self, inode: InodeId) -> usize {
@@ -528,7 +529,8 @@ impl TreeModel {
         let previous = self.inodes.get(&inode).and_then(|item| {
             item.versions.iter().find(|version| version.leaf.version == leaf.restored)
         });
-        let same = previous.filter(|previous| self.history && previous.leaf.payload == leaf.payload);
+        let same =
+            previous.filter(|previous| self.history && previous.leaf.payload == leaf.payload);
         if same.is_some_and(|previous| previous.leaf.write != leaf.write) {
             r.push(invalid());
         }
@@ -689,7 +691,8 @@ impl TreeModel {
             item.names.retain(|tag, name| {
                 let gone = name.leaf.state != EntryState::Live && is_gone(name.leaf.inode);
                 if gone {
-                    self.leaf_hashes.remove(&Object::Entry(EntryKey { directory: *directory, tag: *tag }));
+                    self.leaf_hashes
+                        .remove(&Object::Entry(EntryKey { directory: *directory, tag: *tag }));
                 }
                 !gone
             });

@@ -181,7 +181,7 @@ fn replacement_with_other_changes_is_rejected() {
         let found = check(&next, &[token(), member(0), member(1), member(2)]);
         assert!(matches!(found, Err(DescriptorError::NotReplacement(_))), "{what}: {found:?}");
     }
-    let unchanged = previous().following().unwrap();
+    let unchanged = previous().successor().unwrap();
     let found = check(&unchanged, &[token(), member(0), member(2)]);
     assert_eq!(found, Err(DescriptorError::NotReplacement("it replaces no server")));
 }
@@ -228,7 +228,8 @@ fn single_member_cannot_replace_itself() {
     let next = previous.with_member_replaced(member_id(0), NEW_MEMBER, new_server().public_key());
     let signed_next = signed(&next.unwrap(), &[token(), member(0)]);
     assert!(signed_next.verify_next(&CLUSTER, &previous).is_err());
-    let next = previous.with_node_replaced(node_id(0), NEW_NODE, new_server().public_key()).unwrap();
+    let next =
+        previous.with_node_replaced(node_id(0), NEW_NODE, new_server().public_key()).unwrap();
     signed(&next, &[token(), member(0)]).verify_next(&CLUSTER, &previous).unwrap();
 }
 

@@ -63,7 +63,7 @@ impl ModelledManifest {
 
 proptest! {
     #[test]
-    fn any_changes_give_the_root_of_the_slots_they_lead_to(
+    fn incremental_root_matches_rebuilt_root(
         steps in proptest::collection::vec(
             (0u64..9000, proptest::collection::btree_map(0u64..9000, proptest::option::of(any::<u64>()), 0..12)),
             1..6,
@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn a_range_reads_what_lies_in_it(from in 0u64..5000, count in 0u64..300) {
+    fn range_returns_its_slots(from in 0u64..5000, count in 0u64..300) {
         let mut manifest = ModelledManifest::default();
         let all: Vec<(u64, Slot)> = (0..5000).map(|slot| (slot, chunk(slot))).collect();
         manifest.change(5000, &all);
@@ -92,7 +92,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_a_page_parser_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn page_parser_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let _ = Page::parse(&bytes);
     }
 }

@@ -8,7 +8,7 @@ fn leaves(count: usize) -> Vec<TreeHash> {
 
 proptest! {
     #[test]
-    fn every_leaf_of_every_tree_is_proven_and_no_other(count in 1usize..80, at in 0usize..80, flip in 0usize..256) {
+    fn inclusion_proofs_verify_only_their_leaf(count in 1usize..80, at in 0usize..80, flip in 0usize..256) {
         let leaves = leaves(count);
         let tree = Tree::new(&leaves);
         prop_assert_eq!(tree.root(), root(&leaves));
@@ -31,7 +31,7 @@ proptest! {
     }
 
     #[test]
-    fn a_frontier_has_the_root_of_the_whole_tree(count in 0usize..200) {
+    fn frontier_root_matches_tree_root(count in 0usize..200) {
         let leaves = leaves(count);
         let mut frontier = Frontier::default();
         for leaf in &leaves {
@@ -122,7 +122,7 @@ fn consistency_proof(old: usize, leaves: &[TreeHash], is_complete: bool) -> Vec<
 
 proptest! {
     #[test]
-    fn every_prefix_is_proven_and_no_other(new in 1usize..80, old in 1usize..80, flip in 0usize..256, at in any::<prop::sample::Index>()) {
+    fn consistency_proofs_verify_only_their_prefix(new in 1usize..80, old in 1usize..80, flip in 0usize..256, at in any::<prop::sample::Index>()) {
         let old = 1 + (old - 1) % new;
         let leaves = leaves(new);
         let (old_root, new_root) = (root(&leaves[..old]), root(&leaves));
@@ -149,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn no_sizes_make_a_proof_checker_panic(index in any::<u64>(), size in any::<u64>(), length in 0usize..70) {
+    fn proof_verification_never_panics(index in any::<u64>(), size in any::<u64>(), length in 0usize..70) {
         let path = leaves(length);
         let any = leaf_hash(b"any");
         let _ = verify_inclusion(index, size, &any, &path, &any);

@@ -80,7 +80,10 @@ fn proposal_requires_quorum() {
         assert_eq!(proposal.finalise(cluster_state(&current)), too_few(1));
         let mut proposal = Proposal::from_bytes(&proposal.to_bytes()).unwrap();
         let review = proposal.sign(cluster_state(&current), &c).unwrap();
-        assert_eq!((review.missing_signatures(), review.signed_by), (0, vec![a.public_key(), c.public_key()]));
+        assert_eq!(
+            (review.missing_signatures(), review.signed_by),
+            (0, vec![a.public_key(), c.public_key()])
+        );
         match proposal.finalise(cluster_state(&current)).unwrap() {
             Signed::Descriptor(signed) => {
                 assert_eq!(signed.verify_next(&CLUSTER, &current), Ok(next(&current)));
@@ -102,7 +105,10 @@ fn signing_errors_report_cause() {
     let signed_by_a = proposal.clone();
 
     let key = a.public_key();
-    assert_eq!(proposal.sign(cluster_state(&current), &a), Err(ProposalError::AlreadySigned { key }));
+    assert_eq!(
+        proposal.sign(cluster_state(&current), &a),
+        Err(ProposalError::AlreadySigned { key })
+    );
     let key = outsider.public_key();
     assert_eq!(
         proposal.sign(cluster_state(&current), &outsider),
@@ -118,12 +124,19 @@ fn signing_errors_report_cause() {
     // The record was changed after it was signed.
     let other = Descriptor { quorum: 1, ..next(&current) };
     proposal = Proposal { record: Record::Descriptor(encode(&other)), ..signed_by_a.clone() };
-    assert_eq!(proposal.review(cluster_state(&current)), Err(ProposalError::SignatureMismatch { key }));
+    assert_eq!(
+        proposal.review(cluster_state(&current)),
+        Err(ProposalError::SignatureMismatch { key })
+    );
     // The signature is for another purpose.
     proposal = Proposal { record: Record::Order(encode(&order(5))), ..signed_by_a.clone() };
-    assert_eq!(proposal.review(cluster_state(&current)), Err(ProposalError::SignatureMismatch { key }));
+    assert_eq!(
+        proposal.review(cluster_state(&current)),
+        Err(ProposalError::SignatureMismatch { key })
+    );
 
-    let other_cluster = ClusterState { cluster: ClusterId::from_bytes([8; 32]), ..cluster_state(&current) };
+    let other_cluster =
+        ClusterState { cluster: ClusterId::from_bytes([8; 32]), ..cluster_state(&current) };
     assert!(matches!(signed_by_a.review(other_cluster), Err(ProposalError::OtherCluster { .. })));
     let without_members = Descriptor { members: Vec::new(), ..next(&current) };
     assert!(matches!(

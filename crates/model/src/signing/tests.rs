@@ -141,7 +141,10 @@ fn signature_binds_domain_cluster_and_message() {
             let verified = public.verify(domain, &cluster, b"bytes", &signature);
             assert_eq!(verified.is_ok(), domain == signed_for, "{signed_for:?} as {domain:?}");
         }
-        assert_eq!(public.verify(signed_for, &other_cluster, b"bytes", &signature), Err(BadSignature));
+        assert_eq!(
+            public.verify(signed_for, &other_cluster, b"bytes", &signature),
+            Err(BadSignature)
+        );
         assert_eq!(public.verify(signed_for, &cluster, b"bytes.", &signature), Err(BadSignature));
     }
 }

@@ -65,7 +65,8 @@ impl Run {
 
     async fn step(&mut self, step: usize) {
         let user_index = self.rng.usize(..2);
-        let at = format!("{}/{}", DIRECTORIES[self.rng.usize(..2 + user_index)], self.rng.usize(..2));
+        let at =
+            format!("{}/{}", DIRECTORIES[self.rng.usize(..2 + user_index)], self.rng.usize(..2));
         let open = self.users[user_index].open.len();
         let chosen = self.rng.usize(..open.max(1));
         self.log.push(format!("{step}: {}", ["ada", "bob"][user_index]));
@@ -146,7 +147,9 @@ impl Run {
     async fn close(&mut self, user_index: usize, index: usize) {
         let (descriptor, at, file) = self.users[user_index].open.remove(index);
         let result = self.users[user_index].machine.close(file).await;
-        if self.record(format!("close {at}"), result) && self.users[user_index].mode == Mode::Default {
+        if self.record(format!("close {at}"), result)
+            && self.users[user_index].mode == Mode::Default
+        {
             self.expect_stored(user_index, |write| write.descriptor == Some(descriptor)).await;
         }
         for write in &mut self.users[user_index].pending {
@@ -179,8 +182,10 @@ impl Run {
         let result = self.users[user_index].machine.sync("").await;
         if self.record("sync".to_owned(), result) {
             // The writers of a file share its changes.
-            let open: Vec<_> = self.users[user_index].open.iter().map(|(_, at, _)| at.clone()).collect();
-            self.expect_stored(user_index, |write| !write.is_reported && !open.contains(&write.at)).await;
+            let open: Vec<_> =
+                self.users[user_index].open.iter().map(|(_, at, _)| at.clone()).collect();
+            self.expect_stored(user_index, |write| !write.is_reported && !open.contains(&write.at))
+                .await;
         } else {
             self.users[user_index].pending.iter_mut().for_each(|write| write.is_reported = true);
         }
@@ -313,5 +318,8 @@ async fn every_write_is_stored_or_reported() {
         let counts = Box::pin(run.finish()).await;
         (stored, lost) = (stored + counts.0, lost + counts.1);
     }
-    assert!(stored > lost && lost > 0, "the runs must cover both outcomes: {stored} stored, {lost} lost");
+    assert!(
+        stored > lost && lost > 0,
+        "the runs must cover both outcomes: {stored} stored, {lost} lost"
+    );
 }

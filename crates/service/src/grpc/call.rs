@@ -11,7 +11,9 @@ use crate::grpc::status::{Reason, status};
 ///
 /// FIXME: tonic 0.14.9 panics on status details that are not base64, so a hostile server could kill the calling task.
 /// Remove this function once tonic is fixed, which makes the test below fail.
-pub async fn catch_decode_panic<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub async fn catch_decode_panic<T>(
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     // The call's borrows are dropped with it, so no inconsistent state is observed.
     AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| {
         let text = "invalid gRPC response";

@@ -66,7 +66,7 @@ impl Caller {
         let is_direct = is_direct && address == direct;
         let program = headers.get(PROGRAM_HEADER).filter(|_| is_trusted);
         let program = program.or_else(|| headers.get(USER_AGENT)).map(program_name);
-        let trace = exported.or_else(|| trace::forwarded_caller(headers)).unwrap_or_else(trace::new_id);
+        let trace = exported.or_else(|| trace::named(headers)).unwrap_or_else(trace::new_id);
         Self { address, is_direct, program, trace, note: Note::default() }
     }
 
@@ -208,7 +208,9 @@ impl FromStr for Network {
         let address: IpAddr = address.trim().parse().map_err(|_| InvalidNetwork)?;
         let bits_max = IpNet::from(address).max_prefix_len();
         let bits = match bits {
-            Some(bits) => bits.parse().ok().filter(|bits| *bits <= bits_max).ok_or(InvalidNetwork)?,
+            Some(bits) => {
+                bits.parse().ok().filter(|bits| *bits <= bits_max).ok_or(InvalidNetwork)?
+            }
             None => bits_max,
         };
         Ok(Self::of(address, bits))
@@ -234,7 +236,11 @@ mod tests {
             ("2001:db8::/32", "2001:db8:1::1", true),
             ("192.0.2.7", "192.0.2.8", false),
         ] {
-            assert_eq!(network(text).contains(address.parse().unwrap()), expected, "{text} {address}");
+            assert_eq!(
+                network(text).contains(address.parse().unwrap()),
+                expected,
+                "{text} {address}"
+            );
         }
         for text in ["", "10.0.0.0/33", "10.0.0/8", "::/129", "host/8", "10.0.0.0/-1"] {
             assert_eq!(text.parse::<Network>(), Err(InvalidNetwork), "{text}");

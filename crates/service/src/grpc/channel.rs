@@ -130,13 +130,9 @@ impl ChannelOptions {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelError {
     #[error("invalid address {addr:?}: expected host:port")]
-    InvalidAddress {
-        addr: String,
-    },
+    InvalidAddress { addr: String },
     #[error("{server_name:?} is neither a host name nor an IP address")]
-    InvalidServerName {
-        server_name: String,
-    },
+    InvalidServerName { server_name: String },
 }
 
 /// Why an eager connection failed.
@@ -217,8 +213,10 @@ fn prepare(
             Ok(((*addr).to_owned(), name))
         })
         .collect::<Result<_, _>>()?;
-    let endpoint =
-        endpoint.user_agent(USER_AGENT).map_err(|_| none())?.connect_timeout(options.connect_timeout);
+    let endpoint = endpoint
+        .user_agent(USER_AGENT)
+        .map_err(|_| none())?
+        .connect_timeout(options.connect_timeout);
     let endpoint = if options.slow.is_some() {
         endpoint
             .initial_stream_window_size(slow::WINDOW_BYTES)

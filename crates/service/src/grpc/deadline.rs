@@ -49,7 +49,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let requested = requested_timeout(request.headers()).map(|requested| requested.saturating_sub(LEAD));
+        let requested =
+            requested_timeout(request.headers()).map(|requested| requested.saturating_sub(LEAD));
         let limit = requested.into_iter().chain(self.limit).min();
         let response = self.inner.call(request);
         let Some(limit) = limit else { return Box::pin(response) };

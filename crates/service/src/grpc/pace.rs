@@ -88,7 +88,10 @@ struct State {
 }
 
 impl Traffic {
-    pub(crate) fn new(limits: ServerLimits, server_unfinished: Arc<BufferedRequestBytes>) -> Arc<Self> {
+    pub(crate) fn new(
+        limits: ServerLimits,
+        server_unfinished: Arc<BufferedRequestBytes>,
+    ) -> Arc<Self> {
         let now = Instant::now();
         let state = State {
             next: 0,
@@ -114,7 +117,11 @@ impl Traffic {
         let mut state = self.state();
         if state.in_flight == 0 {
             let idle = now.duration_since(state.idle_since);
-            return if idle >= self.limits.idle_timeout { ConnectionHealth::Idle } else { ConnectionHealth::Active };
+            return if idle >= self.limits.idle_timeout {
+                ConnectionHealth::Idle
+            } else {
+                ConnectionHealth::Active
+            };
         }
         let stall = self.limits.response_stall_timeout;
         if state.sent >= PROGRESS_BYTES_MIN {
@@ -133,7 +140,11 @@ impl Traffic {
     pub(crate) fn received(&self, bytes: usize) -> ConnectionHealth {
         let mut state = self.state();
         state.bytes_without_progress = state.bytes_without_progress.saturating_add(bytes);
-        if state.bytes_without_progress > self.limits.no_progress_bytes_max { ConnectionHealth::Flooding } else { ConnectionHealth::Active }
+        if state.bytes_without_progress > self.limits.no_progress_bytes_max {
+            ConnectionHealth::Flooding
+        } else {
+            ConnectionHealth::Active
+        }
     }
 
     /// Records raw bytes sent.
@@ -216,7 +227,9 @@ impl Drop for InFlightRequest {
 
 /// A guard, such as a permit, that is held until the client has consumed the response.
 #[derive(Clone)]
-struct ResponseGuard(#[expect(dead_code, reason = "held only for its destructor")] Arc<dyn Any + Send + Sync>);
+struct ResponseGuard(
+    #[expect(dead_code, reason = "held only for its destructor")] Arc<dyn Any + Send + Sync>,
+);
 
 impl fmt::Debug for ResponseGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

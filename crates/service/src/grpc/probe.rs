@@ -46,7 +46,8 @@ pub async fn probe_certificate(
         let stream = tcp::connect(address).await?;
         TlsConnector::from(Arc::new(tls)).connect(name, stream).await
     });
-    let stream = handshake.await.map_err(|_| ProbeError::TooSlow)?.map_err(|error| classify(&error))?;
+    let stream =
+        handshake.await.map_err(|_| ProbeError::TooSlow)?.map_err(|error| classify(&error))?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let validity = certificate.and_then(Validity::of);
     validity.ok_or_else(|| ProbeError::Failed("its certificate cannot be parsed".to_owned()))
@@ -139,7 +140,8 @@ mod tests {
         ];
         for (from, to, name, trusted, expected) in rows {
             let address = serve(&ca, from, to).await;
-            let certificate = probe_certificate(&address, name, &[trusted.0.to_vec()], TIMEOUT).await;
+            let certificate =
+                probe_certificate(&address, name, &[trusted.0.to_vec()], TIMEOUT).await;
             match certificate {
                 Ok(validity) => {
                     assert_eq!(expected, "");

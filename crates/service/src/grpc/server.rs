@@ -93,7 +93,8 @@ impl ServerStats {
         metrics.limit("connections", move || {
             let semaphores = shared.semaphores.lock();
             let all: usize = semaphores.iter().map(|(_, all)| all).sum();
-            let free: usize = semaphores.iter().map(|(semaphores, _)| semaphores.available_permits()).sum();
+            let free: usize =
+                semaphores.iter().map(|(semaphores, _)| semaphores.available_permits()).sum();
             (all.saturating_sub(free), all)
         });
         Ok(stats)
@@ -311,7 +312,9 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let rejection = match request.headers().get(CONTENT_TYPE) {
             _ if request.method() != Method::POST => StatusCode::METHOD_NOT_ALLOWED,
-            Some(content_type) if is_grpc(content_type.as_bytes()) => return Either::Left(self.0.call(request)),
+            Some(content_type) if is_grpc(content_type.as_bytes()) => {
+                return Either::Left(self.0.call(request));
+            }
             _ => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         };
         let mut response = Response::new(Body::empty());

@@ -49,7 +49,11 @@ impl Progress {
     }
 
     /// Awaits `call` for `base_timeout`, and beyond that for as long as there is progress.
-    pub async fn timeout<T>(&self, base_timeout: Duration, call: impl Future<Output = T>) -> Option<T> {
+    pub async fn timeout<T>(
+        &self,
+        base_timeout: Duration,
+        call: impl Future<Output = T>,
+    ) -> Option<T> {
         let (mut call, start) = (pin!(call), Instant::now());
         let mut deadline = start + base_timeout;
         loop {

@@ -27,7 +27,9 @@ use crate::grpc::server::ConnectionInfo;
 use crate::grpc::status::reason_of;
 use crate::observe::audit::log::Sinks;
 use crate::observe::audit::outbox::OUTBOX_BYTES_MAX;
-use crate::observe::audit::{AuditedAction, AuditLog, Collect, Enricher, Decision, Event, Note, Outbox};
+use crate::observe::audit::{
+    AuditLog, AuditedAction, Collect, Decision, Enricher, Event, Note, Outbox,
+};
 use crate::observe::metrics::{InFlight, Method, Metrics, code_name};
 use crate::observe::telemetry::Traces;
 use crate::observe::trace::CallSpan;
@@ -147,9 +149,8 @@ impl Observer {
             lost,
             operations: operations.clone(),
         };
-        let audit = AuditLog::start(audit_log, sinks).map_err(|source| ObserverError::AuditLog {
-            path: audit_log.unwrap_or(Path::new("")).to_owned(),
-            source,
+        let audit = AuditLog::start(audit_log, sinks).map_err(|source| {
+            ObserverError::AuditLog { path: audit_log.unwrap_or(Path::new("")).to_owned(), source }
         })?;
         let traces = Traces::present();
         if let Some(traces) = &traces {

@@ -17,7 +17,7 @@ pub use prometheus::{Error as MetricsError, Histogram, IntCounter, IntGauge};
 use tonic::Code;
 
 pub use self::collectors::Sample;
-use self::collectors::{Limits, CallbackCollector};
+use self::collectors::{CallbackCollector, Limits};
 
 /// The label value for undeclared methods and reasons.
 const OTHER: &str = "other";

@@ -35,9 +35,7 @@ pub enum LogFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     #[error("invalid log level {level:?}: expected error, warn, info, debug, trace or off")]
-    UnknownLevel {
-        level: String,
-    },
+    UnknownLevel { level: String },
     #[error(
         "invalid log filter {filter:?}: expected a filter such as \"info\" or \"info,h2=warn\""
     )]
@@ -47,9 +45,7 @@ pub enum TelemetryError {
         source: tracing_subscriber::filter::ParseError,
     },
     #[error("invalid collector address {endpoint:?}: expected http://host:port")]
-    InvalidEndpoint {
-        endpoint: String,
-    },
+    InvalidEndpoint { endpoint: String },
     #[error("cannot export traces and logs")]
     Export(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
@@ -153,7 +149,8 @@ fn normalise_filter(filter: &str) -> Result<String, TelemetryError> {
         // Accept `warning` as an alias.
         let word = part.trim().replace("=warning", "=warn");
         let word = word.as_str();
-        let is_module_directive = word.contains(['=', '[', ':', '_']) || VERBOSE_TARGETS.contains(&word);
+        let is_module_directive =
+            word.contains(['=', '[', ':', '_']) || VERBOSE_TARGETS.contains(&word);
         match word.to_ascii_lowercase().as_str() {
             "warning" => Ok("warn".to_owned()),
             "" | "off" | "error" | "warn" | "info" | "debug" | "trace" => Ok(word.to_owned()),
@@ -172,7 +169,9 @@ fn parse(filter: &str) -> Result<EnvFilter, TelemetryError> {
     let mut quiet = vec![SNI_WARNING_FILTER.to_owned()];
     match filter.trim().to_ascii_lowercase().as_str() {
         "info" | "warn" => {}
-        "debug" | "trace" => quiet.extend(VERBOSE_TARGETS.iter().map(|target| format!("{target}=info"))),
+        "debug" | "trace" => {
+            quiet.extend(VERBOSE_TARGETS.iter().map(|target| format!("{target}=info")))
+        }
         _ => return Ok(parsed),
     }
     EnvFilter::try_new(format!("{filter},{}", quiet.join(","))).map_err(invalid)

@@ -18,7 +18,7 @@ pub struct Background(Option<Runtime>);
 impl Background {
     /// Starts the runtime. Its threads inherit the caller's log subscriber.
     pub fn start(name: &str) -> io::Result<Self> {
-        let logger = ScopedLogger::present();
+        let logger = ScopedLogger::current();
         // Compute the value once: a thread inherits niceness from its parent, which may be one of these threads.
         let nice = getpriority_process(None).unwrap_or(0).saturating_add(NICE_INCREMENT);
         let runtime = Builder::new_multi_thread()
@@ -66,7 +66,10 @@ mod tests {
             .spawn(async move { (nice(), tokio::task::spawn_blocking(nice).await.unwrap()) })
             .await
             .unwrap();
-        assert_eq!((on_worker, on_blocking), ((own + NICE_INCREMENT).min(19), (own + NICE_INCREMENT).min(19)));
+        assert_eq!(
+            (on_worker, on_blocking),
+            ((own + NICE_INCREMENT).min(19), (own + NICE_INCREMENT).min(19))
+        );
         assert_eq!(nice(), own);
     }
 }

@@ -16,7 +16,9 @@ pub fn cache_bytes(standard: usize) -> usize {
 }
 
 fn scaled(standard: usize, limit: Option<u64>) -> usize {
-    let Some(limit) = limit.filter(|limit| *limit < FULL_CACHE_LIMIT_BYTES) else { return standard };
+    let Some(limit) = limit.filter(|limit| *limit < FULL_CACHE_LIMIT_BYTES) else {
+        return standard;
+    };
     let wide = u64::try_from(standard).unwrap_or(u64::MAX);
     let part = u128::from(wide) * u128::from(limit) / u128::from(FULL_CACHE_LIMIT_BYTES);
     let size = u64::try_from(part).unwrap_or(wide).max(wide / SHRINK_FACTOR_MAX);

@@ -360,7 +360,8 @@ mod tests {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
         let verifier = verifier.build().unwrap();
-        let verifies = |intermediate: &[rustls::pki_types::CertificateDer<'_>], name: &'static str| {
+        let verifies = |intermediate: &[rustls::pki_types::CertificateDer<'_>],
+                        name: &'static str| {
             let name = name.try_into().unwrap();
             verifier.verify_server_cert(&leaf, intermediate, &name, &[], UnixTime::now()).is_ok()
         };

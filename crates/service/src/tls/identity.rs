@@ -46,13 +46,9 @@ const ROLE_FIELD: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("invalid role name {role:?}: use 1 to 32 lower-case letters, digits or '-'")]
-    InvalidRole {
-        role: String,
-    },
+    InvalidRole { role: String },
     #[error("the volume {} is in use by another process; give each process its own volume", dir.display())]
-    Locked {
-        dir: PathBuf,
-    },
+    Locked { dir: PathBuf },
     #[error(
         "the volume {} belongs to a {found}, not to a {expected}; give this process a volume of its own",
         dir.display()
@@ -81,15 +77,9 @@ pub enum IdentityError {
          with one on an empty volume",
         path.display()
     )]
-    Corrupt {
-        path: PathBuf,
-        reason: &'static str,
-    },
+    Corrupt { path: PathBuf, reason: &'static str },
     #[error("{} has format version {found}, but this release supports only version {VERSION}; upgrade Coffer", path.display())]
-    UnknownVersion {
-        path: PathBuf,
-        found: u16,
-    },
+    UnknownVersion { path: PathBuf, found: u16 },
     #[error("cannot {action} {}", path.display())]
     Io {
         action: &'static str,

@@ -22,10 +22,7 @@ fn session_name(session: &CertificateHash) -> String {
 }
 
 /// Generates a peer certificate and writes it and its key to `dir`.
-pub fn peer_certificate_into(
-    dir: &Path,
-    session: &CertificateHash,
-) -> Result<TlsFiles, CaError> {
+pub fn peer_certificate_into(dir: &Path, session: &CertificateHash) -> Result<TlsFiles, CaError> {
     self_signed_into(dir, &[PEER_SERVER_NAME.to_owned(), session_name(session)])
 }
 

@@ -29,7 +29,8 @@ pub struct InvalidProcessId;
 impl ProcessId {
     /// A role is 1 to 32 lower-case letters, digits and `-`.
     pub fn new(role: &str, id: [u8; 16]) -> Result<Self, InvalidProcessId> {
-        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        let is_allowed =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if role.is_empty() || role.len() > ROLE_BYTES_MAX || !role.bytes().all(is_allowed) {
             return Err(InvalidProcessId);
         }

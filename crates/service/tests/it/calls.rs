@@ -32,7 +32,8 @@ async fn send_call(
     request: http::request::Builder,
     body: Vec<u8>,
 ) -> (u16, Option<Code>) {
-    let (requests, connection) = h2::client::handshake(connect_tls(server, tls).await).await.unwrap();
+    let (requests, connection) =
+        h2::client::handshake(connect_tls(server, tls).await).await.unwrap();
     let connection = tokio::spawn(connection);
     let outcome = async {
         let mut requests = requests.ready().await?;
@@ -45,9 +46,15 @@ async fn send_call(
         }
         let trailers = body.trailers().await?.unwrap_or_default();
         let outcome = |of: &HeaderMap| Status::from_header_map(of).map(|status| status.code());
-        Result::<_, h2::Error>::Ok((head.status.as_u16(), outcome(&head.headers).or(outcome(&trailers))))
+        Result::<_, h2::Error>::Ok((
+            head.status.as_u16(),
+            outcome(&head.headers).or(outcome(&trailers)),
+        ))
     };
-    let outcome = timeout(LONG, outcome).await.expect("the server responds in time").expect("the stream is not reset");
+    let outcome = timeout(LONG, outcome)
+        .await
+        .expect("the server responds in time")
+        .expect("the stream is not reset");
     connection.abort();
     outcome
 }

@@ -32,7 +32,11 @@ fn resident_bytes() -> u64 {
 }
 
 /// Opens connections that send nothing. `from` gives each one's source address.
-async fn open_idle(server: &TestServer, count: usize, from: fn(usize) -> Ipv4Addr) -> Vec<TcpStream> {
+async fn open_idle(
+    server: &TestServer,
+    count: usize,
+    from: fn(usize) -> Ipv4Addr,
+) -> Vec<TcpStream> {
     let mut streams = Vec::with_capacity(count);
     while streams.len() < count {
         let batch = (streams.len()..count).take(BATCH_SIZE).map(|number| async move {

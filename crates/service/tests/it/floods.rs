@@ -118,7 +118,8 @@ async fn flood_closes_only_its_connection() {
             writer.write_all(&first).await?;
             // Tens of MiB: far more than any limit plus the socket buffers.
             for batch in 0..30_000u32 {
-                let frames: Vec<u8> = (batch * 100..batch * 100 + 100).flat_map(nth_frame).collect();
+                let frames: Vec<u8> =
+                    (batch * 100..batch * 100 + 100).flat_map(nth_frame).collect();
                 writer.write_all(&frames).await?;
                 writer.flush().await?;
             }

@@ -1,10 +1,10 @@
 //! Integration tests over loopback: TLS, authentication, certificate reloading, limits and shutdown.
 #![allow(clippy::unwrap_used)]
 
+mod builtin_ca;
 mod calls;
 mod connection_limits;
 mod floods;
-mod builtin_ca;
 mod raw;
 mod reload;
 mod round_trip;
@@ -105,9 +105,11 @@ impl TestServer {
         let service = ServiceBuilder::new()
             .map_request(move |request: http::Request<tonic::body::Body>| {
                 let peer_id = request.extensions().get::<ConnectionInfo>().unwrap().peer().cloned();
-                let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>().unwrap();
+                let tls_info =
+                    request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>().unwrap();
                 assert!(tls_info.get_ref().remote_addr().unwrap().ip().is_loopback());
-                let _ = sender.send((peer_id, tls_info.peer_certs().map_or(0, |certs| certs.len())));
+                let _ =
+                    sender.send((peer_id, tls_info.peer_certs().map_or(0, |certs| certs.len())));
                 request
             })
             .service(Routes::from(add(Routes::new(health.service()).into_axum_router())));

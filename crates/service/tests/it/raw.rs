@@ -36,7 +36,10 @@ pub(crate) async fn start_open_server(limits: ServerLimits) -> (TestServer, Arc<
     (TestServer::start(tls, limits).await, client)
 }
 
-pub(crate) async fn connect_tls(server: &TestServer, tls: &Arc<ClientConfig>) -> TlsStream<TcpStream> {
+pub(crate) async fn connect_tls(
+    server: &TestServer,
+    tls: &Arc<ClientConfig>,
+) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.unwrap()

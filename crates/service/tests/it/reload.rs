@@ -28,7 +28,11 @@ async fn reload_affects_only_new_connections() {
     assert_eq!(check(open.clone()).await.unwrap(), SERVING);
 
     authority.files(&keeper);
-    assert_eq!(served_certificate(&server, &client).await, before, "the files have not been reloaded yet");
+    assert_eq!(
+        served_certificate(&server, &client).await,
+        before,
+        "the files have not been reloaded yet"
+    );
     assert!(live.reload().unwrap());
     assert_ne!(served_certificate(&server, &client).await, before);
     assert_eq!(check(open).await.unwrap(), SERVING);

@@ -65,9 +65,11 @@ async fn client_from_other_ca_is_rejected() {
 #[tokio::test]
 async fn server_from_other_ca_is_rejected() {
     let (authority, other_ca) = (Authority::new(), Authority::new());
-    let server =
-        TestServer::start(other_ca.tls(&peer("keeper"), ClientAuth::None), ServerLimits::standard())
-            .await;
+    let server = TestServer::start(
+        other_ca.tls(&peer("keeper"), ClientAuth::None),
+        ServerLimits::standard(),
+    )
+    .await;
     let tls = authority.tls(&peer("worker"), ClientAuth::Required);
     assert_eq!(check_rejected(server.channel(tls)).await.code(), Code::Unavailable);
 }
@@ -154,9 +156,11 @@ async fn eager_connect_verifies_server_identity() {
 #[tokio::test]
 async fn plaintext_and_tls_1_2_are_rejected() {
     let authority = Authority::new();
-    let server =
-        TestServer::start(authority.tls(&peer("keeper"), ClientAuth::None), ServerLimits::standard())
-            .await;
+    let server = TestServer::start(
+        authority.tls(&peer("keeper"), ClientAuth::None),
+        ServerLimits::standard(),
+    )
+    .await;
     let plain = tonic::transport::Endpoint::from_shared(format!("http://{}", server.addr)).unwrap();
     check_rejected(plain.connect_lazy().into()).await;
 
@@ -180,7 +184,8 @@ async fn idle_handshake_times_out() {
     let authority = Authority::new();
     let limits =
         ServerLimits { handshake_timeout: Duration::from_millis(20), ..ServerLimits::standard() };
-    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let server =
+        TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
     let mut idle = TcpStream::connect(server.addr).await.unwrap();
     let mut rest = Vec::new();
     let read = tokio::time::timeout(LONG, idle.read_to_end(&mut rest)).await.unwrap();
@@ -193,7 +198,8 @@ async fn idle_handshake_times_out() {
 async fn connection_permits_are_limited_and_released() {
     let authority = Authority::new();
     let limits = ServerLimits { connections_max: 1, ..ServerLimits::standard() };
-    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let server =
+        TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
     let tls = authority.tls(&peer("worker"), ClientAuth::Required);
     let first = server.channel(&tls);
     assert_eq!(check(first.clone()).await.unwrap(), SERVING);
@@ -271,7 +277,10 @@ async fn http_probes_match_grpc_health() {
         for service in ["", "a.B"] {
             let request = HealthCheckRequest { service: service.to_owned() };
             let grpc_response = HealthClient::new(channel.clone()).check(request).await.unwrap();
-            assert_eq!(grpc_response.into_inner().status, if ready { SERVING } else { NOT_SERVING });
+            assert_eq!(
+                grpc_response.into_inner().status,
+                if ready { SERVING } else { NOT_SERVING }
+            );
         }
     }
 }

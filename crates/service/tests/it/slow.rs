@@ -27,7 +27,11 @@ const SHORT: Duration = Duration::from_secs(1);
 const LARGE_BYTES: usize = 1 << 20;
 
 /// How long the server keeps a connection that sends only `send`.
-async fn connection_lifetime(server: &TestServer, tls: &Arc<ClientConfig>, send: &[u8]) -> Duration {
+async fn connection_lifetime(
+    server: &TestServer,
+    tls: &Arc<ClientConfig>,
+    send: &[u8],
+) -> Duration {
     let began = Instant::now();
     let mut stream = connect_tls(server, tls).await;
     stream.write_all(send).await.unwrap();
@@ -179,7 +183,9 @@ async fn call_path(
 }
 
 /// A server whose `/large` response holds a single permit, with routes that consume a body or never respond.
-async fn start_server_with_routes(limits: ServerLimits) -> (TestServer, Arc<ClientConfig>, Arc<Semaphore>) {
+async fn start_server_with_routes(
+    limits: ServerLimits,
+) -> (TestServer, Arc<ClientConfig>, Arc<Semaphore>) {
     let authority = Authority::new();
     let tls = authority.tls(&peer("keeper"), ClientAuth::None);
     let client = authority.tls(&peer("worker"), ClientAuth::None).client();
@@ -220,7 +226,11 @@ async fn unread_response_closes_connection() {
         let mut slow = connect_h2(&server, &tls, window).await;
         let response = call_path(&mut slow.requests, "/large").await.unwrap();
         assert_eq!(response.status(), 200);
-        assert_eq!(permits.available_permits(), 0, "window {window}: the response holds its permit");
+        assert_eq!(
+            permits.available_permits(),
+            0,
+            "window {window}: the response holds its permit"
+        );
         assert_eq!(check(other.clone()).await.unwrap(), SERVING);
         let closed = timeout(LONG, slow.connection).await.expect("it is closed").unwrap();
         drop((closed, response));
@@ -323,8 +333,7 @@ async fn pauses_are_allowed_only_between_messages() {
         }
         std::future::pending::<()>().await;
     };
-    let error_text =
-        tokio::select! { error_text = response_text(response) => error_text, () = trickle => unreachable!() };
+    let error_text = tokio::select! { error_text = response_text(response) => error_text, () = trickle => unreachable!() };
     assert!(error_text.contains("timed out receiving the request"), "{error_text}");
     assert!(began.elapsed() < PAUSE_MAX, "{:?}", began.elapsed());
 
@@ -408,7 +417,8 @@ async fn unfinished_messages_are_bounded() {
             }
             clients.push(client);
         }
-        let error_text = timeout(LONG, responses.next()).await.expect("one message exceeds the limit").unwrap();
+        let error_text =
+            timeout(LONG, responses.next()).await.expect("one message exceeds the limit").unwrap();
         assert!(error_text.contains("receiving too many requests"), "{error_text}");
         for body in &mut bodies {
             // The rejected stream is already closed.

@@ -11,7 +11,8 @@ use super::*;
 async fn start(drain_timeout: Duration) -> (TestServer, Channel) {
     let authority = Authority::new();
     let limits = ServerLimits { drain_timeout, ..ServerLimits::standard() };
-    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let server =
+        TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
     let channel = server.channel(authority.tls(&peer("worker"), ClientAuth::Required));
     (server, channel)
 }
@@ -70,7 +71,8 @@ async fn dropping_server_closes_connections() {
 async fn connection_burst_is_served() {
     let authority = Authority::new();
     let limits = ServerLimits { handshakes_max: 2, ..ServerLimits::standard() };
-    let server = TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
+    let server =
+        TestServer::start(authority.tls(&peer("keeper"), ClientAuth::Required), limits).await;
     let tls = authority.tls(&peer("worker"), ClientAuth::Required);
     let options = ChannelOptions { connect_timeout: LONG, ..ChannelOptions::standard() };
     let clients = TaskTracker::new();

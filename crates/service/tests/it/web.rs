@@ -58,11 +58,13 @@ async fn send_http2(
     tls: &Arc<ClientConfig>,
     request: Request<Bytes>,
 ) -> Response<Bytes> {
-    let (requests, connection) = h2::client::handshake(connect_tls(server, tls).await).await.unwrap();
+    let (requests, connection) =
+        h2::client::handshake(connect_tls(server, tls).await).await.unwrap();
     let connection = tokio::spawn(connection);
     let (head, body) = request.into_parts();
     let mut requests = requests.ready().await.unwrap();
-    let (response, mut body_stream) = requests.send_request(Request::from_parts(head, ()), false).unwrap();
+    let (response, mut body_stream) =
+        requests.send_request(Request::from_parts(head, ()), false).unwrap();
     body_stream.send_data(body, true).unwrap();
     let (head, mut body) = response.await.unwrap().into_parts();
     let mut bytes = Vec::new();
@@ -198,10 +200,7 @@ async fn other_origins_fail_preflight() {
 async fn grpc_web_is_disabled_without_origins() {
     let (server, tls) = start_with_origins(&[]).await;
     let cors = send(&server, &tls, Http::Two, preflight(PAGE)).await;
-    assert_eq!(
-        (cors.status().as_u16(), header(&cors, "access-control-allow-origin")),
-        (405, None)
-    );
+    assert_eq!((cors.status().as_u16(), header(&cors, "access-control-allow-origin")), (405, None));
     let response = send(&server, &tls, Http::Two, call(CHECK, PAGE)).await;
     assert_eq!(response.status(), 415);
 

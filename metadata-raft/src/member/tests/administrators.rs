@@ -44,12 +44,14 @@ impl AdminFixture {
     }
 
     async fn layout_change(&self, layout: &Layout, signers: &Key) -> Answer {
-        let request = pb::ChangeLayoutRequest { layout: layout.sign(&self.group.id, signers).into() };
+        let request =
+            pb::ChangeLayoutRequest { layout: layout.sign(&self.group.id, signers).into() };
         Ok(self.client.clone().change_layout(request).await?.into_inner().revision)
     }
 
     async fn order(&self, number: u64, signers: &[&dyn Signer]) -> Answer {
-        self.submit_order(&Order { number, what: Decision::Retention { ms: 60_000 } }, signers).await
+        self.submit_order(&Order { number, what: Decision::Retention { ms: 60_000 } }, signers)
+            .await
     }
 
     async fn submit_order(&self, order: &Order, signers: &[&dyn Signer]) -> Answer {
@@ -141,7 +143,9 @@ async fn unsigned_or_misnumbered_orders_are_rejected() {
     let (admin, mallory) = (Key::of("admin"), Key::of("mallory"));
     for signers in [&[] as &[&dyn Signer], &[&mallory]] {
         let answer = fixture.order(1, signers).await;
-        fixture.assert_rejected(before, answer, Code::PermissionDenied, "NOT_AN_ADMINISTRATOR").await;
+        fixture
+            .assert_rejected(before, answer, Code::PermissionDenied, "NOT_AN_ADMINISTRATOR")
+            .await;
     }
     for number in [0, 2, u64::MAX] {
         let answer = fixture.order(number, &[&admin]).await;

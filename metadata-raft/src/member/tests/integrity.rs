@@ -78,7 +78,10 @@ async fn unconfirmed_snapshot_leaves_member_unchecked() {
     until("the difference", || is_refuted(group.state_of(lagging))).await;
     group.crash(lagging).await;
     group.start(lagging).await.unwrap();
-    assert!(group.state_of(lagging).unchecked_seconds.is_some(), "a restart does not clear the mark");
+    assert!(
+        group.state_of(lagging).unchecked_seconds.is_some(),
+        "a restart does not clear the mark"
+    );
 
     // The other follower gets a snapshot from the same sender. Two copies from one source do not confirm each other.
     let sender = group.leader().await;

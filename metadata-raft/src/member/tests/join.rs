@@ -99,9 +99,11 @@ impl JoinFixture {
         request: &internal_pb::JoinRequest,
     ) -> Result<Vec<u8>, Status> {
         let channel = self.group.channel_as(self.group.any(), peer);
-        retry_until_leader(async || JoinServiceClient::new(channel.clone()).join(request.clone()).await)
-            .await
-            .map(|answer| answer.descriptor.to_vec())
+        retry_until_leader(async || {
+            JoinServiceClient::new(channel.clone()).join(request.clone()).await
+        })
+        .await
+        .map(|answer| answer.descriptor.to_vec())
     }
 
     async fn find(
@@ -110,9 +112,11 @@ impl JoinFixture {
         request: &internal_pb::FindSeatRequest,
     ) -> Result<String, Status> {
         let channel = self.group.channel_as(self.group.any(), peer);
-        retry_until_leader(async || JoinServiceClient::new(channel.clone()).find_seat(request.clone()).await)
-            .await
-            .map(|answer| answer.lost)
+        retry_until_leader(async || {
+            JoinServiceClient::new(channel.clone()).find_seat(request.clone()).await
+        })
+        .await
+        .map(|answer| answer.lost)
     }
 
     /// Fetches and verifies the descriptor chain, and returns it with the signed layouts.
@@ -190,9 +194,11 @@ async fn policy_violations_are_rejected_and_audited() {
     let forged =
         internal_pb::JoinRequest { token_signature: another.token_signature, ..request.clone() };
     assert_eq!(rejection(fixture.join(&new.peer, &forged).await), "WRONG_TOKEN");
-    let extra_change = fixture.request(0, &new, &fixture.token, |next| next.open_registration = false);
+    let extra_change =
+        fixture.request(0, &new, &fixture.token, |next| next.open_registration = false);
     assert_eq!(rejection(fixture.join(&new.peer, &extra_change).await), "NOT_A_REPLACEMENT");
-    let moved = fixture.request(0, &new, &fixture.token, |next| next.nodes[0].zone = "b".to_owned());
+    let moved =
+        fixture.request(0, &new, &fixture.token, |next| next.nodes[0].zone = "b".to_owned());
     assert_eq!(rejection(fixture.join(&new.peer, &moved).await), "NOT_A_REPLACEMENT");
     let later = fixture.request(0, &new, &fixture.token, |next| next.number += 1);
     assert_eq!(rejection(fixture.join(&new.peer, &later).await), "NOT_NEXT");
@@ -277,7 +283,8 @@ async fn member_cosigns_only_on_own_evidence() {
             token_signature: request.token_signature.clone(),
         };
         let client = member_client(channel);
-        retry_until_caught_up(async || client.clone().vouch_replacement(request.clone()).await).await
+        retry_until_caught_up(async || client.clone().vouch_replacement(request.clone()).await)
+            .await
     };
     let leader = fixture.group.descriptor.members[0].id;
     let leader = process_of_member(&fixture, leader);
@@ -296,7 +303,8 @@ async fn member_cosigns_only_on_own_evidence() {
             token_signature: request.token_signature.clone(),
         };
         let client = member_client(channel);
-        retry_until_caught_up(async || client.clone().vouch_replacement(request.clone()).await).await
+        retry_until_caught_up(async || client.clone().vouch_replacement(request.clone()).await)
+            .await
     };
     let signature = vouch().await.unwrap().signature;
     let signature = <[u8; 64]>::try_from(&signature[..]).unwrap();
@@ -376,7 +384,8 @@ async fn member_with_new_volume_replaces_old_one() {
     std::fs::rename(&data, fixture.group.dir.path().join("lost")).unwrap();
     let (new, _) = init_member(&data).unwrap();
     let peer = coffer_service::tls::identity::ProcessIdentity::recorded(&data).unwrap();
-    let tls = fixture.group.authority.issue_into(&fixture.group.dir.path().join("tls-0"), &[], &peer);
+    let tls =
+        fixture.group.authority.issue_into(&fixture.group.dir.path().join("tls-0"), &[], &peer);
     let token = fixture.group.dir.path().join("token");
     std::fs::write(&token, &*fixture.token.to_text()).unwrap();
     let config = &mut fixture.group.configs[0];

@@ -227,7 +227,10 @@ async fn digest_listing_returns_leaf_hashes() {
         directory(&channel).list(alice.request(request)).await.map(tonic::Response::into_inner)
     };
     assert_eq!(list_after(&digests[0].tag).await.unwrap().digests, digests[1..]);
-    assert_eq!(reason(&list_after(&bytes::Bytes::from_static(b"short")).await.unwrap_err()), "TAGS");
+    assert_eq!(
+        reason(&list_after(&bytes::Bytes::from_static(b"short")).await.unwrap_err()),
+        "TAGS"
+    );
     alice.create(&channel, "d", &[]).await;
     let later = list(10, "", true).await.digests;
     assert!(digests.iter().all(|digest| later.contains(digest)) && later.len() == 4);

@@ -84,7 +84,11 @@ async fn core_version_rises_once_all_support_it() {
         alice.create(&group.channel(0), &format!("file {files}"), &[files]).await;
         files += 1;
     }
-    assert_eq!((version_at(&group, 0), version_at(&group, 1)), (1, 1), "the third member has not reported its version");
+    assert_eq!(
+        (version_at(&group, 0), version_at(&group, 1)),
+        (1, 1),
+        "the third member has not reported its version"
+    );
 
     group.start(2).await.unwrap();
     let everywhere = |version| (0..3).all(|number| version_at(&group, number) == version);
@@ -115,9 +119,7 @@ async fn older_binary_rejects_newer_state() {
     let before = raw_rows(&path);
 
     let error = group.start(0).await.unwrap_err();
-    let MemberError::Store(StoreError::LaterState { found }) = &error else {
-        panic!("{error}")
-    };
+    let MemberError::Store(StoreError::LaterState { found }) = &error else { panic!("{error}") };
     assert_eq!(*found, CORE_VERSION_MAX + 1);
     let text = error.to_string();
     let version = format!("core version {found},");

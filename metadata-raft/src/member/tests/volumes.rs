@@ -65,8 +65,10 @@ async fn reset_member_cannot_elect_stale_leader() {
     group.start(0).await.unwrap();
     group.start(2).await.unwrap();
     let began = term_of(&group, 2);
-    until("some elections, or a leader", || term_of(&group, 2) > began + 3 || has_leader(&group, 2))
-        .await;
+    until("some elections, or a leader", || {
+        term_of(&group, 2) > began + 3 || has_leader(&group, 2)
+    })
+    .await;
     assert!(!has_leader(&group, 2), "the empty member has given its vote to one that lacks a file");
 
     // Once the member with the file returns, the group continues and the empty member catches up.

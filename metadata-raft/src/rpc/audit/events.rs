@@ -16,7 +16,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{Audit, overseen_by};
 use crate::audit::search::{SearchRequest, page};
-use crate::audit::view::{Person, Visibility, Viewer};
+use crate::audit::view::{Person, Viewer, Visibility};
 use crate::context::status::{invalid, store_failed};
 use crate::context::{Route, authorised, reading};
 use crate::rpc::directory::queries::inode;
@@ -127,7 +127,8 @@ impl Audit {
                 ..pb::ListEventsResponse::default()
             };
             for line in &found.lines {
-                let Ok(EventPrincipals { principal, people, revoked, granted }) = serde_json::from_str(line)
+                let Ok(EventPrincipals { principal, people, revoked, granted }) =
+                    serde_json::from_str(line)
                 else {
                     continue;
                 };

@@ -59,8 +59,9 @@ impl Audit {
                     && after.as_ref().is_none_or(|after| position(finding) > *after)
             };
             let visible = alerts.findings().filter(matches_request).filter_map(|finding| {
-                let seen =
-                    reader.as_ref().map_or_else(|| Some(finding.clone()), |it| it.visible_part(finding))?;
+                let seen = reader
+                    .as_ref()
+                    .map_or_else(|| Some(finding.clone()), |it| it.visible_part(finding))?;
                 Some((seen, alerts.expected_until_ms(finding)))
             });
             let mut findings: Vec<_> = visible.collect();

@@ -92,13 +92,14 @@ impl Checker {
         }
         let recent = &self.directory.recent;
         let superseded_ms = recent.superseded_for(size).as_millis().try_into().unwrap_or(u64::MAX);
-        let past_view = if size == current { Some(Arc::clone(&self.present)) } else { recent.at(size) };
+        let past_view =
+            if size == current { Some(Arc::clone(&self.present)) } else { recent.at(size) };
         // Repeating a read is not audited, so require a signed original that was, or else a session that is still open.
         let key = group.descriptor().member_key(claim.signed.member);
         let is_signed = key.is_some_and(|key| claim.signed.verify(&group.cluster(), &key).is_ok());
         let is_open = |proof| authorised(&*self.present, proof, &Note::default()).is_ok();
-        let past_view =
-            past_view.filter(|_| is_signed || key.is_none() && self.proof.as_ref().is_some_and(is_open));
+        let past_view = past_view
+            .filter(|_| is_signed || key.is_none() && self.proof.as_ref().is_some_and(is_open));
         let answer = past_view.and_then(|past_view| self.repeat(past_view, &request, message));
         Ok(Verdict::Read { root: head.root, superseded_ms, answer })
     }

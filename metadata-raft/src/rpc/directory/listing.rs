@@ -220,7 +220,11 @@ mod tests {
             format!("1.7.5.{tag}"),
             format!("1.+000000000000007.0000000000000005.{tag}"),
         ] {
-            assert_eq!(Token::parse(&malformed).unwrap_err().code(), Code::InvalidArgument, "{malformed}");
+            assert_eq!(
+                Token::parse(&malformed).unwrap_err().code(),
+                Code::InvalidArgument,
+                "{malformed}"
+            );
         }
     }
 }

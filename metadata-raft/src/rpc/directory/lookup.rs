@@ -126,7 +126,8 @@ impl Lookup {
                 if query::is_denied(view, principal, &directory).map_err(store_failed)? {
                     return Err(query_error_status(QueryError::Denied));
                 }
-                revocations = RevocationCheck::of(Arc::clone(&self.view), &listing).map_err(store_failed)?;
+                revocations =
+                    RevocationCheck::of(Arc::clone(&self.view), &listing).map_err(store_failed)?;
                 listing
             }
         };
@@ -207,8 +208,8 @@ impl Lookup {
         let (mut versions, mut before) = (Vec::new(), before);
         loop {
             let step = LIST_STEP.min(page_size - versions.len());
-            let (found, next) =
-                query::versions(view, principal, &file, before, step).map_err(query_error_status)?;
+            let (found, next) = query::versions(view, principal, &file, before, step)
+                .map_err(query_error_status)?;
             for leaf in found {
                 let log_time_ms = leaf.time.unix_ms();
                 versions.push(pb::Version { head: Some(answers.leaf(leaf)?), log_time_ms });
@@ -331,7 +332,8 @@ fn parse_versions_token(file: &InodeId, token: &str) -> Result<Option<u64>, Stat
     if token.is_empty() {
         return Ok(None);
     }
-    let invalid_token = || invalid(Reason::PageToken, "the page token belongs to a different listing");
+    let invalid_token =
+        || invalid(Reason::PageToken, "the page token belongs to a different listing");
     let rest = token.strip_prefix("1.").ok_or_else(invalid_token)?;
     let (inode, before) = rest.split_once('.').ok_or_else(invalid_token)?;
     let before: u64 = before.parse().map_err(|_| invalid_token())?;

@@ -177,7 +177,7 @@ impl<'a, T: Tables> ResponseBuilder<'a, T> {
             sealed_key: keys.sealed.into(),
             former_keys: self.former_keys(found.former_keys),
             since: found.since,
-            must_renew: !found.is_current,
+            must_renew: !found.is_root_key_current,
             group: group.map_or_else(Vec::new, |group| group.as_bytes().to_vec()).into(),
             group_epoch: group_epoch.unwrap_or_default(),
             cited_group: cited_group.unwrap_or_default().into(),

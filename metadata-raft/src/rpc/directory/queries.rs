@@ -142,7 +142,9 @@ impl ParsedQuery {
             Some(pb::query::Query::User(query)) => Ok(Self::Principal {
                 without_keys: query.without_keys,
                 named: match query.name {
-                    name if query.principal.is_empty() && !name.is_empty() => PrincipalRef::Name(name),
+                    name if query.principal.is_empty() && !name.is_empty() => {
+                        PrincipalRef::Name(name)
+                    }
                     _ => PrincipalRef::Id(user(&query.principal)?),
                 },
             }),
@@ -195,7 +197,8 @@ impl ParsedQuery {
                 pb::answer::Answer::Walk(pb::WalkAnswer { steps, at })
             }
             Self::Object(object) => {
-                let found = query::object(tables, principal, &object).map_err(query_error_status)?;
+                let found =
+                    query::object(tables, principal, &object).map_err(query_error_status)?;
                 let leaf = found.map(|leaf| answers.leaf(leaf)).transpose()?;
                 pb::answer::Answer::Object(pb::ObjectAnswer { leaf })
             }
@@ -236,7 +239,8 @@ impl ParsedQuery {
                 })
             }
             Self::Whereabouts(inode) => {
-                let location = query::whereabouts(tables, principal, &inode).map_err(query_error_status)?;
+                let location =
+                    query::whereabouts(tables, principal, &inode).map_err(query_error_status)?;
                 let (key, entry) = location.name.unzip();
                 pb::answer::Answer::Whereabouts(pb::WhereaboutsAnswer {
                     entry: entry.map(|entry| answers.leaf(entry)).transpose()?,
@@ -283,8 +287,8 @@ impl ParsedQuery {
                 })
             }
             Self::VaultsBelow(directory) => {
-                let found =
-                    query::vaults_below(tables, principal, &directory).map_err(query_error_status)?;
+                let found = query::vaults_below(tables, principal, &directory)
+                    .map_err(query_error_status)?;
                 let vaults = found.iter().map(id_bytes).collect();
                 pb::answer::Answer::VaultsBelow(pb::VaultsBelowAnswer { vaults })
             }
@@ -332,7 +336,8 @@ impl ParsedQuery {
                 pb::answer::Answer::Endings(pb::EndingsAnswer { ops, next })
             }
             Self::Request(request) => {
-                let answer = query::request_result(tables, principal, &request).map_err(store_failed)?;
+                let answer =
+                    query::request_result(tables, principal, &request).map_err(store_failed)?;
                 pb::answer::Answer::Request(pb::RequestAnswer {
                     revision: answer.as_ref().map_or(0, |answer| answer.revision),
                     outcomes: answer.map(|answer| encode(&answer.outcomes).into()),
@@ -353,8 +358,8 @@ fn retention<T: Tables>(
     answers: &mut ResponseBuilder<'_, T>,
 ) -> Result<pb::RetentionAnswer, Status> {
     let tables = answers.tables();
-    let (events, next) =
-        query::retention_ops(tables, answers.principal(), home, after).map_err(query_error_status)?;
+    let (events, next) = query::retention_ops(tables, answers.principal(), home, after)
+        .map_err(query_error_status)?;
     let ops = timed_ops(events, answers)?;
     let hold_ms = query::policy(tables).map_err(store_failed)?.hold_ms;
     Ok(pb::RetentionAnswer { ops, next: next.as_ref().map(id_bytes).unwrap_or_default(), hold_ms })
@@ -424,7 +429,10 @@ fn holding<T: Tables>(
     })
 }
 
-fn trashed<T: Tables>(item: Trashed, answers: &mut ResponseBuilder<'_, T>) -> Result<pb::Trashed, Status> {
+fn trashed<T: Tables>(
+    item: Trashed,
+    answers: &mut ResponseBuilder<'_, T>,
+) -> Result<pb::Trashed, Status> {
     let steps = item.steps.into_iter().map(|step| answers.entry(step, false));
     Ok(pb::Trashed {
         steps: steps.collect::<Result<_, _>>()?,

@@ -47,8 +47,7 @@ impl Draft {
         if is_retryable(&error) || error.code() == Code::Internal {
             return Err(error);
         }
-        let (answer, refusal_text) =
-            (encode(&to_refusal(&error)).into(), error.message().into());
+        let (answer, refusal_text) = (encode(&to_refusal(&error)).into(), error.message().into());
         note.refused(error);
         Ok(Self::new(pb::AskResponse { answer, refused: true, refusal_text, ..Default::default() }))
     }
@@ -178,7 +177,8 @@ impl Directory {
         request: &Request<pb::AskRequest>,
         header: &answer::Request,
     ) -> Result<Result<SessionProof, Status>, Status> {
-        let unauthenticated = |text| status(Code::Unauthenticated, Reason::SessionRequired, text, &[]);
+        let unauthenticated =
+            |text| status(Code::Unauthenticated, Reason::SessionRequired, text, &[]);
         let Some(named) = header.session else {
             return Ok(Err(unauthenticated("this call requires a session; log in first")));
         };

@@ -209,7 +209,11 @@ impl Counts {
     }
 
     fn of(&mut self, buckets: &Buckets) -> [&mut u16; 3] {
-        [&mut self.shares[buckets.pair], &mut self.names[buckets.name], &mut self.networks[buckets.network]]
+        [
+            &mut self.shares[buckets.pair],
+            &mut self.names[buckets.name],
+            &mut self.networks[buckets.network],
+        ]
     }
 }
 
@@ -250,7 +254,12 @@ mod tests {
     }
 
     /// How many of `tries` guesses are allowed.
-    fn allowed(throttle: &LoginThrottle, name: &UserName, from: Option<IpAddr>, tries: usize) -> usize {
+    fn allowed(
+        throttle: &LoginThrottle,
+        name: &UserName,
+        from: Option<IpAddr>,
+        tries: usize,
+    ) -> usize {
         (0..tries).filter(|_| throttle.count(name, from, NOW).is_ok()).count()
     }
 

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::{PeerInfo, FileVersion, Moment, Peer, Presence};
+use super::{FileVersion, Moment, Peer, PeerInfo, Presence};
 use crate::context::status::{busy, invalid, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::read_index::Reads;
@@ -148,13 +148,16 @@ impl PeerCalls {
             if !leads {
                 return drop(to.send(Err(self.context.not_leader(None))).await);
             }
-            let is_due = checked_at.is_none_or(|checked_at| checked_at.elapsed() >= RECHECK_INTERVAL);
+            let is_due =
+                checked_at.is_none_or(|checked_at| checked_at.elapsed() >= RECHECK_INTERVAL);
             if is_due || !messages_only && changes.has_changed().unwrap_or(false) {
                 changes.mark_unchanged();
                 let visible = if messages_only {
                     self.caller(proof.clone(), note.clone()).await.map(|_| BTreeMap::new())
                 } else {
-                    self.visible_peers(proof.clone(), note.clone()).await.map(|(visible, _)| visible)
+                    self.visible_peers(proof.clone(), note.clone())
+                        .await
+                        .map(|(visible, _)| visible)
                 };
                 let visible = match visible {
                     Ok(visible) => visible,
@@ -415,12 +418,23 @@ impl PeersService for PeerCalls {
                 let mut found = pb::SourcesOfFile::default();
                 if query::may_read(view, principal, &file.0).map_err(store_failed)?.is_some() {
                     let sources = presence.sources(at, &session, file, message.fetching);
-                    let may_know = |peer: &Peer| may_disclose_source(view, principal, peer, &file.0);
+                    let may_know =
+                        |peer: &Peer| may_disclose_source(view, principal, peer, &file.0);
                     let (fetching, complete) = (sources.fetching, sources.whole);
-                    found.fetching =
-                        add_sources(&mut answer.sources, &mut indices, fetching, usize::MAX, may_know)?;
-                    found.whole =
-                        add_sources(&mut answer.sources, &mut indices, complete, COMPLETE_SOURCES_MAX, may_know)?;
+                    found.fetching = add_sources(
+                        &mut answer.sources,
+                        &mut indices,
+                        fetching,
+                        usize::MAX,
+                        may_know,
+                    )?;
+                    found.whole = add_sources(
+                        &mut answer.sources,
+                        &mut indices,
+                        complete,
+                        COMPLETE_SOURCES_MAX,
+                        may_know,
+                    )?;
                     found.downloads = query::downloads(view, &file.0).map_err(store_failed)?;
                 }
                 answer.files.push(found);
@@ -534,7 +548,12 @@ impl PeersService for PeerCalls {
 
 /// Whether a peer may be disclosed as a source of a file: its user must be able to read it. If that is only through
 /// public access, the peer must also be marked visible.
-fn may_disclose_source(view: &View, principal: PrincipalId, peer: &Peer, file: &InodeId) -> Result<bool, Status> {
+fn may_disclose_source(
+    view: &View,
+    principal: PrincipalId,
+    peer: &Peer,
+    file: &InodeId,
+) -> Result<bool, Status> {
     if !is_logged_in(view, peer)? {
         return Ok(false);
     }

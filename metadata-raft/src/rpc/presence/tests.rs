@@ -70,7 +70,8 @@ fn concurrent_fetchers_are_grouped_into_blocks() {
         presence.heartbeat(at, 0, owner, info("a"), Some(Vec::new())).unwrap();
         presence.sources(at, &session(number), FILE, true);
     }
-    let fetchers_seen_by = |number: u32| sessions(&presence.sources(at, &session(number), FILE, true).fetching);
+    let fetchers_seen_by =
+        |number: u32| sessions(&presence.sources(at, &session(number), FILE, true).fetching);
     let block: Vec<CertificateHash> = (32..64).map(session).collect();
     for number in [32, 50, 63] {
         let others: Vec<_> = block.iter().copied().filter(|it| *it != session(number)).collect();

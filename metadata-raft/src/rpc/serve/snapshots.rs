@@ -83,7 +83,8 @@ impl SnapshotService for Snapshots {
         let mut pieces = request.into_inner();
         let first = next_piece(&mut pieces).await?.ok_or_else(truncated)?;
         let cluster = self.context.cluster();
-        let header = Header::decode(&first, &cluster).map_err(|error| snapshot_error_status(&error))?;
+        let header =
+            Header::decode(&first, &cluster).map_err(|error| snapshot_error_status(&error))?;
         let leader = header.vote.leader_id.node_id;
         if leader != member.as_u64() || !header.vote.committed {
             return Err(denied("only the leader can send snapshots, under its own ID"));
@@ -150,7 +151,9 @@ impl Snapshots {
             }
         }
         if next_piece(pieces).await?.is_some() {
-            return Err(snapshot_error_status(&SnapshotError::Damaged("unexpected data after the end")));
+            return Err(snapshot_error_status(&SnapshotError::Damaged(
+                "unexpected data after the end",
+            )));
         }
         run_blocking(move || receiving.finish()).await
     }

@@ -82,7 +82,9 @@ fn later_core_version_is_rejected() {
     changes.insert(row, Some(encode(&(CORE_VERSION_MAX + 1))));
     write(&store, changes, 100);
     let rejection = receiver.receive(&messages(&store)).unwrap_err();
-    assert!(matches!(rejection, SnapshotError::LaterState(reopen) if reopen == CORE_VERSION_MAX + 1));
+    assert!(
+        matches!(rejection, SnapshotError::LaterState(reopen) if reopen == CORE_VERSION_MAX + 1)
+    );
     assert_eq!(all_rows(&View::of(&receiver.store)), receiver.rows);
 }
 
@@ -260,7 +262,11 @@ fn damaged_stream_leaves_old_state() {
     let receiver = Receiver::new();
     let rejection = |what: &str, messages: &[Vec<u8>]| -> SnapshotError {
         let error = receiver.receive(messages).expect_err(what);
-        assert_eq!(StoreContents::of(&receiver.store), StoreContents::old(&receiver.rows), "{what}");
+        assert_eq!(
+            StoreContents::of(&receiver.store),
+            StoreContents::old(&receiver.rows),
+            "{what}"
+        );
         error
     };
     let damaged = |what: &str, messages: &[Vec<u8>]| {

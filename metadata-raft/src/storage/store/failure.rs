@@ -41,10 +41,7 @@ pub enum StoreError {
          {FORMAT_VERSION_MIN} to {FORMAT_VERSION}; upgrade Coffer",
         path.display()
     )]
-    UnknownVersion {
-        path: PathBuf,
-        found: u16,
-    },
+    UnknownVersion { path: PathBuf, found: u16 },
     #[error(
         "the cluster has core version {found}, but this release supports versions up to {CORE_VERSION_MAX}; \
          run the release that ran here before, or a newer one (nothing was changed)"
@@ -66,10 +63,7 @@ pub enum StoreError {
         found: u64,
     },
     #[error("cannot read {what} from the metadata store: {reason}")]
-    Read {
-        what: &'static str,
-        reason: String,
-    },
+    Read { what: &'static str, reason: String },
     #[error("cannot truncate the Raft log up to entry {index}: it is not applied yet")]
     NotApplied {
         /// The last entry to be removed.

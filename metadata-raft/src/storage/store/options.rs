@@ -107,7 +107,11 @@ pub(super) fn column_options(cache: &Cache, name: &str) -> Options {
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
-    options.add_compact_on_deletion_collector_factory(DELETION_WINDOW, DELETION_TRIGGER, DELETION_RATIO);
+    options.add_compact_on_deletion_collector_factory(
+        DELETION_WINDOW,
+        DELETION_TRIGGER,
+        DELETION_RATIO,
+    );
     if has_mostly_negative_lookups(name) {
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);

@@ -275,7 +275,9 @@ fn corruption_on_read_poisons_store() {
     let columns = Columns::of(0);
     let table = columns.name(Table::Usage);
     assert_corruption_poisons(table, |store, key| View::of(store).get(Table::Usage, key).is_err());
-    assert_corruption_poisons(table, |store, key| View::of(store).scan(Table::Usage, key, &[u8::MAX], 1).is_err());
+    assert_corruption_poisons(table, |store, key| {
+        View::of(store).scan(Table::Usage, key, &[u8::MAX], 1).is_err()
+    });
     assert_corruption_poisons(LOG, |store, _| store.entries(0, 1, usize::MAX).is_err());
 }
 
@@ -298,10 +300,18 @@ async fn tail_cache_matches_disk() {
         for from in edges.clone() {
             for to in edges.clone().filter(|to| from <= *to) {
                 let cached = log.try_get_log_entries(from..to).await.unwrap();
-                assert!(cached == disk.try_get_log_entries(from..to).await.unwrap(), "{from}..{to}");
+                assert!(
+                    cached == disk.try_get_log_entries(from..to).await.unwrap(),
+                    "{from}..{to}"
+                );
                 let cached = log.limited_get_log_entries(from, to).await.unwrap();
                 let stored = disk.limited_get_log_entries(from, to).await.unwrap();
-                assert!(cached == stored, "{from}..{to}: {} and {} entries", cached.len(), stored.len());
+                assert!(
+                    cached == stored,
+                    "{from}..{to}: {} and {} entries",
+                    cached.len(),
+                    stored.len()
+                );
             }
         }
     }

@@ -48,7 +48,8 @@ enum AfterFull {
 /// Deleting a third of the chunks makes puts succeed again, although no segment becomes empty.
 #[test]
 fn deletion_recovers_full_disk() {
-    for since in [AfterFull::Nothing, AfterFull::Neighbours, AfterFull::Upgrade, AfterFull::Restart] {
+    for since in [AfterFull::Nothing, AfterFull::Neighbours, AfterFull::Upgrade, AfterFull::Restart]
+    {
         let bench = bench(VOLUME);
         let mut opened = bench.open();
         let full = fill(&opened, 0, 2000);

@@ -76,7 +76,8 @@ fn quarantined_surplus_is_deleted() {
 fn newly_referenced_chunk_is_kept_or_missing() {
     let (opened, _dir, _, chunks) = with_surplus(2);
     let late = START.plus_ms(2 * HOUR);
-    let reference = |at: usize| opened.store.record_expected(&[chunks[at].id()], &[], 1, Some(9)).unwrap();
+    let reference =
+        |at: usize| opened.store.record_expected(&[chunks[at].id()], &[], 1, Some(9)).unwrap();
     assert_eq!(reference(0), []);
     assert_eq!(delete(&opened, &chunks, late), 1);
     assert_eq!(reference(1), [chunks[1].id()]);

@@ -110,7 +110,12 @@ fn check_every_cut(cut: Cut, index_state: IndexState) {
     for at in case.from..case.to {
         case.set(cut, at, index_state);
         let checked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| case.check()));
-        assert!(checked.is_ok(), "{cut:?} at {at} of {}..{}, index: {index_state:?}", case.from, case.to);
+        assert!(
+            checked.is_ok(),
+            "{cut:?} at {at} of {}..{}, index: {index_state:?}",
+            case.from,
+            case.to
+        );
     }
 }
 

@@ -7,7 +7,6 @@ mod api {
     mod access;
     pub(crate) mod audit;
     mod canary;
-    mod unauthenticated;
     pub(crate) mod encrypted;
     pub(crate) mod files;
     mod messages;
@@ -15,6 +14,7 @@ mod api {
     mod passwords;
     mod queues;
     mod skew;
+    mod unauthenticated;
     mod web;
 }
 

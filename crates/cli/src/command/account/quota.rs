@@ -21,12 +21,14 @@ pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
             let name = group.as_ref().unwrap_or(session.name());
             let usage = session.usage_of(name).await?;
             let retention_ms = session.status().await?.retention_ms;
-            let history =
-                match session.history_size(&RemotePath::of_home(name.clone()), MEASURE_TIME_LIMIT).await {
-                    // Only admins see it for a group, and only on a cluster that supports it.
-                    Err(ClientError::Denied { .. } | ClientError::ReleaseMismatch) => None,
-                    history => Some(history?),
-                };
+            let history = match session
+                .history_size(&RemotePath::of_home(name.clone()), MEASURE_TIME_LIMIT)
+                .await
+            {
+                // Only admins see it for a group, and only on a cluster that supports it.
+                Err(ClientError::Denied { .. } | ClientError::ReleaseMismatch) => None,
+                history => Some(history?),
+            };
             let history = history.as_ref();
             let value = json!({
                 "user": name.as_str(), "home": usage.home.to_string(),

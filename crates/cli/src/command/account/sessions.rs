@@ -42,15 +42,19 @@ impl SessionCommand {
             Self::End { ids, others } => {
                 let revoked = match others {
                     true => open.iter().filter(|one| !one.is_current).collect(),
-                    false => {
-                        ids.iter().map(|id| find_by_prefix(&open, id)).collect::<Result<Vec<_>, _>>()?
-                    }
+                    false => ids
+                        .iter()
+                        .map(|id| find_by_prefix(&open, id))
+                        .collect::<Result<Vec<_>, _>>()?,
                 };
                 for one in &revoked {
                     session.end_session(one).await?;
                 }
                 let ids: Vec<String> = revoked.iter().map(|one| id_of(one)).collect();
-                console.report_status(&json!({ "ended": ids }), &format!("sessions revoked: {}", ids.len()));
+                console.report_status(
+                    &json!({ "ended": ids }),
+                    &format!("sessions revoked: {}", ids.len()),
+                );
             }
         }
         Ok(())

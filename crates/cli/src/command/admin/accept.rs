@@ -83,7 +83,10 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
             std::io::stdin().is_terminal(),
             "nothing was signed; compare the nodes above with your own, and pass --yes"
         );
-        ensure!(output::confirm_prompt("Change the storage nodes as listed?")?, "nothing was signed");
+        ensure!(
+            output::confirm_prompt("Change the storage nodes as listed?")?,
+            "nothing was signed"
+        );
     }
     operator.report_status(&format!(
         "purging will be suspended; the retention period is {} now",
@@ -121,11 +124,13 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
     }
     operator.report_status("the recovery is accepted, and users must log in again. Next:");
     if args.replace_nodes {
-        operator
-            .report_status("  coffer backup restore-chunks    copies the chunks to the new storage nodes");
+        operator.report_status(
+            "  coffer backup restore-chunks    copies the chunks to the new storage nodes",
+        );
     }
     operator.report_status("  coffer member add               twice, for a group of three");
-    operator.report_status("  coffer cluster set retention    resumes purging, once no data is missed");
+    operator
+        .report_status("  coffer cluster set retention    resumes purging, once no data is missed");
     operator.report_status("each with the administrator key, as here");
     Ok(())
 }
@@ -213,7 +218,10 @@ impl Operator<'_> {
             "fewer than {REPLICAS_DURABLE} storage nodes are running; see `coffer node list`"
         );
         lost.iter().for_each(|node| {
-            self.report_status(&format!("removing storage node {}, which has not reported", node.id))
+            self.report_status(&format!(
+                "removing storage node {}, which has not reported",
+                node.id
+            ))
         });
         Ok(nodes)
     }

@@ -12,7 +12,7 @@ use coffer_model::descriptor::Descriptor;
 use coffer_model::proposal::{Proposal, ProposalError, Proposed, Review};
 use coffer_model::signing::{PublicKey, Signer as _};
 use coffer_service::files::write_atomically;
-use coffer_service::tls::ca::{CA_FILE, BuiltinCa};
+use coffer_service::tls::ca::{BuiltinCa, CA_FILE};
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::read_certificates;
 use serde_json::json;
@@ -20,7 +20,7 @@ use serde_json::json;
 use crate::command::admin::review::{self, CurrentSettings};
 use crate::command::admin::{
     AdminArgs, DirArgs, KeyArgs, Operator, canonical, connect, public_key_of, read_proposal,
-    report_affected, sync_dev_cluster, show, waits, write_new,
+    report_affected, show, sync_dev_cluster, waits, write_new,
 };
 use crate::ui::args::Global;
 use crate::ui::output;
@@ -247,8 +247,10 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             write_signed(&proposal, &file, sign_to.as_deref())?;
             let file = sign_to.unwrap_or(file);
             let Some(lacking) = std::num::NonZero::new(review.missing_signatures()) else {
-                operator
-                    .report_status(&format!("quorum reached; run `coffer admin submit {}`", file.display()));
+                operator.report_status(&format!(
+                    "quorum reached; run `coffer admin submit {}`",
+                    file.display()
+                ));
                 return Ok(());
             };
             operator.report_status(&format!("signatures still needed: {lacking}"));

@@ -62,7 +62,7 @@ pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
             let endpoint = endpoint(&global, admin.key.dir.as_deref())?;
             let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
             let policy = cluster.descriptor().replacement.as_ref();
-            let text = policy.map_or("automatic replacement is disabled".to_owned(), report_status);
+            let text = policy.map_or("automatic replacement is disabled".to_owned(), policy_text);
             let value = policy.map(|policy| {
                 json!({
                     "silent_ms": policy.silent_ms_min,
@@ -96,7 +96,7 @@ async fn set(
         (None, None) => bail!("no join token exists yet; create one with --token-out FILE"),
     };
     let policy = ReplacementPolicy { silent_ms_min, join_token };
-    let text = report_status(&policy);
+    let text = policy_text(&policy);
     let changed = operator.change(|next| next.replacement = Some(policy)).await;
     if let (Err(error), Some(created)) = (&changed, &created)
         && !error.is::<ProposalPending>()
@@ -107,7 +107,8 @@ async fn set(
     changed?;
     operator.report_status(&text);
     if let Some(created) = created {
-        operator.report_status(&format!("join token written to {}; keep it secret", created.display()));
+        operator
+            .report_status(&format!("join token written to {}; keep it secret", created.display()));
     }
     Ok(())
 }
@@ -133,7 +134,7 @@ fn remove(file: &Path) -> Result<()> {
     }
 }
 
-fn report_status(policy: &ReplacementPolicy) -> String {
+fn policy_text(policy: &ReplacementPolicy) -> String {
     format!(
         "a server that is unreachable for {} s is replaced by one with an empty volume and the join token (hash {})",
         policy.silent_ms_min / 1000,

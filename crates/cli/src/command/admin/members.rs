@@ -163,7 +163,8 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
             let waiting =
                 find_waiting(operator.cluster.status().await?.waiting_members, &name, "member")?;
             let key = public_key_of(&waiting.public_key)?;
-            operator.report_status(&format!("adding {} with the public key {key}", waiting.address));
+            operator
+                .report_status(&format!("adding {} with the public key {key}", waiting.address));
             Some(Member { id: waiting.id.parse()?, key, address: waiting.address })
         }
         Some(NewMember { machine: Some(machine), .. }) => {

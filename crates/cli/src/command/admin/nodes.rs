@@ -149,7 +149,10 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                         "node",
                     )?;
                     let (id, key) = (node.id.parse()?, public_key_of(&node.public_key)?);
-                    operator.report_status(&format!("adding {} with the public key {key}", node.address));
+                    operator.report_status(&format!(
+                        "adding {} with the public key {key}",
+                        node.address
+                    ));
                     (id, key, node.zone)
                 }
                 (None, Some(id), Some(key)) => (id, public_key_of(&key)?, String::new()),
@@ -196,7 +199,9 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                     }
                 })
                 .await?;
-            operator.report_status("storage node updated; run `coffer layout apply` to rebalance the data");
+            operator.report_status(
+                "storage node updated; run `coffer layout apply` to rebalance the data",
+            );
             Ok(())
         }
         NodeCommand::Drain { node, admin, wait } => {

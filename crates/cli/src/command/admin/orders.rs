@@ -200,7 +200,8 @@ pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(Stri
     getrandom::fill(&mut secret).context("cannot get random bytes from the operating system")?;
     let invite: Hash = payload_hash(&secret);
     let now = LogTime::from_unix_ms(operator.cluster.status().await?.log_time_ms);
-    let submitted = operator.order(Decision::Invite { invite, expires: now.plus_ms(ms) }, None).await;
+    let submitted =
+        operator.order(Decision::Invite { invite, expires: now.plus_ms(ms) }, None).await;
     Ok((hex::encode(secret), submitted))
 }
 

@@ -121,7 +121,8 @@ async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Resul
             let invite = match admin {
                 Some(admin) => {
                     let mut operator =
-                        Operator::with_admin(global, admin.to_owned(), StateDir::in_memory()).await?;
+                        Operator::with_admin(global, admin.to_owned(), StateDir::in_memory())
+                            .await?;
                     let (invite, submitted) = invite(&mut operator, INVITE_MS).await?;
                     submitted?;
                     Some(hex::decode(invite)?)

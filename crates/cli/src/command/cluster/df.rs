@@ -84,7 +84,7 @@ fn line(what: &str, all: &str, used: &str, free: &str, percent: &str) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use coffer_health::samples::{process, healthy};
+    use coffer_health::samples::{healthy, process};
 
     /// One node's volume is smaller than its configured capacity, and another node does not report its volume.
     #[test]
@@ -103,7 +103,11 @@ mod tests {
         assert_eq!(row(7), ["3", "100", "75", "25", "75%"], "{page}");
         let json = value(&status);
         assert_eq!(json["nodes"][0]["free_bytes"], 300 << 20);
-        assert_eq!(json["nodes"][0]["capacity_bytes"], 1u64 << 40, "the configured capacity is still reported");
+        assert_eq!(
+            json["nodes"][0]["capacity_bytes"],
+            1u64 << 40,
+            "the configured capacity is still reported"
+        );
         assert_eq!(json["members"][2]["volume_free_bytes"], 25 << 20);
     }
 }

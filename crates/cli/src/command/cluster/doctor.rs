@@ -128,7 +128,9 @@ fn checks(facts: &Facts) -> Vec<Check> {
             let (all, unreported) = (status.nodes.len(), health::unreported_nodes(status).len());
             let passed = match unreported {
                 0 => format!("all {all} reachable"),
-                _ => format!("{} of {all} have reported to the new leader so far", all - unreported),
+                _ => {
+                    format!("{} of {all} have reported to the new leader so far", all - unreported)
+                }
             };
             findings_or(health::nodes(status), passed)
         }),
@@ -137,11 +139,13 @@ fn checks(facts: &Facts) -> Vec<Check> {
             let found = [volumes, health::capacities(status)].concat();
             findings_or(found, "no nearly full volume detected")
         }),
-        ("copies", |_, status| findings_or(health::copies(status), "no missing or corrupt replicas")),
+        ("copies", |_, status| {
+            findings_or(health::copies(status), "no missing or corrupt replicas")
+        }),
         ("layout", |_, status| layout(status)),
     ];
     for (name, evaluate) in status_checks {
-        check(name, status.map_or(Outcome::Skipped, |status| look(facts, status)));
+        check(name, status.map_or(Outcome::Skipped, |status| evaluate(facts, status)));
     }
     if let Some(verified) = &facts.verified {
         check("signed answers", verification(verified));
@@ -185,13 +189,17 @@ fn session(facts: &Facts) -> Outcome {
                 let fix = format!(
                     "coffer login {user}; add --session NAME to keep sessions on several clusters"
                 );
-                return problem_outcome(format!("the cluster rejected the session of {user}: {why}"), fix);
+                return problem_outcome(
+                    format!("the cluster rejected the session of {user}: {why}"),
+                    fix,
+                );
             }
             Outcome::Passed(format!("{user}, until {}", output::log_time_text(*until)))
         }
-        Login::LoggedIn(user, _) => {
-            problem_outcome(format!("the session of {user} has expired"), format!("coffer login {user}"))
-        }
+        Login::LoggedIn(user, _) => problem_outcome(
+            format!("the session of {user} has expired"),
+            format!("coffer login {user}"),
+        ),
         Login::Refused(why) => problem_outcome(why, "coffer logout, then coffer login NAME"),
     }
 }
@@ -255,9 +263,10 @@ fn local_state(facts: &Facts) -> Outcome {
     match &facts.state {
         (path, None) => Outcome::Passed(format!("{path} does not exist yet")),
         (path, Some(mode)) if mode & 0o022 == 0 => Outcome::Passed(path.clone()),
-        (path, Some(_)) => {
-            problem_outcome(format!("{path} is writable by other users"), format!("chmod 0700 {path}"))
-        }
+        (path, Some(_)) => problem_outcome(
+            format!("{path} is writable by other users"),
+            format!("chmod 0700 {path}"),
+        ),
     }
 }
 

@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use crate::context::Console;
 use crate::ui::args::PathArg;
 use crate::ui::output::{self, size_text};
-use coffer_health::{self as health, Finding, Layout, Level, RepairRate, Progress, Space, span_text};
+use coffer_health::{
+    self as health, Finding, Layout, Level, Progress, RepairRate, Space, span_text,
+};
 
 /// Interval between the samples that measure repair speed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,14 +1,14 @@
 //! `coffer cp`
 
 use anyhow::Result;
-use coffer_client::{CopyOptions, Guards, Session, NoProgress};
+use coffer_client::{CopyOptions, Guards, NoProgress, Session};
 use coffer_model::name::RemotePath;
 use serde_json::json;
 
 use super::effects::{announce, report, report_dry_run, with_effects};
 use crate::context::Console;
 use crate::ui::many::each;
-use crate::ui::path::{resolve_destination, into_directory, path, with_recursive_hint};
+use crate::ui::path::{into_directory, path, resolve_destination, with_recursive_hint};
 use crate::ui::progress::Progress;
 
 #[derive(Debug, clap::Args)]
@@ -54,8 +54,10 @@ impl Cp {
         let result = json!({ "from": from.exact(), "path": to.exact() });
         let mut options =
             CopyOptions { recursive: self.recursive, guards: Guards::none(), dry_run: true };
-        let planned =
-            session.copy_with(from, to, &options, &NoProgress).await.map_err(with_recursive_hint)?;
+        let planned = session
+            .copy_with(from, to, &options, &NoProgress)
+            .await
+            .map_err(with_recursive_hint)?;
         if self.dry_run {
             report_dry_run(console, &planned, result);
             return Ok(planned.require_complete()?);

@@ -91,7 +91,9 @@ impl Find {
             let has_size_filter = self.min_size.is_some() || self.max_size.is_some();
             let size_matches = self.min_size.is_none_or(|min| stat.length >= min)
                 && self.max_size.is_none_or(|max| stat.length <= max);
-            name_matches && kind_matches && (!has_size_filter || (stat.kind == Kind::File && size_matches))
+            name_matches
+                && kind_matches
+                && (!has_size_filter || (stat.kind == Kind::File && size_matches))
         })
     }
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::effects::{announce, report, report_dry_run, with_effects};
 use crate::context::Console;
 use crate::ui::many::each;
-use crate::ui::path::{resolve_destination, into_directory, path};
+use crate::ui::path::{into_directory, path, resolve_destination};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Mv {

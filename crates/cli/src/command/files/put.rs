@@ -17,7 +17,7 @@ use crate::context::login::StayLoggedIn;
 use crate::ui::exit::Partial;
 use crate::ui::many::each;
 use crate::ui::output;
-use crate::ui::path::{join_name, into_directory, path};
+use crate::ui::path::{into_directory, join_name, path};
 use crate::ui::progress::Progress;
 use crate::ui::selected::Selected;
 
@@ -92,7 +92,12 @@ impl Put {
         self.small_slots.then_some(ChunkClass::Small)
     }
 
-    async fn put_tree(&self, console: &Console, session: &Session, upload: Upload<'_>) -> Result<()> {
+    async fn put_tree(
+        &self,
+        console: &Console,
+        session: &Session,
+        upload: Upload<'_>,
+    ) -> Result<()> {
         let progress = Arc::new(Progress::new("put", console.global.json));
         let mut remote = path(upload.target)?;
         // `.` has no name, so its contents go directly into the target.
@@ -108,7 +113,12 @@ impl Put {
     }
 
     /// Overwrites part of an existing file, or appends to it.
-    async fn write_part(&self, console: &Console, session: &Session, upload: Upload<'_>) -> Result<()> {
+    async fn write_part(
+        &self,
+        console: &Console,
+        session: &Session,
+        upload: Upload<'_>,
+    ) -> Result<()> {
         let remote = path(upload.target)?;
         let options = WriteOptions { if_version: self.if_version, ..WriteOptions::standard() };
         let (source, offset) = (upload.source, self.offset);
@@ -122,7 +132,12 @@ impl Put {
         Ok(())
     }
 
-    async fn put_file(&self, console: &Console, session: &Session, upload: Upload<'_>) -> Result<()> {
+    async fn put_file(
+        &self,
+        console: &Console,
+        session: &Session,
+        upload: Upload<'_>,
+    ) -> Result<()> {
         let progress = Progress::new("put", console.global.json);
         let options = PutOptions {
             class: self.class(),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use coffer_client::{
-    ClientError, Difference, EmptiedDirectory, Note, Progress as Listener, Session, Step, SyncOptions,
-    SyncReport,
+    ClientError, Difference, EmptiedDirectory, Note, Progress as Listener, Session, Step,
+    SyncOptions, SyncReport,
 };
 use coffer_model::text::one_line;
 use serde_json::{Value, json};

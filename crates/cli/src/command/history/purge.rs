@@ -90,8 +90,8 @@ impl Purge {
         if !console.global.json {
             output::remark(&summary);
         }
-        let is_confirmed =
-            self.yes || io::stdin().is_terminal() && output::confirm_prompt("Schedule this purge?")?;
+        let is_confirmed = self.yes
+            || io::stdin().is_terminal() && output::confirm_prompt("Schedule this purge?")?;
         if !is_confirmed {
             let what = "nothing was scheduled; confirm with --yes".to_owned();
             return Err(ClientError::Invalid { what }.into());

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use coffer_client::{
-    ClientError, Effects, Moment, Restored, Session, RollbackReport, RollbackMode, NoProgress, VersionSelector,
+    ClientError, Effects, Moment, NoProgress, Restored, RollbackMode, RollbackReport, Session,
+    VersionSelector,
 };
 use coffer_model::name::RemotePath;
 use serde_json::json;
@@ -18,7 +19,7 @@ use crate::context::Console;
 use crate::ui::exit::Partial;
 use crate::ui::moment::At;
 use crate::ui::output;
-use crate::ui::path::{resolve_destination, path};
+use crate::ui::path::{path, resolve_destination};
 use crate::ui::progress::Progress;
 
 #[derive(Debug, clap::Args)]
@@ -112,8 +113,10 @@ impl Restore {
         if is_undelete {
             let done = Effects { access: session.undelete(&remote).await?, ..planned.clone() };
             report(&done, &planned.access);
-            console
-                .report_status(&with_effects(json!({ "restored": of }), &done), &format!("restored {of}"));
+            console.report_status(
+                &with_effects(json!({ "restored": of }), &done),
+                &format!("restored {of}"),
+            );
             return Ok(());
         }
         let Restored { stat, access, restricted, removed } =
@@ -128,8 +131,12 @@ impl Restore {
                 json!({ "version": now, "restored": number }),
                 format!("{to}: restored version {number}{as_version}"),
             ),
-            VersionSelector::Last => (json!({ "restored": to.to_string() }), format!("restored {to}")),
-            VersionSelector::Revision(_) => (json!({ "version": now }), format!("restored {to}{as_version}")),
+            VersionSelector::Last => {
+                (json!({ "restored": to.to_string() }), format!("restored {to}"))
+            }
+            VersionSelector::Revision(_) => {
+                (json!({ "version": now }), format!("restored {to}{as_version}"))
+            }
         };
         console.report_status(&with_effects(restored, &done), &text);
         if !done.removed.is_empty() {
@@ -149,7 +156,8 @@ impl Restore {
         moment: Moment,
     ) -> Result<()> {
         let json = console.global.json;
-        let printer = |quiet| Arc::new(DiffPrinter { progress: Progress::new("restore", quiet), json });
+        let printer =
+            |quiet| Arc::new(DiffPrinter { progress: Progress::new("restore", quiet), json });
         let preview = self.keep_after.map_or(RollbackMode::Preview, RollbackMode::PreviewUntil);
         let plan = match self.yes && !self.dry_run {
             true => session.restore_tree(remote, moment, preview, Arc::new(NoProgress)).await?,
@@ -181,7 +189,10 @@ impl Restore {
             output::shell_word(&self.path)
         );
         report(&Effects { access: done.access.clone(), ..Effects::default() }, &plan.access);
-        console.report_status(&report_status(&done, true), &format!("{}\nto undo: {undo}", summary(&done)));
+        console.report_status(
+            &report_json(&done, true),
+            &format!("{}\nto undo: {undo}", summary(&done)),
+        );
         if done.failed > 0 { Err(Partial.into()) } else { Ok(()) }
     }
 }
@@ -192,7 +203,7 @@ fn not_applied(console: &Console, plan: &RollbackReport, is_dry_run: bool) {
         _ if is_dry_run => "\ndry run: nothing was changed",
         _ => "\nnothing was changed; pass --yes to apply",
     };
-    console.report_status(&report_status(plan, false), &format!("{}{hint}", summary(plan)));
+    console.report_status(&report_json(plan, false), &format!("{}{hint}", summary(plan)));
 }
 
 fn summary(report: &RollbackReport) -> String {
@@ -203,7 +214,7 @@ fn summary(report: &RollbackReport) -> String {
     format!("{added} restored, {changed} reverted, {deleted} moved to the trash")
 }
 
-fn report_status(report: &RollbackReport, applied: bool) -> serde_json::Value {
+fn report_json(report: &RollbackReport, applied: bool) -> serde_json::Value {
     json!({
         "applied": applied,
         "added": report.added,

@@ -99,11 +99,14 @@ impl ClusterArgs {
         let mut found =
             by_cluster(browse(LISTEN_FOR, |id| known.iter().any(|it| it.cluster == *id)).await?);
         found.retain(|id, _| self.cluster.is_none_or(|wanted| wanted == *id));
-        let candidates: Vec<&Pinned> = known.iter().filter(|it| found.contains_key(&it.cluster)).collect();
+        let candidates: Vec<&Pinned> =
+            known.iter().filter(|it| found.contains_key(&it.cluster)).collect();
         let id = match (self.cluster, &candidates[..]) {
             (Some(id), _) if found.contains_key(&id) => id,
             // Prefer the most recently used known cluster, if the user has an account there.
-            (None, [first, ..]) if has_account(first) || all_same_cluster(&candidates) => first.cluster,
+            (None, [first, ..]) if has_account(first) || all_same_cluster(&candidates) => {
+                first.cluster
+            }
             _ => choose(&found)?,
         };
         // Announcements are unauthenticated, so verify the cluster at each address.
@@ -114,7 +117,8 @@ impl ClusterArgs {
                 let authorities = match pinned {
                     Some(pinned) => pinned.authorities.clone(),
                     None => {
-                        let authority = timeout(RESPONSE_TIMEOUT, fetch_authority(&id, &announced.at));
+                        let authority =
+                            timeout(RESPONSE_TIMEOUT, fetch_authority(&id, &announced.at));
                         vec![authority.await.ok()?.ok()?]
                     }
                 };
@@ -124,7 +128,8 @@ impl ClusterArgs {
                 Some((announced.at, try_connect(console, &endpoint, state_dir).await?))
             }
         });
-        let mut reached = pin!(stream::iter(attempts).buffer_unordered(CONNECT_CONCURRENCY).filter_map(ready));
+        let mut reached =
+            pin!(stream::iter(attempts).buffer_unordered(CONNECT_CONCURRENCY).filter_map(ready));
         if let Ok(Some((at, engine))) = timeout(DISCOVERY_TIMEOUT, reached.next()).await {
             output::remark(&format!("cluster {id} at {at}"));
             return Ok(engine);
@@ -139,7 +144,11 @@ fn all_same_cluster(candidates: &[&Pinned]) -> bool {
     candidates.windows(2).all(|pair| pair[0].cluster == pair[1].cluster)
 }
 
-async fn try_connect(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> Option<Engine> {
+async fn try_connect(
+    console: &Console,
+    endpoint: &Endpoint,
+    state_dir: &StateDir,
+) -> Option<Engine> {
     let route = console.global.path.into();
     let connecting = Engine::connect_with_route(endpoint, state_dir.clone(), route);
     match timeout(RESPONSE_TIMEOUT, connecting).await {

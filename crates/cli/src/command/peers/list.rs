@@ -77,7 +77,9 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
                 print_event("offline", &peer);
             }
             (Event::Unspecified, None) => {
-                std::mem::take(&mut previous).values().for_each(|peer| print_event("offline", peer));
+                std::mem::take(&mut previous)
+                    .values()
+                    .for_each(|peer| print_event("offline", peer));
             }
             _ => {}
         }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use coffer_client::{ClientError, Inbox, Incoming, Message, Outgoing, Session, NoProgress, MessageFilter};
+use coffer_client::{
+    ClientError, Inbox, Incoming, Message, MessageFilter, NoProgress, Outgoing, Session,
+};
 use coffer_model::name::UserName;
 use coffer_model::time::utc_text;
 use coffer_proto::v1::watch_peers_response::Event;

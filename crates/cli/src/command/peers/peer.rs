@@ -96,10 +96,15 @@ impl Peer {
             let options = self.options(&session)?;
             let session_scope = shutdown.child();
             if !self.no_announce {
-                session_scope.spawn("announcement", announce_gateway(session.clone(), session_scope.clone()));
+                session_scope.spawn(
+                    "announcement",
+                    announce_gateway(session.clone(), session_scope.clone()),
+                );
             }
-            session_scope.spawn("messages", notify_of_messages(session.clone(), session_scope.clone()));
-            session_scope.spawn("login", restart_on_new_login(session.clone(), session_scope.clone()));
+            session_scope
+                .spawn("messages", notify_of_messages(session.clone(), session_scope.clone()));
+            session_scope
+                .spawn("login", restart_on_new_login(session.clone(), session_scope.clone()));
             let expires = session.expires();
             let user = session.name().clone();
             let ready = |Ready { address }: Ready| {

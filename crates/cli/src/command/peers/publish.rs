@@ -110,8 +110,9 @@ impl Unpublish {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let unpublish = async |session: &Session| {
             let removed = session.unpublish(&self.path).await?;
-            let text =
-                format!("unpublished {removed}; copies that were already downloaded are not affected");
+            let text = format!(
+                "unpublished {removed}; copies that were already downloaded are not affected"
+            );
             console.report_status(&json!({ "path": removed.exact() }), &text);
             Ok(())
         };

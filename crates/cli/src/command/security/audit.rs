@@ -382,7 +382,8 @@ fn is_same_change(row: &Row, event: &AuditEvent) -> bool {
 /// Parses a trace ID as printed by `--verbose`.
 fn trace(text: &str) -> Result<String, ClientError> {
     let normalised = text.trim().to_ascii_lowercase();
-    if normalised.len() == TRACE_DIGITS && normalised.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+    if normalised.len() == TRACE_DIGITS && normalised.bytes().all(|digit| digit.is_ascii_hexdigit())
+    {
         return Ok(normalised);
     }
     let what = format!(

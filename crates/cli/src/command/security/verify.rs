@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use coffer_client::{EntryStatus, Departure, DepartureKind, Session, FailureKind, VerifyReport};
+use coffer_client::{Departure, DepartureKind, EntryStatus, FailureKind, Session, VerifyReport};
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;
 use coffer_model::text::one_line;
@@ -30,11 +30,14 @@ impl Verify {
     async fn verify(&self, console: &Console, session: &Session) -> Result<()> {
         let report = session.verify(&path(&self.path)?).await?;
         let VerifyReport { entries, new, ref changes, members, is_confirmed_by_all } = report;
-        let principals =
-            changes.iter().flat_map(|(_, status)| [removal(status).map(|it| it.by), purger(status)]);
+        let principals = changes
+            .iter()
+            .flat_map(|(_, status)| [removal(status).map(|it| it.by), purger(status)]);
         let names = session.names_of(&principals.flatten().collect()).await?;
-        let count = |is: fn(&EntryStatus) -> bool| changes.iter().filter(|(_, status)| is(status)).count();
-        let (violations, unconfirmed) = (count(EntryStatus::is_violation), count(EntryStatus::is_unconfirmed));
+        let count =
+            |is: fn(&EntryStatus) -> bool| changes.iter().filter(|(_, status)| is(status)).count();
+        let (violations, unconfirmed) =
+            (count(EntryStatus::is_violation), count(EntryStatus::is_unconfirmed));
         let value = json!({
             "entries": entries, "new": new, "members": members, "confirmed_by_all": is_confirmed_by_all,
             "violations": violations, "unconfirmed": unconfirmed,
@@ -71,7 +74,10 @@ const fn removal(status: &EntryStatus) -> Option<&Departure> {
         | EntryStatus::Purged(gone, _)
         | EntryStatus::Expired(gone)
         | EntryStatus::PurgedEarly(gone) => Some(gone),
-        EntryStatus::Inaccessible | EntryStatus::Missing | EntryStatus::RolledBack { .. } | EntryStatus::Invalid(_) => None,
+        EntryStatus::Inaccessible
+        | EntryStatus::Missing
+        | EntryStatus::RolledBack { .. }
+        | EntryStatus::Invalid(_) => None,
     }
 }
 
@@ -103,7 +109,9 @@ fn text(status: &EntryStatus, names: &Names) -> String {
         EntryStatus::RolledBack { seen, now } if seen == now => {
             format!("ROLLED BACK: version {seen} has other content")
         }
-        EntryStatus::RolledBack { seen, now } => format!("ROLLED BACK: from version {seen} to {now}"),
+        EntryStatus::RolledBack { seen, now } => {
+            format!("ROLLED BACK: from version {seen} to {now}")
+        }
         EntryStatus::Invalid(error) => format!("INVALID: {error}"),
     }
 }

@@ -19,7 +19,7 @@ use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::encoding::decode;
 use coffer_service::files::write_atomically;
 use coffer_service::tls::ca::renewal::CurrentCertificate;
-use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, LEAF_LIFE, BuiltinCa};
+use coffer_service::tls::ca::{BuiltinCa, CA_FILE, CERTIFICATE_FILE, LEAF_LIFE};
 use coffer_service::tls::process_id::ProcessId;
 use serde_json::json;
 
@@ -39,7 +39,12 @@ fn folder_of(dir: &Path, machine: &str, role: Role) -> PathBuf {
 }
 
 /// Saves a copy of the certificates in the machine directory `home`.
-pub(super) fn save_all(dir: &Path, machine: &str, home: &Path, authority: &BuiltinCa) -> Result<()> {
+pub(super) fn save_all(
+    dir: &Path,
+    machine: &str,
+    home: &Path,
+    authority: &BuiltinCa,
+) -> Result<()> {
     for role in Role::ALL {
         let path = home.join(role.name()).join("tls").join(CERTIFICATE_FILE);
         if path.exists() {
@@ -116,7 +121,8 @@ impl CertificateSet {
                 Ok(certificate) if certificate.peer().role() == role.name() => certificate,
                 Ok(certificate) => {
                     let actual_role = certificate.peer().role();
-                    self.faults.push(format!("{} belongs to a {actual_role} server", path.display()));
+                    self.faults
+                        .push(format!("{} belongs to a {actual_role} server", path.display()));
                     continue;
                 }
                 Err(error) => {
@@ -180,7 +186,8 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
                 continue;
             }
         }
-        let saved = CurrentCertificate::read(&folder_of(dir, machine, role).join(CERTIFICATE_FILE))?;
+        let saved =
+            CurrentCertificate::read(&folder_of(dir, machine, role).join(CERTIFICATE_FILE))?;
         until = until.max(Some(saved.validity().end_ms));
         renewed.entry(machine).or_default().push(name);
     }

@@ -83,8 +83,10 @@ impl MachineSetup<'_> {
                 );
             }
             Role::Storage => {
-                config +=
-                    &format!("data_dir = \"data\"\nadvertise = \"{}\"\n", self.machine.host_port(port));
+                config += &format!(
+                    "data_dir = \"data\"\nadvertise = \"{}\"\n",
+                    self.machine.host_port(port)
+                );
             }
         }
         if self.is_later {

@@ -17,7 +17,7 @@ use crate::provision::bootstrap::{
     LAYOUT_FILE, OPAQUE_FILE, Role, authority_file, descriptor_file,
 };
 use crate::provision::endpoint::endpoint;
-use crate::provision::machines::folder::{SUCCESSORS_FILE, MachineSetup, port_of, volume};
+use crate::provision::machines::folder::{MachineSetup, SUCCESSORS_FILE, port_of, volume};
 use crate::provision::machines::record::{Added, Record, ServerEntry};
 use crate::provision::machines::{FoundArgs, Machine, certificates};
 use crate::ui::args::Global;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::tls::ca::renewal::CurrentCertificate;
-use coffer_service::tls::ca::{CERTIFICATE_FILE, LEAF_LIFE, BuiltinCa};
+use coffer_service::tls::ca::{BuiltinCa, CERTIFICATE_FILE, LEAF_LIFE};
 
 use crate::provision::bootstrap::load;
 use crate::ui::output;

@@ -10,8 +10,8 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::tls::ca::BuiltinCa;
 
 use crate::provision::bootstrap::{
-    CLUSTER_FILE, ClusterSpec, Bootstrapper, MACHINES_FILE, Process, Role, VERSION, process_id_of,
-    config_file, config_text, data_dir, load, new_gateway, quoted, save, successors_file,
+    Bootstrapper, CLUSTER_FILE, ClusterSpec, MACHINES_FILE, Process, Role, VERSION, config_file,
+    config_text, data_dir, load, new_gateway, process_id_of, quoted, save, successors_file,
     token_file,
 };
 use crate::provision::ports::reserve;
@@ -62,7 +62,8 @@ pub(crate) fn recreate_if_lost(dir: &Path, process: &Process) -> Result<Process>
     let tls_dir = dir.join(&process.name).join("tls");
     let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
     let is_later = successors_file(dir).exists();
-    let config = replacement_config(dir, &process) + &config_text(dir, &process, &tls, false, is_later);
+    let config =
+        replacement_config(dir, &process) + &config_text(dir, &process, &tls, false, is_later);
     write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
     let mut spec = load(dir)?;
     for listed in spec.processes.iter_mut().filter(|listed| listed.name == process.name) {
@@ -160,8 +161,12 @@ fn follow_move(dir: &Path, spec: &ClusterSpec) -> Result<()> {
             .with_context(|| format!("cannot read {}", path.display()))?;
         let configured = text.parse::<toml::Table>().ok();
         let configured = configured.as_ref().and_then(|table| table.get("descriptor")?.as_str());
-        let Some(previous) = configured.map(Path::new).filter(|it| it.is_absolute()) else { continue };
-        let Some(previous) = previous.parent().filter(|previous| *previous != dir) else { continue };
+        let Some(previous) = configured.map(Path::new).filter(|it| it.is_absolute()) else {
+            continue;
+        };
+        let Some(previous) = previous.parent().filter(|previous| *previous != dir) else {
+            continue;
+        };
         let text = text.replace(&format!("\"{}/", previous.display()), "\"../");
         write_atomically(&path, text.as_bytes(), PRIVATE_FILE)?;
     }

@@ -101,9 +101,14 @@ mod tests {
         let assignment = ChunkAssignment { own: Some(peer(0)), others: (1..4).map(peer).collect() };
         let slots: VecDeque<u32> = (0..100).collect();
         let order = assignment.order(slots.clone(), |slot| Some(chunk(*slot)));
-        let own = order.iter().take_while(|slot| assignment.remote_owner(&chunk(**slot)).is_none()).count();
+        let own = order
+            .iter()
+            .take_while(|slot| assignment.remote_owner(&chunk(**slot)).is_none())
+            .count();
         assert!((10..45).contains(&own), "{own}");
-        assert!(order.iter().skip(own).all(|slot| assignment.remote_owner(&chunk(*slot)).is_some()));
+        assert!(
+            order.iter().skip(own).all(|slot| assignment.remote_owner(&chunk(*slot)).is_some())
+        );
         let alone = ChunkAssignment::default();
         assert_eq!(alone.order(slots.clone(), |slot| Some(chunk(*slot))), slots);
     }

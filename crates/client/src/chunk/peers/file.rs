@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
 use super::division::{ChunkAssignment, highest_ranked};
-use super::{PeerReply, Peer, PeerId, PeerPool};
+use super::{Peer, PeerId, PeerPool, PeerReply};
 use crate::local::cache::ChunkCache;
 use crate::metadata::verify::id_bytes;
 
@@ -132,7 +132,9 @@ impl State {
 
     /// Marks a peer as slow. Only one is dropped at a time, because the others may merely be waiting for it.
     fn mark_slow(&mut self, id: PeerId) {
-        if !self.dropped.contains(&id) && self.marked_slow_at.is_none_or(|at| at.elapsed() > FETCH_ESTIMATE_MIN) {
+        if !self.dropped.contains(&id)
+            && self.marked_slow_at.is_none_or(|at| at.elapsed() > FETCH_ESTIMATE_MIN)
+        {
             self.drop_peer(id);
             self.slow.insert(id);
             self.marked_slow_at = Some(Instant::now());
@@ -183,7 +185,8 @@ impl FileSources {
             }
             Err(_) => return,
         };
-        let listed = response.sources.iter().take(SOURCES_MAX).map(|source| (peer_id(source), source));
+        let listed =
+            response.sources.iter().take(SOURCES_MAX).map(|source| (peer_id(source), source));
         let connected = listed.map(|(id, source)| async move {
             let is_wanted = !self.sources.corrupt_peers.lock().contains(&id);
             let peer = if is_wanted { self.sources.connect_peer(id, source).await } else { None };
@@ -192,7 +195,8 @@ impl FileSources {
         let mut connected: BTreeMap<PeerId, Peer> =
             join_all(connected).await.into_iter().flatten().collect();
         let complete = response.files.first().map_or(&[][..], |file| &file.whole[..]);
-        let at = |position: &u32| response.sources.get(usize::try_from(*position).unwrap_or(usize::MAX));
+        let at =
+            |position: &u32| response.sources.get(usize::try_from(*position).unwrap_or(usize::MAX));
         let mut complete: BTreeSet<PeerId> = complete
             .iter()
             .filter_map(at)
@@ -214,7 +218,9 @@ impl FileSources {
         let others = connected.keys().copied().filter(is_active);
         let others = match own {
             // Prefer peers with the complete file to those still downloading it.
-            None if complete.iter().any(is_active) => complete.iter().copied().filter(is_active).collect(),
+            None if complete.iter().any(is_active) => {
+                complete.iter().copied().filter(is_active).collect()
+            }
             _ => others.collect(),
         };
         if (state.assignment.own, &state.assignment.others) != (own, &others) {
@@ -285,12 +291,16 @@ impl FileSources {
             match self.wait_for(&source, ticket, chunk).await {
                 PeerReply::Bytes(bytes) => return Some((source.0, bytes)),
                 PeerReply::NotYet if !self.waits => return None,
-                PeerReply::NotYet if self.state().is_fallback_owner(&source.0, &chunk) => return None,
+                PeerReply::NotYet if self.state().is_fallback_owner(&source.0, &chunk) => {
+                    return None;
+                }
                 // Dropping a peer that is also downloading makes the servers send its share again.
                 PeerReply::NotYet | PeerReply::Busy
                     if began.elapsed() < PAUSE_MAX && !self.state().whole.contains(&source.0) => {}
                 PeerReply::NotYet => self.state().mark_slow(source.0),
-                PeerReply::Busy if self.state().servers_are_fast => self.state().mark_slow(source.0),
+                PeerReply::Busy if self.state().servers_are_fast => {
+                    self.state().mark_slow(source.0)
+                }
                 // Probe the servers' speed with one chunk at a time.
                 PeerReply::Busy if self.state().server_fetches.is_empty() => return None,
                 PeerReply::Busy if began.elapsed() > BUSY_WAIT_MAX => return None,

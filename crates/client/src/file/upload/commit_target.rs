@@ -27,7 +27,11 @@ use crate::types::error::ClientError;
 /// The file that an upload creates or updates.
 pub(super) enum CommitTarget {
     /// A new file. `previous` is the tombstone at its name, if any.
-    New { inode: InodeId, previous: Option<LeafHash>, versions_before: u64 },
+    New {
+        inode: InodeId,
+        previous: Option<LeafHash>,
+        versions_before: u64,
+    },
     Existing(Box<Existing>),
 }
 

@@ -54,7 +54,11 @@ impl IdempotentRequest {
 }
 
 /// Reconstructs an upload's result from the state of the path at its revision.
-async fn result_at_revision(session: &Session, path: &str, revision: u64) -> Result<Committed, ClientError> {
+async fn result_at_revision(
+    session: &Session,
+    path: &str,
+    revision: u64,
+) -> Result<Committed, ClientError> {
     let path: RemotePath = path.parse().map_err(|why| ClientError::invalid_name(path, why))?;
     let stat = session.as_of(Moment::Revision(revision)).await?.stat(&path).await?;
     Ok(Committed { version: stat.version, length: stat.length, etag: stat.etag })

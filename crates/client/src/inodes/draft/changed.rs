@@ -126,7 +126,8 @@ impl ChangedSlots {
             let (worker, encryptor) = (session.clone(), Arc::clone(encryptor));
             let upload = tokio::spawn(async move {
                 let vault = encryptor.vault.inode();
-                let Some((chunk, entry)) = worker.compute(move || encryptor.slot(slot, bytes)).await??
+                let Some((chunk, entry)) =
+                    worker.compute(move || encryptor.slot(slot, bytes)).await??
                 else {
                     return Ok((Slot::Hole, None));
                 };

@@ -347,7 +347,8 @@ impl Identity {
         let Some(path) = self.displaces.take() else { return Ok(()) };
         let located = session.locate(&path, attrs_and_head()).await?;
         let winner = located.current();
-        if self.is_parent(session, &located.parent) && winner.is_none_or(|it| !session.has_access_list(it))
+        if self.is_parent(session, &located.parent)
+            && winner.is_none_or(|it| !session.has_access_list(it))
         {
             let guards =
                 Guards { source: None, target: Some(winner.map(Found::etag).unwrap_or_default()) };

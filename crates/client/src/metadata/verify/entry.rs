@@ -18,8 +18,8 @@ use super::{Vault, ensure, id_bytes, wrong_answer};
 use crate::metadata::Metadata;
 use crate::metadata::connection::Connection;
 use crate::metadata::inode::{
-    Directory, FIRST_KEY, Found, Keys, DecryptedKeys, Secret, attrs_and_head, child_secret, keys_of,
-    nothing,
+    DecryptedKeys, Directory, FIRST_KEY, Found, Keys, Secret, attrs_and_head, child_secret,
+    keys_of, nothing,
 };
 use crate::types::error::ClientError;
 
@@ -99,8 +99,7 @@ impl Metadata {
         guessed: &[InodeId],
         want: pb::Want,
     ) -> Result<Vec<(Arc<Directory>, Found)>, ClientError> {
-        let mut reading =
-            self.queries().ask(walk_query(from.inode, tags, want, self.at())).await?;
+        let mut reading = self.queries().ask(walk_query(from.inode, tags, want, self.at())).await?;
         let steps = walked(reading.answers.pop().ok_or_else(wrong_answer)?, self.at())?;
         if steps.len() > tags.len() {
             return Err(wrong_answer());
@@ -209,7 +208,11 @@ impl Metadata {
         });
         current.map_err(|cause| {
             let keeps_original_error = error.is_verification_failure() && !cause.is_temporary();
-            if keeps_original_error || matches!(cause, ClientError::ReleaseMismatch) { error } else { cause }
+            if keeps_original_error || matches!(cause, ClientError::ReleaseMismatch) {
+                error
+            } else {
+                cause
+            }
         })
     }
 }
@@ -383,10 +386,16 @@ impl Connection {
     }
 
     /// Decrypts previous keys into `opened`, and returns the oldest generation reached.
-    fn decrypt_previous(&self, inode: InodeId, opened: &mut DecryptedKeys, keys: &[pb::FormerKey]) -> u32 {
+    fn decrypt_previous(
+        &self,
+        inode: InodeId,
+        opened: &mut DecryptedKeys,
+        keys: &[pb::FormerKey],
+    ) -> u32 {
         for pb::FormerKey { generation, sealed_under, sealed } in keys {
             let later = opened.all().rfind(|(it, _)| it == sealed_under && it > generation);
-            let context = PreviousContext { cluster: self.cluster, inode, generation: *sealed_under };
+            let context =
+                PreviousContext { cluster: self.cluster, inode, generation: *sealed_under };
             if let Some(Ok(key)) = later.map(|(_, later)| later.unwrap_previous(&context, sealed)) {
                 opened.previous.push((*generation, key));
             }

@@ -79,23 +79,23 @@ impl Metadata {
             };
             for holding in &answer.holdings {
                 let newer = all.last().map(|newer| newer.began);
-                let (mut period, place) = match self
-                    .open_holding(&directory, holding, context, newer)
-                    .await
-                {
-                    Err(error) => {
-                        directory = Box::pin(self.reopen(&directory, error)).await?;
-                        self.open_holding(&directory, holding, context, newer)
-                            .await
-                            .map_err(withheld_key)?
-                    }
-                    Ok((period, _))
-                        if self.reopen_for_share(&mut directory, &period.found, context).await? =>
-                    {
-                        self.open_holding(&directory, holding, context, newer).await?
-                    }
-                    period => period?,
-                };
+                let (mut period, place) =
+                    match self.open_holding(&directory, holding, context, newer).await {
+                        Err(error) => {
+                            directory = Box::pin(self.reopen(&directory, error)).await?;
+                            self.open_holding(&directory, holding, context, newer)
+                                .await
+                                .map_err(withheld_key)?
+                        }
+                        Ok((period, _))
+                            if self
+                                .reopen_for_share(&mut directory, &period.found, context)
+                                .await? =>
+                        {
+                            self.open_holding(&directory, holding, context, newer).await?
+                        }
+                        period => period?,
+                    };
                 if period.ended.is_some() {
                     Box::pin(self.open_moved_share(&mut period.found)).await?;
                 }
@@ -152,12 +152,8 @@ impl Metadata {
         let found = self.connection().open_found(directory, entry, context).await?;
         // If the key was rotated, an earlier op first linked the inode.
         let first = holding.first.as_ref().or(entry.entry.as_ref()).ok_or_else(wrong_answer)?;
-        let (_, began) = self.connection().verifier.entry_change(
-            proven,
-            first,
-            found.key,
-            &directory.vault,
-        )?;
+        let (_, began) =
+            self.connection().verifier.entry_change(proven, first, found.key, &directory.vault)?;
         let is_start = (began.leaf.inode, &began.leaf.state, began.leaf.adopted_at)
             == (found.inode(), &found.entry.state, found.entry.adopted_at);
         ensure(is_start, "a history that begins with an unrelated change")?;
@@ -167,13 +163,19 @@ impl Metadata {
             let (end, gone) =
                 self.ending(proven, (leaf, holding.ended_ms), &found, &directory.vault)?;
             // For an entry replaced before history was kept, only the start is known.
-            let is_unknown =
-                gone.how == DepartureKind::Replaced && proven.place(leaf)? == proven.place(first)?;
+            let is_unknown = gone.how == DepartureKind::Replaced
+                && proven.place(leaf)? == proven.place(first)?;
             ended = Some((newer.filter(|_| is_unknown).unwrap_or(end), gone));
         }
         let since = proven.time(first, holding.began_ms)?;
         Ok((
-            NamePeriod { parent: Arc::clone(directory), found, began: began.sequence, since, ended },
+            NamePeriod {
+                parent: Arc::clone(directory),
+                found,
+                began: began.sequence,
+                since,
+                ended,
+            },
             proven.place(first)?,
         ))
     }

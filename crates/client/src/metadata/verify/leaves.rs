@@ -163,7 +163,8 @@ impl Verifier {
                 let list = |vault: &Vault| {
                     of_home().find(|record| record.vault == vault.inode() && vault.explains(record))
                 };
-                role_by(&cited, &vault.effective_chain().map_while(list).collect::<Vec<_>>(), op) >= needed
+                role_by(&cited, &vault.effective_chain().map_while(list).collect::<Vec<_>>(), op)
+                    >= needed
             };
             ensure(is_authorised, "a change signed by a user who lacks the role for it")?;
         }

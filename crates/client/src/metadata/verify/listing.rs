@@ -263,7 +263,10 @@ impl Listing {
             digests: self.digests,
             skip_purged: true,
             at,
-            after: self.returned_up_to.map(|tag| Bytes::copy_from_slice(tag.as_bytes())).unwrap_or_default(),
+            after: self
+                .returned_up_to
+                .map(|tag| Bytes::copy_from_slice(tag.as_bytes()))
+                .unwrap_or_default(),
         }
     }
 }

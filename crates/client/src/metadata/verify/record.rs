@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coffer_model::access::{AccessLeaf, Member, Revocation};
-use coffer_model::authorize::{AccessList, Listed, access, highest_role};
+use coffer_model::authorize::{AccessEntry, AccessList, access, highest_role};
 use coffer_model::bundle::{ProvenOp, VAULTS_RELIED_MAX};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::hash::{Hash, payload_hash};
@@ -345,8 +345,8 @@ pub(super) fn role_of(
         let group =
             groups.iter().find(|group| group.is_group && group.leaf.owner == member.principal);
         match group.and_then(|group| group.member(who)) {
-            Some(joined) => Listed::from(member).through_group(who, joined.role),
-            None => Listed::from(member),
+            Some(joined) => AccessEntry::from(member).through_group(who, joined.role),
+            None => AccessEntry::from(member),
         }
     };
     let list = |record: &&Arc<KnownRecord>| AccessList {

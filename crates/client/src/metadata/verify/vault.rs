@@ -141,7 +141,8 @@ impl Vault {
 
     /// Whether it is in a share other than the one that its record names.
     pub(crate) fn has_new_parent(&self) -> bool {
-        let actual = self.next_effective().filter(|above| above.shared().is_some()).map(Self::inode);
+        let actual =
+            self.next_effective().filter(|above| above.shared().is_some()).map(Self::inode);
         actual.is_some()
             && actual
                 != self
@@ -152,7 +153,9 @@ impl Vault {
 
     /// Whether signed records lead from it to the home of a group, with no restricted one in between.
     pub(crate) fn is_open_to_group(&self) -> bool {
-        self.effective_chain().take_while(|vault| !vault.content.is_detached).any(Self::is_group_home)
+        self.effective_chain()
+            .take_while(|vault| !vault.content.is_detached)
+            .any(Self::is_group_home)
     }
 
     /// Whether the user has decrypted the vault's key.
@@ -191,7 +194,8 @@ impl Vault {
     /// Whether every vault that a record's authority comes from encloses this one, or may have before a move.
     pub(super) fn explains(&self, record: &KnownRecord) -> bool {
         record.delegations.iter().all(|(vaults, sequence)| {
-            *sequence < self.moved || self.self_and_ancestors().any(|above| vaults.contains(&above.inode()))
+            *sequence < self.moved
+                || self.self_and_ancestors().any(|above| vaults.contains(&above.inode()))
         })
     }
 

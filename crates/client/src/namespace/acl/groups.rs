@@ -46,9 +46,7 @@ pub enum GroupChange {
         is_admin: bool,
     },
     /// Removes a member.
-    Remove {
-        user: UserName,
-    },
+    Remove { user: UserName },
 }
 
 impl Session {

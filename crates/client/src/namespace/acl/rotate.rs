@@ -156,7 +156,10 @@ impl Session {
     /// The home of one of the user's groups that has access to `vault` and has not been rotated since a member left.
     fn group_needing_rotation(&self, vault: &Vault) -> Option<InodeId> {
         let is_listed = |group| {
-            vault.effective_chain().filter_map(Vault::shared).any(|list| list.member(group).is_some())
+            vault
+                .effective_chain()
+                .filter_map(Vault::shared)
+                .any(|list| list.member(group).is_some())
         };
         let mut homes = self.connection().group_homes().into_iter();
         homes

@@ -35,15 +35,9 @@ pub enum AccessChange {
         until: Option<LogTime>,
     },
     /// Like `Grant`, but keeps the fields that are `None`. A new member defaults to a reader without expiry.
-    Update {
-        user: UserName,
-        role: Option<Role>,
-        until: Option<LogTime>,
-    },
+    Update { user: UserName, role: Option<Role>, until: Option<LogTime> },
     /// Removes a user or group from the list.
-    Revoke {
-        user: UserName,
-    },
+    Revoke { user: UserName },
     /// Whether only this list applies, and not those of the directories above.
     Restrict(bool),
 }
@@ -288,8 +282,9 @@ impl Session {
 
     /// The user or group that is to get a key. A member who has left a group knows its key until that is rotated.
     async fn recipient(&self, name: &UserName) -> Result<Principal, ClientError> {
-        let is_exposed =
-            |principal: &Principal| principal.group.as_ref().is_some_and(|group| group.is_revocation);
+        let is_exposed = |principal: &Principal| {
+            principal.group.as_ref().is_some_and(|group| group.is_revocation)
+        };
         let mut principal = self.metadata.meet(name).await?;
         if is_exposed(&principal) {
             self.rotate_groups().await?;
@@ -339,7 +334,11 @@ impl Session {
             } else {
                 owner
             };
-            let members = vec![member(&self.metadata.pinned_principal_by_id(admin).await?, Role::Admin, None)];
+            let members = vec![member(
+                &self.metadata.pinned_principal_by_id(admin).await?,
+                Role::Admin,
+                None,
+            )];
             let leaf = EntryLeaf { wrap: VAULT_ROOT_WRAP.to_vec(), ..found.entry.clone() };
             let first = Some(Change { key: found.key, expected: Some(found.hash), leaf });
             return Ok(List {

@@ -8,7 +8,7 @@ use coffer_crypto::random::write_id;
 use coffer_model::name::{FileName, RemotePath, UserName};
 use coffer_model::object::{Kind, Role};
 
-use super::{BYTES, RETAINED_MAX, NAME, number_of, require_complete};
+use super::{BYTES, NAME, RETAINED_MAX, number_of, require_complete};
 use crate::metadata::shares::MESSAGES;
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::entries::{join, parse_path, tree_size};
@@ -52,7 +52,8 @@ impl Session {
         content: Outgoing<'_>,
         progress: &dyn Progress,
     ) -> Result<u64, ClientError> {
-        if matches!(content, Outgoing::Text(text) if text.is_empty() || text.len() > TEXT_BYTES_MAX) {
+        if matches!(content, Outgoing::Text(text) if text.is_empty() || text.len() > TEXT_BYTES_MAX)
+        {
             let rule = "must be 1 to 4,096 bytes; send a longer text as a file";
             return Err(ClientError::InvalidArgument { field: "text", rule });
         }
@@ -153,10 +154,8 @@ impl<'a> Outbox<'a> {
         // The number must be above those of messages sent during the upload.
         self.entries = session.list(&self.folder, false).await?;
         let guards = &Guards { source: None, target: Some(String::new()) };
-        self.deliver(
-            |path| async move { session.rename_if(staged, &path, guards).await.map(drop) },
-        )
-        .await
+        self.deliver(|path| async move { session.rename_if(staged, &path, guards).await.map(drop) })
+            .await
     }
 
     /// Stores a message under the next free number, and notifies the recipient.
@@ -202,7 +201,13 @@ impl<'a> Outbox<'a> {
         let abandoned = others
             .iter()
             .filter(|entry| staged_at(entry.name.as_str()).is_some_and(|time| time < oldest));
-        excess.iter().chain(old).chain(abandoned).take(EXPIRED_PER_SEND_MAX).map(|entry| &entry.name).collect()
+        excess
+            .iter()
+            .chain(old)
+            .chain(abandoned)
+            .take(EXPIRED_PER_SEND_MAX)
+            .map(|entry| &entry.name)
+            .collect()
     }
 }
 

@@ -52,7 +52,8 @@ impl Session {
         self.metadata.invalidate_shares();
         let roots = self.metadata.listed_public_roots().await?.to_vec();
         let searches = stream::iter(roots).map(|root| search_in(self, root, &words));
-        let mut found: Vec<Published> = searches.buffer_unordered(SEARCH_CONCURRENCY).try_concat().await?;
+        let mut found: Vec<Published> =
+            searches.buffer_unordered(SEARCH_CONCURRENCY).try_concat().await?;
         found.sort_by_cached_key(|item| item.path.exact());
         add_downloads(self, &mut found).await?;
         Ok(found)

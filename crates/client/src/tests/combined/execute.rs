@@ -21,8 +21,8 @@ use crate::local::state_dir::StateDir;
 use crate::testing::{FakeCluster, START_MS, TestUser};
 use crate::tests::drafts;
 use crate::{
-    AccessChange, AccessEffect, ClientError, GroupChange, Moment, PublishOptions, PutOptions,
-    Session, NoProgress, SyncOptions, VersionSelector, WriteOptions,
+    AccessChange, AccessEffect, ClientError, GroupChange, Moment, NoProgress, PublishOptions,
+    PutOptions, Session, SyncOptions, VersionSelector, WriteOptions,
 };
 
 pub(super) struct Cluster {
@@ -220,7 +220,13 @@ impl Cluster {
             }
             Operation::Unpublish(name) => session.unpublish(name).await.map(drop),
             Operation::Undelete(path) => {
-                self.restore(&session, (&remote(path), VersionSelector::Last), &remote(path), Some("")).await
+                self.restore(
+                    &session,
+                    (&remote(path), VersionSelector::Last),
+                    &remote(path),
+                    Some(""),
+                )
+                .await
             }
             Operation::Untrash(path, removal, to) => {
                 let base = history.now().start(step.user, path).map_or(&path[..1], |root| root.0);
@@ -230,8 +236,13 @@ impl Cluster {
                 let row =
                     rows.iter().find(|row| row.path == path && during.contains(&row.revision));
                 let row = row.ok_or_else(|| ClientError::not_found("the trash row"))?;
-                self.restore(&session, (&path, VersionSelector::Revision(row.revision)), &remote(to), None)
-                    .await
+                self.restore(
+                    &session,
+                    (&path, VersionSelector::Revision(row.revision)),
+                    &remote(to),
+                    None,
+                )
+                .await
             }
             Operation::Revert(path) => {
                 let previous = session.stat(&remote(path)).await?.version.saturating_sub(1);

@@ -146,7 +146,9 @@ impl Step {
             ["cp-mv", from, to, new] => {
                 Operation::Copy(path(from), path(to), Some(ConcurrentChange::Rename(name(new))))
             }
-            ["cp-rm", from, to] => Operation::Copy(path(from), path(to), Some(ConcurrentChange::Remove)),
+            ["cp-rm", from, to] => {
+                Operation::Copy(path(from), path(to), Some(ConcurrentChange::Remove))
+            }
             ["rm", at] => Operation::Remove(path(at)),
             ["share", at, who, it] => {
                 Operation::List(path(at), ListChange::Share(name(who), role(it)))

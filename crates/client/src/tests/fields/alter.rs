@@ -30,8 +30,14 @@ pub(super) enum Mutation {
     Stale,
 }
 
-pub(super) const ALL_MUTATIONS: &[Mutation] =
-    &[Mutation::Drop, Mutation::Damage, Mutation::Overflow, Mutation::Foreign, Mutation::Swap, Mutation::Stale];
+pub(super) const ALL_MUTATIONS: &[Mutation] = &[
+    Mutation::Drop,
+    Mutation::Damage,
+    Mutation::Overflow,
+    Mutation::Foreign,
+    Mutation::Swap,
+    Mutation::Stale,
+];
 
 /// A recorded response, with the positions of its fields.
 struct Recorded {
@@ -118,7 +124,12 @@ impl Scenario {
             .into_iter()
             .flat_map(|target| target.sites.iter().map(move |site| (target, site)));
         sites.flat_map(move |(target, site)| {
-            ALL_MUTATIONS.iter().map(move |&mutation| Alteration { scenario: self, site, mutation, target })
+            ALL_MUTATIONS.iter().map(move |&mutation| Alteration {
+                scenario: self,
+                site,
+                mutation,
+                target,
+            })
         })
     }
 }

@@ -1,7 +1,7 @@
 //! What a dishonest gateway can still do, as `docs/threat-model.md` describes it. No entry may permit [`Effect::Leaks`].
 
 use super::alter::Mutation::{Damage, Drop, Foreign, Stale, Swap};
-use super::alter::{Alteration, ALL_MUTATIONS, Mutation};
+use super::alter::{ALL_MUTATIONS, Alteration, Mutation};
 use super::run::Effect::{
     self, Continues, Fails, Mislabels, Misreports, Miswrites, Omits, Rotates, SkipsRotation,
     WriteRejected,

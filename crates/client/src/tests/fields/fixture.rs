@@ -142,7 +142,10 @@ impl Fixture {
     /// Messages and publications are shares, which would slow down every other run.
     pub(super) async fn add_messages(&mut self) {
         for to in ["bob", "team"] {
-            self.session("fay").send(&name(to), Outgoing::Text("hello"), &NoProgress).await.unwrap();
+            self.session("fay")
+                .send(&name(to), Outgoing::Text("hello"), &NoProgress)
+                .await
+                .unwrap();
         }
         self.session("ada").publish(&path("/ada/note"), &PUBLISH, &NoProgress).await.unwrap();
         self.freeze().await;

@@ -20,7 +20,7 @@ use crate::history::versions::VersionSelector;
 use crate::namespace::acl::groups::GroupChange;
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::find::FindLimits;
-use crate::peer::messages::{Outgoing, MessageFilter};
+use crate::peer::messages::{MessageFilter, Outgoing};
 use crate::peer::published::PublishOptions;
 use crate::session::Session;
 use crate::tests::{noise, path};

@@ -67,7 +67,8 @@ async fn fat_sync_converges_and_keeps_attributes() {
     assert_numbers(&trees.down(&MIRROR).await, [0; 4]);
     assert_numbers(&trees.up(&MIRROR).await, [0; 4]);
     let (dir, options) = (trees.local.join("dir"), GetOptions::standard());
-    let resumed = trees.ada.get_tree(&path("/ada/t/dir"), &dir, &options, Arc::new(NoProgress)).await;
+    let resumed =
+        trees.ada.get_tree(&path("/ada/t/dir"), &dir, &options, Arc::new(NoProgress)).await;
     assert_eq!(resumed.unwrap().failed, 0);
 
     trees.write("dir/file", "edited on the stick");

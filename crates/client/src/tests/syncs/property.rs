@@ -157,12 +157,14 @@ async fn check(world: &World, seed: u64) -> bool {
         if is_upload { (local_tree, remote_tree) } else { (remote_tree, local_tree) }
     };
     let sync = async || match is_upload {
-        true => {
-            session.sync_to_remote(&local, &path(&top), &options, Arc::new(NoProgress)).await.unwrap()
-        }
-        false => {
-            session.sync_to_local(&path(&top), &local, &options, Arc::new(NoProgress)).await.unwrap()
-        }
+        true => session
+            .sync_to_remote(&local, &path(&top), &options, Arc::new(NoProgress))
+            .await
+            .unwrap(),
+        false => session
+            .sync_to_local(&path(&top), &local, &options, Arc::new(NoProgress))
+            .await
+            .unwrap(),
     };
     let (source, before) = source_and_target().await;
     let report = sync().await;

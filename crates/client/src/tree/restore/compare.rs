@@ -9,7 +9,9 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::{HeadLeaf, Kind};
 use futures_util::future::{FutureExt, join_all};
 
-use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, RollbackProgress, concurrent_change, is_movable};
+use super::{
+    Changed, Extra, IN_FLIGHT, Missing, Plan, RollbackProgress, concurrent_change, is_movable,
+};
 use crate::metadata::inode::{Directory, Found, attrs_and_head, join, open_attributes};
 use crate::metadata::verify::{Current, Listing};
 use crate::namespace::effects::Audience;
@@ -206,7 +208,9 @@ impl Comparison<'_> {
     async fn locate_missing(&mut self) -> Result<(), ClientError> {
         let (session, missing) = (self.now, std::mem::take(&mut self.unlocated));
         let found = join_all(
-            missing.iter().map(|item| session.metadata.current(&item.old_parent, &item.then).boxed()),
+            missing
+                .iter()
+                .map(|item| session.metadata.current(&item.old_parent, &item.then).boxed()),
         )
         .await;
         let mut located = Vec::new();
@@ -250,7 +254,9 @@ impl Comparison<'_> {
         let mut work = Vec::new();
         for (item, current) in &located {
             let displaced = item.displaced.as_ref();
-            work.push(session.link_effects(current, &item.path, &item.parent_audience, displaced).boxed());
+            work.push(
+                session.link_effects(current, &item.path, &item.parent_audience, displaced).boxed(),
+            );
         }
         let effects = join_all(work).await;
         for ((mut item, current), effects) in located.into_iter().zip(effects) {

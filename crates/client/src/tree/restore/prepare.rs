@@ -83,7 +83,8 @@ impl Execution<'_> {
         let directories: HashSet<InodeId> = directories.map(|item| item.then.inode()).collect();
         if !directories.is_empty() {
             for batch in self.reachable(held).chunks(IN_FLIGHT) {
-                let work = batch.iter().map(|item| move_out_of(session, item, &directories).boxed());
+                let work =
+                    batch.iter().map(|item| move_out_of(session, item, &directories).boxed());
                 self.note_parked(batch, join_all(work).await)?;
             }
         }

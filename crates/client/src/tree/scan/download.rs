@@ -127,7 +127,8 @@ fn place(
     partner: Partner,
 ) -> Result<Option<LocalTarget>, ClientError> {
     let disk = dir.map_or(DiskProfile::POSIX, LocalDir::disk);
-    let absent = LocalTarget { spelling: name.as_str().into(), seen: None, has_other_case: false, disk };
+    let absent =
+        LocalTarget { spelling: name.as_str().into(), seen: None, has_other_case: false, disk };
     let (dir, local) = match (dir, partner) {
         (_, Partner::Collision) => {
             let what = format!("a name that differs from {name} only in case");

@@ -105,7 +105,9 @@ impl AccessSurvey {
                 continue;
             };
             let is_missing =
-                !missing_locally(root, selection, vec![(path.clone(), found.kind(), ())]).await?.is_empty();
+                !missing_locally(root, selection, vec![(path.clone(), found.kind(), ())])
+                    .await?
+                    .is_empty();
             if !is_missing && list == AccessList::Restricts {
                 survey.find_departed(session, (&found, &path), (root, at), selection).await?;
             }

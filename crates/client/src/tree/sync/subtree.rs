@@ -149,7 +149,8 @@ impl Examination<'_> {
             let mut entries = Vec::new();
             for local in names.storable().chain(names.twins.iter().cloned()) {
                 if !is_reserved(&local.spelling) {
-                    entries.extend(dir.try_stat(&local.spelling)?.map(|seen| (local, Box::new(seen))));
+                    entries
+                        .extend(dir.try_stat(&local.spelling)?.map(|seen| (local, Box::new(seen))));
                 }
             }
             // A name that cannot be stored may be the only copy of a file.

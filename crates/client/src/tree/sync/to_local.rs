@@ -106,7 +106,10 @@ async fn root(
             (false, true) => LocalDir::make(&path, attributes.is_some())?,
             (false, false) => return Ok(None),
         };
-        Ok(Some((dir.stat_self()?.stat, TargetDir::begin(dir, attributes.filter(|_| apply), None)?)))
+        Ok(Some((
+            dir.stat_self()?.stat,
+            TargetDir::begin(dir, attributes.filter(|_| apply), None)?,
+        )))
     };
     let opened = blocking(open).await?;
     let mut step = (!exists).then_some(Step::Add);
@@ -131,7 +134,15 @@ impl Frame {
         directory: Arc<Directory>,
         into: Option<Arc<TargetDir>>,
     ) -> Self {
-        Self { display_path, path, directory, into, scan: None, has_ended: false, waiting: Vec::new() }
+        Self {
+            display_path,
+            path,
+            directory,
+            into,
+            scan: None,
+            has_ended: false,
+            waiting: Vec::new(),
+        }
     }
 
     fn dir(&self) -> Option<Arc<LocalDir>> {
@@ -201,7 +212,8 @@ impl Walk {
                 self.pass.skip(&display_path, Note::NotShared);
                 continue;
             }
-            let settled = async { self.apply_difference(frame, found, compared?, &display_path).await }.await;
+            let settled =
+                async { self.apply_difference(frame, found, compared?, &display_path).await }.await;
             frame.waiting.extend(self.pass.record(&display_path, settled)?.flatten());
         }
         Ok(())
@@ -237,7 +249,8 @@ impl Walk {
             if verdict == Verdict::OtherKind {
                 let (stat, directory) = (seen.stat.clone(), frame.path.clone());
                 let item = Item::Local { dir, directory, name: spelling, seen: Box::new(seen) };
-                spelling = self.pass.replace_later(display_path, item, &stat).await?.as_str().into();
+                spelling =
+                    self.pass.replace_later(display_path, item, &stat).await?.as_str().into();
                 verdict = Verdict::Missing;
             } else {
                 compared = Some(seen.state);
@@ -253,7 +266,8 @@ impl Walk {
             return self.directory(frame, (&found, spelling), display_path, step).await.map(Some);
         }
         let Some(step) = step else { return Ok(None) };
-        let (into, fetcher, path) = (frame.target_dir(), Arc::clone(&self.fetcher), display_path.to_owned());
+        let (into, fetcher, path) =
+            (frame.target_dir(), Arc::clone(&self.fetcher), display_path.to_owned());
         let keeps_content = compared.filter(|_| matches!(verdict, Verdict::Attributes(_)));
         let mut change = difference(step, display_path, kind);
         if keeps_content.is_none() {
@@ -303,7 +317,9 @@ impl Walk {
                 };
                 flushed.and(parent.close().await)
             };
-            self.pass.apply_difference(difference(step, display_path, Kind::Directory), work).await?;
+            self.pass
+                .apply_difference(difference(step, display_path, Kind::Directory), work)
+                .await?;
         }
         Ok(below)
     }
@@ -311,8 +327,10 @@ impl Walk {
     /// Schedules the removal of the entries that only the local directory has.
     async fn find_extra(&mut self, frame: &Frame, scan: &DownloadScan) -> Result<(), ClientError> {
         for twin in scan.twins() {
-            self.pass
-                .skip(&below(&frame.display_path, &twin.spelling.to_string_lossy()), Note::NameCollision);
+            self.pass.skip(
+                &below(&frame.display_path, &twin.spelling.to_string_lossy()),
+                Note::NameCollision,
+            );
         }
         let Some(dir) = frame.dir().filter(|_| self.pass.options.delete) else { return Ok(()) };
         let ((unpaired, count), mut removed) = (scan.unpaired(), 0);

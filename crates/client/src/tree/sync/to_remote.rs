@@ -97,8 +97,9 @@ pub(super) async fn run(
     loop {
         let (path, display_path, at, remote) =
             (local.to_owned(), String::new(), at.clone(), remote.clone());
-        let walked =
-            walk.tree(Frame { path, display_path, at, remote, is_new, names: ScanState::Unread }).await;
+        let walked = walk
+            .tree(Frame { path, display_path, at, remote, is_new, names: ScanState::Unread })
+            .await;
         if !walk.pass.remove_last(&remover, walked).await? {
             return walk.pass.finish().await;
         }
@@ -157,8 +158,14 @@ impl Walk {
             let mut scan = match scan {
                 Some(scan) => scan,
                 None => Box::new(
-                    UploadScan::begin(&session, (root, path, &display_path), remote, selection, delete)
-                        .await?,
+                    UploadScan::begin(
+                        &session,
+                        (root, path, &display_path),
+                        remote,
+                        selection,
+                        delete,
+                    )
+                    .await?,
                 ),
             };
             let page = scan.next_page(&session).await?;
@@ -184,7 +191,10 @@ impl Walk {
                 } else if matches!(pair.local.stat.kind, Kind::Fifo | Kind::Device) {
                     self.pass.skip(&display_path, Note::SpecialFile);
                 } else {
-                    let settled = async { self.apply_difference(frame, pair, compared?, &display_path).await }.await;
+                    let settled = async {
+                        self.apply_difference(frame, pair, compared?, &display_path).await
+                    }
+                    .await;
                     subdirectories.extend(self.pass.record(&display_path, settled)?.flatten());
                 }
             }
@@ -293,14 +303,20 @@ impl Walk {
         let survey = match &self.survey {
             Some(survey) => survey.clone()?,
             None => {
-                let survey = Box::pin(AccessSurvey::of(session, (top, at), &self.root, options)).await;
+                let survey =
+                    Box::pin(AccessSurvey::of(session, (top, at), &self.root, options)).await;
                 self.survey.insert(survey.map(Arc::new)).clone()?
             }
         };
         let updated = pair.live().filter(|_| matches!(verdict, Verdict::Content(_)));
         let vault = updated.map_or(&parent.vault, |found| &found.vault);
         survey
-            .check((&self.root, &options.selection), (&pair.local, display_path), vault, updated.is_none())
+            .check(
+                (&self.root, &options.selection),
+                (&pair.local, display_path),
+                vault,
+                updated.is_none(),
+            )
             .await
     }
 

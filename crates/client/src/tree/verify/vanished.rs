@@ -91,7 +91,10 @@ impl Verification {
                 |it| it.to_string(),
             );
             if !status.is_violation() {
-                let is_moved = matches!(status, EntryStatus::Ended(Departure { how: DepartureKind::Moved, .. }));
+                let is_moved = matches!(
+                    status,
+                    EntryStatus::Ended(Departure { how: DepartureKind::Moved, .. })
+                );
                 let tree = (record.kind == Kind::Directory && !is_moved).then_some(record.inode);
                 settled.entry(folder.directory.inode).or_default().push((tag, replacement, tree));
             }
@@ -114,14 +117,19 @@ impl Verification {
     }
 
     async fn search_history(&self, item: &mut Vanished) -> Result<(), ClientError> {
-        let history =
-            self.session.metadata.name_history(&item.folder.directory, item.tag, item.leaf.1).await?;
+        let history = self
+            .session
+            .metadata
+            .name_history(&item.folder.directory, item.tag, item.leaf.1)
+            .await?;
         // The name's last entry outlasts a purge.
         item.is_retained = history.iter().any(|held| held.found.inode() == item.record.inode)
             && !self.session.metadata.is_purged(item.record.inode).await?;
         let same = history.into_iter().find(|held| held.found.hash == item.record.leaf);
         // The history accepts a replacement without an op, for entries from before it was kept.
-        let gone = same.and_then(|held| held.ended).filter(|(_, gone)| gone.how != DepartureKind::Replaced);
+        let gone = same
+            .and_then(|held| held.ended)
+            .filter(|(_, gone)| gone.how != DepartureKind::Replaced);
         item.status = gone.filter(|_| item.is_retained).map(|(_, gone)| EntryStatus::Ended(gone));
         Ok(())
     }
@@ -136,7 +144,8 @@ impl Verification {
             let found = self.session.metadata.endings(&entries, from).await?;
             open.retain_mut(|item| match found.replaced.get(&item.leaf.0) {
                 Some((next, gone))
-                    if gone.how == DepartureKind::Replaced && next.leaf.inode == item.record.inode =>
+                    if gone.how == DepartureKind::Replaced
+                        && next.leaf.inode == item.record.inode =>
                 {
                     item.leaf = (next.hash, next.sequence);
                     true
@@ -151,7 +160,12 @@ impl Verification {
         Ok(())
     }
 
-    fn status_of_removed(&self, item: &Vanished, gone: Departure, purges: &[SignedPurge]) -> EntryStatus {
+    fn status_of_removed(
+        &self,
+        item: &Vanished,
+        gone: Departure,
+        purges: &[SignedPurge],
+    ) -> EntryStatus {
         // A moved item's history is at its new location.
         if item.is_retained || gone.how == DepartureKind::Moved {
             return EntryStatus::Ended(gone);
@@ -161,7 +175,8 @@ impl Verification {
         let is_group = owner.is_some_and(|owner| connection.verifier.founder(owner).is_some());
         let request = purges.iter().find(|SignedPurge { target, parts, author, at }| {
             // A replaced file is a version of its successor.
-            let is_version = gone.how == DepartureKind::Replaced && item.record.kind != Kind::Directory;
+            let is_version =
+                gone.how == DepartureKind::Replaced && item.record.kind != Kind::Directory;
             (parts.trash || parts.versions && is_version)
                 && item.is_covered_by(target)
                 && *at >= gone.at

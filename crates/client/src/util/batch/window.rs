@@ -44,14 +44,16 @@ impl Window {
         self.in_flight -= call.bytes;
         let elapsed = call.began.elapsed();
         let scale_to_target = |bytes: usize| {
-            let bytes = bytes as u128 * TARGET_TRANSFER_TIME.as_micros() / elapsed.as_micros().max(1);
+            let bytes =
+                bytes as u128 * TARGET_TRANSFER_TIME.as_micros() / elapsed.as_micros().max(1);
             usize::try_from(bytes).unwrap_or(usize::MAX)
         };
         if elapsed > TARGET_TRANSFER_TIME * 2 {
             self.bytes = scale_to_target(call.with_earlier).clamp(BYTES_MIN, self.bytes);
         } else if elapsed < TARGET_TRANSFER_TIME {
             // The call may have overtaken earlier ones, so only its own bytes measure the link speed.
-            self.bytes = self.bytes.max(scale_to_target(call.bytes)).max(call.with_earlier + call.bytes);
+            self.bytes =
+                self.bytes.max(scale_to_target(call.bytes)).max(call.with_earlier + call.bytes);
         }
     }
 

@@ -79,7 +79,11 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that neither the name nor the ID is taken. Users and groups share one namespace.
-    pub(super) fn check_free(&self, name: &UserName, principal: &PrincipalId) -> Result<(), OpError> {
+    pub(super) fn check_free(
+        &self,
+        name: &UserName,
+        principal: &PrincipalId,
+    ) -> Result<(), OpError> {
         let name = name.as_str().as_bytes();
         let is_everybody =
             *principal == EVERYBODY && self.context.core_version >= CORE_VERSION_PUBLIC;
@@ -169,7 +173,8 @@ impl<T: Tables> Step<'_, '_, T> {
         if suspension.is_some_and(|suspension| suspension.is_suspended) {
             return Err(Rejection::Denied.into());
         }
-        if !are_certificate_times_valid(certificate.issued, certificate.expires, self.context.time) {
+        if !are_certificate_times_valid(certificate.issued, certificate.expires, self.context.time)
+        {
             return Err(invalid(Rule::SessionTimes));
         }
         self.put_session(session)
@@ -234,7 +239,10 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    fn put_session(&mut self, session: &Change<CertificateHash, SessionLeaf>) -> Result<(), OpError> {
+    fn put_session(
+        &mut self,
+        session: &Change<CertificateHash, SessionLeaf>,
+    ) -> Result<(), OpError> {
         let key = session.key.as_hash().as_bytes();
         let current: Option<Row<SessionLeaf>> = load(self.tables, Table::Sessions, key)?;
         let object = Object::Session(session.key);

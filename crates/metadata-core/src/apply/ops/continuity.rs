@@ -124,7 +124,8 @@ impl<T: Tables> Step<'_, '_, T> {
         let staying = before.principals.intersection(&after.principals);
         let (mut readers, mut at_item) = (Vec::new(), Readers::at(item));
         for principal in staying.filter(|principal| Some(**principal) != owner).take(READERS_MAX) {
-            let since = at_item.find(self.tables, *principal, self.context.time)?.map(|it| it.since);
+            let since =
+                at_item.find(self.tables, *principal, self.context.time)?.map(|it| it.since);
             readers.extend(since.filter(|since| *since < at).map(|since| (*principal, since)));
         }
         let inode = item.levels[0].inode;

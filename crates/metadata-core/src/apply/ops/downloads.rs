@@ -5,7 +5,7 @@ use coffer_model::id::InodeId;
 use coffer_model::op::Rejection;
 
 use super::Step;
-use crate::access::{public_grant, owner};
+use crate::access::{owner, public_grant};
 use crate::apply::OpError;
 use crate::apply::tree::locate_live;
 use crate::state::{download_key, load};

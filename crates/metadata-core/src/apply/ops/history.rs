@@ -11,11 +11,11 @@ use coffer_model::object::{
 use coffer_model::op::{Change, Rejection, Rule};
 
 use super::{SEALED_NAME_BYTES_MAX, Step, expect, invalid, length};
-use crate::apply::tree::{locate_any, inode_state};
-use crate::apply::{OpError, pending_purge, migration};
+use crate::apply::tree::{inode_state, locate_any};
+use crate::apply::{OpError, migration, pending_purge};
 use crate::state::{
-    ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, EntryHistory, OpRef, IntervalBound, Row, Usage, entry_key,
-    previous_attrs_key, former_key, left_name_key, load, trash_by_home_key, trash_key,
+    ATTRS_TAG, CORE_VERSION_HISTORY, EntryHistory, InodeState, IntervalBound, OpRef, Row, Usage,
+    entry_key, former_key, left_name_key, load, previous_attrs_key, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -116,7 +116,8 @@ impl<T: Tables> Step<'_, '_, T> {
             return Ok(());
         }
         let versions = versions_of(self.tables, &old_row.leaf.inode)?;
-        let began = IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions };
+        let began =
+            IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions };
         let note = EntryHistory { other_end: Some(began), ..old_row.note()? };
         self.tables.delete(Table::Entries, &key);
         self.tables.put(Table::Removed, &key, encode(&row.with_note(&note)));
@@ -134,7 +135,8 @@ impl<T: Tables> Step<'_, '_, T> {
             return Err(Rejection::Payload.into());
         }
         let mut note = old_row.note()?;
-        let itself = IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions: 0 };
+        let itself =
+            IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions: 0 };
         note.first.get_or_insert(itself);
         self.tables.put(Table::Entries, &entry_key(&entry.key), encode(&row.with_note(&note)));
         Ok(())
@@ -171,7 +173,8 @@ impl<T: Tables> Step<'_, '_, T> {
             return Ok(());
         }
         migration::migrate_trash_row(self.tables, &last.directory, inode)?;
-        if let Some(row) = current_entry(self.tables, last)?.filter(|row| row.leaf.inode == *inode) {
+        if let Some(row) = current_entry(self.tables, last)?.filter(|row| row.leaf.inode == *inode)
+        {
             migration::migrate_before_reuse(self.tables, *last, row)?;
         }
         let since = pending_purge::find(self.tables, inode)?.map(|pending| pending.since);

@@ -7,10 +7,10 @@ use coffer_model::object::{EntryKey, EntryLeaf, WRAP_BYTES_MAX};
 use coffer_model::op::{Change, Rejection, Rule};
 
 use super::{Step, check_entry, invalid};
-use crate::access::{generation_at, unshared_home, is_stale};
+use crate::access::{generation_at, is_stale, unshared_home};
 use crate::apply::OpError;
 use crate::apply::tree::Location;
-use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, StoredKey, previous_key_key, load};
+use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, StoredKey, load, previous_key_key};
 use crate::tables::{Table, Tables};
 
 /// What happens to an item's key when it is moved or restored.
@@ -54,7 +54,11 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that a new entry is encrypted with its directory's current key.
-    pub(super) fn check_sealed_for(&self, leaf: &EntryLeaf, place: &Location) -> Result<(), OpError> {
+    pub(super) fn check_sealed_for(
+        &self,
+        leaf: &EntryLeaf,
+        place: &Location,
+    ) -> Result<(), OpError> {
         match self.key_at(place)? {
             Some(generation) if generation != leaf.generation => Err(Rejection::KeysStale.into()),
             _ => Ok(()),
@@ -87,7 +91,9 @@ impl<T: Tables> Step<'_, '_, T> {
             NewKey::Same if !is_same_vault => Err(Rejection::AccessChanged.into()),
             // Key exposure is irrelevant where only the owner writes.
             NewKey::Same if self.key_at(place)?.is_none() => Ok(()),
-            NewKey::Same if self.is_exposed(name, old, source_place)? => Err(Rejection::KeysStale.into()),
+            NewKey::Same if self.is_exposed(name, old, source_place)? => {
+                Err(Rejection::KeysStale.into())
+            }
             NewKey::Same => {
                 let is_same = old.key_generation() == new.key_generation();
                 if is_same { Ok(()) } else { Err(invalid(Rule::NextKey)) }
@@ -111,9 +117,16 @@ impl<T: Tables> Step<'_, '_, T> {
 
     /// In core versions 8 to 10, a file that came into a vault inside a directory keeps its earlier history hidden when it
     /// leaves that directory.
-    fn inherit_adoption(&mut self, inode: &InodeId, source_place: &Location) -> Result<(), OpError> {
-        let above =
-            source_place.levels.iter().map(|level| &level.inode).take_while(|it| *it != source_place.vault());
+    fn inherit_adoption(
+        &mut self,
+        inode: &InodeId,
+        source_place: &Location,
+    ) -> Result<(), OpError> {
+        let above = source_place
+            .levels
+            .iter()
+            .map(|level| &level.inode)
+            .take_while(|it| *it != source_place.vault());
         let mut latest: Option<u64> = None;
         for inode in above.chain([inode]) {
             latest = latest.max(load(self.tables, Table::Adopted, inode.as_bytes())?);
@@ -125,7 +138,12 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Whether a revoked user may know an entry's key. Any exposed key on the path from the vault exposes it.
-    fn is_exposed(&self, name: &EntryKey, leaf: &EntryLeaf, source_place: &Location) -> Result<bool, OpError> {
+    fn is_exposed(
+        &self,
+        name: &EntryKey,
+        leaf: &EntryLeaf,
+        source_place: &Location,
+    ) -> Result<bool, OpError> {
         if leaf.is_vault_root() {
             return Ok(false);
         }

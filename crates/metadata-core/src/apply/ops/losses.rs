@@ -63,7 +63,11 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Copies a group's pending expiries to its new members.
-    fn inherit_group_expiries(&mut self, group: &PrincipalId, joined: &[PrincipalId]) -> Result<(), OpError> {
+    fn inherit_group_expiries(
+        &mut self,
+        group: &PrincipalId,
+        joined: &[PrincipalId],
+    ) -> Result<(), OpError> {
         let from = loss_key(group, LogTime::from_unix_ms(u64::MAX));
         let to = loss_key(group, self.context.time);
         for (key, _) in self.tables.scan(Table::Losses, &from, &to, EXPIRIES_MAX)? {

@@ -6,7 +6,7 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, Object};
 use coffer_model::op::{Change, Rejection, Rule};
 
 use super::keys::NewKey;
-use super::{ENTRY_BYTES, Step, check_entry, expect, invalid, history};
+use super::{ENTRY_BYTES, Step, check_entry, expect, history, invalid};
 use crate::access;
 use crate::apply::tree::{Location, add_restricted, directory, inode_state};
 use crate::apply::{OpError, pending_purge};

@@ -8,7 +8,7 @@ use coffer_model::op::{Change, Rejection, Rule, renewal_bytes};
 use coffer_model::signing::{Domain, Signature};
 
 use super::{Step, check_vault, expect, invalid};
-use crate::access::{unshared_home, shared_vault, vaults_listing};
+use crate::access::{shared_vault, unshared_home, vaults_listing};
 use crate::apply::{OpError, suspension};
 use crate::state::{Row, Suspension, after_prefix, load, renewal_key};
 use crate::tables::{Table, Tables};
@@ -92,7 +92,8 @@ impl<T: Tables> Step<'_, '_, T> {
             members: new.members.clone(),
             ..old.clone()
         } == *new;
-        let is_sole_admin = new.members.len() == 1 && new.role_of(user.principal) == Some(Role::Admin);
+        let is_sole_admin =
+            new.members.len() == 1 && new.role_of(user.principal) == Some(Role::Admin);
         if vault.key != user.home
             || !only_keys_change
             || !is_sole_admin

@@ -8,7 +8,7 @@ use coffer_model::retention::{PURGES_MAX, PurgeParts, PurgeTarget, RetentionRule
 use super::{Step, invalid};
 use crate::access;
 use crate::apply::OpError;
-use crate::apply::tree::{locate_any, directory};
+use crate::apply::tree::{directory, locate_any};
 use crate::query::is_suspended;
 use crate::retention::rules::{
     DirectoryRule, PurgeRequest, home_key, request_key, requests_of, rule_key,

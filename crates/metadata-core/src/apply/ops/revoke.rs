@@ -50,10 +50,9 @@ impl<T: Tables> Step<'_, '_, T> {
                 let holders = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
                 // Only a member with the highest role among those who still have the key can be reinstated.
                 let highest = holders.clone().map(|(member, _)| member.role).max();
-                if !holders
-                    .into_iter()
-                    .any(|(member, _)| member.principal == reinstated && Some(member.role) == highest)
-                {
+                if !holders.into_iter().any(|(member, _)| {
+                    member.principal == reinstated && Some(member.role) == highest
+                }) {
                     return Err(invalid(Rule::SealedKeyLength));
                 }
             }

@@ -19,8 +19,8 @@ use coffer_model::time::LogTime;
 use super::continuity::Audience;
 use super::{Allowance, Step, check_entry, invalid, length};
 use crate::access::{
-    group, unshared_home, is_root_key_current, is_stale, owner, parent_of, reader, record,
-    shared_vault,
+    group, is_root_key_current, is_stale, owner, parent_of, reader, record, shared_vault,
+    unshared_home,
 };
 use crate::apply::OpError;
 use crate::apply::tree::{Location, add_restricted, inode_state, locate_live};
@@ -147,8 +147,8 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         let inheritance_changed = has_new_parent || new.restricted != previous.restricted;
         let since = if is_first || inheritance_changed { self.at.sequence } else { previous.since };
-        let hides_history =
-            new.restricted != previous.restricted || has_new_parent && !self.keeps_visible_history();
+        let hides_history = new.restricted != previous.restricted
+            || has_new_parent && !self.keeps_visible_history();
         let inherits_since =
             if hides_history && !is_first { self.at.sequence } else { previous.inherits_since };
         if new.restricted && !previous.restricted {
@@ -267,7 +267,12 @@ impl<T: Tables> Step<'_, '_, T> {
             members,
             restricted: state.restricted,
             parent: state.parent.map(|(vault, _)| vault),
-            is_root_key_current: is_root_key_current(self.tables, place, &state, self.context.time)?,
+            is_root_key_current: is_root_key_current(
+                self.tables,
+                place,
+                &state,
+                self.context.time,
+            )?,
             since: state.since,
             inherits_since: state.inherits_since,
             groups: state.groups,
@@ -380,7 +385,8 @@ impl<T: Tables> Step<'_, '_, T> {
         let is_group = |groups: &[ListedGroup], member: &Member| {
             groups.iter().any(|group| group.principal == member.principal)
         };
-        let allowed_gateway_custody = previous.record.as_ref().is_none_or(|it| it.row.leaf.gateway_custody);
+        let allowed_gateway_custody =
+            previous.record.as_ref().is_none_or(|it| it.row.leaf.gateway_custody);
         let must_check_custody = allowed_gateway_custody && !new.gateway_custody;
         let known: BTreeMap<PrincipalId, &Member> =
             previous.members.iter().map(|member| (member.principal, member)).collect();
@@ -449,7 +455,12 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that the epoch is unchanged, or rises by one and carries a previous key.
-    fn check_epoch(&self, new: &AccessLeaf, previous: &Former, must_rotate: bool) -> Result<(), OpError> {
+    fn check_epoch(
+        &self,
+        new: &AccessLeaf,
+        previous: &Former,
+        must_rotate: bool,
+    ) -> Result<(), OpError> {
         let is_same_key = |record: &AccessRecord| {
             let old = &record.row.leaf;
             (old.key_commitment, old.public_key) == (new.key_commitment, new.public_key)

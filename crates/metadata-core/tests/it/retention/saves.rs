@@ -71,7 +71,10 @@ impl World {
 
     fn trash_rows(&self, replaced: bool) -> usize {
         let (tables, caller) = (&self.cluster.tables, self.alice.principal);
-        query::trash(tables, caller, &self.home, None, 99, &Want::default(), replaced).unwrap().0.len()
+        query::trash(tables, caller, &self.home, None, 99, &Want::default(), replaced)
+            .unwrap()
+            .0
+            .len()
     }
 
     /// The bytes of versions and of trash.
@@ -114,7 +117,11 @@ fn version_purge_frees_predicted_size() {
         let target = PurgeTarget { directory: docs, tag: Some(key(docs, "f").tag) };
         assert_eq!((world.trash_rows(false), world.trash_rows(true) >= 2), (0, true));
         let (versions, trash) = world.measure(&target);
-        assert_eq!((world.measure(&directory_target(docs)), trash), ((versions, 0), 0), "{editor:?}");
+        assert_eq!(
+            (world.measure(&directory_target(docs)), trash),
+            ((versions, 0), 0),
+            "{editor:?}"
+        );
         let used = |world: &World| query::usage(&world.cluster.tables, &world.home).unwrap().bytes;
         let expected = used(&world) - versions;
         world.request(target, VERSIONS);

@@ -87,7 +87,10 @@ fn zero_expiry_removes_home_access_row() {
         let mut draft = Draft::new();
         world.share(&mut draft, home, &[(BOB, Role::Writer, Some(LogTime::ZERO))], false);
         world.submit(ALICE, &draft, &[home]).unwrap();
-        assert_eq!(query::sharers(&world.cluster.tables, &world.principal_of(BOB)).unwrap().len(), rows);
+        assert_eq!(
+            query::sharers(&world.cluster.tables, &world.principal_of(BOB)).unwrap().len(),
+            rows
+        );
     }
 }
 

@@ -84,8 +84,14 @@ fn group_admin_sees_restricted_list_only() {
     for (person, expected) in [(ALICE, Some(folder)), (DAVE, None)] {
         let vaults = allowed(query::vaults(tables, world.principal_of(person), &folder));
         assert_eq!(vaults.map(|vaults| vaults[0].vault), expected);
-        let (shared, _) =
-            query::shared_with(tables, world.principal_of(person), &world.principal_of(CAROL), None, 9).unwrap();
+        let (shared, _) = query::shared_with(
+            tables,
+            world.principal_of(person),
+            &world.principal_of(CAROL),
+            None,
+            9,
+        )
+        .unwrap();
         assert_eq!(shared.first().map(|it| it.vault.vault), expected);
         assert_eq!(path(&world, person, file), expected.map(|folder| vec![world.team.2, folder]));
     }

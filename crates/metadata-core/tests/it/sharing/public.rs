@@ -43,17 +43,20 @@ fn publish(
 #[test]
 fn public_readers_see_only_current_version() {
     let (mut world, public, file) = published(7);
-    let may_read =
-        |world: &World, person| query::may_read(&world.cluster.tables, world.principal_of(person), &file).unwrap();
+    let may_read = |world: &World, person| {
+        query::may_read(&world.cluster.tables, world.principal_of(person), &file).unwrap()
+    };
     assert_eq!(may_read(&world, CAROL), None);
     publish(&mut world, public, Member::everybody(), |_| ()).unwrap();
     assert_eq!(may_read(&world, CAROL), Some(query::ReadsAs::Everybody));
     assert_eq!(may_read(&world, ALICE), Some(query::ReadsAs::Member));
     let tables = &world.cluster.tables;
-    let content =
-        |version| query::content(tables, world.principal_of(CAROL), &file, version, 0, 0).unwrap().is_some();
+    let content = |version| {
+        query::content(tables, world.principal_of(CAROL), &file, version, 0, 0).unwrap().is_some()
+    };
     assert_eq!((content(0), content(2), content(1)), (true, true, false));
-    let (shared, _) = query::shared_with(tables, world.principal_of(CAROL), &EVERYBODY, None, 9).unwrap();
+    let (shared, _) =
+        query::shared_with(tables, world.principal_of(CAROL), &EVERYBODY, None, 9).unwrap();
     assert_eq!(shared.iter().map(|it| it.vault.vault).collect::<Vec<_>>(), [public]);
     let keys = shared[0].vault.keys_of(tables, world.principal_of(CAROL)).unwrap();
     assert_eq!((keys.sealed.len(), keys.group), (112, Some((EVERYBODY, 0))));
@@ -76,7 +79,10 @@ fn public_grant_must_be_restricted_read_only() {
         publish(&mut world, public, Member::everybody(), |it| it.gateway_custody = false),
         rejected
     );
-    assert_eq!(publish(&mut world, public, Member::everybody(), |it| it.restricted = false), rejected);
+    assert_eq!(
+        publish(&mut world, public, Member::everybody(), |it| it.restricted = false),
+        rejected
+    );
     // With another identity, the entry denotes a user who does not exist.
     let user = Member { identity: PublicKey::from_bytes([1; 32]), ..Member::everybody() };
     assert_eq!(publish(&mut world, public, user, |_| ()), Err(Rejection::NotFound));
@@ -103,7 +109,11 @@ fn download_counts_once_per_user() {
         count(&mut world, person, file).unwrap();
     }
     assert_eq!(count(&mut world, ALICE, file), Err(Rejection::Denied), "it is her own");
-    assert_eq!(count(&mut world, BOB, public), Err(Rejection::Denied), "the directory itself is not counted");
+    assert_eq!(
+        count(&mut world, BOB, public),
+        Err(Rejection::Denied),
+        "the directory itself is not counted"
+    );
     assert_eq!(count(&mut world, BOB, inode("nothing")), Err(Rejection::NotFound));
     assert_eq!(query::downloads(&world.cluster.tables, &file).unwrap(), 2);
 }

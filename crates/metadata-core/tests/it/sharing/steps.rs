@@ -83,6 +83,9 @@ impl World {
     }
 
     pub(super) fn visible_versions(&self, person: usize, file: InodeId) -> usize {
-        query::versions(&self.cluster.tables, self.principal_of(person), &file, None, 9).unwrap().0.len()
+        query::versions(&self.cluster.tables, self.principal_of(person), &file, None, 9)
+            .unwrap()
+            .0
+            .len()
     }
 }

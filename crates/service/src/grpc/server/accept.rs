@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::stream::ServedStream;
 use super::{ServerLimits, ServerStats};
 use crate::grpc::caller::network_of;
-use crate::grpc::pace::{Traffic, BufferedRequestBytes};
+use crate::grpc::pace::{BufferedRequestBytes, Traffic};
 use crate::tls::LiveTls;
 
 /// How long a handshake may hold a permit. A slower one continues without it.
@@ -139,7 +139,8 @@ impl ConnectionAcceptor {
             match result.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(stream) => {
                     stats.connections_ready.fetch_add(1, Ordering::Relaxed);
-                    let served = ServedStream::new(stream, permit, closing, traffic, deadline, stats);
+                    let served =
+                        ServedStream::new(stream, permit, closing, traffic, deadline, stats);
                     // The send fails if tonic has already stopped.
                     let _ = ready.send(Ok(served)).await;
                 }

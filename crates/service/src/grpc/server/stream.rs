@@ -15,7 +15,7 @@ use tonic::transport::server::Connected;
 
 use super::accept::ConnectionPermit;
 use super::{ConnectionInfo, ServerStats};
-use crate::grpc::pace::{Traffic, ConnectionHealth};
+use crate::grpc::pace::{ConnectionHealth, Traffic};
 use crate::tls::process_id::process_of_certificate;
 
 /// Size of the HTTP/2 client preface (RFC 9113, section 3.4).
@@ -88,8 +88,12 @@ impl ServedStream {
                     self.stats.connections_idle.fetch_add(1, Ordering::Relaxed);
                     self.ended = true;
                 }
-                ConnectionHealth::Stalled => return Err(self.fail("the client is not reading its responses")),
-                ConnectionHealth::Flooding => return Err(self.fail("the client sends frames without making progress")),
+                ConnectionHealth::Stalled => {
+                    return Err(self.fail("the client is not reading its responses"));
+                }
+                ConnectionHealth::Flooding => {
+                    return Err(self.fail("the client sends frames without making progress"));
+                }
             }
             let next = now + self.info.traffic.check_interval();
             let due = if self.preface_left > 0 { next.min(self.preface_deadline) } else { next };

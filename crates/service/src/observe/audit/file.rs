@@ -81,7 +81,9 @@ impl Writer {
         };
         // The file may have been truncated.
         self.bytes = open_file.len();
-        if at_path.is_some_and(|at_path| (at_path.dev(), at_path.ino()) == (open_file.dev(), open_file.ino())) {
+        if at_path.is_some_and(|at_path| {
+            (at_path.dev(), at_path.ino()) == (open_file.dev(), open_file.ino())
+        }) {
             return Ok(());
         }
         let file = append_to(&self.path)?;

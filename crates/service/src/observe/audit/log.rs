@@ -192,7 +192,8 @@ impl Worker {
             let now = Instant::now();
             if is_closed || now >= flush_at {
                 flush_at = now + FLUSH_INTERVAL;
-                let aggregated = if is_closed { self.dedup.finish(now) } else { self.dedup.end(now) };
+                let aggregated =
+                    if is_closed { self.dedup.finish(now) } else { self.dedup.end(now) };
                 aggregated.iter().for_each(|event| self.send(event));
                 let lost = self.recently_lost.swap(0, Ordering::Relaxed);
                 if lost > 0 {

@@ -168,7 +168,7 @@ mod tests {
         metrics.limit("calls", move || (used(), 64));
         let current = read(&number);
         let sample = move || {
-            let labels = vec![seen().to_string()];
+            let labels = vec![current().to_string()];
             vec![Sample { labels, value: 1.0 }]
         };
         metrics.gauges("parts", "parts", &["number"], sample.clone()).unwrap();

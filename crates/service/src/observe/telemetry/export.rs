@@ -115,24 +115,26 @@ impl Export {
             .with_channel(channel)
             .build()
             .map_err(|error| TelemetryError::Export(error.into()))?;
-        let spans = BatchSpanProcessor::builder(CountingExporter::new("spans", spans, &undelivered))
-            .with_batch_config(
-                SpanBatchConfig::default()
-                    .with_max_queue_size(QUEUE_MAX)
-                    .with_max_export_batch_size(BATCH_MAX)
-                    .with_scheduled_delay(BATCH_DELAY)
-                    .build(),
-            )
-            .build();
-        let lines = BatchLogProcessor::builder(CountingExporter::new("log lines", lines, &undelivered))
-            .with_batch_config(
-                LogBatchConfig::default()
-                    .with_max_queue_size(QUEUE_MAX)
-                    .with_max_export_batch_size(BATCH_MAX)
-                    .with_scheduled_delay(BATCH_DELAY)
-                    .build(),
-            )
-            .build();
+        let spans =
+            BatchSpanProcessor::builder(CountingExporter::new("spans", spans, &undelivered))
+                .with_batch_config(
+                    SpanBatchConfig::default()
+                        .with_max_queue_size(QUEUE_MAX)
+                        .with_max_export_batch_size(BATCH_MAX)
+                        .with_scheduled_delay(BATCH_DELAY)
+                        .build(),
+                )
+                .build();
+        let lines =
+            BatchLogProcessor::builder(CountingExporter::new("log lines", lines, &undelivered))
+                .with_batch_config(
+                    LogBatchConfig::default()
+                        .with_max_queue_size(QUEUE_MAX)
+                        .with_max_export_batch_size(BATCH_MAX)
+                        .with_scheduled_delay(BATCH_DELAY)
+                        .build(),
+                )
+                .build();
         let resource = otlp.resource();
         Ok(Self {
             spans: SdkTracerProvider::builder()

@@ -251,7 +251,8 @@ async fn nested_call_propagates_trace() {
         }
     });
     let methods = vec![("/a.B/Good".to_owned(), "unary")];
-    let watch = Observer::start(ObserverOptions { methods, ..ObserverOptions::new("worker") }).unwrap();
+    let watch =
+        Observer::start(ObserverOptions { methods, ..ObserverOptions::new("worker") }).unwrap();
     let request = Request::builder()
         .uri("/a.B/Good")
         .header("traceparent", format!("00-{TRACE_ID}-{SPAN_ID}-01"))
@@ -322,7 +323,7 @@ fn bare_level_suppresses_network_libraries() {
     assert!(parse("DEBUG").unwrap().to_string().contains("h2=info"));
     for (named, is_quiet) in [("info", true), ("warn", true), ("off", false), ("rustls", false)] {
         let rendered = parse(named).unwrap().to_string();
-        assert_eq!(rendered.contains(HANDSHAKES), is_quiet, "{named}: {rendered}");
+        assert_eq!(rendered.contains(SNI_WARNING_FILTER), is_quiet, "{named}: {rendered}");
     }
     for named in ["info", "debug,h2=debug", "coffer_gateway=trace"] {
         let rendered = parse(named).unwrap().to_string();

@@ -90,7 +90,11 @@ impl CurrentCertificate {
 impl BuiltinCa {
     /// Reissues a certificate with the same key and names, plus any added hosts. Rejects one that no CA in this CA's
     /// file issued.
-    pub fn renew(&self, current: &CurrentCertificate, lifetime: Duration) -> Result<String, RenewalError> {
+    pub fn renew(
+        &self,
+        current: &CurrentCertificate,
+        lifetime: Duration,
+    ) -> Result<String, RenewalError> {
         let peer = &current.peer;
         let foreign = || RenewalError::Foreign { peer: peer.clone() };
         let (_, leaf) =

@@ -200,12 +200,16 @@ struct Sender {
 }
 
 impl Sender {
-    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<AdminRequest>) -> Result<(), String> {
+    async fn run(
+        mut self,
+        mut requests: mpsc::UnboundedReceiver<AdminRequest>,
+    ) -> Result<(), String> {
         while let Some(admin_request) = requests.recv().await {
             let mut repeated = false;
             loop {
                 let member = self.roster.any(&mut self.numbers);
-                let sent = timeout(ATTEMPT_TIMEOUT, deliver(&self.channels[member], &admin_request)).await;
+                let sent =
+                    timeout(ATTEMPT_TIMEOUT, deliver(&self.channels[member], &admin_request)).await;
                 match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("it is late"))) {
                     Ok(()) => break,
                     Err(status) if is_retryable(&status) => {}

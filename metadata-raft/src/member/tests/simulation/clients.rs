@@ -330,7 +330,8 @@ impl Client {
     /// Runs the workload, skipping the rounds in `skipped`, and returns the history.
     pub(super) async fn work(mut self, length: RunSize, skipped: BTreeSet<usize>) -> Vec<Record> {
         let session = self.account.sessions[self.host_index].1.hash();
-        self.auditor = (length.extra_clients > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
+        self.auditor =
+            (length.extra_clients > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
         let mut all = self.rng.clone();
         for round in 0..length.rounds {
             // Each round has its own random stream, so skipping one does not affect the others.
@@ -479,8 +480,10 @@ impl Client {
         };
         let ended = self.now();
         if answer.revision < min_revision {
-            let text =
-                format!("client {}: revision {} after {min_revision}", self.number, answer.revision);
+            let text = format!(
+                "client {}: revision {} after {min_revision}",
+                self.number, answer.revision
+            );
             self.records.push(Record::Violation(text));
         }
         let revision = answer.revision;
@@ -511,7 +514,10 @@ impl Client {
             };
             pb::Query { query: Some(pb::query::Query::Walk(walk)) }
         };
-        pb::ReadRequest { queries: names.iter().map(query).collect(), min_revision: self.seen_revision }
+        pb::ReadRequest {
+            queries: names.iter().map(query).collect(),
+            min_revision: self.seen_revision,
+        }
     }
 
     /// Extracts each name's state from the signed ops in a response.

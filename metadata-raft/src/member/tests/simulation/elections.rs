@@ -7,7 +7,7 @@ use coffer_history::SeededRng;
 use coffer_simulation::Host;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::PRESENT;
+use super::CURRENT;
 use super::clients::{Account, CLIENTS, Client, Record, Roster};
 use super::group::{Files, Group, MEMBERS};
 use super::play::{begin, formed, in_simulated_time};
@@ -44,9 +44,15 @@ fn leader_crash_costs_one_election() {
     // Voters honour the leader's lease (`election_max`), then wait for their own timeout. They poll once per heartbeat,
     // and defer to another candidate for one more.
     let limit = election_max * 2 + heartbeat * 2 + ELECTION_OVERHEAD;
-    for scenario in [Scenario::LaggingFollower, Scenario::IsolatedFollower, Scenario::LeaderRestarts] {
-        let times: Vec<Duration> = (1..=SEEDS).map(|seed| failover_time(&files, seed, scenario)).collect();
-        assert!(times.iter().all(|time| *time <= limit), "{scenario:?}: {times:?}, and not {limit:?}");
+    for scenario in
+        [Scenario::LaggingFollower, Scenario::IsolatedFollower, Scenario::LeaderRestarts]
+    {
+        let times: Vec<Duration> =
+            (1..=SEEDS).map(|seed| failover_time(&files, seed, scenario)).collect();
+        assert!(
+            times.iter().all(|time| *time <= limit),
+            "{scenario:?}: {times:?}, and not {limit:?}"
+        );
     }
 }
 
@@ -92,7 +98,7 @@ fn failover_time(files: &Files, seed: u64, scenario: Scenario) -> Duration {
         sleep(STABLE_FOR).await;
         assert_eq!(group.term(), elected, "{scenario:?}, seed {seed}: another election");
         group.end().await;
-        PRESENT.set(None);
+        CURRENT.set(None);
         time
     })
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coffer_history::SeededRng;
-use coffer_simulation::{Host, Net, FaultRates};
+use coffer_simulation::{FaultRates, Host, Net};
 
-use super::administrator::{Change, Administrator};
+use super::administrator::{Administrator, Change};
 use super::group::{Files, Group, MEMBERS};
 use super::play::RunSize;
 use super::present;

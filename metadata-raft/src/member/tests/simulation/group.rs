@@ -210,7 +210,10 @@ impl Group {
     /// The hosts that have a member, running or not.
     pub(super) fn present(&self) -> BTreeSet<usize> {
         let members = self.members.iter().enumerate();
-        members.filter(|(_, it)| it.state == HostState::Occupied).map(|(number, _)| number).collect()
+        members
+            .filter(|(_, it)| it.state == HostState::Occupied)
+            .map(|(number, _)| number)
+            .collect()
     }
 
     /// Creates a new member's volume and configures the descriptors that list it.
@@ -255,7 +258,8 @@ impl Group {
         let started = started.map_err(|_| format!("member {number} does not start"))?;
         match started {
             Ok(running) => {
-                let ends = exit_when_poisoned(Arc::clone(&running.store), alive.clone(), exit_delay_ms);
+                let ends =
+                    exit_when_poisoned(Arc::clone(&running.store), alive.clone(), exit_delay_ms);
                 tokio::spawn(ends);
                 member.running = Some(running);
                 member.alive = alive;

@@ -9,17 +9,17 @@ use std::time::Duration;
 use coffer_history::SeededRng;
 use coffer_metadata_core::query;
 use coffer_model::hash::Hash;
-use coffer_simulation::{NetStats, Net, seeded_runtime};
+use coffer_simulation::{Net, NetStats, seeded_runtime};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::administrator::Administrator;
 use super::clients::{ADMINISTRATOR, Account, CLIENTS, Client, Record, Roster};
 use super::clocks::Clocks;
-use super::faults::{self, Kind, PlannedFault, ActiveFault, slow_disks};
+use super::faults::{self, ActiveFault, Kind, PlannedFault, slow_disks};
 use super::group::{Files, Group, HOSTS, MEMBERS};
 use super::oracle::{self, Rows};
-use super::{Flaw, PRESENT, Simulation};
+use super::{CURRENT, Flaw, Simulation};
 use crate::storage::codec::{decode_entry, decode_log_id};
 use crate::storage::store::{Meta, View, all_rows};
 use crate::storage::truncation::LogPolicy;
@@ -160,7 +160,7 @@ pub(super) fn begin(files: &Files, rng: &mut SeededRng, flaw: Option<Flaw>) -> A
         violations: Mutex::default(),
         previous: Mutex::default(),
     });
-    PRESENT.set(Some(Arc::clone(&simulation)));
+    CURRENT.set(Some(Arc::clone(&simulation)));
     simulation
 }
 
@@ -274,7 +274,8 @@ impl Run {
             (0..CLIENTS).chain(extra_clients).map(|number| client(number, &self.net)).collect();
         formed(&self.group).await?;
         let dir = self.group.dir().to_owned();
-        let mut administrator = Administrator::open(files, &dir, &self.net, &self.roster, rng.split());
+        let mut administrator =
+            Administrator::open(files, &dir, &self.net, &self.roster, rng.split());
         self.records = first.prepare().await;
 
         let working: Vec<_> = clients
@@ -359,13 +360,16 @@ impl Run {
                     let PlannedFault { fault, duration, .. } = planned;
                     let leader = self.group.leader();
                     self.tell(format!("fault {number}: {fault:?}, member {leader:?} leads"));
-                    let active_fault = fault.inject(files, &mut self.group, administrator, &self.net).await?;
+                    let active_fault =
+                        fault.inject(files, &mut self.group, administrator, &self.net).await?;
                     self.changes += u64::from(matches!(active_fault, ActiveFault::Changed));
                     active.insert((planned.at + duration, number), active_fault);
                 }
                 (_, Some(at)) => {
                     sleep_until(began + at).await;
-                    let Some(((_, number), active_fault)) = active.pop_first() else { return Ok(()) };
+                    let Some(((_, number), active_fault)) = active.pop_first() else {
+                        return Ok(());
+                    };
                     self.tell(format!("fault {number} ends"));
                     active_fault.go(&mut self.group, &self.net).await?;
                 }
@@ -464,7 +468,7 @@ impl Run {
             simulated: self.began.elapsed(),
         };
         self.group.end().await;
-        PRESENT.set(None);
+        CURRENT.set(None);
         verdict
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::clients::CLIENTS;
 use super::group::Files;
-use super::play::{Skipped, Script, Verdict, play};
+use super::play::{Script, Skipped, Verdict, play};
 
 /// Maximum number of replays.
 const TRIES_MAX: usize = 80;

@@ -177,7 +177,12 @@ fn injected_read_without_read_index_is_detected() {
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_duplicate_apply_is_detected() {
-    detect_flaw(&Files::prepared(), Kind::Mixed, Flaw::ForgetsRepeats, "carried out more than once");
+    detect_flaw(
+        &Files::prepared(),
+        Kind::Mixed,
+        Flaw::ForgetsRepeats,
+        "carried out more than once",
+    );
 }
 
 /// The state machine ignores tombstones. The shrunk run must fail reproducibly.

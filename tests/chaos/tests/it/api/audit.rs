@@ -87,8 +87,10 @@ fn token_reads_merged_audit_log() {
     );
 
     runtime.block_on(get(&gateway, &alice, "/alice/3")).unwrap();
-    let file_events =
-        read(pb::ListEventsRequest { path: "/alice/3".to_owned(), ..request_for_actions(&["read"]) });
+    let file_events = read(pb::ListEventsRequest {
+        path: "/alice/3".to_owned(),
+        ..request_for_actions(&["read"])
+    });
     assert_eq!(file_events.len(), 1, "{file_events:?}");
     assert_eq!(
         file_events[0].address, "127.0.0.1",

@@ -116,7 +116,8 @@ impl Canaries {
         while let [first, second, ..] = *rest {
             if begins[first as usize][second as usize] {
                 let mut encodings = self.encodings[&[first, second]].iter();
-                if let Some((_, what)) = encodings.find(|(encoding, _)| rest.starts_with(encoding)) {
+                if let Some((_, what)) = encodings.find(|(encoding, _)| rest.starts_with(encoding))
+                {
                     return Some(what);
                 }
             }
@@ -420,7 +421,8 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
     rejected(client.put(with_token(token, stale)).await.map(drop));
     let below = format!("{notes}/canary-below-a-file-9a9a");
     rejected(client.put(put(&below, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
-    let bad_token = with_token("canary-token-that-is-none-7c7c", get("/gwen/canary-odd-token-5858"));
+    let bad_token =
+        with_token("canary-token-that-is-none-7c7c", get("/gwen/canary-odd-token-5858"));
     rejected(client.get(bad_token).await.map(drop));
     let invalid = pb::RegisterRequest {
         name: "Canary Name That Is None 6060".to_owned(),

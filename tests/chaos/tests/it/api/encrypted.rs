@@ -124,7 +124,10 @@ fn gateway_rejects_invalid_requests() {
         let rejected = chunks.put_chunks(put(vec![Bytes::new(); CHUNKS_PER_CALL + 1])).await;
         assert_eq!(reason(&rejected.unwrap_err()), "TOO_MANY_CHUNKS");
         let get = |ids: Vec<Bytes>| {
-            with_proof(pb::GetChunksRequest { ticket: Bytes::new(), chunk_ids: ids }, &unknown_proof)
+            with_proof(
+                pb::GetChunksRequest { ticket: Bytes::new(), chunk_ids: ids },
+                &unknown_proof,
+            )
         };
         let rejected = chunks.get_chunks(get(vec![Bytes::from_static(b"short")])).await;
         assert_eq!(reason(&rejected.unwrap_err()), "CHUNK_ID_INVALID");
@@ -133,7 +136,8 @@ fn gateway_rejects_invalid_requests() {
         let rejected = chunks.renew_receipts(with_proof(renew, &unknown_proof)).await;
         assert_eq!(reason(&rejected.unwrap_err()), "TOO_MANY_CHUNKS");
         // An invalid ticket, which reaches a real storage node.
-        let rejected = chunks.get_chunks(get(vec![Bytes::from_static(&[0; 32])])).await.unwrap_err();
+        let rejected =
+            chunks.get_chunks(get(vec![Bytes::from_static(&[0; 32])])).await.unwrap_err();
         assert!(reason(&rejected).contains("TICKET"), "{rejected:?}");
 
         // An invalid submission.

@@ -157,7 +157,11 @@ fn file_lifecycle_in_gateway_custody() {
         };
         for _ in 0..2 {
             let put = client.put(with_token(&token, idempotent.clone())).await.unwrap();
-            assert_eq!(put.into_inner().file.unwrap().version, 1, "a retry returns the same version");
+            assert_eq!(
+                put.into_inner().file.unwrap().version,
+                1,
+                "a retry returns the same version"
+            );
         }
         let stale = pb::PutRequest { if_version: Some(7), request_id: String::new(), ..idempotent };
         let rejected = client.put(with_token(&token, stale)).await.unwrap_err();
@@ -328,7 +332,8 @@ fn uploads_keep_mtime_and_return_digest() {
             pb::MakeSymlinkRequest { path: path.clone(), target: target.clone(), base: None };
         client.make_symlink(with_token(&token, link.clone())).await.unwrap();
         let stat = pb::StatRequest { path, ..Default::default() };
-        let response = client.stat(with_token(&token, stat)).await.unwrap().into_inner().file.unwrap();
+        let response =
+            client.stat(with_token(&token, stat)).await.unwrap().into_inner().file.unwrap();
         assert_eq!((response.kind(), response.link_target), (pb::FileKind::Symlink, target));
         let rejected = client.make_symlink(with_token(&token, link)).await.unwrap_err();
         assert_eq!(reason(&rejected), "FILE_EXISTS");
@@ -337,12 +342,18 @@ fn uploads_keep_mtime_and_return_digest() {
         let stale = pb::PutRequest { if_version: Some(7), ..put.clone() };
         let rejected = client.put(with_token(&token, stale)).await.unwrap_err();
         let details = reason_of(&rejected).unwrap();
-        assert_eq!((&*details.code, &*details.metadata["current_version"]), ("VERSION_CONFLICT", "1"));
+        assert_eq!(
+            (&*details.code, &*details.metadata["current_version"]),
+            ("VERSION_CONFLICT", "1")
+        );
         let no_parent =
             pb::PutRequest { path: "/alice/no/file".to_owned(), parents: false, ..put.clone() };
         let rejected = client.put(with_token(&token, no_parent)).await.unwrap_err();
         let details = reason_of(&rejected).unwrap();
-        assert_eq!((&*details.code, &*details.metadata["missing"]), ("FILE_NOT_FOUND", "directory"));
+        assert_eq!(
+            (&*details.code, &*details.metadata["missing"]),
+            ("FILE_NOT_FOUND", "directory")
+        );
         let bad_mode = pb::PutRequest { mode: Some(99_999), ..put };
         let rejected = client.put(with_token(&token, bad_mode)).await.unwrap_err();
         assert_eq!(reason(&rejected), "ARGUMENT_INVALID");

@@ -96,9 +96,11 @@ fn newer_client_is_served_or_rejected() {
         assert_eq!(put.file.unwrap().version, 1);
         assert_eq!(content(&channel, &token, "/alice/file").await, b"what was put");
 
-        let unknown_content = FuturePut { data: None, torrent: Some("magnet:".to_owned()), ..later };
-        let rejected =
-            call::<_, pb::PutResponse>(&channel, &token, method, unknown_content).await.unwrap_err();
+        let unknown_content =
+            FuturePut { data: None, torrent: Some("magnet:".to_owned()), ..later };
+        let rejected = call::<_, pb::PutResponse>(&channel, &token, method, unknown_content)
+            .await
+            .unwrap_err();
         assert_rejected(&rejected, Code::InvalidArgument, "CONTENT_MISSING", "`data` or `text`");
         let read = pb::Query { query: None };
         let read = pb::ReadRequest { queries: vec![read], min_revision: 0 };

@@ -35,10 +35,18 @@ enum RequiredAuth {
 
 const REQUIRED_AUTH: &[(RequiredAuth, &str, &[&str])] = &[
     (RequiredAuth::Anonymous, "grpc.health.v1.Health", &["Check"]),
-    (RequiredAuth::Anonymous, "coffer.v1.ClusterService", &["GetDescriptor", "GetStatus", "GetHealth"]),
+    (
+        RequiredAuth::Anonymous,
+        "coffer.v1.ClusterService",
+        &["GetDescriptor", "GetStatus", "GetHealth"],
+    ),
     (RequiredAuth::Anonymous, "coffer.v1.AccountService", &["GetLoginOptions"]),
     (RequiredAuth::Signed, "coffer.v1.AccountService", &["Recover"]),
-    (RequiredAuth::Token, "coffer.v1.AccountService", &["GetAccount", "ListSessions", "EndSession"]),
+    (
+        RequiredAuth::Token,
+        "coffer.v1.AccountService",
+        &["GetAccount", "ListSessions", "EndSession"],
+    ),
     // Only `coffer console` implements it.
     (RequiredAuth::Internal, "coffer.v1.AccountService", &["OpenConsole"]),
     (
@@ -68,7 +76,11 @@ const REQUIRED_AUTH: &[(RequiredAuth, &str, &[&str])] = &[
         "coffer.v1.AuditService",
         &["ListEvents", "ListFindings", "WatchFile", "ReportFinding"],
     ),
-    (RequiredAuth::Signed, "coffer.v1.AuditService", &["ExpectFinding", "ListWatchedFiles", "UnwatchFile"]),
+    (
+        RequiredAuth::Signed,
+        "coffer.v1.AuditService",
+        &["ExpectFinding", "ListWatchedFiles", "UnwatchFile"],
+    ),
     (
         RequiredAuth::Session,
         "coffer.v1.PeersService",
@@ -157,10 +169,18 @@ const REQUIRED_AUTH: &[(RequiredAuth, &str, &[&str])] = &[
             "TakeLead",
         ],
     ),
-    (RequiredAuth::Internal, "coffer.internal.v1.AuditSyncService", &["FlushEvents", "ExchangeRecords"]),
+    (
+        RequiredAuth::Internal,
+        "coffer.internal.v1.AuditSyncService",
+        &["FlushEvents", "ExchangeRecords"],
+    ),
     (RequiredAuth::Internal, "coffer.internal.v1.JoinService", &["FindSeat", "Join", "Announce"]),
     (RequiredAuth::Internal, "coffer.internal.v1.NewcomerService", &["Describe"]),
-    (RequiredAuth::Internal, "coffer.internal.v1.SnapshotService", &["StreamSnapshot", "HashState"]),
+    (
+        RequiredAuth::Internal,
+        "coffer.internal.v1.SnapshotService",
+        &["StreamSnapshot", "HashState"],
+    ),
 ];
 
 /// Makes a call with an empty message.
@@ -190,7 +210,8 @@ fn every_port_rejects_unauthenticated_calls() {
         })
         .collect();
     let methods = coffer_proto::methods();
-    let unknown: Vec<_> = methods.iter().filter(|(path, _)| !auth_by_path.contains_key(path)).collect();
+    let unknown: Vec<_> =
+        methods.iter().filter(|(path, _)| !auth_by_path.contains_key(path)).collect();
     assert!(unknown.is_empty(), "add these calls to REQUIRED_AUTH: {unknown:?}");
     assert_eq!(auth_by_path.len(), methods.len(), "REQUIRED_AUTH lists unknown calls");
 
@@ -199,7 +220,8 @@ fn every_port_rejects_unauthenticated_calls() {
         serde_json::from_str(&cluster.coffer("alice", &["status", "--json"]).unwrap()).unwrap();
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
     let client_address = text(&status["nodes"][0]["client_address"]);
-    let internal_addresses = [text(&status["members"][0]["address"]), text(&status["nodes"][0]["address"])];
+    let internal_addresses =
+        [text(&status["members"][0]["address"]), text(&status["nodes"][0]["address"])];
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let gateway = channel(&cluster, &cluster.address);
@@ -257,7 +279,10 @@ fn every_port_rejects_unauthenticated_calls() {
             for address in &internal_addresses {
                 let rejected = call(&channel(&cluster, address), path, Request::new(())).await;
                 let rejected = rejected.unwrap_err();
-                assert!(!matches!(rejected.code(), Code::Ok | Code::Unauthenticated), "{rejected:?}");
+                assert!(
+                    !matches!(rejected.code(), Code::Ok | Code::Unauthenticated),
+                    "{rejected:?}"
+                );
             }
         }
 
@@ -278,7 +303,9 @@ fn every_port_rejects_unauthenticated_calls() {
 
     // Every rejection at the gateway is in its audit log.
     let log = cluster.cluster_dir().join("gateway").join("audit.jsonl");
-    let protected = auth_by_path.iter().filter(|(_, auth)| !matches!(auth, RequiredAuth::Anonymous | RequiredAuth::Ticket));
+    let protected = auth_by_path
+        .iter()
+        .filter(|(_, auth)| !matches!(auth, RequiredAuth::Anonymous | RequiredAuth::Ticket));
     let wanted: BTreeSet<&String> = protected.map(|(path, _)| path).collect();
     let found = coffer_chaos::wait_for("an audit event for each rejection", || {
         let text = std::fs::read_to_string(&log)?;

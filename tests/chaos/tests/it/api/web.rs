@@ -61,7 +61,8 @@ fn configured_origin_can_use_grpc_web() {
 #[test]
 fn invalid_origin_fails_startup() {
     let cluster = Cluster::start().unwrap();
-    let mut gateway = Gateway::start_with_env(&cluster, &[(SETTING, "https://files.example.org/app")]);
+    let mut gateway =
+        Gateway::start_with_env(&cluster, &[(SETTING, "https://files.example.org/app")]);
     assert!(!gateway.child.wait().unwrap().success());
     let stderr = fs::read_to_string(cluster.cluster_dir().join("second-gateway-errors")).unwrap();
     assert!(stderr.contains("web_origins") && stderr.contains("without a path"), "{stderr}");

@@ -92,7 +92,10 @@ fn changes_require_administrator_quorum() {
     let (code, _, stderr) = fixture.run_as(&second, &["admin", "sign", &node, "--yes"]);
     assert!(code == Some(6) && stderr.contains("has already signed"), "{code:?} {stderr}");
     let (code, out, stderr) = fixture.run_as(&third, &["admin", "sign", &node]);
-    assert!(code == Some(1) && out.contains("add storage node"), "not asked: {code:?} {out}{stderr}");
+    assert!(
+        code == Some(1) && out.contains("add storage node"),
+        "not asked: {code:?} {out}{stderr}"
+    );
     let output = fixture.run_ok_as(&third, &["admin", "sign", &node, "--yes"]);
     assert!(output.contains("storage node") && output.contains(&second_key), "{output}");
     let (code, _, stderr) = fixture.submit(&node);
@@ -132,7 +135,10 @@ fn changes_require_administrator_quorum() {
     bytes[at] ^= 1;
     std::fs::write(&changed, bytes).unwrap();
     let (code, _, stderr) = fixture.run_as(&second, &["admin", "sign", &changed, "--yes"]);
-    assert!(code == Some(11) && stderr.contains("does not match this proposal"), "{code:?} {stderr}");
+    assert!(
+        code == Some(11) && stderr.contains("does not match this proposal"),
+        "{code:?} {stderr}"
+    );
 
     // The third administrator signs an order, and is removed before it is submitted.
     fixture.run_ok_as(&third, &["admin", "sign", &retention, "--yes"]);

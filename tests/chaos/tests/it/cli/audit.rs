@@ -70,7 +70,9 @@ fn owner_sees_who_deleted_file() {
 
     // A user can see that an administrator has read their events.
     json(&cluster, "alice", &["--admin", &admin, "--user", "bob"]);
-    wait_for_rows(&cluster, "bob", &["--action", "list_events"], |row| row["event"]["object"] == "user bob");
+    wait_for_rows(&cluster, "bob", &["--action", "list_events"], |row| {
+        row["event"]["object"] == "user bob"
+    });
     assert!(json(&cluster, "carol", &["--all"]).iter().all(|row| row["user"] != "bob"));
     let rejected = cluster.run("carol", &["audit", "log", "/alice/team/plan"]).unwrap();
     assert!(!rejected.status.success(), "{rejected:?}");
@@ -86,7 +88,8 @@ fn events_of_one_command_share_trace_id() {
     let put = ["--verbose", "--path", "gateway", "put", file.to_str().unwrap(), "/alice/file"];
     let stderr = String::from_utf8(cluster.run("alice", &put).unwrap().stderr).unwrap();
     let trace = stderr.lines().find_map(|line| line.strip_prefix("trace ")).unwrap().to_owned();
-    let created = wait_for_rows(&cluster, "alice", &["--trace", &trace], |row| row["action"] == "create");
+    let created =
+        wait_for_rows(&cluster, "alice", &["--trace", &trace], |row| row["action"] == "create");
     assert!(created.iter().all(|row| row["event"]["trace_id"] == *trace), "{created:?}");
     let has_line = |process: &&str| {
         let path = cluster.cluster_dir().join(process).join("audit.jsonl");

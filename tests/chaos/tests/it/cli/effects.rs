@@ -40,7 +40,9 @@ fn commands_announce_who_gains_access() {
     run("mv /alice/p/a /alice/p/hr/moved");
     assert_eq!(json_of(&format!("{rollback} --yes --dry-run"))["access"][0]["gained"][0], "bob");
     let (_, messages) = run(&format!("{rollback} --yes"));
-    assert!(messages.find("bob will gain access").unwrap() < messages.find("revision before").unwrap());
+    assert!(
+        messages.find("bob will gain access").unwrap() < messages.find("revision before").unwrap()
+    );
     run("mkdir /alice/p/later");
     run(messages.split("to undo: coffer ").nth(1).unwrap().trim());
     run("stat /alice/p/hr/moved");

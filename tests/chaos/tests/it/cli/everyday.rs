@@ -378,7 +378,10 @@ fn untrusted_gateway_does_not_prevent_failover() {
     };
     let rejected = list(&foreign.address).wait_with_output().unwrap();
     let printed = String::from_utf8(rejected.stderr).unwrap();
-    assert!(!rejected.status.success() && printed.contains("the cluster's CA certificate"), "{printed}");
+    assert!(
+        !rejected.status.success() && printed.contains("the cluster's CA certificate"),
+        "{printed}"
+    );
 
     cluster.stop_process("gateway").unwrap();
     let mut waiting = list(&format!("{},{}", foreign.address, cluster.address));

@@ -56,7 +56,8 @@ fn all_clients_detect_member_hiding_files() {
     let [suspect] = &proven["suspects"].as_array().unwrap()[..] else { panic!("{proven}") };
     let cluster_json = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
     let cluster_json: serde_json::Value = serde_json::from_slice(&cluster_json).unwrap();
-    let member = cluster_json["processes"].as_array().unwrap().iter().find(|it| it["id"] == *suspect);
+    let member =
+        cluster_json["processes"].as_array().unwrap().iter().find(|it| it["id"] == *suspect);
     assert_eq!(member.unwrap()["name"], "metadata-2");
 
     until_tampered(|| runtime.block_on(get(&channel, &token, "/bob/file")).map(drop));

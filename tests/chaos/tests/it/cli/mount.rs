@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use coffer_chaos::faults::{Machine, FaultControl};
+use coffer_chaos::faults::{FaultControl, Machine};
 use coffer_chaos::mount::Mount;
 use coffer_chaos::{Cluster, noise, password, wait_for};
 use rustix::process::Signal;
@@ -286,8 +286,9 @@ fn password_file_renews_login_until_revoked() {
         clock.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let cluster = Cluster::start_with_env(0, &settings).unwrap();
     let alice = |args: &[&str]| cluster.run_with_env("alice", args, &clock).unwrap();
-    let advance_to =
-        |hours: i64| FaultControl::at(&machine.control_file()).unwrap().clock(hours * HOUR_MS).unwrap();
+    let advance_to = |hours: i64| {
+        FaultControl::at(&machine.control_file()).unwrap().clock(hours * HOUR_MS).unwrap()
+    };
     assert!(alice(&["register", "alice"]).status.success());
     let work = cluster.work_dir().unwrap();
     fs::write(work.join("password"), password("alice")).unwrap();

@@ -42,7 +42,8 @@ fn invites_and_quotas_are_enforced() {
     assert!(code == Some(6) && stderr.contains("invite"), "{code:?} {stderr}");
     cluster.coffer("bob", &["register", "bob", "--invite", invite]).unwrap();
     // An invite is single-use.
-    let (code, stderr) = code_and_stderr(&cluster, "carol", &["register", "carol", "--invite", invite]);
+    let (code, stderr) =
+        code_and_stderr(&cluster, "carol", &["register", "carol", "--invite", invite]);
     assert!(code == Some(6) && stderr.contains("invite"), "{code:?} {stderr}");
 
     let file = |name: &str, bytes: usize| {
@@ -117,13 +118,22 @@ fn quota_and_suspension_messages_name_group() {
     std::fs::write(&file, noise(1, 2 << 20)).unwrap();
     let put = ["put", file.to_str().unwrap(), "/team/open/large"];
     let (code, stderr) = code_and_stderr(&cluster, "bob", &put);
-    assert!(code == Some(6) && stderr.contains("group team") && stderr.contains("of 1 MiB"), "{stderr}");
+    assert!(
+        code == Some(6) && stderr.contains("group team") && stderr.contains("of 1 MiB"),
+        "{stderr}"
+    );
     // A tree whose last file does not fit is a partial result.
     let (code, stderr) =
         code_and_stderr(&cluster, "bob", &["put", "-r", tree.to_str().unwrap(), "/team/tree"]);
-    assert!(code == Some(14) && stderr.contains("quota") && !stderr.contains("of 5 MiB"), "{stderr}");
+    assert!(
+        code == Some(14) && stderr.contains("quota") && !stderr.contains("of 5 MiB"),
+        "{stderr}"
+    );
     let (code, stderr) = code_and_stderr(&cluster, "carol", &put);
-    assert!(code == Some(6) && stderr.contains("quota of team") && !stderr.contains("MiB"), "{stderr}");
+    assert!(
+        code == Some(6) && stderr.contains("quota of team") && !stderr.contains("MiB"),
+        "{stderr}"
+    );
 
     let dir = cluster.cluster_dir();
     for (user, expected) in

@@ -16,7 +16,7 @@ use coffer_chaos::{coffer_binary, noise, skip, wait_for};
 use coffer_client::{Authority, Endpoint, Engine, Session, StateDir};
 use tempfile::TempDir;
 
-use crate::faults::moving::{WorkerReport, Worker, path};
+use crate::faults::moving::{Worker, WorkerReport, path};
 
 use kubernetes::Kubernetes;
 use rendered::Rendered;
@@ -251,7 +251,8 @@ fn the_rendered_chart_runs() {
     let session = handle.block_on(alice.session("worker"));
     let worker = handle.block_on(async { Worker::with_pause(session, WORKER_PAUSE) });
 
-    let error = release.rejected_upgrade(&["metadata.members=1", "authority.openRegistration=true"]);
+    let error =
+        release.rejected_upgrade(&["metadata.members=1", "authority.openRegistration=true"]);
     assert!(error.contains("coffer-metadata-1, coffer-metadata-2"), "{error}");
     assert!(error.contains("coffer cluster set registration open"), "{error}");
     let secret = release.kubernetes.api.swap_secret("coffer-secrets", None);
@@ -308,6 +309,8 @@ fn the_rendered_chart_runs() {
     }
     release.kubernetes.check().unwrap();
     for (pod, work, known) in release.kubernetes.start_times() {
-        report(&format!("{pod} was ready after {work:.1?}, and its probes reported it after {known:.1?}"));
+        report(&format!(
+            "{pod} was ready after {work:.1?}, and its probes reported it after {known:.1?}"
+        ));
     }
 }

@@ -327,7 +327,8 @@ fn cluster_recovers_after_all_addresses_change() {
     assert_eq!(machines.coffer(&["cat", "/alice/file"]), "from the former office");
     let members = machines.coffer(&["member", "list"]);
     assert!(pairs.iter().all(|(_, to)| members.contains(&format!("{to}:8421"))), "{members}");
-    let rejected = machines.run(&["member", "set", "one", "--address", "10.1.0.1", "--dir", folder]);
+    let rejected =
+        machines.run(&["member", "set", "one", "--address", "10.1.0.1", "--dir", folder]);
     let stderr = String::from_utf8(rejected.stderr).unwrap();
     assert!(!rejected.status.success() && stderr.contains("expected host:port"), "{stderr}");
 }

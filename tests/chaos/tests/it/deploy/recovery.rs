@@ -382,12 +382,16 @@ fn cluster_is_rebuilt_from_bucket() {
     }
     let restored = machines.json(
         "admin",
-        &format!("member restore {NEW_CONFIG} --from {destination} --key backup.key --until chunks"),
+        &format!(
+            "member restore {NEW_CONFIG} --from {destination} --key backup.key --until chunks"
+        ),
     );
     ["r", "s", "t"].iter().for_each(|name| machines.start(name));
     machines.admin(&format!("member accept {} --replace-nodes --yes", code_of(&restored)));
-    let uploaded = machines
-        .json("admin", &format!("backup restore-chunks {destination} --key backup.key {NEW_CONFIG}"));
+    let uploaded = machines.json(
+        "admin",
+        &format!("backup restore-chunks {destination} --key backup.key {NEW_CONFIG}"),
+    );
     assert_eq!(uploaded["lost_chunks"], 0);
     machines.admin("member add s");
     machines.admin("member add t");

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use coffer_chaos::{Cluster, wait_for};
 use coffer_service::tls::ca::renewal::CurrentCertificate;
-use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, BuiltinCa};
+use coffer_service::tls::ca::{BuiltinCa, CA_FILE, CERTIFICATE_FILE};
 
 use crate::deploy::machines::{Machines, NAMES, copy_over};
 
@@ -48,7 +48,11 @@ fn expired_certificates_renew_without_restart() {
     copy_over(&machines.home("one"), &dir.join("one"));
     for name in NAMES {
         for role in ROLES {
-            reissue_with_lifetime(&authority, &certificate(&machines.home(name), role), Duration::ZERO);
+            reissue_with_lifetime(
+                &authority,
+                &certificate(&machines.home(name), role),
+                Duration::ZERO,
+            );
         }
         machines.start(name);
     }

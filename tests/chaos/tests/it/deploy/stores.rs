@@ -138,7 +138,11 @@ pub(super) fn check_files(store: &Store) {
     store.coffer("alice", "restore /alice/directory");
     for name in ["inline", "removed", "directory/file"] {
         store.assert_reads("alice", &format!("/alice/{name}"), &format!("second {name}"));
-        store.assert_reads("alice", &format!("--version 1 /alice/{name}"), &format!("first {name}"));
+        store.assert_reads(
+            "alice",
+            &format!("--version 1 /alice/{name}"),
+            &format!("first {name}"),
+        );
     }
     store.assert_reads("alice", "/alice/replaced", "spare");
     let versions = store.json("versions /alice/replaced");

@@ -53,10 +53,12 @@ fn with_clients(
                         let first = format!("/alice/{prefix}-{label}-{number}-first");
                         let path = format!("/alice/{prefix}-{label}-{number}");
                         let coffer = |args: &[&str]| {
-                            cluster.coffer_with_build(build, "alice", args).unwrap_or_else(|error| {
-                                stop.store(true, Ordering::Relaxed);
-                                panic!("the {label} client: {error}");
-                            })
+                            cluster.coffer_with_build(build, "alice", args).unwrap_or_else(
+                                |error| {
+                                    stop.store(true, Ordering::Relaxed);
+                                    panic!("the {label} client: {error}");
+                                },
+                            )
                         };
                         coffer(&["put", local.to_str().unwrap(), &first]);
                         coffer(&["mv", &first, &path]);
@@ -78,8 +80,10 @@ fn with_clients(
 /// Waits until the clients have written four more files.
 fn wait_for_progress(done: &AtomicUsize) {
     let wanted = done.load(Ordering::Relaxed) + 4;
-    wait_for("clients to make progress", || Ok((done.load(Ordering::Relaxed) >= wanted).then_some(())))
-        .unwrap();
+    wait_for("clients to make progress", || {
+        Ok((done.load(Ordering::Relaxed) >= wanted).then_some(()))
+    })
+    .unwrap();
 }
 
 fn core_version(cluster: &Cluster) -> u64 {

@@ -253,7 +253,8 @@ fn check_member_disk_failure(how: Failure, leads: bool, expected_error: &str) {
         assert!(!exit_status.success(), "{exit_status}");
         let log = cluster.log(faulty).unwrap();
         let last: Vec<&str> = log.lines().rev().take(20).collect();
-        let is_logged = last.iter().any(|line| line.contains("poisoned") && line.contains(expected_error));
+        let is_logged =
+            last.iter().any(|line| line.contains("poisoned") && line.contains(expected_error));
         assert!(is_logged, "it does not say what failed: {last:#?}");
         wait_for_progress(acknowledged, 16);
         // While the fault lasts, a restart fails without affecting clients.

@@ -142,7 +142,8 @@ fn put_falls_back_to_gateway_midway() {
     wait_for("the nodes to be there again", || {
         let status = cluster.status("alice")?;
         let nodes = status["nodes"].as_array().unwrap();
-        let has_no_client_port = |node: &Value| node["reachable"] == true && node["client_address"] == "";
+        let has_no_client_port =
+            |node: &Value| node["reachable"] == true && node["client_address"] == "";
         Ok(nodes.iter().all(has_no_client_port).then_some(()))
     })
     .unwrap();
@@ -211,8 +212,9 @@ fn unresponsive_node_causes_no_error() {
 fn nodes_reject_closed_session() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    let mut put =
-        cluster.spawn_with_stdin("alice", &["--path", "direct", "put", "-", "/alice/late"]).unwrap();
+    let mut put = cluster
+        .spawn_with_stdin("alice", &["--path", "direct", "put", "-", "/alice/late"])
+        .unwrap();
     let mut input = put.stdin.take().unwrap();
     input.write_all(&noise(4, 8 * MIB)).unwrap();
     wait_for("chunks to come straight to the nodes", || {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coffer_chaos::{Cluster, coffer_binary};
-use coffer_client::{ClientError, PutOptions, Session, NoProgress};
+use coffer_client::{ClientError, NoProgress, PutOptions, Session};
 use coffer_model::name::RemotePath;
 use serde_json::Value;
 

@@ -13,7 +13,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::faults::moving::{WorkerReport, Worker, content_of, get, is_proven, run_as_operator, path};
+use crate::faults::moving::{
+    Worker, WorkerReport, content_of, get, is_proven, path, run_as_operator,
+};
 
 /// How long a server must be unreachable before it is replaced.
 const REPLACE_AFTER: &str = "5s";
@@ -243,7 +245,9 @@ fn lost_leader_is_replaced_under_load() {
     let lost = cluster.leader("alice").unwrap();
     let old = lose_volume(cluster, &lost);
     wait_for("the new member to become a voter", || {
-        let Ok(status) = fixture.runtime.block_on(fixture.watcher.status()) else { return Ok(None) };
+        let Ok(status) = fixture.runtime.block_on(fixture.watcher.status()) else {
+            return Ok(None);
+        };
         let members = &status.members;
         let all_voters = members.iter().all(|it| it.reachable && it.voter && it.id != old.id);
         Ok((members.len() == 3 && all_voters).then_some(()))

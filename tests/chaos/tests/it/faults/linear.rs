@@ -9,8 +9,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use coffer_chaos::{Cluster, wait_for};
-use coffer_client::{ClientError, PutOptions, Session, NoProgress};
-use coffer_history::{Action, SeededRng, Operation, check};
+use coffer_client::{ClientError, NoProgress, PutOptions, Session};
+use coffer_history::{Action, Operation, SeededRng, check};
 use coffer_model::name::RemotePath;
 use rustix::process::Signal;
 

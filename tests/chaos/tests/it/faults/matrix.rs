@@ -15,8 +15,8 @@ use coffer_client::ChunkRoute;
 use coffer_history::SeededRng;
 
 use damage::{Corruption, Part};
-use fault::{ActiveFault, Fault, Role, Injection, length};
-use ledger::{Ledger, ClientRoute};
+use fault::{ActiveFault, Fault, Injection, Role, length};
+use ledger::{ClientRoute, Ledger};
 use testbed::Testbed;
 use workload::{CLIENTS, Client};
 
@@ -46,7 +46,10 @@ fn run_scenario(testbed: &mut Testbed, seed: u64, steps: &[Vec<Injection>]) -> R
     let began = Instant::now();
     let mut rng = SeededRng::of(seed);
     let is_filled = |role: fn(Role) -> bool| {
-        steps.iter().flatten().any(|injection| injection.fault == Fault::Full && role(injection.role))
+        steps
+            .iter()
+            .flatten()
+            .any(|injection| injection.fault == Fault::Full && role(injection.role))
     };
     let mut small = Vec::new();
     if testbed.can_mount() {

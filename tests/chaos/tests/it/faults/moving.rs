@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coffer_chaos::{Cluster, noise, wait_for};
-use coffer_client::{PutOptions, Session, NoProgress};
+use coffer_client::{NoProgress, PutOptions, Session};
 use coffer_model::name::RemotePath;
 use coffer_proto::v1::{GetStatusResponse, NodeStatus};
 
@@ -59,7 +59,8 @@ impl Worker {
                 let content = content_of(round);
                 let (source, options) = (Cursor::new(content.clone()), PutOptions::standard());
                 let name = Path::new("content");
-                match session.put(Box::new(source), name, &path(file), &options, &NoProgress).await {
+                match session.put(Box::new(source), name, &path(file), &options, &NoProgress).await
+                {
                     Ok(_) => {
                         report.content.insert(file, content);
                     }

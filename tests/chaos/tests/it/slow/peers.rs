@@ -229,7 +229,8 @@ fn peer_cannot_replay_session_proof() {
         .unwrap();
         let gateway = channel(&cluster, &cluster.address);
         let replayed = with_proof(pb::ReadRequest::default(), &proof);
-        let rejected = DirectoryServiceClient::new(gateway.clone()).read(replayed).await.unwrap_err();
+        let rejected =
+            DirectoryServiceClient::new(gateway.clone()).read(replayed).await.unwrap_err();
         assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
         let replayed = with_proof(request.clone(), &proof);
         let rejected = ChunkServiceClient::new(gateway).get_chunks(replayed).await.unwrap_err();

@@ -92,10 +92,7 @@ fn deleted_and_abandoned_data_is_reclaimed() {
         Ok((status.deleted_inodes == 0 && status.charged_bytes < 4 * MIB).then_some(()))
     })
     .unwrap();
-    wait_for("garbage collection", || {
-        Ok((used(&status()) < Some(4 * MIB)).then_some(()))
-    })
-    .unwrap();
+    wait_for("garbage collection", || Ok((used(&status()) < Some(4 * MIB)).then_some(()))).unwrap();
     let nodes = ["storage-1", "storage-2", "storage-3"];
     wait_for("disk space to be reclaimed", || {
         Ok(nodes.iter().all(|node| segment_bytes(&cluster, node) <= 16 * MIB).then_some(()))
@@ -131,7 +128,8 @@ fn full_cluster_reports_and_reclaims_space() {
     assert!(put("/alice/second").unwrap_err().to_string().contains("out of space"));
 
     alice(&["rm", "/alice/first"]).unwrap();
-    let is_reported = || Ok(alice(&["status"])?.contains("reclaim   12 MiB on all nodes").then_some(()));
+    let is_reported =
+        || Ok(alice(&["status"])?.contains("reclaim   12 MiB on all nodes").then_some(()));
     wait_for("the status to announce the space", is_reported).unwrap();
     wait_for("the space", || Ok(put("/alice/second").ok())).unwrap();
 }

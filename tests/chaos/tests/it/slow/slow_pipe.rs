@@ -17,7 +17,8 @@ fn stalled_pipe_outlasts_receipts() {
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let got = cluster.work_dir().unwrap().join("got");
     let content: Vec<u8> = (0..3 * MIB).map(|at| (at / 7 % 251) as u8).collect();
-    let mut put = cluster.spawn_with_stdin("alice", &["--json", "put", "-", "/alice/slow"]).unwrap();
+    let mut put =
+        cluster.spawn_with_stdin("alice", &["--json", "put", "-", "/alice/slow"]).unwrap();
     let mut pipe = put.stdin.take().unwrap();
     pipe.write_all(&content[..2 * MIB]).unwrap();
     let status = || cluster.status("alice").unwrap();

@@ -100,9 +100,8 @@ fn order_description_includes_current_value() {
         retention_ms: 30 * 86_400_000,
         quota_bytes: Some(1 << 30),
     };
-    let describe = |what: Decision, user: Option<&str>| {
-        current.order_change(&Order { number: 1, what }, user)
-    };
+    let describe =
+        |what: Decision, user: Option<&str>| current.order_change(&Order { number: 1, what }, user);
     let text = describe(Decision::Retention { ms: 5_400_000 }, None);
     assert!(text.contains("for 90 m") && text.contains("(now: 30 d)"), "{text}");
     let text = describe(Decision::Quota { home: Some(home), bytes: Some(5 << 20) }, Some("alice"));

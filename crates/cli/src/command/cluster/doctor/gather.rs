@@ -133,7 +133,9 @@ impl Console {
             let trust = Trust { authorities, server_name: pinned.server_name.clone() };
             check_certificates(servers, &trust).await;
         }
-        let queries = for_each_concurrently(std::mem::take(servers), |server| query_gateway(server, pinned.clone()));
+        let queries = for_each_concurrently(std::mem::take(servers), |server| {
+            query_gateway(server, pinned.clone())
+        });
         let mut result: Option<Result<TimedStatus, String>> = None;
         for (server, answer) in queries.await {
             servers.push(server);
@@ -237,7 +239,10 @@ async fn check_certificates(servers: &mut Vec<Server>, trust: &Trust) {
 }
 
 /// Verifies a gateway's cluster identity and fetches the status through it.
-async fn query_gateway(mut server: Server, pinned: Pinned) -> (Server, Option<Result<TimedStatus, String>>) {
+async fn query_gateway(
+    mut server: Server,
+    pinned: Pinned,
+) -> (Server, Option<Result<TimedStatus, String>>) {
     if !server.is_usable() {
         return (server, None);
     }

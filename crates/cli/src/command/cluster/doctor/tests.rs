@@ -1,5 +1,5 @@
 use super::*;
-use coffer_health::samples::{NOW, process, healthy_with_processes};
+use coffer_health::samples::{NOW, healthy_with_processes, process};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -61,7 +61,7 @@ fn each_fault_fails_its_own_check() {
     ];
     for (inject, expected) in rows {
         let mut facts = healthy_facts();
-        harm(&mut facts);
+        inject(&mut facts);
         let found = failed_checks(&facts);
         assert_eq!(found.len(), expected.len(), "{found:?}");
         for ((name, found), (check, what)) in found.iter().zip(*expected) {
@@ -82,7 +82,7 @@ fn each_fault_fails_its_own_check() {
     for (inject, expected) in status_faults {
         let mut facts = healthy_facts();
         if let Some(Ok(status)) = &mut facts.status {
-            harm(status);
+            inject(status);
         }
         let found = failed_checks(&facts);
         assert_eq!(found.iter().map(|(name, _)| *name).collect::<Vec<_>>(), [*expected]);
@@ -137,7 +137,7 @@ fn faulty_gateway_is_identified() {
     ];
     for (inject, check, what) in rows {
         let mut facts = healthy_facts();
-        harm(&mut facts.servers[1]);
+        inject(&mut facts.servers[1]);
         let found = failed_checks(&facts);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].0 == *check && found[0].1.contains(what), "{found:?}");
@@ -154,7 +154,10 @@ fn dependent_checks_are_skipped_after_failure() {
     facts.servers = vec![Server { address, resolved, connected, ..Server::default() }];
     let results = failed_checks(&facts);
     assert_eq!(results[0].0, "connection");
-    assert!(results.len() > 8 && results[1..].iter().all(|(_, what)| what == "skipped"), "{results:?}");
+    assert!(
+        results.len() > 8 && results[1..].iter().all(|(_, what)| what == "skipped"),
+        "{results:?}"
+    );
     let page = text(&checks(&facts), false);
     assert!(
         page.contains("problem  connection: cannot connect to one:1: refused\n         fix: start")

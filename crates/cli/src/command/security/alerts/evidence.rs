@@ -124,7 +124,9 @@ fn description(finding: &pb::Finding) -> String {
         true => finding.inodes.iter().map(hex::encode).collect(),
         false => finding.paths.clone(),
     };
-    fields.extend(files.iter().take(EVENTS_SHOWN / 2).map(|file| ("file", one_line(file).into_owned())));
+    fields.extend(
+        files.iter().take(EVENTS_SHOWN / 2).map(|file| ("file", one_line(file).into_owned())),
+    );
     let before = match Rule::named(&finding.rule) {
         Some(Rule::Encrypted) if finding.revision > 0 => Some(format!("@{}", finding.revision)),
         // A printed time covers its whole second, so go back one second.

@@ -90,7 +90,11 @@ impl Descriptors {
     pub(crate) async fn knows_later(&self, number: u64) -> Result<bool, ClientError> {
         let known = self.get();
         if known.number <= number {
-            let later = pinning::fetch_successors(&*self.transport, &self.cluster, Descriptor::clone(&known));
+            let later = pinning::fetch_successors(
+                &*self.transport,
+                &self.cluster,
+                Descriptor::clone(&known),
+            );
             let (latest, signed) = later.await?;
             self.learn(latest, signed);
         }

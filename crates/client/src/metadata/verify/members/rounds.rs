@@ -325,8 +325,10 @@ impl Members {
             let confirms =
                 |index| opinions(items, index, &replies).any(|it| it.1 == Opinion::Confirms);
             if (0..items.len()).all(confirms) {
-                let only_unresponsive_left = grace < CHECK_TIMEOUT && waiting.is_subset(&self.ledger().unresponsive);
-                deadline = deadline.min(Instant::now() + if only_unresponsive_left { GRACE } else { grace });
+                let only_unresponsive_left =
+                    grace < CHECK_TIMEOUT && waiting.is_subset(&self.ledger().unresponsive);
+                deadline = deadline
+                    .min(Instant::now() + if only_unresponsive_left { GRACE } else { grace });
             }
         }
         if grace > GRACE {

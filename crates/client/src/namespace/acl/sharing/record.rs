@@ -132,8 +132,10 @@ impl Session {
         // Clients verify the author's role by the previous parents, and servers by the new ones.
         let cited = {
             let previous = std::iter::successors(Some(vault), |vault| vault.signed_parent());
-            let new =
-                enclosing.filter(|_| !restricted).into_iter().flat_map(|above| above.effective_chain());
+            let new = enclosing
+                .filter(|_| !restricted)
+                .into_iter()
+                .flat_map(|above| above.effective_chain());
             Vault::cite(previous.chain(new))
         };
         self.metadata.changes()?.apply(PlannedOp::citing(cited, op, blobs)).await

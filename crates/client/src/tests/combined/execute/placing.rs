@@ -14,8 +14,8 @@ use crate::session::base::rebased;
 use crate::tests::combined::model::{Name, join};
 use crate::tests::combined::operations::ConcurrentChange;
 use crate::{
-    AccessEffect, ClientError, CopyOptions, Effects, Guards, Moment, Restored, Session, RollbackReport,
-    RollbackMode, NoProgress, VersionSelector,
+    AccessEffect, ClientError, CopyOptions, Effects, Guards, Moment, NoProgress, Restored,
+    RollbackMode, RollbackReport, Session, VersionSelector,
 };
 
 impl Cluster {
@@ -74,7 +74,8 @@ impl Cluster {
         let (source, target, above) = (remote(from), remote(to), &to[..to.len() - 1]);
         let options = |dry_run| CopyOptions { recursive: true, guards: Guards::none(), dry_run };
         let (preview, apply) = (options(true), options(false));
-        let planned = self.dry_run(session.copy_with(&source, &target, &preview, &NoProgress)).await;
+        let planned =
+            self.dry_run(session.copy_with(&source, &target, &preview, &NoProgress)).await;
         let planned = planned.map(|effects| self.announce(effects));
         let mut copy = session.copy_with(&source, &target, &apply, &NoProgress);
         let mut done = None;
@@ -83,7 +84,7 @@ impl Cluster {
         {
             // The copy pauses once it has created its top directory.
             while done.is_none() && session.stat(&target).await.is_err() {
-                done = self.until_next_write(copy.as_mut()).await;
+                done = self.until_next_write(Pin::new(&mut copy)).await;
             }
             match meanwhile {
                 _ if done.is_some() => {}

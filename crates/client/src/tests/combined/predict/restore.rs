@@ -23,7 +23,8 @@ impl Change<'_> {
             let before = now.items[*id].removed.map(|time| &history.states[time - 1]);
             before.is_some_and(|state| state.descend(root, names) != Some(*id))
         };
-        if holders.len() != possible_items.len() || holders.len() > 1 && possible_items.iter().any(came_later)
+        if holders.len() != possible_items.len()
+            || holders.len() > 1 && possible_items.iter().any(came_later)
         {
             return Some(Expect::Unspecified);
         }

@@ -144,7 +144,9 @@ impl Api {
 
     fn respond(&self, method: &str, path: &str, token: &str, body: &[u8]) -> Result<(u16, Value)> {
         let mut state = self.state.lock();
-        let Some(account) = state.tokens.get(token) else { return Ok(error_response(401, "Unauthorized")) };
+        let Some(account) = state.tokens.get(token) else {
+            return Ok(error_response(401, "Unauthorized"));
+        };
         let all = format!("/api/v1/namespaces/{NAMESPACE}/secrets");
         if let Some((_, resource)) = path.split_once(&format!("/namespaces/{NAMESPACE}/"))
             && let Some(items) = state.listed.get(resource)
@@ -158,7 +160,9 @@ impl Api {
         {
             let mut maps = state.listed.get("configmaps").into_iter().flatten();
             let found = maps.find(|map| map["metadata"]["name"] == name);
-            return Ok(found.map_or_else(|| error_response(404, "NotFound"), |map| (200, map.clone())));
+            return Ok(
+                found.map_or_else(|| error_response(404, "NotFound"), |map| (200, map.clone()))
+            );
         }
         match (method, path.strip_prefix(&all)) {
             ("GET", Some(rest)) if rest.starts_with('/') => {

@@ -315,7 +315,8 @@ impl Kubernetes {
         }
         for ordinal in (0..replicas).rev() {
             let named = format!("{name}-{ordinal}");
-            let pod = self.pods.iter_mut().find(|pod| pod.name == named).context("the pod exists")?;
+            let pod =
+                self.pods.iter_mut().find(|pod| pod.name == named).context("the pod exists")?;
             if pod.is_stopping() {
                 return Ok(false);
             }

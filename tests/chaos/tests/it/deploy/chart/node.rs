@@ -80,7 +80,8 @@ impl ServiceEntry {
     }
 
     fn routes_to(&self, pod: &Entry) -> bool {
-        let is_routable = pod.stopping.is_none_or(|since| since.elapsed() < ENDPOINT_PROPAGATION_DELAY);
+        let is_routable =
+            pod.stopping.is_none_or(|since| since.elapsed() < ENDPOINT_PROPAGATION_DELAY);
         self.selects(pod) && (self.publish_not_ready || pod.ready) && is_routable
     }
 }
@@ -132,7 +133,11 @@ impl Node {
         // Services that publish pods before they are ready make no such guarantee.
         let mut routing = book.services.values().filter(|it| it.address.is_some());
         if pod.ready && routing.any(|it| !it.publish_not_ready && it.selects(pod)) {
-            self.runtime.spawn(check_still_accepting(name.to_owned(), pod.clone(), Arc::clone(&self.book)));
+            self.runtime.spawn(check_still_accepting(
+                name.to_owned(),
+                pod.clone(),
+                Arc::clone(&self.book),
+            ));
         }
     }
 
@@ -220,7 +225,12 @@ async fn check_still_accepting(name: String, pod: Entry, pods: Arc<Mutex<Registr
 }
 
 /// Proxies connections from a Service's address to its pods, round-robin.
-async fn proxy_service(listener: TcpListener, name: String, target: IntOrString, pods: Arc<Mutex<Registry>>) {
+async fn proxy_service(
+    listener: TcpListener,
+    name: String,
+    target: IntOrString,
+    pods: Arc<Mutex<Registry>>,
+) {
     let next_backend = AtomicUsize::new(0);
     while let Ok((mut from, _)) = listener.accept().await {
         let backends: Vec<SocketAddr> = {
@@ -279,11 +289,21 @@ fn answer(query: &[u8], book: &Registry) -> Option<Vec<u8>> {
     let query_type = u16::from_be_bytes(query.get(at..at + 2)?.try_into().ok()?);
     let end = at + 4;
     let found = addresses(&labels.join("."), book);
-    let records: &[Ipv4Addr] = if query_type == TYPE_A { found.as_deref().unwrap_or(&[]) } else { &[] };
+    let records: &[Ipv4Addr] =
+        if query_type == TYPE_A { found.as_deref().unwrap_or(&[]) } else { &[] };
     let mut answer = query.get(..end)?.to_vec();
     // Flags: response, authoritative, recursion desired and available.
     answer[2..4].copy_from_slice(&[0x85, 0x80 | if found.is_some() { 0 } else { NO_SUCH_NAME }]);
-    answer[4..HEADER_BYTES].copy_from_slice(&[0, 1, 0, u8::try_from(records.len()).ok()?, 0, 0, 0, 0]);
+    answer[4..HEADER_BYTES].copy_from_slice(&[
+        0,
+        1,
+        0,
+        u8::try_from(records.len()).ok()?,
+        0,
+        0,
+        0,
+        0,
+    ]);
     for address in records {
         // Pointer to the query name, type A, class IN, TTL 5 s, length 4.
         answer.extend([0xc0, 0x0c, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);

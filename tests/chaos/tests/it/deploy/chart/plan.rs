@@ -154,7 +154,8 @@ impl Plan {
             let volume = from.volume(spec, &mount.name)?;
             plan.mounts.push(Mount {
                 at: mount.mount_path.clone(),
-                read_only: mount.read_only == Some(true) || matches!(volume, VolumeSource::Files(_)),
+                read_only: mount.read_only == Some(true)
+                    || matches!(volume, VolumeSource::Files(_)),
                 volume,
             });
         }
@@ -262,9 +263,9 @@ impl Sources<'_> {
         let volume = spec.volumes.iter().flatten().find(|volume| volume.name == name);
         let volume = volume.with_context(|| format!("there is no volume {name}"))?;
         match volume {
-            Volume { empty_dir: Some(it), .. } => {
-                Ok(VolumeSource::Scratch { bytes_max: it.size_limit.as_ref().map(units).transpose()? })
-            }
+            Volume { empty_dir: Some(it), .. } => Ok(VolumeSource::Scratch {
+                bytes_max: it.size_limit.as_ref().map(units).transpose()?,
+            }),
             Volume { projected: Some(it), .. } => Ok(VolumeSource::Files(self.files(it)?)),
             _ => bail!("a volume of the kind of {name} is not supported"),
         }

@@ -26,7 +26,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::node::{DOMAIN, Entry, HOST, Node};
-use super::plan::{ProbeSpec, VolumeSource, Mount, ProjectedFile, Plan};
+use super::plan::{Mount, Plan, ProbeSpec, ProjectedFile, VolumeSource};
 use super::rendered::NAMESPACE;
 
 /// The image's entry point.
@@ -239,8 +239,12 @@ impl Pod {
         };
         context.node.set_pod(&plan.name, entry.clone());
         let plan = Arc::new(plan);
-        let prober =
-            context.node.runtime.spawn(run_probes(Arc::clone(&plan), address, began, Arc::clone(&health)));
+        let prober = context.node.runtime.spawn(run_probes(
+            Arc::clone(&plan),
+            address,
+            began,
+            Arc::clone(&health),
+        ));
         Ok(Self {
             name: plan.name.clone(),
             number: context.number,
@@ -336,7 +340,11 @@ impl Pod {
         }
         let written = File::create(proc.join("root/written"));
         let is_read_only = written.is_err_and(|it| it.kind() == io::ErrorKind::ReadOnlyFilesystem);
-        ensure!(is_read_only == plan.read_only_root, "{}: the root is read-only: {is_read_only}", self.name);
+        ensure!(
+            is_read_only == plan.read_only_root,
+            "{}: the root is read-only: {is_read_only}",
+            self.name
+        );
         let mut ports = BTreeSet::new();
         for table in ["net/tcp", "net/tcp6"] {
             let table = fs::read_to_string(proc.join(table))?;
@@ -534,7 +542,11 @@ fn create_cgroups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
     }
     let mut joined: Vec<PathBuf> = Vec::new();
     for (controller, file, bound) in bounds {
-        let root = if unified { PathBuf::from(CGROUP_ROOT) } else { Path::new(CGROUP_ROOT).join(controller) };
+        let root = if unified {
+            PathBuf::from(CGROUP_ROOT)
+        } else {
+            Path::new(CGROUP_ROOT).join(controller)
+        };
         let parent_group = root.join(&name);
         let group = parent_group.join(number.to_string());
         let result = fs::create_dir_all(&group).and_then(|()| {
@@ -564,12 +576,7 @@ fn create_cgroups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
 }
 
 /// The shell script that mounts the root and the volumes.
-fn mounts(
-    plan: &Plan,
-    context: &PodContext<'_>,
-    own: &Path,
-    groups: &[PathBuf],
-) -> Result<String> {
+fn mounts(plan: &Plan, context: &PodContext<'_>, own: &Path, groups: &[PathBuf]) -> Result<String> {
     let root = own.join("root");
     let mut lines = vec![format!("mount -t tmpfs -o mode=0755 pod {}", quoted(&root))];
     let mut bind = |from: &Path, at: &str, read_only: bool| {
@@ -700,7 +707,12 @@ fn write_files(folder: &Path, files: &[ProjectedFile], group: Option<u32>) -> Re
 }
 
 /// Runs a pod's probes.
-async fn run_probes(plan: Arc<Plan>, address: Ipv4Addr, began: Instant, health: Arc<Mutex<Health>>) {
+async fn run_probes(
+    plan: Arc<Plan>,
+    address: Ipv4Addr,
+    began: Instant,
+    health: Arc<Mutex<Health>>,
+) {
     // A Job has no ports and no probes.
     if plan.ports.is_empty() {
         return;
@@ -733,7 +745,8 @@ impl Prober<'_> {
             failures += 1;
             ensure!(failures < startup.failures_max, "{why:#}");
             // If the process is alive, its startup probe must pass, even while it waits for other servers.
-            contradictions = if self.query_health(ALIVE).await.is_ok() { contradictions + 1 } else { 0 };
+            contradictions =
+                if self.query_health(ALIVE).await.is_ok() { contradictions + 1 } else { 0 };
             ensure!(
                 contradictions < CONTRADICTIONS_MAX,
                 "it is alive, but its startup probe fails: {why:#}"

@@ -17,7 +17,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use super::content::{Size, piece, value_of};
-use super::ledger::{Task, Ledger, Recorder, ClientRoute, FailureCause};
+use super::ledger::{ClientRoute, FailureCause, Ledger, Recorder, Task};
 
 /// Maximum attempts of a put with one request ID.
 const PUTS_MAX: usize = 4;
@@ -97,7 +97,13 @@ impl FilesApiClient {
     }
 
     /// Records the outcome of a write.
-    fn record_write<T>(&self, path: &str, value: u64, began: u64, result: Result<T, Status>) -> Option<T> {
+    fn record_write<T>(
+        &self,
+        path: &str,
+        value: u64,
+        began: u64,
+        result: Result<T, Status>,
+    ) -> Option<T> {
         let (ended, result) = self.record_result(began, result).unzip();
         self.recorder.note(&entry(path), began, ended, Act::Write(value));
         result
@@ -195,7 +201,9 @@ impl FilesApiClient {
             }
         }
         if versions.iter().any(|version| *version != 1) {
-            self.recorder.ledger.record_violation(format!("one put of {path} became versions {versions:?}"));
+            self.recorder
+                .ledger
+                .record_violation(format!("one put of {path} became versions {versions:?}"));
         }
         Some(())
     }

@@ -66,11 +66,7 @@ impl Damage {
         let (path, used) = files.swap_remove(usize::try_from(rng.below(files.len() as u64))?);
         let file = File::options().read(true).write(true).open(&path)?;
         // Favour the second half, which is more likely to hold live data.
-        let at = if rng.below(2) == 0 {
-            rng.below(used)
-        } else {
-            used / 2 + rng.below(used / 2)
-        };
+        let at = if rng.below(2) == 0 { rng.below(used) } else { used / 2 + rng.below(used / 2) };
         let length = match how {
             Corruption::Flip => (used - at).min(1 + rng.below(FLIPPED_MAX)),
             Corruption::Zero => (used - at).min(512 + rng.below(ZEROED_MAX)),
@@ -103,7 +99,9 @@ impl Damage {
             from = if current.iter().all(|byte| *byte == 0) { 0 } else { regrown };
         }
         let at = self.at + u64::try_from(from)?;
-        self.file.write_all_at(&self.original[from..], at).context("cannot restore the original bytes")
+        self.file
+            .write_all_at(&self.original[from..], at)
+            .context("cannot restore the original bytes")
     }
 }
 

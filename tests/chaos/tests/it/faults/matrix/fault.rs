@@ -11,7 +11,7 @@ use coffer_history::SeededRng;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
-use super::damage::{Damage, Corruption, Part};
+use super::damage::{Corruption, Damage, Part};
 use super::net::LinkState;
 use super::testbed::Testbed;
 
@@ -288,7 +288,9 @@ impl ActiveFault {
                     prlimit(Some(testbed.cluster.pid(&name)?), resource, before)?;
                 }
             }
-            Undo::Bytes(damage) => check_corruption_handling(testbed, injection.fault, &name, damage)?,
+            Undo::Bytes(damage) => {
+                check_corruption_handling(testbed, injection.fault, &name, damage)?
+            }
         }
         Ok(())
     }
@@ -296,7 +298,12 @@ impl ActiveFault {
 
 /// Checks that a process with a corrupt file either repairs it or exits with the right code. In the latter case,
 /// restores the file.
-fn check_corruption_handling(testbed: &Testbed, fault: Fault, name: &str, damage: Damage) -> Result<()> {
+fn check_corruption_handling(
+    testbed: &Testbed,
+    fault: Fault,
+    name: &str,
+    damage: Damage,
+) -> Result<()> {
     let part = fault.part().context("bytes were damaged")?;
     if matches!(fault, Fault::DamageRunning(..)) && testbed.cluster.is_child(name) {
         // It may already have exited because of the corruption.
@@ -328,7 +335,10 @@ fn check_corruption_handling(testbed: &Testbed, fault: Fault, name: &str, damage
 }
 
 /// Waits until a process exits, or serves (`None`).
-fn wait_for_exit_or_ready(testbed: &Testbed, name: &str) -> Result<Option<std::process::ExitStatus>> {
+fn wait_for_exit_or_ready(
+    testbed: &Testbed,
+    name: &str,
+) -> Result<Option<std::process::ExitStatus>> {
     wait_for("a process with damaged files to serve or end", || {
         if !testbed.cluster.is_child(name) {
             bail!("{name} has ended before");

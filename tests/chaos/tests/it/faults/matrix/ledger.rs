@@ -203,8 +203,7 @@ impl Ledger {
         // Shuffle all but the long tasks, which stay in front.
         let short = tasks.iter().position(|(_, route)| route.is_none()).unwrap_or(0);
         for at in (short + 1..tasks.len()).rev() {
-            let other =
-                short + usize::try_from(rng.below((at - short + 1) as u64)).unwrap_or(0);
+            let other = short + usize::try_from(rng.below((at - short + 1) as u64)).unwrap_or(0);
             tasks.swap(at, other);
         }
         locked(&self.tasks).left = tasks;
@@ -219,7 +218,9 @@ impl Ledger {
     /// Takes the next task for a client with this route.
     pub(crate) fn take(&self, own: ClientRoute) -> Option<Task> {
         let mut tasks = locked(&self.tasks);
-        let fits = |route: Option<ClientRoute>| route.map_or(own != ClientRoute::Files, |route| route == own);
+        let fits = |route: Option<ClientRoute>| {
+            route.map_or(own != ClientRoute::Files, |route| route == own)
+        };
         let at = tasks.left.iter().position(|(_, route)| fits(*route))?;
         let (task, _) = tasks.left.remove(at);
         tasks.begun.push(task);

@@ -93,12 +93,14 @@ impl Net {
     async fn wait_for_link(&self, caller: usize, called: usize) {
         let mut links = self.0.subscribe();
         let is_connected = |links: &Vec<LinkState>| {
-            links[caller] != LinkState::Cut && !matches!(links[called], LinkState::Cut | LinkState::CutInwards)
+            links[caller] != LinkState::Cut
+                && !matches!(links[called], LinkState::Cut | LinkState::CutInwards)
         };
         // Cannot fail, because `self` holds the sender.
         let links = links.wait_for(is_connected).await;
-        let is_slow =
-            links.is_ok_and(|links| links[caller] == LinkState::Slow || links[called] == LinkState::Slow);
+        let is_slow = links.is_ok_and(|links| {
+            links[caller] == LinkState::Slow || links[called] == LinkState::Slow
+        });
         if is_slow {
             tokio::time::sleep(SLOW_LINK_DELAY).await;
         }

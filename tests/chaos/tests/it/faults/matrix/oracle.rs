@@ -18,7 +18,7 @@ use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
 use coffer_service::grpc::status::{is_retryable, reason_of};
 use coffer_service::tls::{TlsFiles, client_config};
 
-use super::ledger::{FailedOp, Ledger, ClientRoute, FailureCause};
+use super::ledger::{ClientRoute, FailedOp, FailureCause, Ledger};
 use super::net::PROXY;
 use super::testbed::Testbed;
 use super::workload::{CLIENTS, Client};
@@ -56,7 +56,12 @@ pub(crate) fn check_invariants(testbed: &Testbed, ledger: &Arc<Ledger>, seed: u6
             .filter(|event| messages[0].contains(&format!("{:?}", event.entry)))
             .map(|event| format!("{event:?}"))
             .collect();
-        bail!("{} guarantees are violated:\n{}\n{}", messages.len(), messages.join("\n"), about.join("\n"));
+        bail!(
+            "{} guarantees are violated:\n{}\n{}",
+            messages.len(),
+            messages.join("\n"),
+            about.join("\n")
+        );
     }
     no_panics(testbed)?;
     check_replicas(testbed)

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use anyhow::{Context, Result, bail, ensure};
-use coffer_chaos::faults::{Machine, FaultControl, Settings};
+use coffer_chaos::faults::{FaultControl, Machine, Settings};
 use coffer_chaos::{Build, Cluster, password, wait_for};
 use coffer_client::{ChunkRoute, Session, SessionFile, StateDir};
 use coffer_proto::v1::GetStatusResponse;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coffer_client::{
-    ClientError, GetOptions, PutOptions, PutTreeOptions, Session, NoProgress, SyncOptions, WriteOptions,
+    ClientError, GetOptions, NoProgress, PutOptions, PutTreeOptions, Session, SyncOptions,
+    WriteOptions,
 };
 use coffer_crypto::random::write_id;
 use coffer_history::SeededRng;
@@ -17,7 +18,7 @@ use coffer_model::name::RemotePath;
 use tempfile::TempDir;
 
 use super::content::{Size, piece, spots, value_of_local, write_local};
-use super::ledger::{Task, Ledger, Recorder, ClientRoute, FailureCause};
+use super::ledger::{ClientRoute, FailureCause, Ledger, Recorder, Task};
 
 pub(crate) const CLIENTS: usize = 5;
 /// The number of names on which all clients contend.
@@ -150,7 +151,10 @@ impl Client {
     async fn put(&self, entry: &str, value: u64) -> Result<(), ClientError> {
         let options = PutOptions { mtime_ns: Some(value.cast_signed()), ..PutOptions::standard() };
         let source = Box::new(Cursor::new(piece(value)));
-        self.session.put(source, Path::new("-"), &path(entry), &options, &NoProgress).await.map(drop)
+        self.session
+            .put(source, Path::new("-"), &path(entry), &options, &NoProgress)
+            .await
+            .map(drop)
     }
 
     async fn write_sized(&self, entry: &str, size: Size) -> Option<u64> {
@@ -209,7 +213,9 @@ impl Client {
             self.record_write(&entry, value, began, put.map(drop))?;
         }
         if versions != [1, 1] {
-            self.recorder.ledger.record_violation(format!("one write of {entry} became versions {versions:?}"));
+            self.recorder
+                .ledger
+                .record_violation(format!("one write of {entry} became versions {versions:?}"));
         }
         self.recorder.ledger.keep(&entry, value);
         Some(())
@@ -294,7 +300,11 @@ impl Client {
         let (Ok(bytes), Ok(value)) = (std::fs::read(file), value_of_local(file)) else {
             return Act::Read(None);
         };
-        if bytes == self.recorder.ledger.content(value) { Act::Read(Some(value)) } else { Act::WrongBytes }
+        if bytes == self.recorder.ledger.content(value) {
+            Act::Read(Some(value))
+        } else {
+            Act::WrongBytes
+        }
     }
 
     async fn copy(&self) -> Option<()> {
@@ -422,7 +432,9 @@ impl Client {
             Ok(versions) => {
                 let numbers: Vec<u64> = versions.iter().map(|it| it.version).collect();
                 if !numbers.iter().copied().eq((1..=numbers.len() as u64).rev()) {
-                    self.recorder.ledger.record_violation(format!("{entry} has the versions {numbers:?}"));
+                    self.recorder
+                        .ledger
+                        .record_violation(format!("{entry} has the versions {numbers:?}"));
                 }
                 // The list also includes removed versions.
                 let current = versions.first().filter(|it| it.gone.is_none());
@@ -441,7 +453,8 @@ impl Client {
         let listed = self.session.list(&folder(), false).await;
         let (ended, listed) = self.record_result(began, listed)?;
         let live = listed.iter().filter(|it| !it.deleted);
-        let values = live.map(|it| (it.name.to_string(), it.stat.mtime_ns.cast_unsigned())).collect();
+        let values =
+            live.map(|it| (it.name.to_string(), it.stat.mtime_ns.cast_unsigned())).collect();
         self.record_listing(&values, kept, began, ended);
         Some(())
     }
@@ -464,7 +477,13 @@ impl Client {
     }
 
     /// Records a listing as a read of every shared name and of every file that was final before it began.
-    fn record_listing(&self, values: &BTreeMap<String, u64>, kept: Vec<String>, began: u64, ended: u64) {
+    fn record_listing(
+        &self,
+        values: &BTreeMap<String, u64>,
+        kept: Vec<String>,
+        began: u64,
+        ended: u64,
+    ) {
         let kept = kept.into_iter().filter(|entry| !entry.contains(['/', ':']));
         for entry in (0..SHARED).map(shared).chain(kept) {
             self.recorder.note(&entry, began, Some(ended), Act::Read(values.get(&entry).copied()));
