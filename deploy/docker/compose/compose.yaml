@@ -1,7 +1,7 @@
 # Simulates a three-machine cluster on one host. It keeps working if you stop any one "machine".
 #   make image && docker load -i target/image/coffer.tar
 #   docker-compose -p coffer -f deploy/docker/compose/compose.yaml up -d
-# See "With compose" in docs/operations.md. The gateways listen on localhost, ports 7420, 7430 and 7440. For remote access,
+# See docs/compose.md. The gateways listen on localhost, ports 7420, 7430 and 7440. For remote access,
 # set COFFER_BIND to the listen address and COFFER_NAMES to the host's DNS names.
 #
 # The `secrets` volume holds all secrets. No server mounts it; each gets copies of only the secrets it needs.

@@ -29,7 +29,7 @@ fn every_documented_guarantee_has_test() {
 
 #[test]
 fn every_reason_code_is_used_and_counted_ones_are_documented() {
-    let (table, page) = (read("crates/service/src/grpc/reason.rs"), read("docs/operations.md"));
+    let (table, page) = (read("crates/service/src/grpc/reason.rs"), read("docs/monitoring.md"));
     let sources = production(&["crates", "storage-node", "metadata-raft", "gateway"]);
     let (counted, other) = table.rsplit_once("counted {").unwrap().1.split_once("other {").unwrap();
     for (lines, is_counted) in [(counted, true), (other, false)] {
@@ -37,7 +37,7 @@ fn every_reason_code_is_used_and_counted_ones_are_documented() {
             let (path, name) = (format!("Reason::{variant}"), name.trim_matches(['"', ',']));
             assert!(sources.iter().any(|(_, code)| code.contains(&path)), "{path} is unused");
             let is_documented = page.contains(&format!("`{name}`"));
-            assert!(is_documented || !is_counted, "docs/operations.md does not name {name}");
+            assert!(is_documented || !is_counted, "docs/monitoring.md does not name {name}");
         }
     }
 }

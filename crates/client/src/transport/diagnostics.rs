@@ -65,7 +65,7 @@ pub(super) fn with_address(address: &str, failure: Status) -> Status {
 pub fn tls_advice(why: &ProbeError) -> &'static str {
     match why {
         ProbeError::Ended => {
-            "renew the certificates (see docs/status.md); if other users can connect, check this machine's clock"
+            "renew the certificates (see docs/monitoring.md); if other users can connect, check this machine's clock"
         }
         ProbeError::NotYetGood => "check the clocks of this machine and the server",
         ProbeError::OtherName => {

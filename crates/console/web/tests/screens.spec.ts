@@ -33,7 +33,7 @@ async function populate(app: App) {
   })) {
     cli.write(`work/${name}`, randomBytes(size));
   }
-  cli.write("work/Dashboard.png", readFileSync("../../../docs/images/overview.png"));
+  cli.write("work/Dashboard.png", readFileSync("../../../docs/images/console-security.png"));
   cli.write("work/Meeting notes.md", "# Weekly meeting\n\n- Launch on the first Monday in March\n");
   await cli.run("put", "-r", "work", "/alice/Projects");
   await cli.run("share", "/alice/Projects/Website", "carol", "--role", "writer");

@@ -19,10 +19,10 @@
     "instead" "Change administrators with `coffer admin add` and `coffer admin remove`. The Secret must hold the key of a current administrator")
   "authority.existingSecret" (dict
     "value" $authority.existingSecret
-    "instead" "Certificates from a new CA are not trusted until you rotate the CA: see docs/operations.md, \"Another certificate authority\"")
+    "instead" "Certificates from a new CA are not trusted until you rotate the CA: see docs/kubernetes.md, \"Rotate the certificate authority\"")
   "authority.certManager.enabled" (dict
     "value" (toString $authority.certManager.enabled)
-    "instead" "Certificates from a new CA are not trusted until you rotate the CA: see docs/operations.md, \"Another certificate authority\"")
+    "instead" "Certificates from a new CA are not trusted until you rotate the CA: see docs/kubernetes.md, \"Rotate the certificate authority\"")
   "ports.raft" (dict
     "value" (toString (int .Values.ports.raft))
     "instead" "The port is part of each member's address and cannot be changed: restore the previous value")

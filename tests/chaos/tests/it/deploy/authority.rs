@@ -302,7 +302,7 @@ fn cluster_bootstraps_and_survives_lost_volumes() {
     assert_eq!(release.cluster(), cluster_record, "the cluster must not be bootstrapped again");
 }
 
-/// Certificates are renewed and the CA is rotated (docs/operations.md) without restarts. Certificates last 40 s, less
+/// Certificates are renewed and the CA is rotated (docs/kubernetes.md) without restarts. Certificates last 40 s, less
 /// than the test, and a client with the original pin works throughout.
 #[test]
 fn ca_rotates_without_downtime() {

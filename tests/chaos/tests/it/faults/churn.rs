@@ -43,7 +43,7 @@ const LOG_ENTRIES_MAX: u64 = 500;
 const INDEX_BYTES_MAX: u64 = 64 * MIB;
 /// Tolerance between two measurements of a member's disk, for Raft entries and uncompacted rows.
 const NOISE_BYTES: u64 = 8 * MIB;
-/// Permanent growth of the operation log per entry and per op; see "What grows" in docs/operations.md.
+/// Permanent growth of the operation log per entry and per op; see "What grows" in docs/scale.md.
 const ENTRY_BYTES: u64 = 200;
 const OP_BYTES: u64 = 330;
 /// Tolerance for memory growth, because caches and buffers are not yet full at the first measurement.
