@@ -76,7 +76,7 @@ pub struct Records {
 }
 
 impl Records {
-    /// Makes and signs the records of a new cluster that has one administrator.
+    /// Creates and signs the records of a new cluster with one administrator.
     pub fn first(first: First, administrator: &impl Signer) -> Result<Self, BootstrapError> {
         let First { authority, members, nodes, replacement, open_registration } = first;
         let mut nonce = [0; 16];
@@ -135,7 +135,7 @@ pub(crate) struct Bootstrap {
     dir: PathBuf,
     plan: Plan,
     records: Option<Records>,
-    /// The latest statement from each address, with its arrival time.
+    /// The latest enrolment request from each address, with its arrival time.
     present: BTreeMap<String, (Statement, Instant)>,
     keys: BTreeMap<(Applicant, [u8; 16]), PublicKey>,
 }
@@ -159,8 +159,8 @@ impl Bootstrap {
         self.records.as_ref()
     }
 
-    /// Bootstrap-only settings that differ from the first descriptor and are therefore ignored, each with the command
-    /// that changes it in a running cluster.
+    /// The bootstrap-only settings that are ignored because they differ from the first descriptor. Each is paired with
+    /// the command that changes it in a running cluster.
     pub(crate) fn ignored_settings(&self) -> Vec<(&'static str, &'static str)> {
         let Some(first) = self.records.as_ref().map(|records| &records.first) else {
             return Vec::new();
@@ -177,8 +177,8 @@ impl Bootstrap {
         keys
     }
 
-    /// Whether the statement's key is consistent with every known key for its server ID. Gateway IDs carry no authority
-    /// and are not tracked.
+    /// Whether the request's key matches every key recorded for its server ID. Gateway IDs grant no permissions and are
+    /// not tracked.
     pub(crate) fn key_matches_id(&self, statement: &Statement) -> bool {
         let listed = self.records.as_ref().and_then(|records| match statement.applicant {
             Applicant::Member => records.first.member_key(MemberId::of_volume(&statement.id)),

@@ -62,9 +62,8 @@ pub struct Config {
 /// How storage nodes are added after bootstrap.
 #[derive(Clone, Debug)]
 pub struct Admit {
-    /// Where the signed records are submitted.
+    /// The gateway to which the signed descriptor and layout are submitted.
     pub gateway: String,
-    /// The weight of a new node.
     pub weight: u32,
 }
 
@@ -100,7 +99,6 @@ pub fn read_enrol_config(file: &Path) -> Result<EnrolConfig, ConfigError> {
 }
 
 impl Config {
-    /// The authority's own certificate.
     pub(crate) fn own_tls_files(&self) -> TlsFiles {
         let dir = self.data_dir.join(TLS_DIR);
         TlsFiles {

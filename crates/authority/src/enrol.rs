@@ -73,7 +73,6 @@ pub enum EnrolError {
     },
 }
 
-/// The result of a successful enrolment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Enrolled {
     /// Whether the first descriptor lists this server as a member. Such a member initialises the Raft group if none
@@ -155,8 +154,8 @@ impl Enroller {
         })
     }
 
-    /// Whether an earlier start left a valid certificate and the bootstrap records, so that the authority is not
-    /// needed.
+    /// Whether a valid certificate and the bootstrap records are already on disk, so the server can start without the
+    /// authority.
     fn is_enrolled(&self) -> bool {
         let is_valid = self.remaining_validity() > REMAINING_VALIDITY_MIN;
         let certificates = read_certificates(&self.files.certificate).unwrap_or_default();

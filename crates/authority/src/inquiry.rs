@@ -46,7 +46,6 @@ pub struct Inquiry {
     channels: ChannelPool,
     /// The cluster ID stored on the authority's volume.
     pub cluster: ClusterId,
-    /// The latest descriptor.
     pub descriptor: Descriptor,
     /// Storage nodes listed in any descriptor, past or current.
     listed: Vec<StorageNode>,
@@ -75,7 +74,7 @@ impl Inquiry {
         Ok(inquiry)
     }
 
-    /// None if the member does not answer, or sends an invalid descriptor.
+    /// Fetches newer descriptors from one member. Returns `None` if it is unreachable or sends an invalid descriptor.
     async fn follow(&mut self, address: &str) -> Option<()> {
         let mut member = ClusterServiceClient::new(self.channel(address).ok()?);
         loop {
@@ -92,7 +91,7 @@ impl Inquiry {
         }
     }
 
-    /// The node that waits at `address`, as the next descriptor would list it.
+    /// Queries the storage node that is waiting to join at `address`, and returns its entry for the next descriptor.
     pub async fn describe(&self, address: &str, weight: u32) -> Result<StorageNode, InquiryError> {
         let mut client = NewcomerServiceClient::new(self.channel(address)?);
         let node = match catch_decode_panic(client.describe(DescribeRequest {})).await {

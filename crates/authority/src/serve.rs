@@ -96,7 +96,6 @@ pub enum Error {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// Runs the authority until `shutdown`.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     let identity =
         ProcessIdentity::load_or_create(&config.data_dir, ROLE, None).map_err(Error::Volume)?;
