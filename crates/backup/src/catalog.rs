@@ -22,7 +22,7 @@ use crate::error::{BackupError, storage};
 pub(crate) const SETS: &str = "metadata";
 pub(crate) const PACKS: &str = "chunks";
 
-/// A file that covers the positions above `after`, up to `until`.
+/// A backup file that covers the Raft indices or feed positions in `(after, until]`.
 #[derive(Clone, Debug)]
 pub(crate) struct Span {
     pub(crate) after: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Span {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Set {
-    /// `None` if a removal was interrupted or the file is lost.
+    /// The snapshot file; `None` if a removal was interrupted or the file is lost.
     pub(crate) state: Option<Span>,
     pub(crate) changes: Vec<Span>,
 }
@@ -94,7 +94,7 @@ impl Set {
             .collect()
     }
 
-    /// Whether there are changes beyond those of [`Self::files`].
+    /// Whether a change file is missing, which makes later ones unusable.
     pub(crate) fn has_gap(&self) -> bool {
         let end = self.files().last().map(|span| span.until);
         self.changes.iter().any(|span| Some(span.until) > end)
@@ -147,12 +147,12 @@ impl Catalog {
         sets.chain(self.series.values().flatten())
     }
 
-    /// The feed position up to which the backup has the chunks of a set's history.
+    /// The feed position up to which the backup has the chunks for this set.
     pub(crate) fn coverage_of(&self, set: u64) -> u64 {
         self.series.range(..=set).next_back().map_or(0, |(_, packs)| coverage(packs))
     }
 
-    /// The newest set that began before `since_ms`, which makes all earlier ones unnecessary.
+    /// The newest set that began no later than `since_ms`. All earlier sets can be removed.
     pub(crate) fn oldest_needed(&self, since_ms: u64) -> Option<(u64, &Span)> {
         self.sets.range(..=since_ms).rev().find_map(|(id, set)| Some((*id, set.state.as_ref()?)))
     }

@@ -52,7 +52,6 @@ pub struct Access {
     pub secret: Arc<BackupSecret>,
 }
 
-/// A client of the cluster that is backed up or restored.
 pub struct Cluster {
     pub(crate) access: Access,
     descriptor: Mutex<Descriptor>,
@@ -98,7 +97,7 @@ impl Metadata {
 }
 
 impl Cluster {
-    /// Connects lazily.
+    /// Creates a client that connects lazily.
     pub fn new(access: Access) -> Self {
         let pool = |timeout| {
             let options =
@@ -217,7 +216,8 @@ impl Cluster {
         Ok(metadata)
     }
 
-    /// The first chunks in a range of the feed, if the log contains `point`.
+    /// Lists the first page of chunks at feed positions `(after, until]`. Fails if the member's log does not contain
+    /// `point`.
     pub(crate) async fn chunks(
         &self,
         point: Option<BackupPoint>,

@@ -14,9 +14,9 @@ use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _,
 
 use crate::error::{BackupError, storage};
 
-/// One request moves at most 16 MiB.
+/// Timeout of one S3 request, which transfers at most 16 MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Few, because the backup job also retries a failed round.
+/// Retries per S3 request. Low, because the backup job also retries a failed round.
 const RETRIES: usize = 3;
 /// A temporary file that has not changed for this long was left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
@@ -34,7 +34,6 @@ const CREDENTIALS: [&str; 5] = [
 #[derive(Clone, Debug)]
 pub struct Destination {
     pub(crate) store: Arc<dyn ObjectStore>,
-    /// Display name for messages.
     pub(crate) name: String,
     dir: Option<PathBuf>,
 }
@@ -92,7 +91,7 @@ impl Destination {
                     name.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
                 let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
                 if is_temporary && age() > Some(ABANDONED_AFTER) {
-                    // The next run tries again.
+                    // On failure, the next run tries again.
                     let _ = fs::remove_file(&file);
                 }
             }

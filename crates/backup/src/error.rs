@@ -17,7 +17,6 @@ pub enum BackupError {
     },
     #[error("cannot {action} the backup: {why}")]
     Storage {
-        /// The operation that failed.
         action: &'static str,
         /// The object store's error message.
         why: String,
@@ -55,7 +54,6 @@ impl From<tonic::Status> for BackupError {
     }
 }
 
-/// Maps an object store error to [`BackupError::Storage`].
 pub(crate) fn storage<E: std::fmt::Display>(action: &'static str) -> impl Fn(E) -> BackupError {
     move |error| BackupError::Storage { action, why: error.to_string() }
 }

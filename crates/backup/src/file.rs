@@ -28,12 +28,12 @@ use crate::error::{BackupError, storage};
 const MAGIC: &[u8; 8] = b"COFFERBK";
 const VERSION: u16 = 1;
 const END: u32 = 1 << 31;
-/// A record fits into one gRPC message.
+/// Maximum size of a part. Large enough for any record, which fits into one gRPC message.
 const PART_BYTES_MAX: u32 = 8 << 20;
-/// S3 allows 10,000 parts per object, which limits a snapshot to 156 GiB.
+/// Multipart upload size. S3 allows 10,000 parts per object, which limits a snapshot to 156 GiB.
 const UPLOAD_BYTES: usize = 16 << 20;
 const READ_BYTES: usize = 8 << 20;
-/// Enough for most headers.
+/// Read buffer size when only the header is needed. Enough for most headers.
 const HEADER_READ_BYTES: usize = 4096;
 
 /// The kind of a backup file.
@@ -120,7 +120,7 @@ impl WriteContext {
                 .await
         };
         if let Err(error) = written.await {
-            // The first error is the one to report.
+            // Ignore a failed abort, and report the original error.
             let _ = writer.out.abort().await;
             return Err(error);
         }
@@ -196,7 +196,6 @@ impl Reader {
         Self::with_capacity(from, file, secret, READ_BYTES).await
     }
 
-    /// Reads only the header.
     pub(crate) async fn header(
         from: &Destination,
         file: &ObjectMeta,

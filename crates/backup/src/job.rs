@@ -23,7 +23,7 @@ use crate::sets::{Sets, Tip, expire};
 
 /// The role in a backup process's metrics.
 pub const ROLE: &str = "backup";
-/// A change is stored within this time plus the duration of one round.
+/// Interval between backup rounds. A change is stored within this time plus the duration of one round.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// How often expired files are removed and missing chunks are retried.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -38,7 +38,6 @@ pub struct Options {
     pub chunks: bool,
 }
 
-/// Statistics of one backup run.
 #[derive(Clone, Copy, Debug)]
 pub struct BackupStats {
     /// The cluster state that the backup restores to.
@@ -54,18 +53,16 @@ pub struct BackupStats {
     pub missing_chunks: u64,
 }
 
-/// A backup of one cluster to one destination.
 pub struct Job {
     cluster: Cluster,
     author: WriteContext,
     options: Options,
 }
 
-/// The latest stored tip, and the time (ms) at which it was the cluster's current state.
+/// Receives the end of the newest stored set, and the time (ms) at which it was the cluster's current state.
 type TipReceiver = watch::Receiver<Option<(Tip, u64)>>;
 
 impl Job {
-    /// Performs no I/O.
     pub fn new(cluster: Cluster, destination: Destination, options: Options) -> Self {
         let (id, secret) = (cluster.access.cluster, Arc::clone(&cluster.access.secret));
         let author = WriteContext {

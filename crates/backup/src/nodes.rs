@@ -17,7 +17,7 @@ use tonic::Status;
 
 use crate::cluster::{Cluster, invalid_answer};
 
-/// Chunks that are fetched at once: at most 33 MiB, whatever lengths their writers have stated.
+/// Chunks fetched per batch. Bounds memory at 33 MiB, even if the listed chunk lengths are wrong.
 pub(crate) const BATCH: usize = 32;
 
 /// Clients for the storage nodes named in a `ListChunksResponse`.

@@ -12,23 +12,23 @@ use crate::file::{Content, Reader, WriteContext};
 use crate::nodes::{BATCH, Nodes, id_of};
 use crate::sets::Tip;
 
-/// A pack is closed at this size. It is collected in memory.
+/// Size at which a pack is closed. Packs are built in memory.
 const PACK_BYTES: u64 = 32 << 20;
 /// Minimum number of consecutive small packs to merge. `--follow` writes small packs.
 const MERGED_MIN: usize = 32;
-/// A smaller pack is not worth rewriting for its purged chunks.
+/// Minimum size of a pack that is rewritten to drop its purged chunks.
 const SPARSE_BYTES_MIN: u64 = 1 << 20;
 
 pub(crate) struct Packs<'a> {
     cluster: &'a Cluster,
     author: &'a WriteContext,
-    /// The series and the feed position that it reaches; `None` until checked against the cluster's log.
+    /// The current series ID and the feed position that it reaches; `None` until checked against the cluster's log.
     end: Option<(u64, u64)>,
     /// The set that was current when `end` was checked.
     checked_in: u64,
-    /// The chunks and bytes that were written.
+    /// Totals written: (chunks, bytes).
     pub(crate) copied: (u64, u64),
-    /// The chunks in the series that no node had.
+    /// Number of chunks in the series that no storage node had.
     pub(crate) missing: u64,
 }
 
@@ -44,7 +44,7 @@ impl<'a> Packs<'a> {
         Self { cluster, author, end: None, checked_in: 0, copied: (0, 0), missing: 0 }
     }
 
-    /// Stores the chunks of the metadata up to `tip`.
+    /// Copies the chunks that the metadata up to `tip` refers to.
     pub(crate) async fn catch_up(&mut self, tip: &Tip) -> Result<(), BackupError> {
         // A diverged history always starts a new set, so one check per set suffices.
         let (series, mut after) = match self.end.filter(|_| self.checked_in == tip.set) {
@@ -144,7 +144,7 @@ impl<'a> Packs<'a> {
     pub(crate) async fn maintain(&mut self, tip: &Tip, repack: bool) -> Result<(), BackupError> {
         let catalog = Catalog::list(&self.author.destination).await?;
         let Some((series, _)) = self.end else { return Ok(()) };
-        // Packs of an earlier history may be the only copies until this series has packs of its own.
+        // Keep the packs from before a cluster restore: they may be the only copies until this series has its own.
         let Some(packs) = catalog.series.get(&series) else { return Ok(()) };
         for pack in catalog.expired_packs(tip.point.feed) {
             self.author.destination.remove(&pack.file.location).await?;

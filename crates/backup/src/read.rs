@@ -27,7 +27,6 @@ pub enum Until {
     Chunks,
 }
 
-/// A backup that is open for reading.
 pub struct Backup {
     destination: Destination,
     pub(crate) catalog: Catalog,
@@ -40,7 +39,7 @@ pub enum Record {
     State(Plaintext),
     /// Raft entries.
     Changes(Plaintext),
-    /// A file has ended and is intact. Its records lead to this point.
+    /// The end of a file that passed verification, with the state that its records produce.
     Verified(BackupPoint),
 }
 
@@ -54,7 +53,7 @@ pub struct Records<'a> {
     until: Until,
     reader: Option<Reader>,
     files: VecDeque<&'a ObjectMeta>,
-    /// The set's ID, if it has a gap after `files`.
+    /// The set's ID, if a change file is missing after the last of `files`.
     gap: Option<u64>,
     last: Option<BackupPoint>,
 }
@@ -77,9 +76,8 @@ pub struct Contents {
     pub cluster: Option<ClusterId>,
     /// The usable sets, oldest first.
     pub sets: Vec<SetSummary>,
-    /// Number of files read.
     pub files: u64,
-    /// Total size of the files read.
+    /// Total size of the files verified.
     pub bytes: u64,
     /// Whether there are any packs.
     pub has_chunks: bool,
@@ -213,7 +211,7 @@ impl Backup {
         Ok(contents)
     }
 
-    /// Returns the file's point, or `None` after adding its problem to `contents`.
+    /// Verifies one file. Returns its backup point, or `None` after adding the problem to `contents`.
     async fn verify_file(
         &self,
         file: &ObjectMeta,

@@ -21,7 +21,7 @@ const FILE_WEIGHT_BYTES: u64 = 64 << 10;
 pub(crate) struct Tip {
     pub(crate) set: u64,
     pub(crate) point: BackupPoint,
-    /// Weighted bytes of changes that the set can still take.
+    /// Bytes of changes, including `FILE_WEIGHT_BYTES` per file, that can be added before a new set begins.
     budget: u64,
 }
 
@@ -52,7 +52,7 @@ impl<'a> Sets<'a> {
                 Err(error @ BackupError::Damaged { .. }) => return Ok(sets.abandon(&error)),
                 header => header?,
             };
-        // A crash, or a store that loses its last writes, affects the last file.
+        // Verify the last file in full: it is the one that a crash or lost write would damage.
         let end = match files.len() {
             1 => Ok(header.point),
             _ => sets.verify(&last.file).await,
@@ -63,7 +63,7 @@ impl<'a> Sets<'a> {
             }
             point => point?,
         };
-        // Every file of a set must open with the same keys.
+        // Continue the set only if it has no gap and its recipients are unchanged.
         if !set.has_gap() && header.has_recipients(&author.recipients) {
             let weight: u64 =
                 files[1..].iter().map(|span| span.file.size + FILE_WEIGHT_BYTES).sum();

@@ -75,7 +75,7 @@ impl Fixture {
             .unwrap()
     }
 
-    /// The indexes that a restore passes through.
+    /// Restores, and returns the Raft index at the end of each file read.
     async fn restore(&self, until: Until) -> Result<Vec<u64>, BackupError> {
         let backup = self.open().await;
         let (mut records, mut reached) = (backup.records(until, &self.key).await?, Vec::new());
@@ -138,7 +138,7 @@ async fn restore_stops_at_target_or_gap() {
     let fixture = Fixture::new();
     fixture.write(state_name(10_000, 10), Content::State, 10).await;
     let mut files = Vec::new();
-    // The second and third overlap, as when two processes write.
+    // The second and third files overlap, as when two backup processes run at once.
     for (after, last) in [(10, 20), (20, 25), (20, 30), (30, 40), (40, 50)] {
         files.push(fixture.write(changes_name(10_000, after, last), Content::Changes, last).await);
     }
@@ -199,14 +199,14 @@ async fn pack_expires_only_after_complete_replacement() {
     let fixture = Fixture::new();
     fixture.write(state_name(100, 1), Content::State, 1).await;
     let packs = [
-        (10, (0, 9), 10, 0), // from an earlier history
+        (10, (0, 9), 10, 0), // (series, range, write time, missing); predates a cluster restore
         (50, (0, 4), 50, 0),
         (50, (4, 8), 51, 0),
-        (50, (0, 8), 90, 0), // replaces the previous two, before the set began
+        (50, (0, 8), 90, 0), // replaces the previous two; written before the set began
         (50, (8, 12), 52, 0),
-        (50, (8, 12), 110, 0), // lacks what was purged since the set began
+        (50, (8, 12), 110, 0), // written after the set began, so may lack purged chunks
         (50, (12, 16), 53, 2),
-        (50, (12, 16), 91, 1), // incomplete
+        (50, (12, 16), 91, 1), // not a replacement: a chunk is missing
     ];
     for (series, range, written, missing) in packs {
         fixture.write(pack_name(series, range, written, missing), Content::Chunks, 16).await;

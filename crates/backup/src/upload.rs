@@ -18,9 +18,7 @@ use crate::read::Backup;
 /// Statistics of a chunk restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Uploaded {
-    /// Number of chunks stored.
     pub chunks: u64,
-    /// Total size of the chunks stored.
     pub bytes: u64,
     /// Number of chunks that neither the backup nor a storage node has.
     pub lost: u64,
@@ -55,7 +53,7 @@ pub async fn restore_chunks(
             let mut nodes = Nodes::of(cluster, &cluster.chunks(None, 0, 0).await?)?;
             match upload(backup, key, pack, &mut wanted, &mut nodes, &mut uploaded).await {
                 Err(error @ BackupError::WrongKey { .. }) => wrong_key = Some(error),
-                // Another pack may have its chunks.
+                // Skip the unreadable pack: another one may have the same chunks.
                 Err(
                     error @ (BackupError::Damaged { .. }
                     | BackupError::Foreign(_)
