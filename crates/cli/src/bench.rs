@@ -252,7 +252,6 @@ async fn measure_on(
     Ok(())
 }
 
-/// The benchmark's user account.
 struct User {
     folder: PathBuf,
     endpoint: Endpoint,

@@ -364,7 +364,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Maps the spellings of one operation to a single variant.
+    /// Converts command aliases to their canonical variant.
     fn resolved(self) -> Self {
         match self {
             Self::Cluster(command) => command.into(),

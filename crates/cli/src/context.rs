@@ -17,13 +17,12 @@ use self::login::StayLoggedIn;
 use crate::ui::args::Global;
 use crate::ui::output::{self, bytes_text, until_purged_text};
 
-/// The context in which a command runs.
 pub(crate) struct Console {
     pub(crate) global: Global,
 }
 
-/// Reports items that failed verification. A polling command reuses one, so that a persistent failure is printed only
-/// once.
+/// Prints the items that were skipped because they failed verification. Remembers them, so that a polling command
+/// prints each failure once.
 #[derive(Default)]
 pub(crate) struct SkipReport(BTreeSet<String>);
 
@@ -85,7 +84,7 @@ impl Console {
         if let Some(warning) = session.ransomware_warning().await {
             output::warn_of_ransomware(&warning);
         }
-        // After an outage or a failed verification, the checks stay pending for the next command.
+        // After an outage or a failed verification, leave the pending cross-checks to the next command.
         let error = result.as_ref().err().and_then(anyhow::Error::downcast_ref::<ClientError>);
         let is_checked = !error.is_some_and(|it| it.is_temporary() || it.is_verification_failure());
         let contradiction = if is_checked {
@@ -147,7 +146,6 @@ impl Console {
             .await?)
     }
 
-    /// Prints a command's output as JSON or text.
     pub(crate) fn show(&self, value: &Value, text: &str) {
         if self.global.json { output::json(value) } else { output::line(text) }
     }

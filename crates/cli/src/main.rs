@@ -23,11 +23,10 @@ use crate::command::help::command_line;
 use crate::context::BLOCKING_THREADS_MAX;
 use crate::ui::{exit, output};
 
-// glibc's allocator repeatedly unmaps and remaps large buffers.
+// Used instead of glibc's allocator, which repeatedly unmaps and remaps large buffers.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// Exit code for an invalid command line.
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {

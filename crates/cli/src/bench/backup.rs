@@ -43,7 +43,7 @@ pub(crate) struct BackupArgs {
     files: u32,
 }
 
-/// One run of a command in a process of its own.
+/// Resource use of one `coffer backup` child process.
 #[derive(Serialize)]
 struct Run {
     name: &'static str,
@@ -56,7 +56,7 @@ struct Run {
 pub(super) struct Measured {
     /// The median CPU time of a create without a backup, over all processes.
     create_ms: f64,
-    /// The first quartile, median and third quartile of what `--follow` adds.
+    /// The first quartile, median and third quartile of the CPU overhead of `--follow`.
     added_percent: [f64; 3],
     files: u32,
     member_disk_bytes: u64,
@@ -138,7 +138,7 @@ impl Bench<'_> {
         let (mut plain, mut added) = (Vec::new(), Vec::new());
         for round in 0..self.args.rounds {
             let mut costs = [0.0; 2];
-            // The order alternates, because the second turn inherits background work from the first.
+            // Alternate the order, because the second measurement inherits background work from the first.
             for follows in [round % 2 == 0, round % 2 != 0] {
                 job.run_once().await?;
                 let (before, metrics) = (seconds()?, Metrics::new(ROLE, [], [])?);

@@ -57,7 +57,6 @@ const SEQUENTIAL_CALLS: usize = 500;
 const CALLS: usize = 16_000;
 const CALL_CONCURRENCY: usize = 64;
 
-/// Replicas of each chunk.
 const REPLICAS: f64 = 3.0;
 /// Sequential RPCs per write: client to gateway, gateway to leader, leader to follower. A read takes as many, because
 /// the leader confirms its leadership.

@@ -41,7 +41,7 @@ pub(crate) struct FailoverArgs {
     clients: u32,
 }
 
-/// A leader event, in the order in which they are tested.
+/// What happens to the leader. The events are tested in this order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Event {
     Killed,

@@ -59,7 +59,7 @@ pub(super) async fn measure(
         anyhow::Ok(name)
     };
     let add = |user| GroupChange::Add { user, is_admin: false };
-    // Separate members, so that the long history cannot slow down the baseline.
+    // Each group has its own member, so that the long history cannot slow down the baseline.
     let (new, old): (UserName, UserName) = ("new".parse()?, "old".parse()?);
     for group in [&new, &old] {
         admin.create_group(group, None).await?;
@@ -84,7 +84,7 @@ pub(super) async fn measure(
     }
     let changes_s = started.elapsed().as_secs_f64();
 
-    // Alternating, so that background load affects both groups alike.
+    // Alternate between the groups, so that background load affects both equally.
     let (mut in_new, mut in_old) = (Vec::new(), Vec::new());
     for _ in 0..MACHINES {
         in_new.push(read_on_new_machine(&user, cluster, &new).await?);

@@ -18,7 +18,6 @@ use crate::provision::bootstrap::Role;
 use crate::server::dev::TempCluster;
 use crate::ui::output;
 
-/// Number of concurrent writers.
 const CONCURRENCY: u64 = 64;
 /// How many times each directory is listed.
 const LISTINGS: usize = 9;
@@ -44,7 +43,6 @@ pub(super) struct Measured {
     /// Disk bytes per save on one member, including its log.
     bytes_per_save: u64,
     restore_time: Duration,
-    /// Audit log totals for the run.
     audited: AuditTotals,
 }
 

@@ -111,7 +111,6 @@ fn name_of(number: u64) -> String {
     format!("entry-{number}")
 }
 
-/// Creates the entries concurrently through the API.
 async fn fill(session: &Session, directory: &RemotePath, entries: u64) -> Result<()> {
     let mut writers = JoinSet::new();
     for first in 0..CREATE_CONCURRENCY.min(entries) {

@@ -26,9 +26,8 @@ use crate::provision::bootstrap::Role;
 use crate::server::dev::TempCluster;
 use crate::ui::{output, sizes};
 
-/// Progress poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The fill is measured in this many equal parts.
+/// The files are created in this many equal batches, each measured separately.
 const PARTS: u64 = 10;
 /// Timeout for a restarted member to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -61,7 +60,7 @@ pub(super) struct Measured {
     args: ManyArgs,
     empty: BTreeMap<String, Process>,
     parts: Vec<Part>,
-    /// Audit log totals for the fill. No call should have been denied.
+    /// Audit log totals while the files were created. No call should have been denied.
     audited: AuditTotals,
     restarts: Vec<Restart>,
     install: Option<Install>,
@@ -74,7 +73,7 @@ struct Process {
     disk_bytes: u64,
 }
 
-/// Measurements for one part of the fill.
+/// Measurements for one batch of file creations.
 struct Part {
     /// Total files at the end of this part.
     files: u64,
@@ -85,7 +84,6 @@ struct Part {
     processes: BTreeMap<String, Process>,
 }
 
-/// Timings of a member restart.
 struct Restart {
     member: String,
     signal: &'static str,
@@ -97,7 +95,7 @@ struct Restart {
 struct Install {
     member: String,
     sender: String,
-    /// Time from its start until it was admitted.
+    /// Time from the member's start until it was admitted to the cluster.
     joined_after: Duration,
     /// Time from admission until it became a voter.
     installed_after: Duration,
@@ -163,7 +161,6 @@ impl Work {
         format!("{}/{:06}", self.root, number / self.args.per_directory)
     }
 
-    /// Creates the directories for `files` files.
     async fn prepare(&self, files: u64) -> Result<()> {
         self.session.mkdir(&path(self.root)?, false).await?;
         let mut number = 0;

@@ -13,9 +13,7 @@ use coffer_service::process::health::is_ready;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-/// Readiness poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Timeout for one readiness check.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Resident bytes of a process.

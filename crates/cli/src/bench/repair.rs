@@ -30,7 +30,6 @@ const FILE_MIB: u32 = 64;
 const BASELINE: Duration = Duration::from_secs(10);
 /// Interval between a client's scheduled operations, regardless of how long they take.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(50);
-/// Repair progress poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(3600);
 

@@ -59,13 +59,13 @@ struct Row {
     unit: &'static str,
     unsigned: f64,
     signed: f64,
-    /// The first quartile, median and third quartile of what a round adds, in per cent.
+    /// The first quartile, median and third quartile of the CPU overhead per round, in per cent.
     added_percent: [f64; 3],
 }
 
 pub(super) struct Measured(Vec<Row>);
 
-/// One user's side of the comparison.
+/// The session and measurements of one of the two users.
 struct Side {
     session: Session,
     home: String,
@@ -115,7 +115,7 @@ pub(super) async fn measure(
 }
 
 impl Side {
-    /// Returns the amount of work, in thousands of operations or in GiB.
+    /// Runs one round of a workload and returns its size, in thousands of operations or in GiB.
     async fn run(
         &self,
         args: SigningArgs,

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The unit in which CPU time is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CpuUnit {
     SecondsPerGib,
@@ -117,7 +116,6 @@ impl Row {
         })
     }
 
-    /// Records one run.
     pub(super) fn add(&mut self, rate: f64, cpu: BTreeMap<&'static str, f64>) {
         self.rates.push(rate);
         self.cpu.push(cpu);
@@ -150,7 +148,6 @@ impl Table {
         &mut self.0[at]
     }
 
-    /// Sets each row's hardware limit.
     pub(super) fn set_ceilings(&mut self, ceiling: impl Fn(&str) -> Option<(f64, String)>) {
         for row in &mut self.0 {
             row.ceiling = ceiling(row.work);
@@ -171,7 +168,6 @@ fn number(value: Option<f64>) -> String {
     }
 }
 
-/// Formats the results as a table.
 pub(super) fn text(rows: &[Summary]) -> String {
     let mut text = format!(
         "{:<18} {:>9} {:>9} {:>9} {:<9} {:>8} {:>8} {:>8} {:>8}  {:>13}  ceiling of this run",

@@ -315,7 +315,7 @@ impl Workloads<'_> {
             Ok(Vec::new())
         };
         self.measure(&Metric::files("sync_local_walk"), f64::from(count), walk).await?;
-        // Like a command, it starts with nothing in memory.
+        // Use a new session, so that the cache is cold, as it is for a CLI command.
         let session = self.user.log_in("sync").await?;
         let sync = async {
             let report = session

@@ -237,7 +237,8 @@ impl<'a> Operator<'a> {
         self.sign_and_submit(self.cluster.propose_descriptor(change)).await
     }
 
-    /// Like [`Self::change`], for an order. `user` owns the home that the order applies to.
+    /// Signs and submits an order. Returns [`ProposalPending`] if more signatures are needed. `user` owns the home that
+    /// the order applies to.
     async fn order(&mut self, what: Decision, user: Option<&UserName>) -> Result<()> {
         let proposal = self.cluster.propose_order(what, user).await?;
         self.sign_and_submit(proposal).await
@@ -287,7 +288,7 @@ impl<'a> Operator<'a> {
     }
 }
 
-/// Reports who is affected by a suspension, and what they can do.
+/// Prints the groups and shares that a user's suspension affects, with advice.
 pub(crate) fn report_affected(Affected { shared_by, groups_without_admin }: &Affected) {
     for group in groups_without_admin {
         output::remark(&format!(
@@ -314,7 +315,6 @@ fn sync_dev_cluster(dir: Option<&Path>, cluster: &Administration) -> Result<()> 
     }
 }
 
-/// The default file name for a proposal.
 fn default_proposal_file(review: &Review) -> PathBuf {
     match &review.proposed {
         Proposed::Descriptor(next) => format!("descriptor-{}.proposal", next.number),

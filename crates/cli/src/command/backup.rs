@@ -27,7 +27,7 @@ use crate::server::roles::LogOutput;
 use crate::ui::exit::Partial;
 use crate::ui::output::{self, log_time_text, size_text};
 
-/// Minimum for `--keep`, because each new set is a full copy of the metadata.
+/// Minimum for `--keep`, because each new backup set is a full copy of the metadata.
 const KEEP_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]

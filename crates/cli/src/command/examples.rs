@@ -163,7 +163,6 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Adds the examples to the commands.
 pub(crate) fn with_examples(mut all: Command) -> Command {
     for (path, lines) in EXAMPLES {
         let text = format!("Examples:\n  {}", lines.join("\n  "));
@@ -187,7 +186,7 @@ mod tests {
     use super::*;
     use crate::command::Cli;
 
-    /// Of a pipeline, only the last command is parsed.
+    /// In a shell pipeline, only the last command is parsed.
     #[test]
     fn all_examples_parse() {
         for (path, lines) in EXAMPLES {

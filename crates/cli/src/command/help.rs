@@ -67,7 +67,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Shell integration", &["completion", "man"]),
 ];
 
-/// The whole command line, with examples and the grouped command list.
+/// Builds the clap command, with examples and the grouped command list.
 pub(crate) fn command_line() -> Command {
     let all = with_examples(Cli::command());
     let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());

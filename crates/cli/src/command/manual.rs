@@ -8,7 +8,6 @@ use anyhow::Result;
 use crate::command::help::command_line;
 use crate::ui::output::print;
 
-/// Prints the completion script for `shell`.
 pub(crate) fn completion(shell: clap_complete::Shell) {
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut command_line(), "coffer", &mut text);

@@ -112,11 +112,11 @@ async fn renew(console: &Console, session: &Session, args: &PasswordArgs) -> Res
     }
     let engine = engine(console, session)?;
     let password = password::read_existing(args, &engine, session.name()).await?;
-    // The next poll adopts the saved session, as do the user's other commands.
+    // Only save the session: the next poll loads it, as do the user's other commands.
     Ok(console.file()?.save(&engine.login(session.name(), &password).await?)?)
 }
 
-/// The session's cluster. Fails if the user has logged out, or another user has logged in.
+/// Returns an engine for the session's cluster. Fails if the user has logged out or another user has logged in.
 fn engine(console: &Console, session: &Session) -> Result<Engine> {
     let current = console.session_state()?;
     if (current.cluster(), current.name()) != (session.cluster(), session.name()) {

@@ -17,7 +17,6 @@ use tokio::time::sleep;
 
 const INPUT_EVERY: Duration = Duration::from_millis(200);
 
-/// A running web console.
 pub(crate) struct WebConsole {
     files: Arc<Files>,
     address: SocketAddr,
@@ -40,7 +39,8 @@ impl WebConsole {
         Ok(Self { files, address })
     }
 
-    /// A link that opens the console once, within two minutes. Browsers do not send its fragment.
+    /// A single-use link to the console, valid for two minutes. Its code is in the URL fragment, which browsers do not
+    /// send.
     pub(crate) fn link(&self) -> Result<String> {
         Ok(format!("http://{}/#/open/{}", self.address, self.files.launch_code()?.as_str()))
     }
@@ -49,7 +49,8 @@ impl WebConsole {
     pub(crate) async fn show_links(&self, show: impl Fn(&str)) {
         loop {
             sleep(INPUT_EVERY).await;
-            // A read would stop a background job, and a blocked one would delay the exit.
+            // Read only pending input, and only in the foreground: a background job would get SIGTTIN, and a blocking
+            // read would delay the exit.
             let is_background = tcgetpgrp(stdin()).is_ok_and(|foreground| foreground != getpgrp());
             if !is_background && ioctl_fionread(stdin()).is_ok_and(|waiting| waiting > 0) {
                 let mut input = stdin().lock();

@@ -63,7 +63,6 @@ impl Role {
     }
 }
 
-/// One server of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Process {
     /// Such as `metadata-1`, `storage-3` or `gateway`; also the name of its directory.
@@ -95,7 +94,6 @@ impl ClusterSpec {
     }
 }
 
-/// Reads `cluster.json` from `dir`.
 pub(crate) fn load(dir: &Path) -> Result<ClusterSpec> {
     let path = dir.join(CLUSTER_FILE);
     let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -116,7 +114,7 @@ pub(crate) fn save(dir: &Path, spec: &ClusterSpec) -> Result<()> {
     Ok(write_atomically(&dir.join(CLUSTER_FILE), &text, PRIVATE_FILE)?)
 }
 
-/// A server whose files exist, but which [`sync_dev_cluster`] has not yet listed.
+/// A newly created server that [`sync_dev_cluster`] has not yet added to the server list.
 pub(crate) struct NewServer {
     pub(crate) process: Process,
     pub(crate) key: PublicKey,
@@ -219,7 +217,6 @@ pub(crate) fn successors_file(dir: &Path) -> PathBuf {
     dir.join("successors")
 }
 
-/// The path of the first descriptor.
 pub(crate) fn descriptor_file(dir: &Path) -> PathBuf {
     dir.join("descriptor")
 }
@@ -302,7 +299,7 @@ pub(crate) fn quoted(dir: &Path, path: &Path) -> String {
     toml::Value::String(path.display().to_string()).to_string()
 }
 
-/// Generates a server's configuration. `is_later` means that it is not in the first descriptor.
+/// Generates a server's configuration. `joins_later` is set if the server is not in the first descriptor.
 pub(crate) fn config_text(
     dir: &Path,
     process: &Process,

@@ -46,7 +46,6 @@ const PORTS: u16 = 6;
 const RESERVED: [&str; 6] =
     ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
 
-/// The default of `--dir`.
 const DIR: &str = "coffer-cluster";
 
 fn first_port() -> RangedI64ValueParser<u16> {
@@ -230,7 +229,6 @@ pub(crate) async fn run(global: &Global, args: &FoundArgs) -> Result<()> {
     }
 }
 
-/// `coffer cluster init`
 fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
     check(args)?;
     let (dir, port) = (&args.dir, args.port.unwrap_or(PORT));

@@ -1,4 +1,4 @@
-//! How a backup process reaches the cluster: with a metadata member's configuration.
+//! Cluster credentials for a backup process, taken from a metadata member's configuration.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ impl AccessArgs {
         let config = member_config(self.config.as_deref())?;
         let secret = Arc::new(BackupSecret::read(&config.opaque_setup)?);
         if let Some(file) = &self.enrol {
-            // The authority issues no certificate with fewer rights than a gateway's.
+            // Enrol as a gateway, the least privileged role for which the authority issues certificates.
             let enrol = coffer_authority::read_enrol_config(file)?;
             coffer_authority::enrol(
                 &enrol,

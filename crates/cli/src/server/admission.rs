@@ -1,7 +1,9 @@
-//! Adds the storage nodes that the authority's configuration lists and the cluster lacks, and rebalances onto them.
+//! Adds the storage nodes that are in the authority's configuration but not yet in the cluster, and rebalances onto
+//! them.
 //!
-//! A gateway only carries the signed records. What is signed comes from an [`Inquiry`], and the cluster never grows beyond the
-//! configured number of nodes. The work ends once it has that many, because the list changes only with a restart.
+//! The gateway is untrusted and only relays the signed records: their content comes from an [`Inquiry`]. The cluster
+//! never grows beyond the configured number of nodes. The task ends once it has that many, because the list changes
+//! only with a restart.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -24,7 +26,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The IDs of the nodes that are being added, one per line, until a layout includes them.
 const REBALANCE_FILE: &str = "rebalance";
 
-/// Never returns, so that it can run beside the authority's server.
+/// Adds the configured storage nodes, then waits forever, so that it can run in a `select!` with the authority's
+/// server.
 pub(super) async fn admit_nodes(config: &Config) -> Infallible {
     if let Some(admit) = &config.admit {
         Admission { config, admit }.run().await;
@@ -59,7 +62,7 @@ impl Admission<'_> {
         }
     }
 
-    /// Returns whether nothing is left to do.
+    /// Adds missing nodes and rebalances once. Returns `true` if nothing is left to do.
     async fn attempt(&self) -> Result<bool> {
         let inquiry = Inquiry::begin(self.config).await?;
         let missing = self.config.nodes.len().saturating_sub(inquiry.descriptor.nodes.len());
@@ -157,7 +160,8 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// Read again each time, because it may be provided only while the cluster is resized.
+    /// Reads the administrator key. It is not cached, because it may be mounted only while the cluster is being
+    /// resized.
     fn key(&self, cluster: &Administration) -> Result<ProcessKey> {
         let manual = "the authority has no administrator key; run `coffer node add`";
         let dir = self.config.administrator.as_deref().context(manual)?;

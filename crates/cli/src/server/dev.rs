@@ -131,7 +131,7 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     Ok(())
 }
 
-/// The web console shares the command line's session. What it remembers about the cluster stays in the cluster's directory.
+/// Starts the web console. It shares the CLI's session, but keeps its own client state in the cluster directory.
 async fn start_console(
     dir: &Path,
     spec: &ClusterSpec,

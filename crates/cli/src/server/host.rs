@@ -17,7 +17,7 @@ pub(crate) fn disable_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Call this before any thread starts.
+/// Applies process settings and checks the CPU. Call this before any thread starts.
 pub(crate) fn prepare(is_metadata_member: bool) -> anyhow::Result<()> {
     if is_metadata_member {
         disable_huge_pages();

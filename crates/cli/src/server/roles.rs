@@ -103,7 +103,6 @@ impl Server {
         }
     }
 
-    /// Runs the server until shutdown.
     pub(crate) async fn run(self, shutdown: Shutdown) -> Result<()> {
         match self {
             Self::Metadata(config) => coffer_metadata_raft::run(config, shutdown).await?,

@@ -29,17 +29,15 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Worker threads per in-process server.
 const WORKER_THREADS: usize = 2;
 
-/// How the servers run.
+/// Whether the servers run as child processes or as threads of this process.
 #[derive(Clone, Debug)]
 pub(crate) enum Kind {
-    /// As child processes of this executable.
+    /// Holds the path of the executable.
     Processes(PathBuf),
-    /// In this process.
     Threads,
 }
 
 impl Kind {
-    /// Runs the servers as child processes of the current executable.
     pub(crate) fn processes() -> Result<Self> {
         let binary = std::env::current_exe().context("cannot locate the coffer executable")?;
         Ok(Self::Processes(binary))
@@ -54,7 +52,6 @@ pub(crate) struct Starter {
     pub(crate) logging: LogArgs,
 }
 
-/// A handle to a started server.
 pub(crate) struct Running {
     pub(crate) process: Process,
     handle: Handle,
@@ -149,7 +146,6 @@ impl Starter {
 }
 
 impl Running {
-    /// The PID, if the server is a child process.
     pub(crate) fn pid(&self) -> Option<u32> {
         match &self.handle {
             Handle::Process(child) => child.id(),
@@ -157,7 +153,7 @@ impl Running {
         }
     }
 
-    /// Waits for the server to exit and describes how. May be called repeatedly.
+    /// Waits for the server to exit and returns its exit status or error as text. May be called repeatedly.
     pub(crate) async fn ended(&mut self) -> String {
         match &mut self.handle {
             Handle::Process(child) => match child.wait().await {
@@ -185,7 +181,6 @@ impl Running {
         }
     }
 
-    /// Sends a signal, if the server is a child process.
     pub(crate) fn signal(&self, signal: Signal) {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
@@ -212,7 +207,6 @@ impl Running {
     }
 }
 
-/// The path of a server's log.
 pub(crate) fn log_of(dir: &Path, name: &str) -> PathBuf {
     dir.join(name).join("log")
 }

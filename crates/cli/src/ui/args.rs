@@ -50,7 +50,6 @@ pub(crate) struct Global {
     pub(crate) verbose: bool,
 }
 
-/// The default gateway port.
 const PORT: &str = "7420";
 
 /// Normalises a list of addresses: strips `https://`, trailing slashes and spaces, and adds the default port.

@@ -22,10 +22,11 @@ const LOCAL: u8 = 13;
 const CONFIGURATION: u8 = 17;
 /// A volume or key directory is in use, damaged or belongs to another process.
 const VOLUME: u8 = 18;
-/// An answer failed verification.
+/// A server response failed verification.
 const UNVERIFIED: u8 = 10;
 
-/// Whether the command has reported a failed verification. That outranks any other failure, which may be its consequence.
+/// Whether the command has reported a failed verification. Its exit code takes priority, since it may have caused the
+/// other failures.
 static REPORTED_UNVERIFIED: AtomicBool = AtomicBool::new(false);
 
 /// The JSON name of each exit code, indexed by the code.

@@ -24,7 +24,6 @@ impl LogArgs {
         Self { log, otlp: None }
     }
 
-    /// The collector, if there is one.
     pub(crate) fn collector(&self) -> Option<&str> {
         // The OpenTelemetry specification treats an empty variable as unset.
         let configured = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty());

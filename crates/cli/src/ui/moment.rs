@@ -19,7 +19,6 @@ impl At {
         self.at.is_some()
     }
 
-    /// The parsed value of `--at`, if given.
     pub(crate) fn moment(&self) -> Result<Option<Moment>, ClientError> {
         self.at.as_deref().map(|text| parse(text, &Zoned::now())).transpose()
     }
@@ -99,7 +98,8 @@ pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
     u64::try_from(time.as_millisecond()).map(LogTime::from_unix_ms).map_err(|_| invalid())
 }
 
-/// Calendar spans come first, so that `1d` follows daylight saving time and `2 months` has a length.
+/// Parses a duration. Tries calendar units first, so that `1d` respects daylight saving time and `2 months` is
+/// accepted.
 fn span(typed: &str) -> Option<Span> {
     typed.parse().ok().or_else(|| Span::try_from(units::duration(typed).ok()?).ok())
 }

@@ -47,15 +47,12 @@ pub(crate) fn chain(error: &anyhow::Error) -> String {
     error.chain().map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-/// Whether `--json` was given.
 static JSON_MODE: AtomicBool = AtomicBool::new(false);
 
-/// Switches errors and notices to JSON.
 pub(crate) fn enable_json() {
     JSON_MODE.store(true, Ordering::Relaxed);
 }
 
-/// Whether errors and notices are printed as JSON.
 pub(crate) fn is_json() -> bool {
     JSON_MODE.load(Ordering::Relaxed)
 }
@@ -165,7 +162,6 @@ pub(crate) fn remark(text: &str) {
     }
 }
 
-/// Prints a JSON notice to standard error.
 pub(crate) fn json_remark(value: &Value) {
     print_error(json_text(value));
 }
@@ -207,7 +203,6 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
     format!("{} ({bytes} bytes)", size_text(bytes))
 }
 
-/// Prints a JSON value to standard output.
 pub(crate) fn json(value: &Value) {
     print(json_text(value));
 }
@@ -217,7 +212,7 @@ fn json_text(value: &Value) -> String {
     let mut text = String::new();
     for character in value.to_string().chars() {
         if text::is_control_or_bidi(character) {
-            // None of these needs a surrogate pair. Writing to a `String` cannot fail.
+            // Control and bidi characters need no surrogate pair. Writing to a `String` cannot fail.
             let _ = write!(text, "\\u{:04x}", u32::from(character));
         } else {
             text.push(character);
@@ -230,7 +225,7 @@ fn json_text(value: &Value) -> String {
 pub(crate) fn print(text: impl Display) {
     match writeln!(io::stdout(), "{text}") {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            // Lost output must not look like success.
+            // Exit with an error if the output cannot be written.
             let failed = anyhow::Error::from(error).context("cannot write the output");
             report(&failed);
             std::process::exit(i32::from(exit::code_of(&failed)));
@@ -387,7 +382,7 @@ pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
     text
 }
 
-/// Describes how an item was removed from a path.
+/// The word for how an item was removed from its path.
 pub(crate) const fn how_name(how: DepartureKind) -> &'static str {
     match how {
         DepartureKind::Removed => "deleted",
@@ -404,14 +399,12 @@ fn mode_letters(mode: u32) -> String {
         .collect()
 }
 
-/// Formats a log time in UTC.
 pub(crate) fn log_time_text(unix_ms: u64) -> String {
     let since = UNIX_EPOCH + Duration::from_millis(unix_ms);
     let nanos = since.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
     utc_text(i64::try_from(nanos).unwrap_or(i64::MAX))
 }
 
-/// Formats the traffic on each route as JSON.
 pub(crate) fn routes_json(routes: &RouteStats) -> Value {
     let traffic = |it: &Traffic| json!({ "calls": it.calls, "bytes": it.bytes });
     json!({
@@ -422,7 +415,6 @@ pub(crate) fn routes_json(routes: &RouteStats) -> Value {
     })
 }
 
-/// Formats the traffic on each route as text.
 pub(crate) fn routes_text(routes: &RouteStats) -> String {
     let traffic = |it: &Traffic| format!("{} in {} requests", size_text(it.bytes), it.calls);
     let mut text = format!(

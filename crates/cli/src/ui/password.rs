@@ -30,7 +30,6 @@ pub(crate) fn read_new(file: Option<&Path>) -> Result<Zeroizing<String>> {
     }
 }
 
-/// Warns that a new password is short enough to guess.
 pub(crate) fn warn_if_short(password: &str) {
     if password.chars().count() < RECOMMENDED_LENGTH_MIN {
         output::remark(&format!(
@@ -40,7 +39,6 @@ pub(crate) fn warn_if_short(password: &str) {
     }
 }
 
-/// Reads a recovery code.
 pub(crate) fn read_code(file: Option<&Path>) -> Result<Zeroizing<String>> {
     match file {
         Some(path) => from_file(path),

@@ -59,7 +59,6 @@ pub(crate) async fn resolve_destination(
     if is_directory { join_name(&remote, name.clone()) } else { Ok(remote) }
 }
 
-/// Joins a name to a remote directory.
 pub(crate) fn join_name(directory: &RemotePath, name: FileName) -> Result<RemotePath, ClientError> {
     let path = directory.join(name);
     path.map_err(|why| ClientError::InvalidName { name: directory.to_string(), why })

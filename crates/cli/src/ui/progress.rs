@@ -106,7 +106,6 @@ impl Progress {
         }
     }
 
-    /// Records completed files and bytes.
     pub(crate) fn advance(&self, files: u64, bytes: u64) {
         let files_done = self.files_done.fetch_add(files, Ordering::Relaxed) + files;
         let bytes_done = self.bytes_done.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -163,7 +162,6 @@ impl Progress {
         }
     }
 
-    /// Clears the bar.
     pub(crate) fn finish(&self) {
         if let View::Bar(bar) = &self.view {
             bar.finish_and_clear();

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use coffer_client::ClientError;
 use coffer_service::config::units;
 
-/// Parses a size after the command line was accepted, so that an error exits as an invalid argument.
+/// Parses a size outside clap, so that an error gives the exit code for an invalid argument rather than for usage.
 pub(crate) fn bytes(text: &str) -> Result<u64, ClientError> {
     units::size(text).map_err(|error| ClientError::Invalid { what: error.to_string() })
 }
@@ -17,14 +17,14 @@ pub(crate) fn bytes_in(text: &str, range: RangeInclusive<u32>) -> Result<u32, St
     within(units::size(text).map_err(|error| error.to_string())?, range, "bytes")
 }
 
-/// A size in MiB, within a range. A bare number is MiB already.
+/// Parses a size into MiB and checks its range. A number without a unit is in MiB.
 #[cfg(feature = "server")]
 pub(crate) fn mebibytes_in(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
     let mib = text.parse().or_else(|_| units::size(text).map(|bytes| bytes >> 20));
     within(mib.map_err(|error| error.to_string())?, range, "MiB")
 }
 
-/// A duration in seconds, rounded up and within a range. A bare number is seconds already.
+/// Parses a duration into seconds, rounding up, and checks its range. A number without a unit is in seconds.
 #[cfg(feature = "server")]
 pub(crate) fn seconds_in(text: &str, range: RangeInclusive<u32>) -> Result<u64, String> {
     let rounded = |time: std::time::Duration| time.as_secs() + u64::from(time.subsec_nanos() > 0);

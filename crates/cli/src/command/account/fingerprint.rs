@@ -6,7 +6,6 @@ use serde_json::json;
 use crate::context::Console;
 use crate::ui::path::user;
 
-/// Hex digits per group in a printed fingerprint.
 const GROUP: usize = 4;
 
 #[derive(Debug, clap::Args)]

@@ -10,7 +10,7 @@ pub(crate) fn user_name(text: &str) -> Result<UserName, ClientError> {
     text.parse().map_err(|why: NameError| ClientError::InvalidName { name: text.to_owned(), why })
 }
 
-/// Shows a new recovery code, which is never shown again.
+/// Prints a new recovery code. It cannot be displayed again later.
 pub(crate) fn show_code(console: &Console, name: &UserName, done: &str, registered: &Registered) {
     let code = registered.recovery_code.to_text();
     console.show(

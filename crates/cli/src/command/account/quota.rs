@@ -25,7 +25,7 @@ pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
                 .history_size(&RemotePath::of_home(name.clone()), MEASURE_TIME_LIMIT)
                 .await
             {
-                // Only admins see it for a group, and only on a cluster that supports it.
+                // The history size is unavailable to group members who are not admins, and on older clusters.
                 Err(ClientError::Denied { .. } | ClientError::ReleaseMismatch) => None,
                 history => Some(history?),
             };

@@ -61,7 +61,6 @@ impl SessionCommand {
     }
 }
 
-/// Finds the session whose ID starts with `id`.
 fn find_by_prefix<'a>(open: &'a [SessionInfo], id: &str) -> Result<&'a SessionInfo, ClientError> {
     let mut found = open.iter().filter(|one| !id.is_empty() && id_of(one).starts_with(id));
     match (found.next(), found.next()) {

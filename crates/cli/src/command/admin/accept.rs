@@ -1,4 +1,4 @@
-//! `coffer member accept`: administrators sign that the cluster continues from a restored member.
+//! `coffer member accept`: signs the descriptor that lets the cluster continue from a restored member.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use crate::provision::machines::record::Record;
 use crate::ui::args::Global;
 use crate::ui::output::{self, log_time_text, time_text};
 
-/// Waiting nodes announce themselves at least every 15 s, and a restored member starts Raft in less.
+/// Long enough for waiting storage nodes to announce themselves (at least every 15 s) and for a restored member to
+/// start Raft.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_EVERY: Duration = Duration::from_millis(250);
 
@@ -78,7 +79,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
     }
     let nodes = if args.replace_nodes { Some(operator.running_nodes(&status)?) } else { None };
     if nodes.is_some() && !args.yes {
-        // Only the gateway reports which nodes are running, so ask for confirmation.
+        // The list of running nodes comes from the untrusted gateway, so the administrator must confirm it.
         ensure!(
             std::io::stdin().is_terminal(),
             "nothing was signed; compare the nodes above with your own, and pass --yes"
@@ -109,7 +110,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
             operator.wait_for_report(node.id).await?;
         }
     }
-    // Nodes may also have been removed after the restored state.
+    // The restored layout may also list nodes that were removed from the descriptor later.
     let (layout, descriptor) =
         (operator.cluster.layouts().await?.current, operator.cluster.descriptor());
     if args.replace_nodes

@@ -138,7 +138,6 @@ pub(crate) struct TrustCaArgs {
     admin: AdminArgs,
 }
 
-/// `coffer admin`
 pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
     match command {
         AdminCommand::List { dir } => list(&global, dir).await,

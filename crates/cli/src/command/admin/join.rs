@@ -42,7 +42,6 @@ pub(crate) struct PolicyArgs {
     off: bool,
 }
 
-/// `coffer join`
 pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
     let JoinCommand::Policy(PolicyArgs { admin, silent, token_out, off }) = command;
     match silent {

@@ -100,7 +100,6 @@ pub(crate) struct NewMember {
     address: Option<String>,
 }
 
-/// `coffer member set`
 async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -> Result<()> {
     let mut operator = Operator::new(global, admin).await?;
     ensure!(
@@ -120,7 +119,6 @@ async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -
     Ok(())
 }
 
-/// `coffer member trust-state`
 #[cfg(feature = "server")]
 fn trust_state(console: &Console, dir: std::path::PathBuf) -> Result<()> {
     let was_unchecked = coffer_metadata_raft::trust_state(&dir).map_err(|why| {
@@ -139,7 +137,6 @@ fn trust_state(console: &Console, dir: std::path::PathBuf) -> Result<()> {
     Ok(())
 }
 
-/// `coffer member`
 pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()> {
     let (admin, lost, new) = match command {
         MemberCommand::List => return Console { global }.member_list().await,
@@ -184,7 +181,8 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         }
     };
     if lost.is_none() {
-        // Two members added to a group of one would wait for each other, and earlier releases do not reject that.
+        // Wait until a majority votes: two members added at once to a group of one would deadlock, and older releases
+        // do not reject that.
         let has_enough_voters = |status: &GetStatusResponse| {
             2 * status.members.iter().filter(|it| it.voter).count() > status.members.len()
         };

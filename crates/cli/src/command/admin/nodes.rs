@@ -131,7 +131,6 @@ pub(crate) enum LayoutCommand {
     },
 }
 
-/// `coffer node`
 pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
     match command {
         NodeCommand::List { waiting } => Console { global }.node_list(waiting).await,
@@ -161,7 +160,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                     (made.process.id.parse()?, made.key, String::new())
                 }
             };
-            // The authority, or an interrupted run of this command, may have added it already.
+            // The authority, or an interrupted run of this command, may have added the node already.
             let nodes = &operator.cluster.descriptor().nodes;
             let known = nodes.iter().find(|node| node.id == id).cloned();
             let mut node =
@@ -242,7 +241,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
     }
 }
 
-/// The one waiting server that has this ID, address, host name or first label of its host name. `kind` is its command.
+/// Finds the single waiting server with this ID, address, host name or short host name. `kind` is `node` or `member`.
 pub(super) fn find_waiting(
     mut nodes: Vec<WaitingNode>,
     name: &str,
@@ -269,7 +268,6 @@ pub(super) fn find_waiting(
     }
 }
 
-/// `coffer layout`
 pub(crate) async fn layout(global: Global, command: LayoutCommand) -> Result<()> {
     match command {
         LayoutCommand::Show => Console { global }.layout_show().await,

@@ -109,7 +109,6 @@ pub(crate) enum Registration {
     Invited,
 }
 
-/// `coffer order`
 pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
     match command {
         OrderCommand::Retention(RetentionArgs { time, admin }) => {

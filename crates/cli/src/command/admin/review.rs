@@ -36,7 +36,7 @@ impl CurrentSettings {
         })
     }
 
-    /// One line for each change.
+    /// Describes the proposal, one line per change.
     pub(super) fn changes(&self, review: &Review) -> Vec<String> {
         match &review.proposed {
             Proposed::Descriptor(next) => descriptor_changes(&self.cluster, &self.descriptor, next),
@@ -116,7 +116,6 @@ pub(super) fn proposal_text(review: &Review, changes: &[String]) -> String {
     text
 }
 
-/// Formats a proposal and its signatures as JSON.
 pub(super) fn signatures_json(review: &Review, file: &Path) -> Value {
     let keys = |keys: &[PublicKey]| keys.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (what, number) = match &review.proposed {
@@ -245,7 +244,6 @@ fn nodes_changes(now: &[StorageNode], next: &[StorageNode], lines: &mut Vec<Stri
     }
 }
 
-/// The items of `from` that are not in `to`.
 fn difference<'a, T: PartialEq>(from: &'a [T], to: &'a [T]) -> impl Iterator<Item = &'a T> {
     from.iter().filter(|item| !to.contains(item))
 }

@@ -22,7 +22,8 @@ use crate::ui::output;
 
 /// Name of the secret that holds the OPAQUE server setup.
 const LOGIN_SECRETS: &str = "opaque.setup";
-/// A cluster that is down must not hold up the upgrade that repairs it.
+/// Timeout for reading the registration setting, so that an unavailable cluster does not block the upgrade that would
+/// repair it.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// `coffer cluster-secrets`
@@ -178,7 +179,6 @@ fn secret_path(key: &str) -> PathBuf {
     if key == ADMINISTRATOR { Path::new(key).join("identity") } else { PathBuf::from(key) }
 }
 
-/// The user name of the smoke test's account.
 pub(crate) const TEST_USER: &str = "coffer-try";
 
 pub(crate) fn random_password() -> Result<Zeroizing<String>> {

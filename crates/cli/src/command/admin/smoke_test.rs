@@ -16,7 +16,7 @@ use crate::command::admin::{Operator, invite};
 use crate::ui::args::Global;
 use crate::ui::output;
 
-/// Spans several chunks and ends in a partial one.
+/// Size of the test file: several chunks, the last one partial.
 const TEST_BYTES: usize = (5 << 20) + 321;
 
 /// How long to retry, since a new cluster may still be starting.
@@ -42,7 +42,6 @@ pub(crate) struct TryArgs {
     admin: Option<PathBuf>,
 }
 
-/// Uploads a file, downloads and compares it, then removes it.
 pub(crate) async fn run_smoke_test(global: Global, args: TryArgs) -> Result<()> {
     let text = Zeroizing::new(
         std::fs::read(&args.account)
@@ -144,7 +143,6 @@ pub(crate) fn random<const COUNT: usize>() -> Result<[u8; COUNT]> {
     Ok(bytes)
 }
 
-/// Random, unique file content.
 fn content() -> Result<Vec<u8>> {
     let mut content = vec![0; TEST_BYTES];
     getrandom::fill(&mut content).context("cannot get random bytes from the operating system")?;

@@ -17,7 +17,7 @@ use crate::context::Console;
 /// Size limit of a key file; leaves space for comments.
 const FILE_BYTES_MAX: usize = 16 << 10;
 
-/// `coffer backup key`
+/// Creates the key file if it is missing, and prints its public key.
 pub(super) fn generate(console: &Console, file: &Path) -> Result<()> {
     let (key, is_new) = match create(file) {
         Ok(key) => (key, true),

@@ -16,10 +16,10 @@ use coffer_health::{self as health, CLOCKS_DIFFER_MS, Finding, Layout, Level, Pr
 
 mod gather;
 
-/// Cross-checks that stay unconfirmed for this long are being blocked, or a member is down.
+/// Cross-checks pending for this long are reported as a problem: a gateway is blocking them, or a member is down.
 const PENDING_MS_MAX: u64 = 10 * 60 * 1000;
 
-/// The inputs to the checks.
+/// The data that `gather` collects for the checks.
 struct Facts {
     version: &'static str,
     servers: Vec<Server>,
@@ -378,7 +378,6 @@ fn layout(status: &GetStatusResponse) -> Outcome {
     })
 }
 
-/// Counts the findings of one level.
 fn count(checks: &[Check], level: Level) -> usize {
     let found = checks.iter().map(|check| match &check.outcome {
         Outcome::Found(found) => health::count(found, level),
@@ -391,7 +390,7 @@ fn count(checks: &[Check], level: Level) -> usize {
 fn text(checks: &[Check], quiet: bool) -> String {
     let mut lines = Vec::new();
     for Check { name, outcome } in checks {
-        // Programs match the names in JSON, so those cannot change.
+        // Rename these checks only in the text output: scripts match on their JSON names.
         let name = match *name {
             "free room" => "free space",
             "copies" => "replicas",

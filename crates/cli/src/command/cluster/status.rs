@@ -335,7 +335,6 @@ fn layout_text(status: &GetStatusResponse) -> String {
     }
 }
 
-/// Formats the total space usage of the storage nodes.
 fn space_text(status: &GetStatusResponse) -> String {
     let (Space { bytes, free_bytes }, known) = health::space_of_all(status);
     let nodes = status.nodes.len();
@@ -428,7 +427,6 @@ fn process_json(process: &ProcessStatus) -> Value {
     })
 }
 
-/// The findings of one level.
 pub(crate) fn findings_json(findings: &[Finding], level: Level) -> Vec<Value> {
     let of_level = findings.iter().filter(|finding| finding.level == level);
     of_level.map(|it| json!({ "what": it.what, "fix": it.fix })).collect()

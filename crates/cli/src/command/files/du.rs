@@ -69,7 +69,7 @@ impl Du {
                     *parent_bytes += bytes;
                     *parent_history += history_bytes;
                 } else if let Some(history) = &history {
-                    // The total includes earlier items at the root path itself.
+                    // The total also counts deleted or replaced items that were at the root path itself.
                     history_bytes = history.total;
                 }
                 if open.is_empty() || (done.stat.kind == Kind::Directory && !self.summarize) {

@@ -1,4 +1,5 @@
-//! Reporting the side effects of `cp`, `mv` and `restore`: before the command acts, afterwards, and as JSON.
+//! Prints the side effects of `cp`, `mv` and `restore`, such as access changes: before the command runs, after it, or
+//! as JSON.
 
 use coffer_client::{AccessEffect, Effects};
 use coffer_model::name::{RemotePath, UserName};
@@ -52,7 +53,6 @@ pub(crate) fn report_dry_run(console: &Console, planned: &Effects, mut result: V
     console.report_status(&with_effects(result, planned), "dry run: nothing was changed");
 }
 
-/// Adds the effects to a command's JSON result.
 pub(crate) fn with_effects(mut result: Value, effects: &Effects) -> Value {
     result["access"] = access_json(&effects.access);
     result["restricted"] = paths_json(&effects.restricted);

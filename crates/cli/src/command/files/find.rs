@@ -65,7 +65,6 @@ impl Find {
             .await
     }
 
-    /// Builds the predicate that selects entries.
     fn filter(&self) -> Result<impl Fn(&Visit) -> bool, ClientError> {
         let pattern =
             self.name.as_deref().map(Pattern::new).transpose().map_err(|error| {

@@ -122,7 +122,6 @@ impl Get {
     }
 }
 
-/// The local destination.
 struct Target {
     path: PathBuf,
     /// Whether each source always goes inside `path`, under its own name.

@@ -89,7 +89,7 @@ impl MountArgs {
     }
 }
 
-/// Stops when the terminal closes, unless `nohup` has told the process to ignore that.
+/// Requests shutdown on SIGHUP, unless the signal is ignored, as under `nohup`.
 fn stop_on_hangup(shutdown: &Shutdown) -> std::io::Result<()> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -179,7 +179,6 @@ impl Put {
     }
 }
 
-/// One local source and its remote target.
 #[derive(Clone, Copy)]
 struct Upload<'a> {
     source: &'a Path,

@@ -22,7 +22,6 @@ pub(crate) struct Tree {
     at: At,
 }
 
-/// Formats an entry of a tree walk as JSON.
 pub(crate) fn visit_json(visit: &Visit) -> Value {
     let mut value = stat_json(&visit.stat);
     if let Value::Object(fields) = &mut value {

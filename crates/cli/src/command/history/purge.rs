@@ -111,7 +111,7 @@ impl Purge {
     }
 }
 
-/// The pending purges at and below a path.
+/// The pending purges at and below `path`.
 async fn pending(session: &Session, path: &RemotePath) -> Result<Vec<PendingPurge>, ClientError> {
     let mut purges = Vec::new();
     for home in homes(session, path).await? {

@@ -23,7 +23,7 @@ use crate::ui::output;
 
 /// How long to listen for mDNS announcements.
 const LISTEN_FOR: Duration = Duration::from_millis(1500);
-/// Timeout for one address, after which others are tried.
+/// Connection timeout for one gateway address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Addresses tried concurrently, and the timeout for all of them.
 const CONNECT_CONCURRENCY: usize = 8;

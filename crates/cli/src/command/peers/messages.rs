@@ -65,7 +65,7 @@ impl Send {
                 Ok(())
             };
             if files.len() > 1 {
-                // An unknown recipient is one error, not one per file.
+                // Look up the recipient first, so that an unknown one gives one error rather than one per file.
                 session.fingerprint(&to).await?;
             }
             each(&files, one).await
@@ -80,7 +80,7 @@ impl Send {
         }
         let paths: Vec<PathBuf> = self.what.iter().map(PathBuf::from).collect();
         let all_exist = paths.iter().all(|path| path.exists());
-        // An unquoted name with spaces.
+        // The arguments may be one unquoted file name with spaces.
         let joined = PathBuf::from(self.what.join(" "));
         if self.file {
             return Ok(if !all_exist && joined.exists() { vec![joined] } else { paths });

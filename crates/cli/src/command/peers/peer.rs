@@ -70,7 +70,7 @@ impl Peer {
         shutdown.listen_for_signals().context("cannot listen for signals")?;
         let _telemetry = telemetry::init(LogFormat::Text, &self.logging.log, None)?;
         if let Ok(session) = console.session() {
-            // A peer waits for an unreachable cluster.
+            // Ignore temporary errors: the peer keeps running until the cluster is reachable.
             match self.login.check(console, &session).await {
                 Err(error) if !error.downcast_ref().is_some_and(ClientError::is_temporary) => {
                     return Err(error);
@@ -169,7 +169,7 @@ async fn wait(shutdown: &Shutdown, time: Duration) {
     }
 }
 
-/// A peer's TLS certificate names its session, so it restarts when that is replaced.
+/// Restarts the peer when a new login replaces the session, because its TLS certificate is bound to the session.
 async fn restart_on_new_login(session: Session, session_scope: Shutdown) {
     let certificate = session.certificate();
     while !session_scope.is_cancelled() && session.certificate() == certificate {

@@ -21,7 +21,7 @@ use crate::context::Console;
 use crate::ui::moment::since;
 use crate::ui::output::{self, log_time_text};
 
-/// Page limit; more than the cluster's stored findings can fill.
+/// Maximum pages to fetch. The cluster never stores enough findings to reach it.
 const PAGES_MAX: usize = 100;
 /// Timeout of the check for findings at login.
 const LOGIN_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -184,7 +184,7 @@ const fn state(finding: &pb::Finding) -> &'static str {
     }
 }
 
-/// The finding's count with its unit, and the network.
+/// Formats a finding's count and source network, such as "12 files from 10.0.0.0/24".
 fn counted(finding: &pb::Finding) -> String {
     let unit = match Rule::named(&finding.rule) {
         Some(Rule::MassRead | Rule::MassChange | Rule::Encrypted) => "file",

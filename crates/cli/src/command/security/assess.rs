@@ -11,7 +11,7 @@ use crate::context::Console;
 use crate::ui::output::log_time_text;
 
 const STANDARD: Plan = Plan::standard(0);
-/// The rules were tuned on lower seeds, so a random seed is at least this.
+/// Minimum random seed. Lower seeds were used to tune the rules, and would bias the result.
 const SEED_MIN: u64 = 1000;
 
 #[derive(Debug, clap::Args)]
@@ -46,7 +46,7 @@ impl Assess {
     }
 }
 
-/// The two main figures, in one line.
+/// Formats the detection rate and the false alarm rate on one line.
 pub(super) fn summary(result: &Assessment) -> String {
     format!(
         "{:.1} % of generated attacks found, {:.2} false alarms per 100 users and week",

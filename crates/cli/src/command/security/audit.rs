@@ -201,7 +201,7 @@ impl Log {
         if self.denied || self.failed {
             return self.denied && is_denied || self.failed && is_failed;
         }
-        // Clients retry after a conflict.
+        // Hide version conflicts by default, because clients retry them.
         let is_step = is_failed && event.text("reason") == Some("VERSION_CONFLICT")
             || decision == Some("allowed") && ROUTINE_ACTIONS.contains(&action);
         self.all
@@ -253,7 +253,7 @@ impl Log {
         Ok(())
     }
 
-    /// Looks up the paths that events refer to: the first of each event, or all of them for JSON.
+    /// Resolves the events' inode IDs to paths: only the first ID of each event, or all of them for JSON.
     async fn paths(
         &self,
         console: &Console,
@@ -300,7 +300,7 @@ impl Log {
             }
         }
         if !console.global.json {
-            // A line shows only its first id, which must be the requested one and not a sibling.
+            // A text line shows only the event's first inode ID, so sort the requested inode first.
             for ids in logged.iter_mut().filter_map(|it| it.fields.get_mut("ids")?.as_array_mut()) {
                 ids.sort_by_cached_key(|id| {
                     !inodes.iter().any(|inode| id.as_str() == Some(&inode.to_string()))
@@ -429,8 +429,8 @@ pub(super) fn warn_of_missing_members(events: &AuditEvents<'_>) {
 async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -> Result<()> {
     let (mut report, mut missing) = check(operator, &query).await?;
     if !report.faults.is_empty() {
-        // Events that arrive while the members are queried in turn look like faults, so report only those that a second
-        // pass confirms.
+        // Events written while the members are being queried can look like tampering, so report only failures that a
+        // second pass confirms.
         let previous = report.faults;
         (report, missing) = check(operator, &query).await?;
         report.faults.retain(|fault| previous.contains(fault));

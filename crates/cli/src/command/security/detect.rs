@@ -18,7 +18,7 @@ use crate::command::security::alerts::print_list;
 use crate::context::Console;
 use crate::ui::output;
 
-/// Servers write lines of at most 64 KiB.
+/// Longer lines count as damaged. Servers write at most 64 KiB per line.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum damaged lines per file that are reported individually.
 const REPORTED_MAX: u64 = 100;
@@ -71,7 +71,7 @@ impl Detect {
         }
         let (mut detector, mut names, mut events) =
             (Detector::new(self.thresholds.into()), Names::new(), 0_u64);
-        // The logs are merged by the time of their next events.
+        // Merge the logs in time order.
         let (mut next, mut recent) = (BinaryHeap::new(), Recent::default());
         for (at, log) in logs.iter_mut().enumerate() {
             next.extend(log.advance(&mut names).map(|time_ms| Reverse((time_ms, at))));
@@ -142,7 +142,7 @@ fn hash_if_numbered(line: &[u8]) -> Option<u64> {
     Some(hasher.finish())
 }
 
-/// User names by ID, as far as logins in the log reveal them.
+/// User names by ID, learned from the login events in the logs.
 type Names = BTreeMap<Id, String>;
 
 /// A reader for one log file.
@@ -151,7 +151,7 @@ struct Log {
     lines: Box<dyn BufRead>,
     number: u64,
     damaged: u64,
-    /// The next event, and the hash of its line if a server numbered it.
+    /// The next event, and its line's hash if it has a sequence number.
     event: Option<(Event, Option<u64>)>,
 }
 

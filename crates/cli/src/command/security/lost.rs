@@ -10,7 +10,7 @@ use crate::ui::output::{self, log_time_text};
 
 pub(super) async fn run(console: &Console) -> Result<()> {
     let list = async |session: &Session| {
-        // A login from before the latest recovery would report too little.
+        // A session from before the latest recovery would miss some lost changes, so require a new login.
         let latest = session.status().await?.recovery.map(|it| it.timeline);
         if latest > session.recovery().map(|(timeline, _)| timeline) {
             return Err(ClientError::SessionExpired.into());
@@ -57,7 +57,7 @@ fn line(LostChange { action, inode, path, directory, name }: &LostChange) -> Str
         (Some(directory), None) => format!(" in {directory}"),
         _ => String::new(),
     };
-    // One op both grants and revokes.
+    // The `share` op is used both to grant and to revoke access.
     let action = if action == "share" { "share or unshare" } else { action };
     one_line(&format!("{action:<10} {subject}{place}")).into_owned()
 }

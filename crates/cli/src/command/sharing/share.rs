@@ -128,7 +128,7 @@ impl Share {
     }
 }
 
-/// A role with its expiry.
+/// Formats a grant's role and expiry.
 fn terms(grant: &AccessGrant) -> String {
     let until = grant.until.map(|until| format!(" until {}", log_time_text(until.unix_ms())));
     format!("{}{}", role_name(grant.role), until.unwrap_or_default())

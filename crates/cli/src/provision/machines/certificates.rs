@@ -140,7 +140,7 @@ impl CertificateSet {
     }
 }
 
-/// `coffer cluster renew-certs`
+/// Renews the certificates of all machines, for `coffer cluster renew-certs`.
 pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     let FoundArgs { dir, moved, also, .. } = args;
     let mut record = Record::load(dir)?;

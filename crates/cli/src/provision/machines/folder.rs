@@ -14,15 +14,14 @@ use crate::provision::machines::{Machine, PORTS};
 /// The descriptors that follow the first, for a machine added after bootstrap.
 pub(super) const SUCCESSORS_FILE: &str = "successors";
 
-/// The settings for generating one machine's directory.
 pub(super) struct MachineSetup<'a> {
     pub(super) machine: &'a Machine,
     /// The machine's directory.
     pub(super) home: PathBuf,
     pub(super) authority: &'a BuiltinCa,
-    /// The first of its consecutive ports.
+    /// The first of the machine's consecutive ports.
     pub(super) port: u16,
-    /// Additional host names for its gateway certificate.
+    /// Additional host names for the machine's gateway certificate.
     pub(super) also: &'a [String],
     /// Whether the machine is added after bootstrap.
     pub(super) is_later: bool,

@@ -38,7 +38,7 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     let secret = dir.join("secret");
     let authority =
         BuiltinCa::load(&secret).context("cannot load the CA key that signs certificates")?;
-    // A restored member has the descriptors, and the new servers fetch them from it.
+    // For a restore, do not contact the cluster: the new servers fetch the descriptors from the restored member.
     let successors = if args.restored_member.is_some() {
         Vec::new()
     } else {

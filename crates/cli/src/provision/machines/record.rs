@@ -17,7 +17,6 @@ pub(super) const PORT: u16 = 7420;
 /// The bootstrap settings, and the machines added since.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// The cluster ID.
     pub(super) cluster: String,
     /// Number of initial machines.
     pub(super) machines: usize,

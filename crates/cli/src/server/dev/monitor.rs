@@ -10,7 +10,6 @@ use crate::provision::bootstrap::ClusterSpec;
 use crate::ui::output::shell_word;
 
 const FOLDER: &str = "monitoring";
-/// World-readable.
 const MODE: u32 = 0o644;
 const RULES: &str = include_str!("../../../../../deploy/helm/coffer/monitoring/rules.yaml");
 const DASHBOARDS: [(&str, &str); 4] = [

@@ -37,7 +37,8 @@ fn descriptor() -> Descriptor {
     }
 }
 
-/// Changes each descriptor field in isolation and checks its line. An unchanged descriptor gets one line that says so.
+/// Each descriptor field, changed alone, produces its own review line. An unchanged descriptor produces a "no changes"
+/// line.
 #[test]
 fn every_descriptor_change_is_described() {
     let now = descriptor();

@@ -92,7 +92,6 @@ impl Console {
         })
     }
 
-    /// Tests whether the cluster accepts the session.
     async fn try_session(&self) -> Result<(), String> {
         let result = match self.session() {
             Ok(session) => session.usage().await.map(drop),
@@ -178,7 +177,7 @@ impl Console {
         };
         match self.engine().await {
             Ok(engine) => Ok(engine.pinned().clone()),
-            // The addresses may be new even though the cluster is known, so use the session's pin.
+            // The gateway addresses may be new for a known cluster, so use the cluster identity pinned in the session.
             Err(_) if self.global.ca.is_none() => {
                 state.reach(server, self.global.server_name.as_deref());
                 from_session(&state)

@@ -22,7 +22,7 @@ use crate::ui::output::{self, log_time_text};
 
 /// This many events are shown from the start of a finding, and as many from its end.
 const EVENTS_SHOWN: usize = 10;
-/// Events are selected by their writers' clocks, which may differ slightly from the leader's.
+/// Widens the query's time range, because the clocks that timestamp events may differ slightly from the leader's.
 const MARGIN_MS: u64 = 2000;
 
 pub(super) async fn show(

@@ -1,4 +1,4 @@
-//! `coffer alerts expect`, `watch` and their counterparts.
+//! The `coffer alerts` subcommands that suppress expected findings and manage decoy files.
 
 use anyhow::Result;
 use coffer_client::{ClientError, Session};

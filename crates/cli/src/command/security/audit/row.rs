@@ -29,7 +29,6 @@ pub(crate) struct Row {
     pub(super) revoked: Vec<String>,
     pub(super) from: Option<String>,
     pub(super) program: Option<String>,
-    /// Whether the row comes from a signed change.
     pub(super) is_signed: bool,
     pub(super) count: u64,
     pub(super) fields: Option<Value>,
@@ -121,7 +120,7 @@ impl Row {
         if !self.revoked.is_empty() {
             text.push_str(&format!(", revoked {}", self.revoked.join(", ")));
         }
-        // Events of earlier releases have only the resulting list.
+        // Events from older releases record only the resulting access list, not the grants and revocations.
         if self.granted.is_empty() && self.revoked.is_empty() && !self.people.is_empty() {
             text.push_str(&format!(", now for {}", self.people.join(", ")));
         }
