@@ -67,7 +67,6 @@ pub struct Engine {
     pin: Arc<SigningPin>,
 }
 
-/// Options for registering a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct AccountOptions {
@@ -84,9 +83,9 @@ impl AccountOptions {
     }
 }
 
-/// A new or resumed session in gateway custody.
+/// A new or resumed session whose keys are unlocked on a gateway.
 pub struct CustodySession {
-    /// Resumes the session at any gateway.
+    /// Lets the holder resume the session at any gateway.
     pub token: BearerToken,
     pub session: Session,
 }
@@ -137,7 +136,6 @@ impl Engine {
         Ok(Self::over(transport, pinned, state_dir))
     }
 
-    /// Creates an engine that uses the given transport.
     pub fn over(transport: Arc<dyn Transport>, pinned: Pinned, state_dir: StateDir) -> Self {
         let pin = Arc::new(SigningPin::of(&state_dir, &pinned.cluster));
         Self { transport, pinned, state_dir, pin }
@@ -161,7 +159,6 @@ impl Engine {
         self.transport.reach().await
     }
 
-    /// The server's software version.
     #[boxed]
     pub async fn server_version(&self) -> Result<String, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.pinned.descriptor()?.number };
@@ -366,8 +363,8 @@ impl Engine {
             Code::NotFound => ClientError::NotFound { what: format!("the user {name}") },
             _ => ClientError::of_status(&status),
         })?;
-        // As at login, the response is untrusted. If the code unlocks the keyring, the user created it: a server cannot
-        // wrap a key for a code that it does not know.
+        // The response is untrusted, but a keyring that the code unlocks is the user's own: a server cannot wrap a key
+        // for a code that it does not know.
         let proof: OpProof = decode("user record", &response.user_proof)?;
         let user = user_record(&proof, &cluster, name)?;
         if host == Custody::Gateway && user.leaf.custody != host {
@@ -507,7 +504,6 @@ impl Engine {
         Ok(([answer.credential.as_ref(), &record].concat(), export_key, answer))
     }
 
-    /// Opens a session with an unlocked keyring.
     pub(crate) async fn begin_session(
         &self,
         name: &UserName,
@@ -647,7 +643,6 @@ impl Engine {
         })
     }
 
-    /// Resumes a session from its saved state.
     pub fn session(&self, state: SessionState) -> Result<Session, ClientError> {
         Session::resume_with(
             Arc::clone(&self.transport),

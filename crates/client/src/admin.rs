@@ -75,7 +75,6 @@ impl Administration {
         self.cluster
     }
 
-    /// The latest descriptor.
     pub fn descriptor(&self) -> &Descriptor {
         &self.followed.descriptor
     }
@@ -93,7 +92,6 @@ impl Administration {
             .map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Fetches and verifies the layouts.
     #[boxed]
     pub async fn layouts(&self) -> Result<Layouts, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
@@ -277,7 +275,6 @@ impl Administration {
     }
 }
 
-/// The cluster's current descriptor and order number.
 struct OwnedClusterState {
     cluster: ClusterId,
     descriptor: Descriptor,

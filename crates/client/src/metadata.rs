@@ -28,7 +28,7 @@ pub(crate) struct Metadata {
     shared: Arc<Shared>,
     /// The revision to read, or `None` for the latest.
     at: Option<u64>,
-    /// Where a tolerant view records what its listings skip.
+    /// If set, listings skip items that fail verification and record the errors here.
     skipped: Option<Skipped>,
 }
 

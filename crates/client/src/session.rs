@@ -27,7 +27,7 @@ use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// A logged-in user. Clones share their connections, caches and keys.
+/// Clones share their connections, caches and keys.
 #[derive(Clone)]
 pub struct Session {
     shared: Arc<Shared>,
@@ -51,7 +51,6 @@ impl Session {
         Self::resume_over(transport, state, state_dir)
     }
 
-    /// The user's name.
     pub fn name(&self) -> &UserName {
         self.metadata.name()
     }
@@ -78,7 +77,6 @@ impl Session {
         self.metadata.is_past().then(|| self.metadata.at())
     }
 
-    /// Fetches the cluster status.
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         let status = self.connection().transport.get_status(None, pb::GetStatusRequest {}).await;
@@ -109,12 +107,12 @@ impl Session {
         self.connection().transport.settle().await;
     }
 
-    /// The user's principal ID.
     pub fn principal(&self) -> PrincipalId {
         self.connection().principal
     }
 
-    /// Checks that the watermarks can be saved. Without them, rollback detection is unreliable.
+    /// Checks that the watermarks (the latest revision and versions seen) can be saved. Rollback detection depends on
+    /// them.
     #[boxed]
     pub async fn check_watermarks_writable(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
@@ -158,13 +156,13 @@ impl Session {
         self.metadata.own_home().inode
     }
 
-    /// The same session, whose listings skip what fails verification. The caller must report [`Self::skipped`].
+    /// Returns a clone whose listings skip entries that fail verification. The caller must report `Self::skipped`.
     #[must_use]
     pub fn tolerant(&self) -> Self {
         Self { metadata: self.metadata.tolerant(), ..self.clone() }
     }
 
-    /// The same session, whose listings fail if an item fails verification.
+    /// Returns a clone whose listings fail if an entry fails verification.
     #[must_use]
     pub fn strict(&self) -> Self {
         Self { metadata: self.metadata.strict(), ..self.clone() }

@@ -71,7 +71,6 @@ type Interrupt = Box<dyn FnMut() -> Option<Status> + Send>;
 /// A hook that modifies a response.
 type Tamper<T> = Mutex<Option<Box<dyn FnMut(&mut T) + Send>>>;
 
-/// A simulated outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
     /// Reads, listings and submissions fail.
@@ -85,7 +84,7 @@ pub(crate) struct FakeCluster {
     descriptor: SignedDescriptor,
     administrator: IdentityKey,
     members: Vec<IdentityKey>,
-    /// None for a cluster that does not sign its answers.
+    /// The members' signing state; `None` if the cluster does not sign its answers.
     signing: Option<signing::Signing>,
     pub(crate) nodes: Vec<(NodeId, IdentityKey)>,
     state: Mutex<State>,
@@ -105,7 +104,6 @@ pub(crate) struct FakeCluster {
     pub(crate) before_get: Mutex<Option<Interrupt>>,
     /// Maximum page size of listings.
     pub(crate) page_max: Mutex<usize>,
-    /// Validity period of receipts.
     pub(crate) keep_ms: AtomicU64,
     /// Number of upcoming continuation pages that fail with `SNAPSHOT_GONE`.
     pub(crate) snapshots_lost: AtomicU64,
@@ -132,12 +130,13 @@ struct State {
 }
 
 impl FakeCluster {
-    /// One member that does not sign, so that only users' signatures protect the client.
+    /// Starts a cluster with one member that does not sign its answers, so that only users' signatures protect the
+    /// client.
     pub(crate) fn start() -> Arc<Self> {
         Self::with(1, None)
     }
 
-    /// Three members that sign their answers.
+    /// Starts a cluster with three members that sign their answers.
     pub(crate) fn start_signing() -> Arc<Self> {
         Self::with(3, Some(signing::Signing::default()))
     }
@@ -328,13 +327,11 @@ impl FakeCluster {
         engine.submit_as(by, &LogClock::default(), &[op], None).await.unwrap().unwrap();
     }
 
-    /// Opens a new session.
     pub(crate) async fn login(self: &Arc<Self>, user: &TestUser, dir: &StateDir) -> Session {
         let state = self.login_state(user, dir).await;
         Session::resume_over(self.clone(), state, dir).unwrap()
     }
 
-    /// Creates the state of a new session.
     pub(crate) async fn login_state(
         self: &Arc<Self>,
         user: &TestUser,

@@ -235,7 +235,7 @@ async fn mkdir_list_rename_remove_undelete() {
     assert!(world.get("/ada/z/two").await.unwrap() == b"one");
     session.remove(&path("/ada/z/two"), false).await.unwrap();
     world.put("/ada/z/two", b"again").await;
-    // The name had two earlier files.
+    // The version is 3 because two earlier files had this name.
     assert_eq!(session.stat(&path("/ada/z/two")).await.unwrap().version, 3);
 
     let other = session.list(&path("/bob"), false).await;

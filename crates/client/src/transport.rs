@@ -34,10 +34,9 @@ pub use gateway::{GatewayTransport, with_proof};
 pub use peers::{PeerEvents, PeersTransport};
 pub use retry::RetryPolicy;
 
-/// The future of an RPC result.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, Status>>;
 
-/// Declares a trait method that forwards to `self.delegate()`. Without one, it answers as a release that lacks the RPC.
+/// Declares a trait method that forwards to `self.delegate()`, or returns `UNIMPLEMENTED` if there is no delegate.
 macro_rules! declare_rpc {
     ($service:ident, $method:ident($request:ident) -> $response:ident, $auth:ident, $retry:ident) => {
         fn $method<'a>(
@@ -79,7 +78,6 @@ pub trait Transport: Send + Sync + 'static {
         ids: &'a [ChunkId],
         request: pb::PutChunksRequest,
     ) -> Answer<'a, pb::PutChunksResponse>;
-    /// Reads chunks.
     fn get_chunks<'a>(
         &'a self,
         session: &'a Credentials,
@@ -125,7 +123,6 @@ pub fn is_single_attempt(method: Method, request: &pb::AskRequest) -> bool {
     method == Method::Check && request.member.is_some()
 }
 
-/// Fails as a server that lacks the RPC does.
 fn unimplemented<'a, T: Send + 'a>() -> Answer<'a, T> {
     Box::pin(std::future::ready(Err(Status::unimplemented(""))))
 }
@@ -135,7 +132,7 @@ fn unimplemented<'a, T: Send + 'a>() -> Answer<'a, T> {
 pub struct Reach {
     /// Nodes that accept client connections.
     pub open: usize,
-    /// Those among them that were reached and authenticated.
+    /// Nodes that were reached and authenticated.
     pub reached: usize,
 }
 
@@ -174,7 +171,6 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Creates credentials with an empty proof cache.
     pub fn new(cluster: ClusterId, certificate: CertificateHash, key: SessionKey) -> Self {
         Self { cluster, certificate, key, latest: Mutex::default() }
     }
@@ -205,7 +201,6 @@ impl Credentials {
         proof
     }
 
-    /// The hash of the session certificate.
     pub fn certificate(&self) -> CertificateHash {
         self.certificate
     }

@@ -14,8 +14,8 @@ use crate::metadata::known_keys::KnownIdentities;
 use crate::types::error::ClientError;
 
 impl Engine {
-    /// Adds the identities pinned on this machine since the last login, and the signed-answers mark, to the keyring. On
-    /// failure, the next login retries.
+    /// Adds newly pinned identities, and the flag that requires signed answers, to the keyring. On failure, the next
+    /// login retries.
     pub(super) async fn sync_pins(&self, name: &UserName, account: &mut Account) {
         if let Err(error) = self.write_pins(name, account).await {
             tracing::debug!(%error, "cannot store pinned identities in the keyring");

@@ -27,7 +27,6 @@ pub(crate) struct NewKeys {
 }
 
 impl NewKeys {
-    /// Generates replacements for the keys in `old`.
     pub(crate) fn generate(state: &SessionState, old: &Keyring) -> Result<Self, ClientError> {
         let (cluster, principal) = (state.cluster(), state.principal);
         let (home, vault) = (state.home, &state.vault);

@@ -1,7 +1,6 @@
 //! Lists and revokes a user's open sessions on all machines.
 //!
-//! Session IDs come from the audit log, which is unverified. That a session is open and belongs to the user is
-//! verified.
+//! Session IDs come from the unverified audit log. The owner and state of each session are then verified.
 
 use coffer_model::audit::EventQuery;
 use coffer_model::hash::Hash;
@@ -18,12 +17,11 @@ use crate::util::boxed;
 
 /// Audit actions that open or end sessions.
 const ACTIONS: [&str; 3] = ["open_session", "end_sessions", "renew_user"];
-/// Only this many of the latest sessions are checked. Only scripts log in more often in 12 hours.
+/// Limit on the recent sessions that are checked. Only scripts exceed it in 12 hours.
 const SESSIONS_MAX: usize = 1000;
 /// Allowed clock skew between members.
 const CLOCK_SKEW_MS: u64 = 60 * 60 * 1000;
 
-/// An open session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
     pub id: CertificateHash,
@@ -33,9 +31,9 @@ pub struct SessionInfo {
     pub expires_ms: u64,
     /// Whether this is the caller's own session.
     pub is_current: bool,
-    /// The address that it was opened from.
+    /// The network address of the login.
     pub from: Option<String>,
-    /// The user agent that opened it.
+    /// The user agent of the login.
     pub program: Option<String>,
     certificate: SignedCertificate,
 }

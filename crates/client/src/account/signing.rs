@@ -1,4 +1,4 @@
-//! Signed answers outside a session: identity-signed changes, checkpoints, and the keyring mark that makes a new
+//! Signed answers outside a session: identity-signed changes, checkpoints, and the keyring flag that makes a new
 //! machine require signatures.
 
 use std::sync::Arc;
@@ -49,7 +49,7 @@ impl Engine {
         )
     }
 
-    /// The signed-answers mark for a new keyring, if the cluster signs its answers.
+    /// The keyring flag that requires signed answers, if the cluster signs them.
     pub(super) async fn signed_answers_mark(
         &self,
         name: &UserName,
@@ -60,15 +60,16 @@ impl Engine {
         Ok(self.pin.is_required().then(KeyringWrap::signed_answers_mark))
     }
 
-    /// Requires signed answers if the keyring has the mark. Call this only for a keyring that the user's password or
-    /// recovery code has unlocked.
+    /// Requires signed answers if the keyring is flagged. Call this only after the user's password or recovery code has
+    /// unlocked the keyring.
     pub(super) fn apply_signed_answers_mark(&self, keyring: &SealedKeyring) {
         if keyring.requires_signed_answers() {
             self.pin.require();
         }
     }
 
-    /// Submits ops that the identity signs, and returns the outcome of the first. With a `need`, the write is cross-checked.
+    /// Submits ops signed by the user's identity key, and returns the outcome of the first. Cross-checks the write if a
+    /// policy is given.
     pub(crate) async fn submit_as(
         &self,
         (name, principal, identity): (&UserName, PrincipalId, &IdentityKey),

@@ -49,7 +49,7 @@ impl Session {
         Ok(())
     }
 
-    /// Makes a file a decoy.
+    /// Marks a file as a decoy: access to it raises a finding.
     #[boxed]
     pub async fn watch_file(&self, path: &RemotePath) -> Result<(), ClientError> {
         let stat = self.stat(path).await?;
@@ -102,7 +102,7 @@ impl Administration {
         self.transport.expect_finding(None, request).await.map(drop).map_err(rejected)
     }
 
-    /// All decoys.
+    /// Lists all decoy files.
     #[boxed]
     pub async fn watched_files(
         &self,

@@ -27,7 +27,7 @@ use crate::util::boxed;
 
 /// Events per page.
 const PAGE_SIZE: u32 = 1000;
-/// Number of recent events remembered, to drop those that two members both store.
+/// Number of recent events remembered for deduplication across members.
 const DEDUP_WINDOW: usize = 10_000;
 
 /// One line of the audit log.
@@ -35,7 +35,6 @@ const DEDUP_WINDOW: usize = 10_000;
 pub struct AuditEvent {
     /// The raw JSON line.
     pub line: String,
-    /// The parsed line.
     pub fields: Value,
     /// Names of the users and groups that the event mentions, by ID (unverified).
     pub names: BTreeMap<String, String>,
@@ -49,7 +48,6 @@ impl AuditEvent {
         self.fields["time_ms"].as_u64().unwrap_or(0)
     }
 
-    /// The value of a string field.
     pub fn text(&self, field: &str) -> Option<&str> {
         self.fields[field].as_str()
     }
@@ -64,7 +62,7 @@ impl AuditEvent {
         list(&self.fields[field]).filter_map(|id| self.name(id)).collect()
     }
 
-    /// The access that a share added or changed.
+    /// The roles that the event granted or changed.
     pub fn granted(&self) -> Vec<pb::AuditGrant> {
         let grant = |grant: &Value| {
             Some(pb::AuditGrant {
@@ -81,7 +79,7 @@ impl AuditEvent {
         list(&self.fields["ids"]).filter_map(|id| id.as_str()?.parse().ok())
     }
 
-    /// The directory that contains them, if the event names it.
+    /// The parent directory of the event's inodes, if recorded.
     pub fn directory(&self) -> Option<InodeId> {
         self.text("in")?.parse().ok()
     }
@@ -102,7 +100,7 @@ impl AuditEvent {
         self.names.get(id.as_str()?).cloned()
     }
 
-    /// Identifies the line within a page.
+    /// A short hash that identifies the event within a page.
     fn digest(&self) -> String {
         payload_hash(self.line.as_bytes()).to_string()[..16].to_owned()
     }
@@ -247,7 +245,7 @@ impl<'a> AuditEvents<'a> {
         Some(cursors.collect::<Vec<_>>().join(";")).filter(|position| !position.is_empty())
     }
 
-    /// Continues at a [position](Self::position).
+    /// Resumes from a token returned by [`Self::position`].
     pub fn resume(&mut self, position: &str) -> Result<(), ClientError> {
         let cursors = position.split(';').map(|part| {
             let (member, rest) = part.split_once(':')?;

@@ -24,22 +24,20 @@ use crate::util::boxed;
 pub struct Losses {
     /// The number of the recovery's descriptor.
     pub timeline: u64,
-    /// The recovery that the descriptor records.
     pub recovery: Recovery,
-    /// The lost changes, oldest first.
+    /// Oldest first.
     pub changes: Vec<LostChange>,
-    /// False if more may be lost than this machine has a record of.
+    /// False if the local change log may be missing some lost changes.
     pub is_complete: bool,
 }
 
 /// A change that the cluster acknowledged and then lost.
 #[derive(Clone, Debug)]
 pub struct LostChange {
-    /// The action, as in the audit log.
+    /// The action's name in the audit log.
     pub action: String,
-    /// The file or directory.
     pub inode: InodeId,
-    /// Its path in the restored state, or the one that a lost change gave it.
+    /// The inode's path in the restored state, or the path that a lost change gave it.
     pub path: Option<String>,
     /// The directory into which this change linked the inode.
     pub directory: Option<String>,
@@ -112,7 +110,7 @@ impl Administration {
     /// Gives a restored member the descriptors after `known_number` that this machine knows, and adopts later ones from it.
     #[boxed]
     pub async fn exchange_descriptors(&mut self, known_number: u64) -> Result<(), ClientError> {
-        // Pins are kept per address, and a rebuilt cluster may have new ones.
+        // Cluster pins are stored per address, and a rebuilt cluster may have new addresses.
         let pins =
             known_clusters(&self.state_dir).into_iter().filter(|pin| pin.cluster == self.cluster);
         let chains = pins

@@ -47,7 +47,7 @@ const CALLS_PER_PEER: usize = 4;
 const FAILED_PEER_BACKOFF: Duration = Duration::from_secs(30);
 /// Rate limit on connection attempts, so that a malicious source list cannot use clients to scan or flood hosts.
 const ATTEMPTS_PER_MINUTE: u32 = 256;
-/// Lower ports belong to other services.
+/// Lowest port accepted for a peer. Privileged ports belong to other services.
 const PORT_MIN: u16 = 1024;
 
 /// A session's peer connections and traffic counters.
@@ -66,7 +66,7 @@ pub(crate) struct PeerPool {
 #[derive(Clone)]
 enum PeerConnection {
     Open(Peer),
-    /// When the connection failed.
+    /// Holds the time of the failure.
     Failed(Instant),
 }
 
@@ -101,7 +101,6 @@ impl PeerPool {
         }
     }
 
-    /// The directory of chunks served to peers. `None` if the session writes no local state.
     pub(crate) fn cache_dir(&self) -> Option<PathBuf> {
         self.cache.clone()
     }

@@ -39,17 +39,17 @@ const CALLS_MAX: usize = 4;
 const GETS_MAX: usize = 16;
 /// While a call is in flight, the next one waits until it has this many bytes.
 const EAGER_BYTES: usize = 1 << 20;
-/// Number of homes whose write tickets are cached.
+/// Number of home directories whose write tickets are cached.
 const HOMES_MAX: usize = 64;
 /// Bytes requested per write ticket: enough for seconds of writing, but small enough that an unused reservation is
 /// harmless.
 const TICKET_BYTES: u64 = 256 << 20;
-/// Tickets are valid for 60 s. Older ones than this are replaced.
+/// Age at which a cached ticket is replaced. Tickets are valid for 60 s.
 const TICKET_AGE_MAX: Duration = Duration::from_secs(40);
 /// Maximum attempts, each with a new ticket, when a call's ticket is rejected.
 const TICKET_ATTEMPTS: u32 = 3;
-/// Backoff when a new ticket has already expired. The signing member's clock is then wrong, which it detects within
-/// seconds.
+/// Backoff when a newly issued ticket has already expired. The issuing member's clock is wrong, and it detects that
+/// within seconds.
 const EXPIRED_BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(100), max: Duration::from_secs(1), attempts: 12 };
 
@@ -65,7 +65,7 @@ pub(crate) struct Stored {
 /// The outcome of renewing a chunk's receipts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewed {
-    /// The chunk is durable.
+    /// The receipts were extended.
     Kept(Stored),
     /// The chunk is missing, or on too few nodes.
     Gone,
@@ -73,7 +73,6 @@ pub(crate) enum Renewed {
     Unknown,
 }
 
-/// The outcome of requesting a chunk.
 pub(crate) enum Fetched {
     Bytes(Bytes),
     /// Every node that could hold the chunk reports it missing.
@@ -109,7 +108,7 @@ pub(crate) struct ChunkTransfer {
     upload: Arc<Semaphore>,
     download: Arc<Semaphore>,
     pub(crate) upload_limit: RateLimit,
-    /// Readers wait on this before they take a ticket, which could otherwise expire during the wait.
+    /// Readers wait for this rate limit before fetching a ticket, which could otherwise expire during the wait.
     pub(crate) download_limit: RateLimit,
 }
 
@@ -153,7 +152,6 @@ impl ChunkTransfer {
         Self { puts, renewals, gets, upload, download, upload_limit, download_limit }
     }
 
-    /// Reserves `bytes` of the upload budget.
     pub(crate) async fn reserve_upload(
         &self,
         bytes: u64,
@@ -161,7 +159,6 @@ impl ChunkTransfer {
         acquire_budget(&self.upload, bytes, UPLOAD_BYTES_MAX).await
     }
 
-    /// Reserves `bytes` of the download budget.
     pub(crate) async fn reserve_download(
         &self,
         bytes: u64,
@@ -231,7 +228,7 @@ impl Tickets {
     }
 }
 
-/// The current write ticket of one home.
+/// The cached write ticket for one home directory.
 struct HomeTicket {
     home: Bytes,
     held: Mutex<Option<Ticket>>,
@@ -369,7 +366,7 @@ where
             Err(status) if is_ticket_rejected(&status) => {
                 tickets.invalidate().await;
                 let pause = match is_ticket_expired(&status) {
-                    // The first ticket may simply have been too old.
+                    // Retry the first expiry at once: the cached ticket was probably stale.
                     true if rejections == 0 => Some(Duration::ZERO),
                     true => EXPIRED_BACKOFF.delay(rejections, &mut jitter),
                     false => (rejections + 1 < TICKET_ATTEMPTS).then_some(Duration::ZERO),

@@ -108,8 +108,8 @@ impl Session {
         }
         let (what, counters) = (path.to_string(), TransferCounters::default());
         let mut attempts = self.attempts(path.to_string());
-        // The version already uploaded from a stream, with the etag that it is based on. A stream cannot be
-        // re-encrypted.
+        // An already uploaded stream and the etag that it is based on, kept across retries because a stream cannot be
+        // read again.
         let mut stored: Option<(String, WriteId, PreparedVersion)> = None;
         loop {
             let (found, content) = self.content_to_change(path).await?;

@@ -28,19 +28,16 @@ const PAGE: u32 = 64;
 /// Larger files are copied one by one, so that no copy waits for transfer buffers that another one holds.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
 
-/// Options for a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct CopyOptions {
-    /// Whether a directory is copied with everything in it.
     pub recursive: bool,
     /// Etag preconditions on the source and the destination.
     pub guards: Guards,
-    /// Whether the effects are only reported.
+    /// Report the effects without copying.
     pub dry_run: bool,
 }
 
-/// A copy in progress.
 struct CopyJob<'a> {
     /// Reads the source as it was when the copy started.
     snapshot: Session,
@@ -59,7 +56,7 @@ enum Restrictions {
 /// A directory that receives copies, or a file that receives content.
 #[derive(Clone)]
 struct CopyTarget {
-    /// A session based at this directory.
+    /// A session that resolves paths relative to this directory.
     session: Session,
     site: Site,
     is_new: bool,
@@ -103,7 +100,7 @@ impl Session {
         self.copy_with(from, to, &options, progress).await?.require_complete()
     }
 
-    /// As [`Self::copy`], and returns the effects, which also list what was skipped. A new copy of a restricted item is
+    /// Like [`Self::copy`], but returns the access changes and skipped items. A new copy of a restricted item is
     /// restricted to the user, if the user is an admin at the destination.
     #[boxed]
     pub async fn copy_with(
@@ -113,7 +110,7 @@ impl Session {
         options: &CopyOptions,
         progress: &dyn Progress,
     ) -> Result<Effects, ClientError> {
-        // A failed copy reports no effects, so a clash inside an existing directory must be found before anything is written.
+        // Detect name conflicts with a dry run first, because a copy that fails halfway reports no effects.
         if !options.dry_run && self.stat(to).await.is_ok_and(|stat| stat.kind == Kind::Directory) {
             let check = CopyOptions { dry_run: true, ..options.clone() };
             Box::pin(self.copy_item(from, to, &check, Restrictions::Keep, &NoProgress)).await?;
@@ -335,7 +332,7 @@ impl CopyJob<'_> {
             record_path(&mut self.effects.restricted, to);
         }
         let gained = site.audience.difference(&session.audience(vault));
-        // A directory's effect covers its contents, except restricted ones.
+        // An access change reported for a directory covers its contents, except restricted items.
         if (is_restricted || !gained.difference(&parent.reported).is_empty())
             && let Some(effect) = session.effect(to, &Audience::default(), &gained).await?
         {

@@ -241,7 +241,7 @@ impl Session {
         require_file(&found, &what)?;
         let content =
             self.version_of(&found, inode_version, &what).await.map_err(|error| match error {
-                // Report the version number that was requested, not the file's own numbering.
+                // Report the requested version number, not the inode's internal one.
                 ClientError::NotFound { .. } => {
                     ClientError::not_found(format!("version {version} of {path}"))
                 }
@@ -281,8 +281,8 @@ fn require_file(found: &Found, path: &str) -> Result<(), ClientError> {
     }
 }
 
-/// Counts the user as a downloader of the publication that contains `path`, if any. Only failed verification is an error: a
-/// download must not fail over a counter.
+/// Increments the download counter of the published item that contains `path`, if any. Errors are ignored, except
+/// verification failures.
 pub(crate) async fn count_download(
     session: &Session,
     path: &RemotePath,

@@ -39,7 +39,6 @@ use crate::util::boxed;
 /// Slots read, encrypted and stored concurrently.
 const SLOTS_IN_FLIGHT: usize = 64;
 
-/// A change to a file's content.
 #[derive(Clone, Copy)]
 enum Edit<'a> {
     /// Writes at an offset, extending the file if needed.
@@ -137,7 +136,7 @@ impl Session {
         self.edit(path, Edit::Write { offset, bytes }, options).await
     }
 
-    /// Appends bytes at the file's end as of the commit.
+    /// Appends bytes. The offset is the file's length at commit time.
     #[boxed]
     pub async fn append(
         &self,
@@ -181,7 +180,6 @@ impl Session {
         put.map(|_| ())
     }
 
-    /// Sets the permission bits of a file or directory.
     #[boxed]
     pub async fn set_mode(&self, path: &RemotePath, mode: u32) -> Result<(), ClientError> {
         self.set_attributes(path, |attrs| attrs.mode = Mode::from_bits(mode)).await
@@ -488,7 +486,6 @@ impl Session {
     }
 }
 
-/// The error for an edit that changes too many slots for one op.
 pub(crate) fn too_many_slots(class: ChunkClass) -> ClientError {
     let what = format!(
         "a single write can change at most {CHANGES_MAX} slots of {} bytes; upload the whole file instead",
@@ -524,7 +521,6 @@ impl PreparedVersion {
         }
     }
 
-    /// A version with the same content as an existing one.
     fn same_as(content: &Content) -> Self {
         Self {
             length: content.length,
@@ -564,7 +560,7 @@ mod tests {
 
     const CLASS: u64 = 10;
 
-    /// Applies an edit slot by slot, as the engine does, to content in memory.
+    /// Applies an edit to in-memory content, slot by slot as the client does.
     fn apply(old: &[u8], edit: Edit<'_>) -> (Vec<u8>, Vec<u64>) {
         let plan = edit.plan(old.len() as u64).unwrap();
         let mut content = old.to_vec();

@@ -18,7 +18,6 @@ use crate::types::error::ClientError;
 /// Bytes read from a file that reports length zero before it is treated as a stream.
 const PROBE_BYTES: u64 = 64 << 10;
 
-/// The content of an upload.
 #[derive(Clone)]
 pub(crate) enum Source {
     /// A regular file, with its length and mtime when it was opened.
@@ -134,7 +133,6 @@ impl Source {
         }
     }
 
-    /// Whether the content can be read a second time.
     pub(crate) fn is_repeatable(&self) -> bool {
         matches!(self, Self::File { .. } | Self::Memory(_))
     }

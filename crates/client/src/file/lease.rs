@@ -17,18 +17,19 @@ use crate::file::upload::earliest;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// Maximum concurrent renewals for one part. They are batched into calls.
+/// Maximum concurrent receipt renewals for one upload part. They are batched into calls.
 const RENEWALS_IN_FLIGHT: usize = 4096;
-/// A lease is renewed when its lifetime divided by this remains. Nodes extend a receipt once half remains.
+/// A lease is renewed when a third of its lifetime remains. Nodes extend a receipt only in the second half of its
+/// lifetime.
 const RENEWAL_DIVISOR: u64 = 3;
-/// A failed renewal is retried after the lifetime divided by this.
+/// A failed renewal is retried after a twelfth of the lease's lifetime.
 const RETRY_DIVISOR: u64 = 12;
 /// Minimum delay between renewal attempts, however short the lease.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 
 /// Tracks the earliest receipt expiry among the chunks of an upload part.
 pub(crate) struct Lease {
-    /// The home that is charged for the chunks.
+    /// The home directory whose quota is charged for the chunks.
     home: InodeId,
     until: Option<LogTime>,
     /// The longest receipt lifetime seen.

@@ -14,7 +14,7 @@ const SAMPLE_BYTES: usize = 4096;
 const SAMPLE_BYTES_MIN: usize = 128;
 /// The chi-squared statistic of random bytes has mean 255 and standard deviation 23. That of text or Base64 exceeds 600.
 const CHI_SQUARED_MAX: usize = 400;
-/// This many of the sampled files must have been readable before.
+/// Minimum number of sampled files that must have been unencrypted before the overwrite.
 const READABLE_MIN: usize = 3;
 
 /// Compressed formats look random too. These are the offsets and signatures of the common ones.
@@ -84,7 +84,7 @@ impl Session {
         }
     }
 
-    /// The number of samples that did not look encrypted at a revision. One that cannot be read does not count.
+    /// Counts the sample files that could be read and did not look encrypted at `revision`.
     async fn readable_at(&self, revision: u64, samples: &[String]) -> usize {
         let Ok(past) = self.as_of(Moment::Revision(revision)).await else { return 0 };
         let mut readable = 0;

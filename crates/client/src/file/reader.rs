@@ -32,11 +32,11 @@ use crate::util::boxed;
 
 /// Maximum slots of one file in flight. The session's download budget bounds their bytes.
 pub(crate) const SLOTS_AHEAD: usize = 64;
-/// Tickets are valid for 60 s. Older ones than this are replaced.
+/// Age at which a cached ticket is replaced. Tickets are valid for 60 s.
 const TICKET_AGE_MAX: Duration = Duration::from_secs(40);
 /// Maximum attempts to fetch a missing chunk, each with a new ticket.
 const FETCH_ATTEMPTS: u32 = 4;
-/// Maximum attempts if new tickets are rejected. A member with a wrong clock detects that within seconds.
+/// Maximum attempts if fresh tickets are rejected. An issuer with a wrong clock detects that within seconds.
 const TICKET_REJECTED_ATTEMPTS: u32 = 6;
 /// Backoff step between attempts, to allow for a node restart or a replica repair.
 const FETCH_PAUSE: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ const FETCH_PAUSE: Duration = Duration::from_millis(500);
 /// One version of a file, with its keys and decrypted metadata.
 pub(crate) struct Content {
     pub(crate) inode: InodeId,
-    /// The version number at the path by which the file was found.
+    /// The version number shown for the path, which continues from earlier files of the same name.
     pub(crate) number: u64,
     pub(crate) vault: Arc<Vault>,
     pub(crate) key: Arc<FileKeys>,
@@ -76,7 +76,7 @@ struct SlotQueue {
     changes: u64,
 }
 
-/// A slot to read, with its share of the download budget.
+/// A slot to read, with its download memory permit.
 pub(crate) struct Job {
     pub(crate) slot: u64,
     chunk: Option<SlotChunk>,
@@ -124,7 +124,7 @@ impl Content {
         found: &Found,
         path: &str,
     ) -> Result<Self, ClientError> {
-        // Fail early: for an item that is not shared with the user, the response has nothing else.
+        // Fail early if the item is not shared with the user: the response then has no version.
         found.secret.keys()?;
         let head = found.head.as_ref();
         let head = head.ok_or_else(|| match found.kind() {
@@ -228,7 +228,7 @@ impl Session {
         Range::read(&content.head, from, to, &response.pages, response.ticket)
     }
 
-    /// Returns one query's worth of chunks starting at slot `from`, and the next slot to query.
+    /// Returns one manifest page range of chunks starting at slot `from`, and the next slot to query.
     pub(crate) async fn chunks_of(
         &self,
         content: &Content,
@@ -355,7 +355,7 @@ impl Session {
         });
         let opened = match opened.await? {
             Ok(opened) => opened?,
-            // One holder returned a corrupt chunk. Try another.
+            // The chunk is corrupt: fetch it from another source.
             Err((open, check)) => {
                 match (peer, &content.sources) {
                     (Some(peer), Some(sources)) => sources.ban_peer(peer),
@@ -518,7 +518,7 @@ impl FileReader {
         Self { session, content, from, to, at: from, ahead_bytes, opened: None, download_of: None }
     }
 
-    /// Sets the path whose download counter is incremented at the end of the file, if it is published.
+    /// Counts a download of `path`, if it is published, when the reader reaches the end of the file.
     #[must_use]
     pub fn with_download_of(self, path: Option<&RemotePath>) -> Self {
         Self { download_of: path.filter(|_| self.to == self.content.length).cloned(), ..self }

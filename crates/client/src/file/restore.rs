@@ -26,26 +26,24 @@ use crate::types::progress::NoProgress;
 use crate::types::stat::{DepartureKind, Stat};
 use crate::util::boxed;
 
-/// A file or directory that was restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// Its state after the restore.
+    /// The item's attributes after the restore.
     pub stat: Stat,
-    /// Who lost or regained access.
+    /// The users who lost or regained access.
     pub access: Vec<AccessEffect>,
     /// The new items that are restricted because their originals are.
     pub restricted: Vec<RemotePath>,
-    /// The item that was in its place and went to the trash.
+    /// The existing item that the restore moved to the trash, if any.
     pub removed: Vec<RemotePath>,
 }
 
-/// The item to restore.
 struct Item {
-    /// The directory it was in.
+    /// The directory that contained the item.
     parent: Arc<Directory>,
-    /// The name it had there.
+    /// The item's directory entry at the time.
     found: Found,
-    /// The version in the inode's own numbering. `None` for its last one.
+    /// The inode's own version number. `None` selects the latest.
     version: Option<u64>,
     /// How errors refer to the item.
     label: String,
@@ -116,13 +114,13 @@ impl Session {
         if !self.keeps_history().await? {
             return names::undelete(self, path).await.map(|()| Vec::new());
         }
-        // The empty etag protects an item created at the path concurrently.
+        // An empty etag means "must not exist", so an item created concurrently is not replaced.
         self.restore_if(path, VersionSelector::Last, path, Some(""))
             .await
             .map(|restored| restored.access)
     }
 
-    /// False for a cluster of a release without history, or one that is still upgrading from it.
+    /// False if the cluster runs, or is still upgrading from, a release without history.
     async fn keeps_history(&self) -> Result<bool, ClientError> {
         match history_since(self).await {
             Err(ClientError::ReleaseMismatch) => Ok(false),
@@ -188,7 +186,7 @@ impl Session {
         })
     }
 
-    /// The version that a file had when it left a path; none for a directory. A purged one is never substituted.
+    /// The version that a file had when it left the path; `None` for a directory. Fails if that version was purged.
     async fn version_at_departure(
         &self,
         path: &RemotePath,
@@ -256,7 +254,7 @@ impl Session {
                         Err(rejection) => rejection,
                     }
                 }
-                // Another user has removed it again.
+                // Another user removed the item after it was relinked.
                 None if is_linked => return Ok(()),
                 None => {
                     let source = self.metadata.current(&item.parent, &item.found).await?;

@@ -47,10 +47,8 @@ use crate::file::input::{PieceStream, Source};
 use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 
-/// Default mode of a new file.
 const FILE_MODE: u32 = 0o644;
 
-/// The destination of an upload.
 pub(crate) struct Target<'a> {
     pub(crate) parent: Arc<Directory>,
     pub(crate) name: &'a FileName,
@@ -86,8 +84,8 @@ pub(crate) struct NewContent<'a> {
     pub(crate) write: WriteId,
     /// Whether chunks of this write may already be stored.
     pub(crate) resumed: bool,
-    /// For a stream, which cannot be encrypted again: a new file's key and inode derive from this secret instead of the directory's,
-    /// so that they stay valid if a user is revoked during the upload.
+    /// Set for a stream, which cannot be re-encrypted. A new file's key and inode ID then derive from this secret
+    /// instead of the directory's, so they survive a key rotation during the upload.
     pub(crate) seed: Option<Arc<DirectorySecret>>,
     pub(crate) tally: &'a TransferCounters,
     pub(crate) progress: &'a dyn Progress,
@@ -99,13 +97,11 @@ impl NewContent<'_> {
         self.seed.as_deref().unwrap_or(&parent.secret)
     }
 
-    /// Whether the write has a version or etag precondition.
     fn is_guarded(&self) -> bool {
         self.if_version.is_some() || self.if_etag.is_some()
     }
 }
 
-/// The result of a committed upload.
 #[derive(Clone)]
 pub(crate) struct Committed {
     pub(crate) version: u64,
@@ -319,8 +315,8 @@ impl Session {
         }
     }
 
-    /// Commits a streamed file that lost the race for its name: creates it under a temporary name and renames it over
-    /// the winner.
+    /// Commits a streamed file whose name was taken concurrently: creates it under a temporary name and renames it over
+    /// the other file.
     async fn commit_over_winner(
         &self,
         target: &Target<'_>,
@@ -373,7 +369,6 @@ impl Session {
     }
 }
 
-/// Parses a displayed path.
 pub(crate) fn remote_path(text: &str) -> Result<RemotePath, ClientError> {
     text.parse().map_err(|why| ClientError::InvalidName { name: text.to_owned(), why })
 }
@@ -416,7 +411,6 @@ impl Uploaded {
     }
 }
 
-/// The earlier of two optional times.
 pub(crate) fn earliest(one: Option<LogTime>, other: Option<LogTime>) -> Option<LogTime> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.min(other)),

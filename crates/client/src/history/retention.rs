@@ -29,13 +29,12 @@ pub struct Retention {
     pub purges: Vec<PendingPurge>,
 }
 
-/// The retention rule of a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryRule {
-    /// The directory, or the restricted folder around it that the user cannot open.
+    /// The directory, or the enclosing restricted folder if the user cannot open it.
     pub path: RemotePath,
     pub rule: RetentionRule,
-    /// When it takes or took effect.
+    /// When the rule takes effect.
     pub effective: LogTime,
     /// The user who set the rule.
     pub author: PrincipalId,
@@ -193,7 +192,7 @@ impl Session {
             return Ok(Some(traced.path));
         };
         let held = self.metadata.name_history(directory, tag, u64::MAX).await?;
-        // A member may not see what was deleted before they joined.
+        // A group member may not see items deleted before they joined.
         held.first().map(|held| join(&traced.path, &held.found.name)).transpose()
     }
 
@@ -219,7 +218,7 @@ impl Session {
         Ok(connection.clock.now().plus_ms(hold_ms))
     }
 
-    /// The hold: how long a purge request or a changed rule waits before it takes effect.
+    /// The delay before a purge request or a changed retention rule takes effect.
     #[boxed]
     pub async fn purge_hold_ms(&self) -> Result<u64, ClientError> {
         let what = || {

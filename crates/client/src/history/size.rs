@@ -16,7 +16,6 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Queries in flight.
 const IN_FLIGHT: usize = 32;
 /// Maximum directories tracked, which takes about 200 MiB.
 const DIRECTORIES_MAX: usize = 2_000_000;
@@ -37,7 +36,7 @@ impl AddAssign for HistoryBytes {
     }
 }
 
-/// The history at and below a path.
+/// The storage used by history at and below a path.
 #[derive(Clone, Debug, Default)]
 pub struct HistorySize {
     pub total: HistoryBytes,

@@ -14,7 +14,6 @@ use crate::util::boxed;
 use crate::session::Session;
 use crate::types::stat::TrashItem;
 
-/// Rows per page.
 const PAGE: u32 = 256;
 /// Type tag of a page token, so that tokens of other listings are rejected.
 const TRASH_TOKEN: u8 = 4;
@@ -27,8 +26,8 @@ struct Token {
 }
 
 impl Session {
-    /// The items below a path that a purge of the trash would remove, most recent first. `replaced` adds the files that a
-    /// save has replaced, which count as versions.
+    /// Lists the trash below a path, most recent first. `replaced` includes files replaced by a save, which otherwise
+    /// count as versions.
     #[boxed]
     pub async fn trash(
         &self,
@@ -81,7 +80,7 @@ impl Session {
             .metadata
             .trashed((&path, directory), replaced, (page_size.clamp(1, PAGE), after))
             .await?;
-        // Deletions within one tick of log time have the same time.
+        // Break ties by revision, because log time advances only in ticks.
         items.sort_by_key(|item| std::cmp::Reverse((item.deleted, item.revision)));
         let next = next.map(|(since_ms, inode)| {
             hex::encode(encode(&(TRASH_TOKEN, Token { since_ms, inode: *inode.as_bytes() })))

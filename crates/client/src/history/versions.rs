@@ -29,9 +29,7 @@ const VERSIONS_TOKEN: u8 = 3;
 pub enum VersionSelector {
     /// The most recent item.
     Last,
-    /// The version with this number.
     Version(u64),
-    /// The item at this revision.
     Revision(u64),
 }
 
@@ -45,10 +43,10 @@ pub(crate) struct Period {
     /// The sequences of the ops that began and ended the period. `to` is `None` while it lasts.
     from: u64,
     pub(crate) to: Option<u64>,
-    /// The log time at which it began (unverified).
+    /// When the period began, in log time (unverified).
     since: LogTime,
     pub(crate) gone: Option<Departure>,
-    /// Whether all ancestors are the path's current ones. Only then do its versions have numbers.
+    /// Whether all ancestors are still on the path. Only then do the period's versions have numbers.
     is_numbered: bool,
 }
 
@@ -62,7 +60,7 @@ impl Period {
     }
 }
 
-/// Which periods belong to a path.
+/// Whether a path's history includes items trashed before their directory got its current name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Path,
@@ -80,7 +78,7 @@ struct Ancestor {
 }
 
 impl Session {
-    /// The periods of a path, newest first.
+    /// The periods during which the path referred to an inode, newest first.
     pub(crate) async fn periods(&self, path: &RemotePath) -> Result<Vec<Period>, ClientError> {
         self.periods_of(path, Scope::Path).await
     }
@@ -123,8 +121,8 @@ impl Session {
         if periods.is_empty() {
             return Err(ClientError::not_found(path));
         }
-        // A file replaced before versions were numbered per name has the same numbers as its successor. The successor
-        // keeps them.
+        // In data from before per-name version numbering, a replaced file and its successor have overlapping numbers.
+        // Only the successor keeps them.
         let mut newer: Option<(InodeId, u64)> = None;
         for period in periods.iter_mut().filter(|period| period.is_numbered) {
             let (inode, before) = (period.found.inode(), period.found.versions_before);
@@ -188,7 +186,8 @@ impl Session {
         Ok(periods)
     }
 
-    /// One page of the versions of an inode, newest first. A placeholder is listed only while it is the newest.
+    /// One page of an inode's versions, newest first. A mount's empty placeholder version is listed only if it is the
+    /// newest.
     async fn versions_of(
         &self,
         period: &Period,

@@ -13,7 +13,7 @@ use crate::util::boxed;
 pub struct Anchor(Arc<Directory>);
 
 impl Session {
-    /// The directory that is at a path now.
+    /// Returns a handle to the directory currently at `path`.
     #[boxed]
     pub async fn anchor(&self, path: &RemotePath) -> Result<Anchor, ClientError> {
         self.directory(path).await.map(Anchor)

@@ -1,5 +1,5 @@
-//! The attributes of an inode, and changes to them. Owners, special file types and spellings are stored as reserved extended attributes,
-//! which `docs/formats/objects.md` specifies.
+//! The attributes of an inode, and changes to them. Owners, special file types and the original (non-NFC) form of names
+//! are stored as reserved extended attributes; see `docs/formats/objects.md`.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,11 @@ use crate::util::boxed;
 const SPELLING: &[u8] = b"coffer.name";
 const SPECIAL: &[u8] = b"coffer.special";
 
-/// The attributes of a file, directory or symbolic link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InodeInfo {
     /// None for `/` and for the directories that only lead to a share.
     pub id: Option<InodeId>,
     pub kind: Kind,
-    /// Permission bits.
     pub mode: u32,
     /// The modification time in nanoseconds since the Unix epoch.
     pub mtime_ns: i64,
@@ -85,16 +83,14 @@ pub(crate) fn user_xattrs(xattrs: &Xattrs) -> UserXattrs {
     own.map(|(name, value)| (name.to_vec(), value.to_vec())).collect()
 }
 
-/// Changes to some attributes. They are applied to the latest attributes, so concurrent changes to others survive.
+/// A partial attribute update. It is applied to the latest attributes, so concurrent changes to other fields survive.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AttrChange {
-    /// New permission bits.
     pub mode: Option<u32>,
-    /// A new modification time.
     pub mtime_ns: Option<i64>,
-    /// A new [`InodeInfo::owner`].
+    /// User and group ID.
     pub owner: Option<(u32, u32)>,
-    /// A new [`InodeInfo::special`].
+    /// The `S_IFMT` bits and device number of a FIFO, socket or device.
     pub special: Option<(u32, u32)>,
     /// Extended attributes to set, or with `None` to remove.
     pub xattrs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -110,7 +106,7 @@ impl AttrChange {
         *self == Self::default()
     }
 
-    /// Adds a later change.
+    /// Merges a later change into this one. The later values win.
     pub fn merge(&mut self, later: Self) {
         self.mode = later.mode.or(self.mode);
         self.mtime_ns = later.mtime_ns.or(self.mtime_ns);

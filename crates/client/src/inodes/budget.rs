@@ -30,7 +30,7 @@ impl Default for MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// Whether uncommitted changes have used up their share.
+    /// Whether uncommitted writes exceed their memory limit.
     pub fn is_exhausted(&self) -> bool {
         self.written.load(Ordering::Relaxed) > WRITTEN_BYTES_MAX
     }

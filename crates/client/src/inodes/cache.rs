@@ -26,7 +26,7 @@ enum Fetch {
 pub(super) struct SlotCache {
     pub(super) content: Arc<Content>,
     range: Option<Arc<Range>>,
-    /// A slot without a permit stays only while it is being read.
+    /// Slots without a memory permit are evicted at the next seek.
     slots: BTreeMap<u64, (Fetch, Option<OwnedSemaphorePermit>)>,
     position: Option<u64>,
     ahead_bytes: u64,
@@ -57,7 +57,7 @@ impl SlotCache {
             match fetched {
                 Ok(plaintext) => self.slots.insert(slot, (Fetch::Done(plaintext), permit)),
                 Err(error) => {
-                    // The slots ahead have probably failed too, and must not fail later reads.
+                    // Discard the read-ahead, which has probably failed too, so that later reads retry.
                     self.slots.clear();
                     return Err(error);
                 }

@@ -25,15 +25,16 @@ use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// The maximum length of a file.
 pub const LENGTH_MAX: u64 = SLOTS_MAX * ChunkClass::Small.bytes();
-/// Extending a truncated file turns slots of the base into holes. Above this many, the truncation is committed first.
+/// Extending a truncated file turns base slots into holes. If that would exceed this many, the truncation is committed
+/// first.
 const HOLES_MAX: usize = 1024;
-/// The most slots that one step of a write changes.
+/// Large writes are split into steps of at most this many slots.
 const STEP_SLOTS: usize = 64;
-/// One op holds all changed slots and holes. Above this many changed slots, the draft commits early.
+/// The draft commits early above this many changed slots, so that all changes and holes fit in one op.
 const CHANGED_SLOTS_MAX: usize = CHANGES_MAX - HOLES_MAX - 2 * STEP_SLOTS;
-/// Uploads start once this much is pending. Random writes wait longer, because they tend to return to a slot.
+/// Pending bytes at which background uploads start. The threshold is higher for random writes, which tend to revisit a
+/// slot.
 const SEQUENTIAL_PENDING_BYTES: u64 = 2 << 20;
 const RANDOM_PENDING_BYTES: u64 = 16 << 20;
 /// Maximum plaintext that one draft buffers. Reading or rewriting an evicted slot forces an early commit.
@@ -67,19 +68,18 @@ pub struct Draft {
     is_modified: bool,
     /// Whether the content has changed since the last commit.
     is_written: bool,
-    /// Whether it has changed since the last [`Self::unpin`].
+    /// Set from the first change until [`Self::unpin`]. A pinned draft ignores other writers' versions.
     is_pinned: bool,
-    /// Whether the start of the content was changed, and looks encrypted.
+    /// Whether the newly written start of the file looks encrypted, for ransomware detection.
     is_random: bool,
-    /// Where a sequential write continues.
+    /// The offset at which the next write counts as sequential.
     next_offset: u64,
     is_unlinked: bool,
-    /// Whether its only version is the empty one that reserves its name.
+    /// Whether the file's only version is the empty one that reserves its name.
     is_placeholder: bool,
 }
 
 impl Session {
-    /// Opens the file or symbolic link that a lookup found.
     pub fn open_draft(&self, lookup: Lookup, budget: &MemoryBudget) -> Result<Draft, ClientError> {
         let Lookup { path, located, verified, .. } = lookup;
         let located =
@@ -92,8 +92,8 @@ impl Session {
         Ok(draft)
     }
 
-    /// Starts a file or symbolic link, which exists in the cluster from its first commit. If another one takes the name before
-    /// that, an `exclusive` draft fails to commit, and any other replaces it.
+    /// Creates a draft for a new file or symlink, which exists in the cluster from its first commit. If the name is
+    /// taken by then, an `exclusive` draft fails to commit, and any other replaces the existing file.
     pub fn create_draft(
         &self,
         vacancy: Vacancy,
@@ -136,7 +136,7 @@ impl Draft {
         }
     }
 
-    /// Moves an unchanged draft to the current version and attributes of `found`.
+    /// Updates an unmodified draft to the current version and attributes of `found`.
     fn rebase(&mut self, found: &Found) -> Result<(), ClientError> {
         if self.is_pinned {
             return Ok(());
@@ -153,7 +153,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Returns the modification time of the new base.
+    /// Makes the current version of `found` the base, and returns its modification time.
     fn rebase_content(&mut self, found: &Found) -> Result<i64, ClientError> {
         let content = Content::current(&self.session, found, &self.file.path.to_string())?;
         let (tag, mtime_ns) =
@@ -194,7 +194,7 @@ impl Draft {
         &self.file.path
     }
 
-    /// Whether a commit has anything to store.
+    /// Whether there are uncommitted changes.
     pub fn is_dirty(&self) -> bool {
         !self.is_unlinked && (self.is_modified || !self.attr_change.is_empty())
     }
@@ -222,8 +222,8 @@ impl Draft {
         self.file.may_exist()
     }
 
-    /// Whether a commit since the last call met a concurrent change. The other version is then in the history, or this one has a
-    /// conflict name.
+    /// Returns and clears the flag that a commit conflicted with a concurrent change. After a conflict, either the
+    /// other version is in the history or this file was renamed to a conflict copy.
     pub fn take_conflict(&mut self) -> bool {
         std::mem::take(&mut self.file.had_conflict)
     }
@@ -236,7 +236,7 @@ impl Draft {
         Err(ClientError::Denied { what: self.file.path.to_string() })
     }
 
-    /// Makes everything readable without the file's name. Call it before removing that name.
+    /// Prepares the draft to stay readable after the file is unlinked. Call this before the unlink.
     #[boxed]
     pub async fn prepare_unlink(&mut self) -> Result<(), ClientError> {
         if self.slots.has_evicted() {
@@ -251,8 +251,8 @@ impl Draft {
         self.slots.charge_to(&self.budget);
     }
 
-    /// Checks that the user still has access, and moves an unchanged draft to the current version. Returns whether the file
-    /// still has a name.
+    /// Checks that the user still has access, and updates an unmodified draft to the current version. Returns whether
+    /// the file is still linked.
     #[boxed]
     pub async fn revalidate(&mut self) -> Result<bool, ClientError> {
         if self.is_unlinked || self.is_dirty() || self.session.metadata.is_past() {
@@ -290,7 +290,6 @@ impl Draft {
         Ok(())
     }
 
-    /// Reads up to `count` bytes.
     #[boxed]
     pub async fn read(&mut self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
         let end = offset.saturating_add(count as u64).min(self.length).max(offset);
@@ -334,7 +333,7 @@ impl Draft {
             self.use_small_slots().await?;
         }
         self.flush_and_evict(is_sequential, offset / self.class.bytes()).await?;
-        // An early commit comes before any change, so that it never stores half of this write.
+        // If an early commit is needed, do it first, so that it never stores half of this write.
         let length = end.max(self.length);
         let is_evicted =
             self.partial_slots(offset, end).iter().any(|slot| self.slots.is_evicted(*slot));
@@ -433,7 +432,7 @@ impl Draft {
         (length != self.length && !edge.is_multiple_of(class)).then_some(edge / class)
     }
 
-    /// The base slots that a truncation removed and that lie within `length` again.
+    /// The base slots that were truncated away and would reappear, as holes, in a file of `length`.
     fn superseded(&self, length: u64) -> std::ops::Range<u64> {
         let class = self.class.bytes();
         let end = if self.base_valid_length == 0 {
@@ -489,7 +488,7 @@ impl Draft {
         Ok(())
     }
 
-    /// The bytes that the base has for a slot; zeros follow them.
+    /// The base version's bytes for a slot. The rest of the slot is zeros.
     async fn base_slot(&mut self, slot: u64) -> Result<&[u8], ClientError> {
         if slot * self.class.bytes() >= self.base_valid_length {
             return Ok(&[]);

@@ -16,7 +16,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Why a program must not remove or move a name.
+/// The reason why a removal or rename through the mount is blocked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessRisk {
     #[error(
@@ -32,7 +32,7 @@ pub enum AccessRisk {
 }
 
 impl Session {
-    /// The risk of removing or replacing what a lookup found.
+    /// The reason to block removing or replacing the item, if any.
     pub fn removal_risk(&self, item: &Lookup) -> Option<AccessRisk> {
         let has_list = match &item.located {
             Some(located) => located.current().is_some_and(|found| self.has_access_list(found)),
@@ -42,8 +42,8 @@ impl Session {
         has_list.then(|| AccessRisk::EndsList(item.path.clone()))
     }
 
-    /// The risk of moving an item, which may be a new file that is not committed yet. For two homes, it is the risk of copying
-    /// the item and removing the original.
+    /// The reason to block moving the item, if any. The item may be an uncommitted new file. A move between homes is
+    /// judged as a copy and a removal.
     #[boxed]
     pub async fn move_risk(
         &self,
@@ -67,7 +67,7 @@ impl Session {
                     return Ok(Some(AccessRisk::LeavesHome(path)));
                 }
             }
-            // An editor renames a file to its backup, and creates another in its place.
+            // Editors save by renaming the file to a backup and creating a new one, which would lose the access list.
             Some(moved) if moved.kind() != Kind::Directory && self.has_access_list(moved) => {
                 return Ok(Some(AccessRisk::EndsList(path)));
             }
@@ -91,7 +91,8 @@ impl Session {
         let active = list.members.iter().filter(|member| member.is_active(now));
         let is_ordinary = match Vec::from_iter(active.map(|member| member.principal))[..] {
             [] => true,
-            // Inside a restricted part of a group's home, a list starts with the user who created it.
+            // In a restricted part of a group's home, a new list already contains its creator, which grants nothing
+            // extra.
             [only] => {
                 [list.leaf.owner, self.principal()].contains(&only)
                     || found.vault.above().is_some_and(|it| self.other_readers(it).contains(&only))
@@ -119,7 +120,7 @@ impl Session {
         Ok(share.map(|share| share.path))
     }
 
-    /// The other users and groups who can read in a vault. A group stands for its members.
+    /// The other users and groups who can read a share or home. Groups are not expanded.
     fn other_readers(&self, vault: &Vault) -> BTreeSet<PrincipalId> {
         let (mut readers, now) = (BTreeSet::new(), self.connection().clock.now());
         for vault in vault.effective_chain() {
@@ -135,7 +136,7 @@ impl Session {
     }
 }
 
-/// Whether an item's own access list keeps out the users of its directory.
+/// Whether the item's own access list excludes users who can read its directory.
 pub(super) fn is_restricted_itself(found: &Found) -> bool {
     found.is_closed()
         || found.entry.is_vault_root()

@@ -14,18 +14,17 @@ use crate::util::boxed;
 const PAGE: u32 = 500;
 
 pub struct DirectoryEntry {
-    /// Increases through the listing, and is stable while the name exists.
+    /// The `readdir` offset: increases through the listing, and is stable while the name exists.
     pub position: u64,
     pub name: FileName,
-    /// The name as it was given to a mount, if that was not in NFC.
+    /// The name as originally given to a mount, if it was not in Unicode NFC.
     pub spelling: Option<String>,
     pub info: InodeInfo,
 }
 
-/// A listing in progress.
 pub struct DirectoryReader {
     session: Session,
-    /// The directory; none if it only leads to shares.
+    /// The directory's inode; `None` for a virtual directory that only leads to shares.
     pub id: Option<InodeId>,
     pages: Option<Listing>,
     /// The entries of a virtual directory.
@@ -56,7 +55,6 @@ impl DirectoryReader {
 }
 
 impl Session {
-    /// Starts listing a directory.
     #[boxed]
     pub async fn read_directory(&self, path: &RemotePath) -> Result<DirectoryReader, ClientError> {
         let session = self.clone();

@@ -17,7 +17,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Nothing is encrypted with keys that were verified longer ago than this, because a revocation may have replaced them.
+/// Keys verified longer ago than this are verified again before encrypting, because a revocation may have rotated them.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(1);
 /// The mode of `/`, and of the directories that only lead to a share.
 const VIRTUAL_MODE: u32 = 0o555;
@@ -44,7 +44,7 @@ impl Lookup {
         (!parent.is_inaccessible()).then_some(parent.inode)
     }
 
-    /// The free name, if nothing was found.
+    /// If the name does not exist, a handle for creating an item there.
     pub fn vacancy(&self) -> Option<Vacancy> {
         let Located { parent, found, .. } =
             self.located.as_ref().filter(|_| self.info.is_none())?;
@@ -63,7 +63,7 @@ pub struct Vacancy {
 }
 
 impl Vacancy {
-    /// A name in the same directory; none if the keys are due to be verified again.
+    /// A vacancy for another name in the same directory; `None` if the keys are due to be verified again.
     pub fn at(&self, path: RemotePath) -> Option<Self> {
         (self.verified.elapsed() < KEYS_AGE_MAX / 2).then(|| self.at_any_age(path))
     }
@@ -138,8 +138,8 @@ impl Session {
         Ok((info, opened, target))
     }
 
-    /// Creates a directory in the vacancy's own directory, never in another at its path. Returns its attributes, and a vacancy
-    /// inside it.
+    /// Creates a directory in the vacancy's parent, even if another directory has since taken the parent's path.
+    /// Returns its attributes, and a vacancy inside it.
     #[boxed]
     pub async fn create_directory(
         &self,
@@ -164,7 +164,7 @@ impl Session {
             }
             let previous = tombstone.as_ref().map(|found| found.hash);
             let (directory, op) = self.new_directory(&parent, &name, previous, mode, mtime_ns);
-            // The cluster accepts the directory only if its keys are current.
+            // A successful op proves that the keys were current at this time.
             let verified = Instant::now();
             match self.metadata.changes()?.apply(op).await? {
                 Ok(_) => break (directory, verified),

@@ -175,7 +175,7 @@ enum Scope {
     FileSystem,
 }
 
-/// [`flush`], or a test's substitute.
+/// A flush function: [`flush`], or a mock in tests.
 trait Flush: Fn(Scope, BorrowedFd<'_>) -> Result<(), Errno> {}
 
 impl<F: Fn(Scope, BorrowedFd<'_>) -> Result<(), Errno>> Flush for F {}
@@ -185,7 +185,7 @@ fn flush(scope: Scope, file: BorrowedFd<'_>) -> Result<(), Errno> {
         return syncfs(file);
     }
     match fsync(file) {
-        // Some network and FUSE file systems offer no flush, above all for directories.
+        // Some network and FUSE file systems do not support fsync, especially on directories.
         Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => Ok(()),
         flushed => flushed,
     }

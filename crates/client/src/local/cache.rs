@@ -29,7 +29,6 @@ const FREE_SPACE_TTL: Duration = Duration::from_secs(1);
 const UNLISTED_CHUNK_TTL: Duration = Duration::from_secs(60 * 60);
 /// Temporary files of interrupted writes are removed after this time.
 const TEMP_FILE_TTL: Duration = Duration::from_secs(10 * 60);
-/// The suffix of a temporary file.
 const TEMP_SUFFIX: &str = ".part";
 /// Eviction trims the cache to this percentage of its limit, leaving headroom for new chunks.
 const FILLED_PERCENT: u64 = 90;
@@ -45,14 +44,13 @@ pub struct ChunkCache {
 struct FreeSpace {
     left: u64,
     checked_at: Option<Instant>,
-    /// The mtime of the `free_space` file when it was last read.
+    /// The mtime of the `room` file when it was last read.
     written: Option<SystemTime>,
 }
 
-/// The exclusive lock held while serving a cache.
+/// The exclusive lock held while a peer serves the cache.
 pub struct Serving(#[expect(dead_code, reason = "dropping the file releases the lock")] File);
 
-/// The contents of a cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheState {
     /// File versions that are cached completely, newest first.
@@ -71,7 +69,7 @@ impl ChunkCache {
         &self.dir
     }
 
-    /// Opens the cache only if a peer is serving it. Otherwise caching is pointless.
+    /// Opens the cache only if a peer process is serving it.
     pub(crate) fn if_served(dir: PathBuf) -> Option<Self> {
         let lock = File::open(dir.join("lock")).ok()?;
         matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)).then(|| Self::at(dir))
@@ -170,7 +168,8 @@ impl ChunkCache {
         self.trim(limit / 100 * FILLED_PERCENT, limit, now)
     }
 
-    /// Like [`Self::tidy`], for lent space, which is filled to its limit: an evicted copy would only be fetched again.
+    /// Like [`Self::tidy`], but for storage lent to the cluster, which is filled to its limit: an evicted chunk would
+    /// only be fetched again.
     pub fn tidy_lent(&self, limit: u64, now: SystemTime) -> io::Result<CacheState> {
         self.trim(limit, limit, now)
     }
@@ -262,7 +261,6 @@ impl ChunkCache {
     }
 }
 
-/// A file in the cache directory.
 struct CacheFile {
     name: String,
     bytes: u64,

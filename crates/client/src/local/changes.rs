@@ -23,7 +23,7 @@ use crate::types::error::ClientError;
 
 const FILE: &str = "changes";
 const FORMAT: u8 = 1;
-/// About 40,000 changes in batches, or 20,000 single ones.
+/// Size at which the log is rotated: about 40,000 batched changes, or 20,000 single ones.
 const FILE_BYTES_MAX: u64 = 3 << 20;
 /// Maximum changes buffered until the next save, which is due every two seconds.
 const UNSAVED_MAX: usize = 1 << 16;
@@ -45,17 +45,17 @@ pub(crate) struct Recorded {
     pub(crate) changes: Vec<Change>,
     /// Whether a record is unreadable or missing.
     pub(crate) has_gaps: bool,
-    /// Whether earlier changes may have been dropped.
+    /// Whether the log was rotated, so that earlier changes may be missing.
     pub(crate) is_rotated: bool,
 }
 
-/// The change log of one user in one timeline. Without a directory, nothing is recorded.
+/// One user's log of acknowledged changes since the last cluster recovery. Records nothing without a state directory.
 pub(crate) struct ChangeLog {
     path: Option<PathBuf>,
     key: LocalKey,
     unsaved: Mutex<Vec<Change>>,
     omits_names: AtomicBool,
-    /// Whether changes were dropped since the last save, which then appends an empty record.
+    /// Whether changes were dropped since the last save. The next save marks the gap with an empty record.
     has_dropped: AtomicBool,
 }
 

@@ -1,5 +1,5 @@
-//! An open local directory. Every change is relative to its descriptor and follows no symbolic link, so no name from a
-//! server can lead elsewhere. An entry is replaced or changed only if it is still in the state that the caller compared.
+//! An open local directory. Every change is relative to its descriptor and follows no symlink, so a name from a server
+//! cannot escape it. An entry is replaced or changed only if it is unmodified since the caller last examined it.
 //!
 //! All functions block.
 
@@ -30,7 +30,7 @@ use crate::types::stat::Stat;
 /// Permission bits that downloads restore. Setuid and setgid are excluded, or whoever ran the file would get the
 /// downloader's privileges.
 pub(crate) const MODE_MASK: u32 = 0o1777;
-/// Setuid and setgid. A directory keeps those that it has.
+/// The setuid and setgid bits, which are preserved on existing directories.
 const SET_ID: u32 = 0o6000;
 /// The mode of a new directory until its final mode is set.
 const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
@@ -40,16 +40,14 @@ const DEFAULT_DIRECTORY_MODE: u32 = 0o777;
 /// Maximum numeric suffix used to move a file to a name that is taken.
 const NAME_SUFFIX_MAX: u32 = 1000;
 
-/// An open directory descriptor.
 pub(crate) struct LocalDir {
     fd: OwnedFd,
     path: PathBuf,
     device: u64,
-    /// Profiles by device, shared by all directories that were opened from the same one.
+    /// File system capabilities by device, cached for the whole directory tree.
     disks: Arc<Mutex<BTreeMap<u64, DiskProfile>>>,
 }
 
-/// The result of `stat` on a local entry.
 #[derive(Clone)]
 pub(crate) struct LocalStat {
     pub(crate) stat: Stat,
@@ -174,19 +172,18 @@ impl LocalDir {
         self.device
     }
 
-    /// The profile of this directory's file system.
+    /// The capabilities of this directory's file system.
     pub(crate) fn disk(&self) -> DiskProfile {
         let mut disks = self.disks.lock();
         *disks.entry(self.device).or_insert_with(|| DiskProfile::of(self.fd.as_fd(), &self.path))
     }
 
-    /// The profile of the file system that stores an entry's attributes, which for a mount point is the mounted one.
+    /// The capabilities of an entry's file system; for a mount point, of the mounted one.
     pub(crate) fn disk_of(&self, name: &OsStr, entry: &LocalStat) -> DiskProfile {
         let mounted = self.is_mount_point(entry).then(|| self.enter(name).ok()).flatten();
         mounted.map_or_else(|| self.disk(), |mounted| mounted.disk())
     }
 
-    /// Whether an entry of this directory is the top of another file system.
     pub(crate) fn is_mount_point(&self, entry: &LocalStat) -> bool {
         entry.stat.kind == Kind::Directory && entry.device != self.device
     }
@@ -235,12 +232,11 @@ impl LocalDir {
         self.try_stat(name)?.ok_or_else(missing)
     }
 
-    /// Stats the directory itself.
     pub(crate) fn stat_self(&self) -> Result<LocalStat, ClientError> {
         self.seen(OsStr::new("."))
     }
 
-    /// Fails unless the entry is still in the state that was compared.
+    /// Fails with a conflict if the entry has changed since `compared` was recorded.
     pub(crate) fn expect(&self, name: &OsStr, compared: EntryState) -> Result<(), ClientError> {
         match self.try_stat(name)? {
             Some(now) if compared.is_unchanged_in(now.state) => Ok(()),
@@ -300,7 +296,7 @@ impl LocalDir {
         }
     }
 
-    /// Renames an entry. It replaces only an entry that is still in the `compared` state; without one, the name must be free.
+    /// Renames an entry. An existing target must be unchanged since `compared`; with `None`, the target must not exist.
     pub(crate) fn rename(
         &self,
         from: &OsStr,
@@ -339,7 +335,7 @@ impl LocalDir {
         Ok(self.seen(to)?.state)
     }
 
-    /// Edits this directory, which may be read-only, and restores its mode and time.
+    /// Runs `edit` with this directory temporarily writable, then restores its mode and mtime.
     pub(crate) fn edit<T>(
         &self,
         edit: impl FnOnce(&Self) -> Result<T, ClientError>,
@@ -367,7 +363,7 @@ impl LocalDir {
         unlinkat(&self.fd, name, AtFlags::REMOVEDIR).map_err(local)
     }
 
-    /// Sets the mode and time of a file that is still in the `compared` state.
+    /// Sets the mode and mtime of a file, if it is unchanged since `compared`.
     pub(crate) fn set_file_attributes(
         &self,
         name: &OsStr,
@@ -378,7 +374,7 @@ impl LocalDir {
         self.expect(name, compared)?;
         let path = self.path.join(name);
         let raw_stat = fstat(&file).map_err(|error| ClientError::local("stat", &path, error))?;
-        // A new mode clears setuid and setgid, since it could let others run the file.
+        // Changing the mode clears setuid and setgid, because the new mode could let others run the file.
         let mode = Some(mode & MODE_MASK).filter(|mode| *mode != raw_stat.st_mode & MODE_MASK);
         self.set_mode_and_time(file.as_fd(), &path, mode, mtime_ns)
     }
@@ -440,7 +436,8 @@ fn rename_no_replace(
         Err(Errno::INVAL | Errno::NOSYS) => {}
         renamed => return renamed,
     }
-    // The file system lacks that flag. A hard link is just as exclusive, but directories and FAT have none.
+    // `RENAME_NOREPLACE` is unsupported. A hard link also fails if the target exists, but is unavailable for
+    // directories and on FAT.
     if linkat(from, name, to, free, AtFlags::empty()).is_ok() {
         return unlinkat(from, name, AtFlags::empty());
     }

@@ -17,7 +17,7 @@ use crate::local::unfinished::temp_name;
 const SECOND_NS: i64 = 1_000_000_000;
 /// Timestamp granularities, coarsest first.
 const TIME_UNITS_NS: [i64; 6] = [2 * SECOND_NS, SECOND_NS, 10_000_000, 1_000_000, 1000, 100];
-/// A time that is a multiple of none of those units.
+/// A timestamp that is not a multiple of any of `TIME_UNITS_NS`.
 const PROBE_TIME_NS: i64 = 1_700_000_001_111_111_111;
 /// A mode that no mount option is likely to impose.
 const PROBE_MODE: u32 = 0o614;
@@ -45,7 +45,7 @@ const CASEFOLD_FLAG: u32 = 0x4000_0000;
 pub(crate) struct DiskProfile {
     /// Modification times are rounded to a multiple of this.
     pub(crate) time_unit_ns: i64,
-    /// Whether names that differ only in case are the same name.
+    /// Whether the file system is case-insensitive.
     pub(crate) folds_case: bool,
     pub(crate) keeps_modes: bool,
     pub(crate) has_symlinks: bool,
@@ -97,13 +97,13 @@ impl DiskProfile {
 
     /// Tests each capability on a temporary file, and restores the directory's mtime.
     fn probe(dir: BorrowedFd<'_>, before: &Stat) -> Result<Self, Errno> {
-        // A user who may not restore the time must not change it.
+        // Fail before touching the directory if its mtime could not be restored afterwards.
         let time = timestamps(mtime_ns(before));
         futimens(dir, &time)?;
         let name = temp_name();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         drop(openat(dir, &name, flags, Mode::RUSR | Mode::WUSR)?);
-        // The result of `statat` shows whether these had an effect.
+        // Ignore errors: `statat` shows whether the calls took effect.
         let _ = chmodat(dir, &name, Mode::from_raw_mode(PROBE_MODE), AtFlags::empty());
         let _ = utimensat(dir, &name, &timestamps(PROBE_TIME_NS), AtFlags::SYMLINK_NOFOLLOW);
         let found = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW);

@@ -9,7 +9,7 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use crate::local::state_dir::make_parent;
 
 const FOLDER: &str = "evidence";
-/// A dishonest member must not fill the disk.
+/// Limit on evidence files, so that a dishonest member cannot fill the disk.
 const FILES_MAX: usize = 64;
 
 /// The evidence files of a user, sorted by name.

@@ -20,7 +20,7 @@ use crate::types::error::ClientError;
 pub(crate) const FOLDER: &str = "inventory";
 const FORMAT: u8 = 1;
 
-/// One live entry.
+/// A directory entry that existed when it was last verified.
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Record {
     pub(crate) inode: InodeId,

@@ -31,7 +31,6 @@ pub(crate) struct Journal(Option<PathBuf>);
 /// The journal entry of one upload.
 pub(crate) struct Upload {
     path: Option<PathBuf>,
-    /// The write ID to upload with.
     pub(crate) write: WriteId,
     /// Whether an earlier attempt used this write ID.
     pub(crate) resumed: bool,

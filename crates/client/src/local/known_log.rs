@@ -21,7 +21,7 @@ use crate::types::error::ClientError;
 
 pub(crate) const FILE: &str = "log";
 const FORMAT: u8 = 1;
-/// About 1 MiB. Beyond this, the oldest claims are dropped and counted.
+/// Limit on unconfirmed claims (about 1 MiB). Beyond it, the oldest are dropped and counted.
 const PENDING_MAX: usize = 4096;
 
 /// Identifies a claim: its request, and which part of the statement it is about.
@@ -39,9 +39,9 @@ pub(crate) fn id_of(claim: &Claim) -> ClaimId {
 #[derive(Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct KnownLog {
     pub(crate) confirmed: Option<SignedStatement>,
-    /// Heads and writes, oldest first.
+    /// Log heads and writes that await confirmation by a second member, oldest first.
     pub(crate) pending: Vec<Claim>,
-    /// When pending claims last made progress, in ms since the Unix epoch.
+    /// When a pending claim was last confirmed, or the first was added, in ms since the Unix epoch.
     pub(crate) pending_since_ms: u64,
     /// Writes that were never checked, because too many were pending.
     pub(crate) dropped: u64,
@@ -62,8 +62,8 @@ impl KnownLog {
             .map_err(|error| ClientError::local("write", path, error))
     }
 
-    /// The state that survives a recovery which keeps `common` entries. Members cannot confirm claims from another
-    /// timeline.
+    /// The state that survives a cluster recovery which keeps the first `common` log entries. Pending claims are
+    /// dropped, because members cannot confirm them afterwards.
     pub(crate) fn until(self, common: u64) -> Self {
         Self {
             confirmed: self.confirmed.filter(|signed| signed.head.size <= common),
@@ -103,7 +103,8 @@ impl KnownLog {
         }
     }
 
-    /// Merges the claims that other processes have added or settled since the file held the claims `before`.
+    /// Merges the claims that other processes have added or resolved. `before` is the set that the file held when it
+    /// was last read.
     pub(crate) fn merge(&mut self, stored: &Self, before: &BTreeSet<ClaimId>) {
         let (now, own) = (stored.ids(), self.ids());
         self.pending.retain(|claim| now.contains(&id_of(claim)) || !before.contains(&id_of(claim)));

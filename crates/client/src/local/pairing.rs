@@ -18,7 +18,6 @@ use crate::types::error::ClientError;
 /// Maximum entries per directory, since their names are held in memory.
 pub(crate) const NAMES_MAX: usize = 10_000_000;
 
-/// The name of a local entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalName {
     /// The normalised name, as stored remotely.
@@ -33,7 +32,7 @@ pub(crate) struct LocalNames {
     spellings: BTreeMap<FileName, OsString>,
     /// The names by their lower-case form, if the disk is case-insensitive.
     lower_case: Option<BTreeMap<String, FileName>>,
-    /// Other spellings of names in `spellings`. The NFC spelling takes precedence.
+    /// Local names that normalise to the same name as an entry of `spellings`, which prefers the NFC form.
     pub(crate) twins: Vec<LocalName>,
     /// Names that cannot be stored, as text in NFC.
     pub(crate) invalid: Vec<(String, NameError)>,
@@ -76,7 +75,7 @@ impl LocalNames {
         Some(LocalName { name: name.clone(), spelling: spelling.clone() })
     }
 
-    /// The names that can be stored, in order.
+    /// The local names that are valid remotely, sorted.
     pub(crate) fn storable(&self) -> impl Iterator<Item = LocalName> {
         let local = |(name, spelling): (&FileName, &OsString)| LocalName {
             name: name.clone(),
@@ -86,12 +85,12 @@ impl LocalNames {
     }
 }
 
-/// The local match of a remote name.
+/// The result of matching a remote name to a local one.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Partner {
     Local(LocalName),
     Absent,
-    /// The disk cannot distinguish it from another remote name.
+    /// The local file system cannot distinguish the name from another remote name.
     Collision,
 }
 
@@ -104,7 +103,7 @@ pub(crate) struct Pairing<T> {
     skipped: BTreeSet<FileName>,
     /// For each local name, the first remote name that differs only in case. It pairs unless the exact name follows.
     waiting: BTreeMap<FileName, (T, LocalName)>,
-    /// The remote names so far, fully folded, if the disk folds case.
+    /// The case-folded remote names seen so far, if the file system is case-insensitive.
     taken: BTreeSet<String>,
 }
 
@@ -134,7 +133,8 @@ impl<T> Pairing<T> {
         Some((item, partner))
     }
 
-    /// Records a remote name that is not selected. It collides with nothing, and its partner does not count as unpaired.
+    /// Records a remote name that the filter excludes. It causes no collision, and its local match does not count as
+    /// unpaired.
     pub(crate) fn skip(&mut self, remote: &FileName) {
         self.skipped.extend(self.local.find(remote).map(|local| local.name));
     }
@@ -154,7 +154,7 @@ impl<T> Pairing<T> {
     }
 }
 
-/// The existing spelling of a single name in `dir`, or else the name itself. Case is left to the disk. Blocks.
+/// The on-disk Unicode form of `name` in `dir`, or `name` itself if there is no such entry. Does not fold case. Blocks.
 pub(crate) fn spelling_in(dir: &LocalDir, name: OsString) -> Result<OsString, ClientError> {
     let Ok(remote) = FileName::from_bytes(name.as_bytes()) else { return Ok(name) };
     if name.is_ascii() || dir.try_stat(&name)?.is_some() {

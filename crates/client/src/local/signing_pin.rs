@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::local::state_dir::{StateDir, make_parent};
 
-/// A long-running client notices an upgrade after this long.
+/// How long to use unsigned calls before checking again whether the cluster supports signed answers.
 const REPROBE_AFTER: Duration = Duration::from_secs(30);
 
 pub(crate) struct SigningPin {

@@ -29,7 +29,6 @@ impl StateDir {
         Ok(Self(Some(base.join("coffer"))))
     }
 
-    /// A state directory at `path`.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self(Some(path.into()))
     }
@@ -44,7 +43,7 @@ impl StateDir {
         self.0.as_deref()
     }
 
-    /// The directory of cluster pins.
+    /// The directory of pinned cluster identities.
     pub(crate) fn clusters(&self) -> Option<PathBuf> {
         Some(self.0.as_ref()?.join("clusters"))
     }
@@ -55,7 +54,6 @@ impl StateDir {
     }
 }
 
-/// Creates a file's parent directory.
 pub(crate) fn make_parent(path: &Path) -> Result<(), ClientError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     create_private_dir(parent).map_err(|error| ClientError::local("make", parent, error))

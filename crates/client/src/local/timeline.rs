@@ -1,5 +1,5 @@
-//! Verified state is kept in one directory per timeline, so that a process still running with a login from before a
-//! recovery cannot restore state that the recovery dropped.
+//! Verified state is kept in one directory per timeline (the log history between two cluster recoveries), so that a
+//! process that started before a recovery cannot write back state that the recovery discarded.
 //!
 //! A new timeline inherits the previous one's state for the log entries that they share, so rollback protection still
 //! covers those.

@@ -22,7 +22,7 @@ use crate::types::filter::TRASH;
 /// How long removed files are kept.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// The trash of one sync.
+/// The local trash directory of one sync run.
 pub(crate) struct LocalTrash {
     root: Arc<LocalDir>,
     /// This sync's subdirectory of the trash, named by its start time.
@@ -78,7 +78,8 @@ impl LocalTrash {
         })
     }
 
-    /// Edits a directory of the tree. The root gets its mode and time at the end of the sync; any other keeps them. Blocks.
+    /// Runs `edit` on a directory, preserving its mode and mtime. The root is exempt, because the sync sets those at
+    /// the end. Blocks.
     pub(crate) fn edit<T>(
         &self,
         dir: &Arc<LocalDir>,

@@ -70,7 +70,6 @@ impl Drop for TempName {
     }
 }
 
-/// A file that is being downloaded.
 pub(crate) struct PartialDownload {
     /// Declared before `file`, so that the name is unlinked while the lock is held.
     pub(super) temp: TempName,
@@ -80,7 +79,6 @@ pub(crate) struct PartialDownload {
 }
 
 impl PartialDownload {
-    /// Creates a new file in `dir`.
     pub(crate) fn create(dir: Arc<LocalDir>) -> Result<Self, ClientError> {
         let name = temp_name();
         let flags =
@@ -106,7 +104,7 @@ impl PartialDownload {
         });
         match usable {
             Ok((fd, has_data)) => Ok(Self::of(TempName::new(dir, name), File::from(fd), has_data)),
-            // Another command is using it, or it belongs to another user.
+            // The partial file is locked by another process, or belongs to another user.
             Err(_) => Self::create(dir),
         }
     }
@@ -115,12 +113,12 @@ impl PartialDownload {
         Self { temp, file, opened: Instant::now(), has_data }
     }
 
-    /// Whether an earlier attempt left data in it.
+    /// Whether an interrupted attempt left data in the file.
     pub(crate) const fn has_data(&self) -> bool {
         self.has_data
     }
 
-    /// What an earlier attempt wrote at an offset, unless that is incomplete or a hole.
+    /// Reads what an interrupted attempt wrote. `None` if the range is incomplete or all zeros.
     pub(crate) fn read_at(&self, offset: u64, count: usize) -> Option<Vec<u8>> {
         let mut bytes = vec![0; count];
         self.file.read_exact_at(&mut bytes, offset).ok()?;

@@ -56,7 +56,7 @@ struct Marks {
     position: Option<Position>,
     /// Whether revisions come from signed answers.
     is_signed: bool,
-    /// Marks above this revision were disproved, and must not be reloaded from the file.
+    /// Watermarks above this revision were found to be invalid, and must not be reloaded from the file.
     disproved_above: Option<u64>,
     heads: HashMap<InodeId, Head>,
     touches: u64,
@@ -153,7 +153,7 @@ impl Marks {
 }
 
 impl Watermarks {
-    /// Loads a user's marks, which are empty for a new user. Without a path, they are kept in memory only.
+    /// Loads a user's watermarks, which are empty for a new user. Without a path, they are kept in memory only.
     pub(crate) fn load(path: Option<PathBuf>) -> Result<Self, ClientError> {
         let stored = match &path {
             Some(path) => read_if_exists(path)?.map(|bytes| parse(path, &bytes)).transpose()?,
@@ -175,14 +175,14 @@ impl Watermarks {
         marks.raise(revision);
     }
 
-    /// Discards all marks above `revision`.
+    /// Discards all watermarks above `revision`.
     pub(crate) fn set_back(&self, revision: u64) {
         let mut marks = self.lock();
         marks.set_back(revision);
         marks.disproved_above = Some(revision);
     }
 
-    /// Writes the marks up to `revision` to another file. Blocks.
+    /// Writes the watermarks up to `revision` to another file. Blocks.
     pub(crate) fn save_until(self, revision: u64, path: PathBuf) -> Result<(), ClientError> {
         self.set_back(revision);
         Self { path: Some(path), ..self }.save()
@@ -231,7 +231,7 @@ impl Watermarks {
         Ok(())
     }
 
-    /// Like [`Self::check_head`], for a vault's key epoch. Within an epoch, a revocation comes after every other
+    /// Like [`Self::check_head`], for a share's key epoch. Within an epoch, a revocation ranks after every other access
     /// record.
     pub(crate) fn check_epoch(
         &self,
@@ -272,13 +272,13 @@ impl Watermarks {
         due
     }
 
-    /// Checks that the marks can be saved, without writing them.
+    /// Checks that the watermarks can be saved, without writing them.
     pub(crate) fn can_save(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
         open_lock(&path.with_extension("lock")).map(drop)
     }
 
-    /// Merges marks that other processes have saved. Blocks.
+    /// Merges watermarks that other processes have saved. Blocks.
     pub(crate) fn reload(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
         let mut loaded = self.loaded.lock();
@@ -306,7 +306,7 @@ impl Watermarks {
         Ok(())
     }
 
-    /// Saves the marks, merged with those of other processes. Blocks.
+    /// Saves the watermarks, merged with those of other processes. Blocks.
     pub(crate) fn save(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
         if !self.lock().changed {
@@ -323,7 +323,7 @@ impl Watermarks {
             (marks.stored(), marks.position.clone(), marks.is_signed)
         };
         if is_signed {
-            // The file rarely exists. If it remains, it only lowers the next process's revision.
+            // Best effort: a leftover position file only makes the next process start from a lower revision.
             let _ = std::fs::remove_file(position_path(path));
         }
         let position = position.map(|position| (position_path(path), encode(&(FORMAT, position))));
@@ -378,7 +378,8 @@ pub(super) fn damaged(
     )
 }
 
-/// The key of a vault's mark. A file that is a vault has a mark for its versions too.
+/// Derives the map key of a share's watermark. It differs from the inode ID, because an individually shared file also
+/// has a version watermark.
 fn mark_of(domain: &'static str, vault: InodeId) -> InodeId {
     let mark = Hash::of(domain, vault.as_bytes());
     mark.as_bytes().first_chunk().map_or(vault, |id| InodeId::from_bytes(*id))

@@ -23,7 +23,7 @@ pub(crate) fn read(file: &File, path: &Path) -> Xattrs {
         let (path, name) = (path.display(), String::from_utf8_lossy(name));
         tracing::warn!(%error, %path, %name, "skipping extended attributes");
     };
-    // Most files have none, which this call detects without a buffer.
+    // Fast path: most files have no extended attributes, which this call detects without a buffer.
     match flistxattr_query(file) {
         Ok(0) | Err(Errno::NOTSUP) => return xattrs,
         Ok(_) => {}

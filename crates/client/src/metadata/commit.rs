@@ -71,33 +71,33 @@ impl PlannedOp {
         }
     }
 
-    /// An op on an item in `vault`.
+    /// An op on an item in the share or home `vault`.
     pub(crate) fn within(vault: &Vault, op: Op, blobs: Vec<Vec<u8>>) -> Self {
         Self { vaults: vault.cited(), ..Self::new(op, blobs) }
     }
 
-    /// An op that cites exactly these access records. It is sent in a bundle with no others.
+    /// An op that references exactly these access records. It is sent in its own bundle.
     pub(crate) fn citing(vaults: Vec<LeafHash>, op: Op, blobs: Vec<Vec<u8>>) -> Self {
         Self { vaults, ..Self::new(op, blobs) }.idempotency_key(Some(request_id()))
     }
 
-    /// Also cites the access records of a second vault.
+    /// Also references the access records of a second share or home.
     pub(crate) fn and_within(mut self, vault: &Vault) -> Self {
         self.vaults.extend(vault.cited());
         self
     }
 
-    /// Attaches the op's slot changes.
     pub(crate) fn with_slots(self, slots: Vec<(u64, Slot)>) -> Self {
         Self { slots, ..self }
     }
 
-    /// Marks the op as a grant, which is sent only if a second member confirms the answers that it relies on.
+    /// Marks the op as granting access. It is then sent only after a second member confirms the responses that it
+    /// relies on.
     pub(crate) fn granting(self, is_grant: bool) -> Self {
         Self { is_grant, ..self }
     }
 
-    /// Records the name that the op links.
+    /// Sets the entry name for the local change log.
     pub(crate) fn linking(self, name: &FileName) -> Self {
         Self { name: Some(name.clone()), ..self }
     }
@@ -197,8 +197,8 @@ impl PlannedOp {
         head.map(|head| (head.change.key, head.change.leaf.version))
     }
 
-    /// The inode whose access records a content write must cite. `None` for other ops, whose callers replan after an
-    /// access change.
+    /// The inode whose access records a content write must reference. `None` for other ops, which the caller rebuilds
+    /// after an access change.
     fn target_inode(&self) -> Option<InodeId> {
         match &self.op {
             Op::Create { entry, .. } => Some(entry.key.directory),
@@ -234,7 +234,6 @@ impl PendingOp {
 }
 
 impl CommitQueue {
-    /// Starts the queue for the session of `connection`.
     pub(crate) fn start(connection: Arc<Connection>) -> Self {
         let limits = Limits {
             items_max: BUNDLE_OPS_MAX,
@@ -256,7 +255,6 @@ impl CommitQueue {
         Ok(PendingOp(self.batcher.enqueue(weight, vec![op]).await?))
     }
 
-    /// Applies one op.
     pub(crate) async fn apply(&self, op: PlannedOp) -> Result<OpOutcome, ClientError> {
         let mut outcomes = self.apply_together(vec![op]).await?;
         outcomes.pop().ok_or(ClientError::Stopped)
@@ -325,7 +323,7 @@ async fn submit_all(
                         &planned.op
                     {
                         let epoch = (vault.leaf.epoch, matches!(planned.op, Op::Revoke { .. }));
-                        // A concurrent read may have seen a later one already.
+                        // Ignore the error: a concurrent read may already have seen a later epoch.
                         connection.seen.check_epoch(vault.key, epoch, revision).ok();
                     }
                 }
@@ -382,7 +380,8 @@ async fn submit_with_current_records(
     Ok(submitted)
 }
 
-/// The op ranges of the groups that were rejected for a changed access list, or because their parent directory was.
+/// The op index ranges of the groups that were rejected because an access list changed, or because the op creating
+/// their parent directory was.
 fn resubmittable_items(
     ops: &[PlannedOp],
     counts: &[usize],
@@ -419,7 +418,7 @@ async fn cite_current_records(
         Some(lists) => lists.clone(),
         None => {
             let mut vaults = connection.records_to_cite(target).await;
-            // The file does not exist yet, but its vault does.
+            // The file does not exist yet: use the records of its enclosing share.
             if let (Err(ClientError::NotFound { .. }), Some(known)) =
                 (&vaults, op.vaults.iter().find_map(record))
             {
@@ -435,7 +434,7 @@ async fn cite_current_records(
     if let Op::Create { entry, .. } = &op.op {
         current_records.insert(entry.leaf.inode, lists.clone());
     }
-    // Keep citations without a known record: they refer to the user's own home.
+    // Keep hashes without a known record: they refer to the user's own home.
     let home = op.vaults.iter().filter(|hash| record(hash).is_none()).copied();
     let vaults = lists.into_iter().chain(home).take(VAULTS_RELIED_MAX).collect();
     Ok(PlannedOp { vaults, ..op.clone() })
@@ -464,7 +463,6 @@ pub(crate) struct Signing<'a> {
     pub(crate) clock: &'a LogClock,
 }
 
-/// The result of submitting a bundle.
 pub(crate) struct Submitted {
     /// One outcome per op.
     pub(crate) outcomes: Vec<OpOutcome>,

@@ -43,14 +43,13 @@ pub(crate) struct Directory {
     /// The generation of `secret`.
     pub(crate) generation: u32,
     previous: Vec<(u32, DirectorySecret)>,
-    /// The vault that contains the directory.
+    /// The share or home that contains the directory.
     pub(crate) vault: Arc<Vault>,
     /// Whether a revoked user knows the latest keys. If so, they must be rotated before anything is encrypted.
     pub(crate) is_exposed: bool,
 }
 
 impl Directory {
-    /// A directory whose keys were never rotated.
     pub(crate) fn new(inode: InodeId, secret: DirectorySecret, vault: &Arc<Vault>) -> Self {
         let vault = Arc::clone(vault);
         Self {
@@ -139,7 +138,6 @@ impl Directory {
         Ok(self.of(generation)?.open_name(&context, sealed, tag)?)
     }
 
-    /// The keys of a generation.
     fn of(&self, generation: u32) -> Result<&DirectorySecret, ClientError> {
         if generation == self.generation {
             return Ok(&self.secret);
@@ -157,7 +155,6 @@ pub(crate) struct FileKeys {
 }
 
 impl FileKeys {
-    /// The keys of a new file.
     pub(crate) const fn new(key: FileKey) -> Self {
         Self { generation: FIRST_KEY, latest: key, previous: Vec::new() }
     }
@@ -167,12 +164,10 @@ impl FileKeys {
         &self.latest
     }
 
-    /// The generation of the latest key.
     pub(crate) const fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// The key of a generation.
     pub(crate) fn of(&self, generation: u32) -> Result<&FileKey, ClientError> {
         if generation == self.generation {
             return Ok(&self.latest);
@@ -218,7 +213,7 @@ pub(crate) enum Secret {
 }
 
 impl Secret {
-    /// Whether these keys include the current key of `earlier`. Only a user who knew that key can have made them.
+    /// Whether these keys include the current key of `earlier`, which proves that their creator knew that key.
     pub(crate) fn continues(&self, earlier: Keys<'_>, cluster: &ClusterId, inode: InodeId) -> bool {
         let (generation, key) = earlier.latest();
         let commitment = |key: ObjectKey<'_>| key.commitment(cluster, &inode, generation);
@@ -292,7 +287,7 @@ pub(crate) struct Found {
 
     pub(crate) name: FileName,
     pub(crate) secret: Secret,
-    /// The vault that contains the item.
+    /// The share or home that contains the item.
     pub(crate) vault: Arc<Vault>,
     /// Whether the keys must be rotated before anything is encrypted with them.
     pub(crate) is_exposed: bool,
@@ -300,7 +295,7 @@ pub(crate) struct Found {
     pub(crate) head: Option<Checked<HeadLeaf>>,
     pub(crate) pages: Vec<Bytes>,
     pub(crate) ticket: Bytes,
-    /// The number of versions at this name before this file's. For a tombstone, before the next file's.
+    /// The number of versions that earlier files had at this name. For a tombstone, includes the deleted file's.
     pub(crate) versions_before: u64,
 }
 
@@ -405,9 +400,9 @@ pub(crate) fn child_secret(
 
 /// The key to wrap in a new entry.
 pub(crate) enum Wrapped<'a> {
-    /// A key and its generation.
+    /// A key generation and its key.
     Key(u32, &'a ChildSecret),
-    /// No key: the entry is the root of a vault.
+    /// No key: the entry is a share root, whose key is in its access record.
     VaultRoot,
 }
 
@@ -534,7 +529,6 @@ pub(crate) struct Located {
 }
 
 impl Located {
-    /// The live entry under the name.
     pub(crate) fn current(&self) -> Option<&Found> {
         self.found.as_ref().filter(|found| found.is_live())
     }
@@ -545,17 +539,16 @@ impl Located {
     }
 }
 
-/// Requests the attributes and the current version, without slots.
+/// Query options that select the attributes and the current version, without slots.
 pub(crate) fn attrs_and_head() -> pb::Want {
     pb::Want { attrs: true, head: true, ..pb::Want::default() }
 }
 
-/// Requests only the entry.
+/// Query options that select only the entry.
 pub(crate) fn nothing() -> pb::Want {
     pb::Want::default()
 }
 
-/// The path of a name in a directory.
 pub(crate) fn join(directory: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
     directory.join(name.clone()).map_err(|why| ClientError::invalid_name(name.as_str(), why))
 }

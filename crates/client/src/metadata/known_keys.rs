@@ -117,7 +117,7 @@ impl KnownIdentities {
         )
     }
 
-    /// Replaces whatever is pinned for a name.
+    /// Replaces the pinned identity for a name, whatever it was.
     pub(crate) fn accept(
         &self,
         name: &UserName,
@@ -188,14 +188,15 @@ impl Metadata {
 
     async fn admit(&self, found_principal: Principal) -> Result<Principal, ClientError> {
         self.pin(&found_principal).await?;
-        // A group's creator signed its first members, and may already be pinned.
+        // Also check the pin of a group's creator, who signed its first member list.
         if let Some(founder) = self.connection().verifier.founder(found_principal.id) {
             self.pin(&self.principal_by_id(founder).await?).await?;
         }
         Ok(found_principal)
     }
 
-    /// Compares a key with the pinned one, or pins it after a cross-check. The caller has held a guard since the lookup.
+    /// Checks a key against its pin, or pins it after a cross-check. The caller must hold a `Members::guard` from
+    /// before the lookup.
     async fn pin(&self, found_principal: &Principal) -> Result<(), ClientError> {
         if self.people().identity(&found_principal.name).is_none() {
             self.connection().confirm(CheckPolicy::Warn).await?;
@@ -204,7 +205,8 @@ impl Metadata {
         self.connection().verifier.admit_principal(found_principal)
     }
 
-    /// The users and groups that a verified record names, in that order.
+    /// Fetches the users and groups with these IDs, in order. The IDs come from a verified record, so a missing one is
+    /// tampering.
     pub(crate) async fn principals(
         &self,
         ids: &[PrincipalId],
@@ -213,7 +215,6 @@ impl Metadata {
         found.ok_or_else(|| ClientError::tampered("a user record is missing"))
     }
 
-    /// Looks up a user or group by ID.
     pub(crate) async fn principal_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
         self.principals(&[id]).await?.pop().ok_or(ClientError::Stopped)
     }

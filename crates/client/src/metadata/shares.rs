@@ -18,13 +18,13 @@ use crate::metadata::inode::{Directory, Found, Located, Secret};
 use crate::metadata::verify::{ShareList, SharedRoot};
 use crate::types::error::ClientError;
 
-/// How long a list is cached. Servers reject a revoked user regardless.
+/// How long the list of shares is cached. Servers reject a revoked user regardless.
 const SHARES_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// The directory in a home that holds messages. It is listed only on request.
 pub(crate) const MESSAGES: &str = ".coffer";
 
-/// The cached lists. Concurrent operations wait for one query.
+/// The cached lists of the user's shares and of published folders. Concurrent callers share one query.
 #[derive(Default)]
 pub(crate) struct Shares {
     own: Mutex<Option<Cached>>,
@@ -60,7 +60,7 @@ impl Shares {
 }
 
 impl SharedRoot {
-    /// Whether it holds messages rather than files.
+    /// Whether the share is a messages directory.
     pub(crate) fn has_messages(&self) -> bool {
         self.path.names().first().is_some_and(|name| name.as_str() == MESSAGES)
     }
@@ -108,12 +108,11 @@ impl Metadata {
         if path.home().is_none_or(|home| home == self.name()) || covers(self.own_shares().await?) {
             return Ok(false);
         }
-        // It may have been shared or published just now.
+        // Refresh the cache: the path may have been shared or published just now.
         self.invalidate_shares();
         Ok(!covers(self.own_shares().await?) && covers(self.public_shares().await?))
     }
 
-    /// Invalidates the cached lists.
     pub(crate) fn invalidate_shares(&self) {
         self.shares().generation.fetch_add(1, Ordering::SeqCst);
     }
@@ -132,7 +131,7 @@ impl Metadata {
             }
             failure = failure.or(list.failures.into_iter().next().map(|(_, error)| error));
             if is_public {
-                // It may have been shared just now.
+                // Refresh the cache: the item may have been shared just now.
                 self.invalidate_shares();
             }
         }
@@ -143,7 +142,7 @@ impl Metadata {
 
     async fn fetch_own_shares(&self) -> Result<ShareList, ClientError> {
         let mut list = self.fetch_with_groups().await?;
-        // A group's key was rotated between two queries.
+        // Retry once: a group's key was rotated between two queries.
         if list.failures.iter().any(|(_, error)| matches!(error, ClientError::Conflict { .. })) {
             list = self.fetch_with_groups().await?;
         }
@@ -224,7 +223,6 @@ impl Metadata {
         Ok(Located { parent, name: name.clone(), found: Some(found) })
     }
 
-    /// The path of the user's own home.
     pub(crate) fn home_path(&self) -> Result<RemotePath, ClientError> {
         let path = format!("/{}", self.name());
         path.parse().map_err(|why| ClientError::invalid_name(path, why))

@@ -19,18 +19,18 @@ impl Metadata {
         Self { skipped: Some(Skipped::default()), ..self.clone() }
     }
 
-    /// Takes the failures that a tolerant view has recorded.
+    /// Takes the failures that were skipped in listings.
     pub(crate) fn take_skipped(&self) -> Vec<ClientError> {
         let Some(skipped) = &self.skipped else { return Vec::new() };
         std::mem::take(&mut skipped.lock())
     }
 
-    /// Records that a listing of the past omits purged files. Only a tolerant view reports that.
+    /// Records that a historical listing omits purged files. Ignored unless the view skips failures.
     pub(crate) fn note_purged(&self) {
         self.skip(ClientError::Purged).ok();
     }
 
-    /// Records a failure if the session is tolerant, and returns it otherwise.
+    /// Records the error if this view skips failures, and returns it otherwise.
     pub(crate) fn skip(&self, error: ClientError) -> Result<(), ClientError> {
         let Some(skipped) = &self.skipped else { return Err(error) };
         let mut skipped = skipped.lock();

@@ -1,11 +1,12 @@
-//! The only module that reads the directory's answers. It turns them into verified types.
+//! Verifies the metadata members' responses and turns them into verified types. No other module reads them.
 //!
-//! Each entry point takes what the caller expects (a directory, a vault, an inode, a name) from verified state, sends the query,
-//! and binds the answer to it. A genuine record is not enough: it must be the requested one. Keys are encrypted only to a
-//! [`Principal`] or to the [`KnownRecord`] of a [`Vault`], and no other module can construct those.
+//! Each entry point takes what the caller expects (a directory, a share, an inode, a name) from verified state, sends
+//! the query, and checks the response against it. A genuine record is not enough: it must be the requested one. Keys
+//! are encrypted only to a [`Principal`] or to the [`KnownRecord`] of a [`Vault`], and no other module can construct
+//! those.
 //!
-//! Users do not sign log positions, times and flags. They are bounded by signed values where possible, and [`Members`] holds the
-//! answering member to them; `docs/threat-model.md` says what a server can still do.
+//! Users do not sign log positions, times and flags. These are bounded by signed values where possible, and [`Members`]
+//! cross-checks them; `docs/threat-model.md` says what a server can still do.
 
 mod chain;
 mod checkpoints;
@@ -85,13 +86,14 @@ pub(crate) struct Verifier {
     /// Access records by hash. `None` for the record of a home that was never shared as a whole.
     records: BoundedCache<LeafHash, Option<Arc<KnownRecord>>>,
     pub(crate) checkpoints: Checkpoints,
-    /// Records whose key was rotated after the last expiry on their list, which their signed time is too coarse to show.
+    /// Access records whose key is known to have been rotated after their last grant expired. Their signed timestamp is
+    /// too coarse to show this.
     rotated_after_expiry: BoundedCache<LeafHash, ()>,
     /// Pages of encrypted previous keys, by inode and the generation that they precede.
     earlier_keys: BoundedCache<(InodeId, u32), Arc<[pb::FormerKey]>>,
 }
 
-/// A leaf that passed every check.
+/// A verified metadata value (leaf), with its hash and author.
 #[derive(Clone, Debug)]
 pub(crate) struct Checked<L> {
     pub(crate) leaf: L,
@@ -99,7 +101,7 @@ pub(crate) struct Checked<L> {
     pub(crate) payload: Bytes,
     /// The author of the op that set the leaf.
     pub(crate) author: PrincipalId,
-    /// The log position of its op. Unsigned.
+    /// The op's position in the log. The author does not sign it.
     pub(crate) sequence: u64,
 }
 
@@ -126,7 +128,7 @@ impl Verifier {
     }
 }
 
-/// Rejects an answer unless `holds`. `what` describes the answer that is rejected.
+/// Returns a tampering error described by `what` unless the condition is true.
 fn ensure(holds: bool, what: &str) -> Result<(), ClientError> {
     if holds { Ok(()) } else { Err(ClientError::tampered(what)) }
 }

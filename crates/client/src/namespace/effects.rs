@@ -26,7 +26,6 @@ pub struct AccessEffect {
 /// gains access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// Who loses or gains access.
     pub access: Vec<AccessEffect>,
     /// The new items that are restricted because their originals are.
     pub restricted: Vec<RemotePath>,
@@ -36,7 +35,7 @@ pub struct Effects {
     pub skipped: Vec<RemotePath>,
 }
 
-/// The other users and groups who can read an item. A group stands for its members.
+/// The other users and groups who can read an item. Groups are not expanded.
 #[derive(Clone, Default)]
 pub(crate) struct Audience(BTreeSet<PrincipalId>);
 
@@ -69,14 +68,14 @@ pub(crate) fn is_restricted(inode: InodeId, vault: &Vault) -> bool {
     })
 }
 
-/// Adds a path to a bounded report.
+/// Adds a path to a report, unless it is full.
 pub(crate) fn record_path(paths: &mut Vec<RemotePath>, path: &RemotePath) {
     if paths.len() < FAILURES_MAX {
         paths.push(path.clone());
     }
 }
 
-/// Adds an effect to a bounded report. Beyond the bound, it is kept only if it names a further user who gains access.
+/// Adds an access change to a report. If the report is full, adds it only if it names a new user who gains access.
 pub(crate) fn record_access(effects: &mut Vec<AccessEffect>, effect: AccessEffect) {
     let is_named = |user| effects.iter().any(|it| it.gained.contains(user));
     if effects.len() < FAILURES_MAX || !effect.gained.iter().all(is_named) {
@@ -85,18 +84,19 @@ pub(crate) fn record_access(effects: &mut Vec<AccessEffect>, effect: AccessEffec
 }
 
 impl Session {
-    /// Who can read the items in a vault.
+    /// The readers of a share or home.
     pub(crate) fn audience(&self, vault: &Vault) -> Audience {
         self.listed_on(vault.effective_chain())
     }
 
-    /// Who can read a restricted item that the user creates in a vault: the owner of a personal home always can.
+    /// The other readers of a restricted item that the user creates in `vault`: only the owner of a personal home.
     pub(crate) fn restricted_audience(&self, vault: &Vault) -> Audience {
         let owner = vault.owner().filter(|it| *it != self.principal() && !self.is_group(*it));
         Audience(owner.into_iter().collect())
     }
 
-    /// Who can read an existing item once it is in a directory that `parent_readers` can read. It keeps its own list.
+    /// The readers that an item would have in a directory that `parent_readers` can read. The item keeps its own access
+    /// list.
     pub(crate) fn audience_in(&self, found: &Found, parent_readers: &Audience) -> Audience {
         if !found.entry.is_vault_root() {
             return parent_readers.clone();
@@ -106,7 +106,7 @@ impl Session {
         if inherits { own.with(parent_readers) } else { own }
     }
 
-    /// Whether an existing item gets more readers in a directory that `parent_readers` can read.
+    /// Whether the item would gain readers in a directory that `parent_readers` can read.
     pub(crate) fn widens(&self, found: &Found, parent_readers: &Audience) -> bool {
         !self.audience_in(found, parent_readers).difference(&self.audience(&found.vault)).is_empty()
     }
@@ -125,7 +125,7 @@ impl Session {
         let mut before = self.audience(&moved.vault);
         let mut shares = Vec::new();
         if source.live_in.is_none() {
-            // Its own list, and those inside it, give no access while it is in the trash.
+            // Access lists on and inside a trashed item grant no access until it is restored.
             before = after.intersection(&before).intersection(&self.audience(&source.parent.vault));
             shares = self.shares_in(&source.found, path).await?;
         }
@@ -157,12 +157,12 @@ impl Session {
         Ok(Some(AccessEffect { path: path.clone(), lost, gained }))
     }
 
-    /// The item's vault with its access list, even if it is closed: a group's admin may move a restricted folder that
-    /// they cannot open.
+    /// The item's share with its access list, even if the user is not on it: a group's admin may move a restricted
+    /// folder that they cannot open.
     async fn vault_with_list(&self, found: &Found) -> Result<Arc<Vault>, ClientError> {
         if found.is_closed() && self.administers_home(&found.vault) {
             match self.connection().lists_at(found.inode(), found.vault.home()).await {
-                // A server of the previous release.
+                // Servers of the previous release deny this query.
                 Err(ClientError::Denied { .. }) => {}
                 lists => return lists,
             }

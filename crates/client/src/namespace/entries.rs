@@ -14,7 +14,6 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::Stat;
 
-/// Entries requested per page.
 const PAGE: u32 = 500;
 
 /// A file, directory or symbolic link.
@@ -23,9 +22,9 @@ pub(crate) struct Entry {
     pub(crate) path: RemotePath,
     pub(crate) stat: Stat,
     pub(crate) xattrs: Xattrs,
-    /// Whether it has an access list of its own.
+    /// Whether the item has its own access list.
     pub(crate) is_share: bool,
-    /// Whether that list excludes the user.
+    /// Whether the item's own access list excludes the user.
     pub(crate) is_closed: bool,
     directory: Option<Arc<Directory>>,
 }
@@ -142,7 +141,7 @@ pub(crate) fn or_omit<T: Default>(
         Err(error) if error.is_verification_failure() => session.metadata.skip(error)?,
         Err(error @ ClientError::Newer { .. }) => session.metadata.skip(error)?,
         Err(error) if error.is_temporary() || error.is_fatal() => return Err(error),
-        // It was removed or unshared during the listing.
+        // The item was removed or unshared during the listing.
         Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}
         // The error may contain a path, which a gateway must not log.
         Err(_) => tracing::warn!("omitting an unreadable item from a listing"),

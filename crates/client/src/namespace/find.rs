@@ -23,7 +23,6 @@ use crate::util::boxed;
 
 /// Type tag of a search token, so that tokens of other listings are rejected.
 const FIND_TOKEN: u8 = 5;
-/// Entries requested per listing page.
 const PAGE: u32 = 500;
 
 /// Limits on one page of a search.
@@ -35,7 +34,6 @@ pub struct FindLimits {
     pub looked_at: usize,
 }
 
-/// A search match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hit {
     /// The directory that contains the entry.

@@ -16,7 +16,6 @@ use crate::session::listings::{CachedEntry, CachedListing};
 use crate::types::error::ClientError;
 use crate::types::stat::EntryInfo;
 
-/// Entries per page.
 const LIST_PAGE: u32 = 500;
 /// If more entries than this have changed, the cached listing is discarded.
 const CHANGED_MAX: usize = QUERIES_PER_READ;

@@ -36,7 +36,6 @@ const DIRECTORY_MODE: u32 = 0o755;
 const LIST_TOKEN: u8 = 1;
 
 impl Session {
-    /// Returns the metadata of the item at `path`.
     #[boxed]
     pub async fn stat(&self, path: &RemotePath) -> Result<Stat, ClientError> {
         match self.place(path, attrs_and_head()).await? {
@@ -243,7 +242,6 @@ impl Session {
         self.link_effects(source, to, &self.audience(&target.parent.vault), target.current()).await
     }
 
-    /// Removes an empty directory.
     #[boxed]
     pub async fn rmdir(&self, path: &RemotePath) -> Result<(), ClientError> {
         let only_directories = |found: &Found| {
@@ -438,7 +436,7 @@ impl Session {
             let below = path.join(name.clone());
             let below = below.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
             let stat = match self.stat(&below).await {
-                // Two shares have this path.
+                // The path is ambiguous: two shares have it.
                 Err(ClientError::Denied { .. }) => virtual_directory_stat(),
                 stat => stat?,
             };
@@ -504,7 +502,7 @@ pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(),
     }
 }
 
-/// Rejects a move that no state of the tree allows.
+/// Rejects moves that are always invalid: of a home, into itself, or between homes.
 fn check_paths(from: &RemotePath, to: &RemotePath) -> Result<(), ClientError> {
     if from.names().is_empty() {
         return Err(ClientError::IsAHome { what: from.to_string() });
@@ -575,7 +573,6 @@ pub(crate) fn head_guard(found: &Found) -> Option<PlannedOp> {
 /// One page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
-    /// The items on this page.
     pub items: Vec<T>,
     /// Token for the next page, or `None` on the last.
     pub next: Option<String>,

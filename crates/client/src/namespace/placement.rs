@@ -24,7 +24,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// The site inside a new item, and whether that item is to be restricted.
+    /// The readers inside a new copy of an item, and whether the copy must be restricted.
     pub(crate) fn of_new(&self, is_original_restricted: bool) -> (Self, bool) {
         match self.restricted.clone().filter(|_| is_original_restricted) {
             Some(audience) => (Self { audience, ..self.clone() }, true),
@@ -47,20 +47,21 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    /// The vault that a write to the path goes to.
+    /// The share or home that a write to the path goes to.
     pub(crate) fn vault(&self) -> &Arc<Vault> {
         self.current.as_ref().map_or(&self.directory.vault, |found| &found.vault)
     }
 }
 
-/// The etag that a write over a restricted file must require: a new file under its name would have the directory's readers.
+/// The etag precondition for overwriting a restricted file. Without it, the write could create a new file that all the
+/// directory's readers can open.
 pub(crate) fn guard_of(current: Option<&Found>) -> Option<String> {
     current.filter(|found| is_restricted(found.inode(), &found.vault)).map(Found::etag)
 }
 
 impl Session {
-    /// The same session [within](Self::within) the deepest existing directory above `path`, so that a dry run and the
-    /// operation that follows it have one destination.
+    /// Returns a session [based](Self::within) at the deepest existing directory above `path`, so that a dry run and
+    /// the real operation use the same destination.
     #[boxed]
     pub async fn pin(&self, path: &RemotePath) -> Result<Self, ClientError> {
         Ok(self.destination(path).await?.session)
@@ -113,7 +114,7 @@ impl Session {
         Err(ClientError::Denied { what: path.to_string() })
     }
 
-    /// Creates a directory, or uses one that was created meanwhile, and returns the session within it.
+    /// Creates a directory, or reuses one created concurrently, and returns a session based at it.
     pub(crate) async fn enter_new_directory(
         &self,
         path: &RemotePath,
@@ -123,12 +124,12 @@ impl Session {
         let located = self.locate_to_link(path, nothing()).await?;
         let directory = self.make_directory(located, path, !restricts, attributes).await?;
         if directory.vault.inode() == directory.inode {
-            // It has an access list that the caller has not taken into account.
+            // The existing directory has its own access list, which the caller has not accounted for.
             return Err(ClientError::Conflict { what: path.to_string() });
         }
         let inside = self.within_directory(path, &directory);
         if restricts && let Err(error) = inside.restrict(path).await {
-            // The first error is the one to report.
+            // Best-effort cleanup: report the original error.
             let _ = inside.rmdir(path).await;
             return Err(error);
         }

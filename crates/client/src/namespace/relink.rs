@@ -21,7 +21,6 @@ use crate::types::error::ClientError;
 /// Maximum attempts to restore a displaced file while access to its directory keeps changing.
 const RESTORE_ATTEMPTS: u32 = 8;
 
-/// Whether a link was applied, or why it was rejected.
 pub(crate) type LinkResult = Result<(), Rejection>;
 
 /// The destination of a link.
@@ -32,7 +31,8 @@ pub(crate) struct Target<'a> {
 }
 
 impl Session {
-    /// Links `source` as a rename does. The `guards` precede the link in its bundle.
+    /// Links `source` at the target, with rename semantics. The precondition ops in `guards` go first in the same
+    /// bundle.
     pub(crate) async fn link(
         &self,
         source: &Current,
@@ -85,8 +85,8 @@ impl Session {
         })
     }
 
-    /// Servers treat every key inside a removed directory of a share as exposed, so such a source gets a new key. The directory
-    /// may have been removed only just now, by the `guards` or by another part of the same restore.
+    /// Links `source`, retrying with a key rotation if the keys are stale. Servers require that for an item inside a
+    /// removed directory of a share, which `guards` or another part of the same restore may have just removed.
     async fn link_restoring(
         &self,
         source: &Current,
@@ -181,7 +181,7 @@ impl Session {
         Ok(shares)
     }
 
-    /// The op that links `source` under a name that holds the leaf `expected`.
+    /// Builds the op that links `source` at `target`, whose current entry must have the hash `expected`.
     fn link_op(
         &self,
         source: &Current,
@@ -194,7 +194,7 @@ impl Session {
         let inode = (found.inode(), found.kind());
         let seal =
             |wrapped: &Wrapped<'_>| seal_entry(&cluster, parent, name, inode, wrapped, adopted_at);
-        // The root of a vault has its key in its access record.
+        // A share root's key is in its access record, not in its entry.
         let is_root = found.entry.is_vault_root();
         let rotates =
             found.is_exposed && !is_root || old_parent.vault.inode() != parent.vault.inode();

@@ -49,7 +49,7 @@ impl Place {
         }
     }
 
-    /// Returns the keys and vault of the resolved item.
+    /// Returns the keys and the enclosing share of the resolved item.
     pub(crate) fn opened(&self, path: &RemotePath) -> Result<(Secret, Arc<Vault>), ClientError> {
         match self {
             Self::Home(root) => Ok((Secret::Directory(Arc::clone(root)), Arc::clone(&root.vault))),

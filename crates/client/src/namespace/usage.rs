@@ -9,10 +9,8 @@ use crate::transport::{Credentials, Transport};
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Usage and quota of a home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HomeUsage {
-    /// The home's root inode.
     pub home: InodeId,
     /// Encrypted size of all versions, including deleted ones until they are purged.
     pub used_bytes: u64,
@@ -56,7 +54,6 @@ impl Session {
         })
     }
 
-    /// Returns the usage and quota of the user's own home.
     #[boxed]
     pub async fn usage(&self) -> Result<HomeUsage, ClientError> {
         self.usage_of(self.name()).await

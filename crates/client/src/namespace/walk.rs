@@ -11,13 +11,11 @@ use crate::util::boxed;
 /// One entry of a tree walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Visit {
-    /// The entry's full path.
     pub path: RemotePath,
     /// Levels below the starting path, which has depth 0.
     pub depth: usize,
     /// Whether this is the last entry of its directory.
     pub last: bool,
-    /// The entry's metadata.
     pub stat: Stat,
     /// Whether it is a directory that the user may not open.
     pub is_denied: bool,

@@ -39,7 +39,8 @@ impl Audience {
 }
 
 impl Session {
-    /// The restricted items below `path`, and `path` itself if it is restricted or inside a restricted folder; at most 10,000.
+    /// Lists up to 10,000 restricted items below `path`, including `path` itself if it is restricted or inside a
+    /// restricted folder.
     #[boxed]
     pub async fn restricted_content(
         &self,

@@ -29,13 +29,12 @@ const CHUNK_OVERHEAD_MAX: u64 = 256;
 pub struct LendReport {
     /// Files with a complete local replica.
     pub files: u64,
-    /// Files without one, for lack of space or because a chunk is unavailable.
+    /// Files without a complete replica, for lack of space or because a chunk is unavailable.
     pub missing: u64,
     /// Lost chunks that were restored to the storage nodes.
     pub restored: u64,
 }
 
-/// Options of [`Session::lend`].
 #[derive(Clone, Copy, Debug)]
 pub struct LendOptions {
     /// Whether to check each chunk on the storage nodes and upload those that are missing.

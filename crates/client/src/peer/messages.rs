@@ -40,31 +40,28 @@ const RESULT_MESSAGES_MAX: usize = 1000;
 const RESULT_BYTES_MAX: usize = 2 << 20;
 /// Maximum entries scanned in one message directory. A well-behaved client stays far below this.
 const NAMES_MAX: usize = 8 * RETAINED_MAX;
-/// Maximum unknown senders for which one call checks whether the user shares something with them.
+/// Maximum unknown senders per call that are checked for an existing share with the user.
 const UNKNOWN_SENDERS_MAX: usize = 32;
 const PAGE: u32 = 500;
 
 /// A message to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The sender.
     pub from: UserName,
     /// The recipient group, or `None` for a direct message.
     pub group: Option<UserName>,
     /// Sequence number among the sender's messages to this recipient.
     pub number: u64,
-    /// When it was sent, by the sender's clock, in nanoseconds since the Unix epoch.
+    /// The send time by the sender's clock, in nanoseconds since the Unix epoch.
     pub time_ns: i64,
-    /// The text or attachment.
     pub content: Incoming,
-    /// Whether it had been marked as read before.
+    /// Whether the message was already marked as read.
     pub is_read: bool,
 }
 
 /// The content of a received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Incoming {
-    /// A text message.
     Text(String),
     /// A file or directory.
     File {
@@ -72,9 +69,8 @@ pub enum Incoming {
         path: RemotePath,
         /// The original file name.
         name: FileName,
-        /// File or directory.
         kind: Kind,
-        /// The total length of its content.
+        /// The total size of the file or directory.
         bytes: u64,
     },
 }
@@ -100,13 +96,13 @@ pub enum MessageFilter {
     New,
     /// Read and unread messages.
     All,
-    /// Unread messages from this user, known or not.
+    /// Unread messages from one sender, even an unknown one.
     From(UserName),
     /// Files that were not received yet.
     Files,
-    /// All messages from this user, known or not.
+    /// All messages from one sender, even an unknown one.
     AllFrom(UserName),
-    /// Files from this user, known or not, that were not received yet.
+    /// Files not yet received from one sender, even an unknown one.
     FilesFrom(UserName),
 }
 
@@ -122,7 +118,7 @@ impl MessageFilter {
         }
     }
 
-    /// Whether it includes every message that was already read.
+    /// Whether the filter includes messages that were already read.
     pub const fn is_all(&self) -> bool {
         matches!(self, Self::All | Self::AllFrom(_))
     }

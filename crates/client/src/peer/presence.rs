@@ -29,7 +29,6 @@ impl Session {
         }
     }
 
-    /// Returns one page of online peers.
     #[boxed]
     pub async fn peers_page(
         &self,
@@ -133,7 +132,6 @@ impl Session {
         gateway.unwrap_or_default()
     }
 
-    /// The cluster ID.
     pub fn cluster(&self) -> coffer_model::id::ClusterId {
         self.connection().cluster
     }

@@ -35,7 +35,6 @@ const FILES: &[u8] = b"user.coffer.files";
 /// The inode a publication was copied from; its own inode if it was moved and is the only copy.
 const SOURCE: &[u8] = b"user.coffer.source";
 
-/// Options of [`Session::publish`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublishOptions {
     /// The description shown in search results; none keeps the previous one.
@@ -68,14 +67,13 @@ impl PublishPreview {
     }
 }
 
-/// A validated publish request.
 struct Plan {
     /// The snapshot from which the source is read.
     snapshot: Session,
     source: Entry,
     previous: Option<Entry>,
     target: RemotePath,
-    /// Whether everybody can already read the directory `public`.
+    /// Whether the `public` directory is already readable by all users.
     is_open: bool,
     preview: PublishPreview,
 }

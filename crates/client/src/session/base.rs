@@ -22,7 +22,8 @@ pub(crate) struct Base {
 }
 
 impl Base {
-    /// Whether a directory is the base. From then on its current key is required, which a revoked user does not know.
+    /// Whether `directory` is the base. A match pins its current key, which a revoked user does not know, for later
+    /// checks.
     pub(crate) fn admits(&self, cluster: &ClusterId, directory: &Directory) -> bool {
         let mut known = self.known.lock();
         let is_base = directory.inode == self.inode
@@ -43,8 +44,9 @@ impl Base {
 }
 
 impl Session {
-    /// The same session, in which `path` and the paths below it refer to the directory `id`. They follow it when it is
-    /// renamed or moved, and fail with [`ClientError::NotFound`] once it is deleted. Missing parents are created only below it.
+    /// Returns a clone in which `path` and the paths below it are bound to the directory `id`. They follow it when it
+    /// is renamed or moved, and fail with [`ClientError::NotFound`] once it is deleted. Missing parents are created
+    /// only below it.
     #[must_use]
     pub fn within(&self, path: &RemotePath, id: DirectoryId) -> Self {
         self.with_base(path, id.inode, Some(id))
@@ -70,7 +72,7 @@ impl Session {
         }
     }
 
-    /// The same session without a base directory, so that paths resolve literally.
+    /// Returns a clone without a base directory, so that paths resolve literally.
     pub(crate) fn without_base(&self) -> Self {
         Self { base: None, ..self.clone() }
     }
@@ -95,7 +97,7 @@ impl Session {
     }
 }
 
-/// The path of an item at or below `from`, once `from` is at `to`.
+/// Replaces the prefix `from` of `path` with `to`.
 pub(crate) fn rebased(
     path: &RemotePath,
     from: &RemotePath,

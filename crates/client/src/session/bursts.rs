@@ -1,5 +1,5 @@
-//! Follows a session's bursts of changes, and notes when files are being replaced with random data. The `file` layer then
-//! checks whether those files were readable before.
+//! Ransomware detection: tracks a session's bursts of changes and counts files replaced with random data. The `file`
+//! layer then checks whether those files were readable before.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use coffer_model::id::InodeId;
 use parking_lot::Mutex;
 
-/// A pause of this length starts a new burst. It must be longer once random data was written, or pauses would hide an attack.
+/// Idle time that starts a new burst. `SUSPICIOUS_PAUSE` applies once random data was written, so that an attack cannot
+/// hide by pausing.
 const PAUSE: Duration = Duration::from_secs(60);
 const SUSPICIOUS_PAUSE: Duration = Duration::from_secs(3600);
 /// The first check happens after this many files were replaced, and further ones each time the number doubles.
 const REPLACED_MIN: u32 = 20;
 const CHECK_EVERY_MAX: u32 = 1000;
-/// Files that a check reads, and the distance between them.
+/// A check reads `SAMPLES` files, taken from every `SAMPLE_EVERY`th replacement.
 const SAMPLES: usize = 5;
 const SAMPLE_EVERY: u32 = 4;
 const DIRECTORIES_MAX: usize = 4096;
@@ -38,7 +39,6 @@ pub(crate) struct Check {
     pub(crate) samples: Vec<String>,
 }
 
-/// The current burst of a session.
 #[derive(Default)]
 pub(crate) struct Bursts(Mutex<Burst>);
 
@@ -46,7 +46,8 @@ pub(crate) struct Bursts(Mutex<Burst>);
 struct Burst {
     last_change: Option<Instant>,
     revision: u64,
-    /// The last revision before the first random data. It differs if the burst itself created the files.
+    /// The last revision before random data was first written. Differs from `revision` if the burst itself created the
+    /// files.
     before_random: Option<u64>,
     /// For each home, the directory that contains all changes, and whether one of them replaced a file with random data.
     homes: BTreeMap<String, (String, bool)>,
@@ -99,7 +100,8 @@ impl Bursts {
         burst.changed(path, is_replaced);
     }
 
-    /// Returns a check if one is due. With `is_last`, any progress since the previous one is enough.
+    /// Returns a ransomware check if one is due. With `is_last`, one more suspicious file since the previous check is
+    /// enough.
     pub(crate) fn take_check(&self, is_last: bool) -> Option<Check> {
         let mut burst = self.0.lock();
         let step = if is_last { 1 } else { burst.checked.min(CHECK_EVERY_MAX) };

@@ -12,7 +12,6 @@ use crate::types::stat::EntryInfo;
 /// Maximum entries over all cached listings of a session.
 const CACHED_ENTRIES_MAX: usize = 32 << 10;
 
-/// A cached directory entry.
 #[derive(Clone)]
 pub(crate) struct CachedEntry {
     /// Concatenated leaf hashes, in the format of the server's digests.
@@ -24,7 +23,6 @@ pub(crate) struct CachedEntry {
     pub(crate) hidden: bool,
 }
 
-/// The cached entries of one directory.
 pub(crate) type CachedListing = HashMap<NameTag, CachedEntry>;
 
 /// A session's cache of directory listings, with FIFO eviction.

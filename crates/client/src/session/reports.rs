@@ -16,10 +16,9 @@ const REPORT_EVERY: Duration = Duration::from_secs(60);
 /// A command that has already failed must not hang on its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A kind of failed verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FailureKind {
-    /// A response was not what was signed or encrypted.
+    /// A response failed signature verification or decryption.
     Forged,
     /// A response was older than one seen before.
     RolledBack,

@@ -42,7 +42,6 @@ use crate::util::conflict::{ConflictQueues, ConflictRetry};
 
 /// Subdirectory of the user's state directory that holds chunks served to peers.
 pub(super) const PEER_FOLDER: &str = "peer";
-/// Capacity of the directory key cache.
 const DIRECTORY_CACHE_CAPACITY: usize = 16 * 1024;
 
 /// State shared by all clones of a session.
@@ -240,7 +239,7 @@ impl Session {
         &self.shared.chunks
     }
 
-    /// The same session, reading the state at revision `at`.
+    /// Returns a clone that reads the state at revision `at`.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
         Self { metadata: self.metadata.at_revision(at), ..self.clone() }
     }

@@ -4,7 +4,7 @@
 //! directory must be accessible only to the user. Any other location is rejected.
 //!
 //! ```text
-//! file = format: u8 = 2 ‖ borsh of the fields of SessionState, in order
+//! file = format: u8 = 2 ‖ length: u32 LE ‖ borsh of Fields ‖ length: u32 LE ‖ secrets
 //! ```
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -30,7 +30,6 @@ use crate::types::error::ClientError;
 
 /// Format 1 is not read: sessions last at most 12 hours, so the user simply logs in again.
 const FORMAT: u8 = 2;
-/// Maximum size of a session file.
 const STATE_BYTES_MAX: u64 = 4 << 20;
 /// `statfs` magic numbers of memory file systems.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
@@ -38,21 +37,16 @@ const RAMFS_MAGIC: i64 = 0x8584_58f6;
 
 /// Everything a logged-in session needs. It holds secrets and cannot be printed or copied.
 pub struct SessionState {
-    /// The pinned cluster.
     pub(crate) pinned: Pinned,
     pub(crate) principal: PrincipalId,
     pub(crate) name: UserName,
     /// The root inode of the user's home.
     pub(crate) home: InodeId,
-    /// The user's public identity key.
     pub(crate) identity: PublicKey,
-    /// The certificate of the session key.
     pub(crate) certificate: SignedCertificate,
     /// The home's access list when the session began.
     pub(crate) vault: VaultLeaf,
-    /// The hash of `vault`.
     pub(crate) vault_hash: LeafHash,
-    /// The session's keys.
     pub(crate) secrets: SessionSecrets,
 }
 
@@ -69,7 +63,6 @@ struct Fields {
 }
 
 impl SessionState {
-    /// The cluster ID.
     pub fn cluster(&self) -> ClusterId {
         self.pinned.cluster
     }
@@ -86,7 +79,6 @@ impl SessionState {
         self.pinned.server_name = server_name.unwrap_or_default().to_owned();
     }
 
-    /// The user's name.
     pub fn name(&self) -> &UserName {
         &self.name
     }
@@ -182,7 +174,6 @@ impl SessionFile {
         Self { path: path.into() }
     }
 
-    /// The path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -206,7 +197,6 @@ impl SessionFile {
         check_directory(dir)
     }
 
-    /// Writes the session.
     pub fn save(&self, state: &SessionState) -> Result<(), ClientError> {
         self.prepare()?;
         write_atomically(&self.path, &state.encode(), PRIVATE_FILE)

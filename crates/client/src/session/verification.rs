@@ -20,13 +20,13 @@ pub struct VerificationStatus {
     pub signs: Result<bool, ClientError>,
     /// The latest revision that two members have confirmed.
     pub confirmed_revision: Option<u64>,
-    /// The heads and writes that await confirmation.
+    /// The number of log heads and writes that await confirmation.
     pub pending: usize,
     /// How long the pending checks have gone without a confirmation.
     pub pending_for_ms: u64,
-    /// The writes that were never checked, because too many were pending.
+    /// The number of writes that were never cross-checked, because too many were pending.
     pub dropped: u64,
-    /// The evidence files.
+    /// Files of signed statements that contradict each other.
     pub evidence: Vec<PathBuf>,
 }
 
@@ -44,12 +44,12 @@ impl Session {
         self.connection().members.signs()
     }
 
-    /// Takes the contradiction that a round in the background has found, if there is one.
+    /// Takes the contradiction between members that a background cross-check has found, if any.
     pub fn take_contradiction(&self) -> Option<ClientError> {
         self.connection().members.take_alarm()
     }
 
-    /// Compares the current log with the known one, runs the pending checks and reports what is left.
+    /// Checks the cluster's log against the last verified one, runs the pending cross-checks and returns the status.
     #[boxed]
     pub async fn verification(&self) -> Result<VerificationStatus, ClientError> {
         let members = &self.connection().members;

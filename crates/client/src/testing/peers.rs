@@ -40,7 +40,6 @@ pub(crate) struct KnownPeers {
     pub(crate) notified: Vec<String>,
 }
 
-/// How a fake peer responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerBehaviour {
     /// Serves the requested chunks.
@@ -113,7 +112,6 @@ impl FakePeer {
         Self { source, served, _serving: stop.drop_guard() }
     }
 
-    /// The number of chunks served.
     pub(crate) fn served(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
     }

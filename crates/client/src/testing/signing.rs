@@ -1,5 +1,5 @@
-//! Three members that sign their answers. Member 1 answers unless another is named. A test can make it lie with its
-//! real key, through `on_read` and `on_list` or by forking its state.
+//! Simulates three members that sign their answers. Member 1 answers by default. Tests can make it sign false answers
+//! with its real key, through `on_read` and `on_list` or by forking its state.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub(super) struct Signing {
 }
 
 impl FakeCluster {
-    /// Replaces the honest gateway.
+    /// Installs a gateway that can intercept or alter every signed request.
     pub(crate) fn set_gateway(
         &self,
         gateway: impl FnMut(Method, pb::AskRequest, Forward<'_>) -> Relayed + Send + 'static,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Longer than the in-memory buffer.
+/// A stream length that exceeds the in-memory buffer.
 const LONG: usize = 17 * MIB + 5;
 
 async fn write(

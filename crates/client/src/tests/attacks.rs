@@ -411,7 +411,7 @@ async fn tampered_chunks_yield_no_plaintext() {
     world.put("/ada/one", &noise(3 * MIB, 1)).await;
     world.put("/ada/two", &noise(3 * MIB, 2)).await;
     let tamperings: [fn(&mut pb::GetChunksResponse); 4] = [
-        // Chunks are batched in any order, so each one in an answer is altered.
+        // Alter every chunk in the response, because chunks are batched in any order.
         |response| {
             for chunk in &mut response.fetched {
                 let mut data = chunk.data.to_vec();
@@ -485,7 +485,7 @@ async fn commit_requires_two_valid_receipts() {
     let tamperings: Vec<(Lie, bool)> = vec![
         (Box::new(|receipts: &mut Vec<Bytes>| receipts.clear()), false),
         (Box::new(|receipts: &mut Vec<Bytes>| receipts.truncate(1)), false),
-        // The same node twice: with one receipt, and with two different ones.
+        // Two receipts from the same node: first identical, then different.
         (Box::new(|receipts: &mut Vec<Bytes>| receipts[1] = receipts[0].clone()), false),
         (
             Box::new(move |receipts: &mut Vec<Bytes>| {

@@ -45,8 +45,8 @@ async fn put_second_version(session: &Session, to: &str) {
 #[tokio::test]
 async fn interrupted_download_resumes() {
     let world = World::new().await;
-    // A slot beyond the read-ahead is requested only after an earlier one has been written.
-    // More are written than can be in flight at the failure, since those may be counted afterwards.
+    // A slot beyond the read-ahead is requested only after an earlier one is written. Serve more slots than can be in
+    // flight at the failure, because those may be counted later.
     let (served, slots) = (SLOTS_AHEAD + 16, SLOTS_AHEAD + 24);
     let content = noise(slots * MIB, 1);
     world.put("/ada/film", &content).await;

@@ -22,8 +22,8 @@ use self::exceptions::EXCEPTIONS;
 use self::fixture::Fixture;
 use self::operations::{FAMILIES, Family, operation};
 
-/// The responses through which nearly every operation finds shares, users and authors. To save time, each is altered
-/// only in the families that depend on it most.
+/// Responses that nearly every operation uses to look up shares, users and authors. To save time, each is altered only
+/// in the operation families that depend on it most.
 const LOOKUPS: [&str; 7] = ["shared", "vaults", "user", "record", "object", "path", "walk"];
 
 /// The deduplication key of an alteration: only one alteration per key is run.
@@ -42,7 +42,7 @@ fn key(it: &Alteration<'_>, lookups: &[&str]) -> Option<String> {
     if answer.is_some_and(|(answer, _)| LOOKUPS.contains(&answer) && !lookups.contains(&answer)) {
         return None;
     }
-    // One function verifies each of these messages, wherever it occurs.
+    // These messages are verified by the same code wherever they occur, so they are deduplicated by field, not by path.
     let is_common =
         ["Proofs.", "Signed", "ProvenLeaf.", "FormerKey."].iter().any(|it| field.starts_with(it));
     Some(format!("{} {how:?}", if is_common { field } else { path }))
@@ -141,7 +141,7 @@ async fn messages() {
 #[tokio::test(start_paused = true)]
 async fn every_field_is_altered() {
     let (fixture, mut missing) = (Fixture::new().await, wire::response_fields());
-    // The last family needs messages, and receives no other fields.
+    // Skip the last family: it needs a fixture with messages, and covers no further fields.
     for family in FAMILIES.split_last().unwrap().1 {
         for operation in family.operations {
             let scenario =

@@ -414,7 +414,6 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     )
 }
 
-/// Reads the whole tree with its content.
 async fn tree(session: &Session) -> Tree {
     let (_, mut walk) = session.walk_tree(&path("/ada"), usize::MAX).await.unwrap();
     let mut tree = Tree::new();

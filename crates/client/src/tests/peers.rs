@@ -89,7 +89,8 @@ async fn faulty_peer_never_corrupts_download() {
             );
             assert_eq!(network.peers[0].served(), lies, "the liar is not asked again");
         }
-        // Certificates decide which peer serves which chunk. In 1 of 256 runs, all chunks go to the faulty peer first.
+        // Flaky in 1 of 256 runs: random certificates decide which peer serves which chunk, and all may go to the
+        // faulty peer first.
         assert!(network.peers[1].served() > 0, "{behaviour:?}");
     });
     futures_util::future::join_all(tried).await;

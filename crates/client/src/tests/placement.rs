@@ -71,7 +71,7 @@ async fn restrict(session: &Session, at: &str) {
     session.change_access(&path(at), &AccessChange::Restrict(true)).await.unwrap();
 }
 
-/// Copies, after a dry run that must agree and create nothing.
+/// Copies a tree, after checking that a dry run creates nothing and reports the same effects.
 async fn copy(session: &Session, from: &str, to: &str) -> Effects {
     let (from, to) = (path(from), path(to));
     let run = async |dry_run| {
@@ -144,7 +144,7 @@ async fn upload_never_targets_replaced_destination() {
             } else {
                 fixture.rename(restricted, "/ada/p/people").await;
                 fixture.mkdir(restricted).await;
-                // This makes the upload resolve its path again.
+                // The revocation makes the upload resolve its path again.
                 people.take(ada, "/ada/p/people", "cy").await;
             }
             resume.send(()).unwrap();
@@ -321,7 +321,7 @@ async fn rollback_never_exposes_restricted_writes() {
     }
 }
 
-/// The file is reverted in the home, which only its owner can read. Each write in turn is made to fail.
+/// The rollback parks the file in Ada's private home to revert it. Each of its writes in turn is made to fail.
 #[tokio::test]
 async fn interrupted_rollback_finds_parked_items() {
     for writes in 0..3 {
@@ -351,7 +351,7 @@ async fn interrupted_rollback_finds_parked_items() {
     }
 }
 
-/// In a group's home, no folder outside the restricted one is private enough to revert the file in.
+/// In a group's home, every folder outside the restricted one has more readers, so the file cannot be reverted unseen.
 #[tokio::test]
 async fn rollback_skips_items_it_cannot_revert_privately() {
     let fixture = Fixture::new().await;

@@ -174,7 +174,7 @@ async fn search_looks_inside_folders_and_reports_damage() {
 
     create(&bob, &["/bob/other"]).await;
     publish(&bob, "/bob/other", &COPY).await.unwrap();
-    // Only Ada has a directory with two entries.
+    // Reversing listings corrupts only Ada's publication: only she has a directory with two entries.
     *people.world.cluster.on_list.lock() = Some(Box::new(|page| page.entries.reverse()));
     assert!(bob.search("other").await.unwrap_err().is_verification_failure());
     let bob = bob.tolerant();
@@ -205,7 +205,7 @@ async fn new_publication_is_readable_immediately() {
     let people = People::new().await;
     let (ada, bob) = (&people.world.session, people.join("bob").await);
     create(ada, &["/ada/f"]).await;
-    // This caches the lists of shares and publications.
+    // The failed read caches Bob's lists of shares and publications.
     read(&bob, "/ada/public/f").await.unwrap_err();
     publish(ada, "/ada/f", &COPY).await.unwrap();
     let snapshot = bob.snapshot(&path("/ada/public/f")).await.unwrap();
@@ -223,7 +223,7 @@ async fn preview_lists_new_and_restricted_content() {
         let added = preview.added.iter().map(|it| it.replace("/ada/public", "."));
         (Vec::from_iter(added).join(" "), Vec::from_iter(preview.restricted).join(" "))
     };
-    // The first publication opens an existing directory `public`, with everything in it.
+    // The first publication makes an existing `public` directory readable by all, with everything in it.
     assert_eq!(preview("/ada/album").await, (". ./album ./album/a ./private".into(), "".into()));
     publish(ada, "/ada/album", &COPY).await.unwrap();
     create(ada, &["/ada/album/b"]).await;

@@ -1,5 +1,5 @@
 //! Authorisation of queries. Users with every kind of access, who know all IDs, send every query about a shared file
-//! and a private one. A new query fails here until it has a row.
+//! and a private one. The test fails until a new kind of query has a row in `query_table`.
 
 use std::collections::BTreeSet;
 
@@ -120,7 +120,7 @@ fn query_table(targets: &QueryTargets) -> Vec<(&'static str, Allowed, Vec<Query>
         ),
         // Tested below: the answer is filtered to what the caller may see.
         ("shared", Allowed::All, vec![Query::Shared(pb::SharedQuery::default())]),
-        // A caller who knows the hash has already seen a change signed under it.
+        // Open to all: a caller who knows an access record's hash has already seen a change signed under it.
         (
             "record",
             Allowed::All,
@@ -156,7 +156,6 @@ impl QueryTargets {
     }
 }
 
-/// Whether an answer has no content.
 fn is_empty(answer: &Answer) -> bool {
     match answer {
         Answer::Walk(walk) => walk.steps.is_empty(),

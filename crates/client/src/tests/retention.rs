@@ -134,7 +134,8 @@ async fn rollback_keeps_file_with_purged_predecessor() {
     cluster.pass(HOLD_MS);
     cluster.remove_history();
     let ada = login(&cluster, &user).await;
-    // The directory is reported as incomplete, and the file as kept.
+    // Rolling back to the purged version reports two failures: the directory is incomplete, and the current file is
+    // kept.
     for (moment, failed_and_deleted) in [(with_first, (2, 0)), (empty, (0, 1))] {
         let report = ada
             .restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress))

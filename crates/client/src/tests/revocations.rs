@@ -37,7 +37,7 @@ async fn restrict(session: &Session, of: &str) {
 #[tokio::test]
 async fn stream_survives_concurrent_revocation() {
     let (_people, ada, bob, _cy) = team().await;
-    // A new file, then a new version of it.
+    // The first round creates the file, and the second a new version of it.
     for seed in [1, 2] {
         add(&ada, "team", "cy", false).await.unwrap();
         let (content, admin) = (Bytes::from(noise(MIB + 9000, seed)), ada.clone());

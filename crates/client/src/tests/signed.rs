@@ -37,7 +37,7 @@ fn take() -> AccessChange {
     AccessChange::Revoke { user: "bob".parse().unwrap() }
 }
 
-/// A signing cluster in which Ada has the confirmed file `/ada/docs/file`, and a session of Bob.
+/// A signing cluster in which Ada has written and cross-checked `/ada/docs/file`, and a session of Bob.
 async fn world() -> (World, Session) {
     let world = World::signing().await;
     let bob = world.cluster.register("bob").await;
@@ -63,7 +63,7 @@ pub(super) fn hide_files(world: &World) {
     }));
 }
 
-/// The members that the evidence of a contradiction names.
+/// The members that the evidence file of a `Contradicted` error identifies as suspects.
 fn suspects<T: std::fmt::Debug>(result: Result<T, ClientError>) -> BTreeSet<u64> {
     let Err(ClientError::Contradicted { evidence: Some(file), .. }) = result else {
         panic!("{result:?}")

@@ -28,7 +28,7 @@ mod property;
 mod races;
 mod selection;
 
-/// A local directory and `/ada/t`.
+/// The two sides of a sync: a local directory and the remote `/ada/t`.
 struct Trees {
     people: People,
     ada: Session,
@@ -61,7 +61,7 @@ impl Trees {
         fs::rename(self.local.join(from), self.local.join(to)).unwrap();
     }
 
-    /// The local files outside the top trash.
+    /// The local files, excluding the sync trash in the root.
     fn files(&self) -> Vec<String> {
         files(&self.local).into_iter().filter(|file| !file.starts_with(TRASH)).collect()
     }
@@ -411,7 +411,7 @@ fn files(root: &Path) -> Vec<String> {
     found
 }
 
-/// The files of a tree before and after a change. The moves cover both orders of visiting directories.
+/// Pairs of a tree's files before and after a change. The moves go in both directions of the traversal order.
 const REPLACEMENTS: [(&[&str], &[&str]); 4] = [
     (&["a/x"], &["a/x/inside"]),
     (&["a/x/inside"], &["a/x"]),

@@ -262,7 +262,7 @@ async fn case_collisions_are_reported() {
             assert!(matches!(error, ClientError::Exists { .. }), "{name}: {error}");
             assert!(error.to_string().contains("only in case"), "{error}");
         }
-        // The entry that gets a name has only its own content.
+        // The entry that wins a collision has only its own content.
         for entry in fs::read_dir(copy.path()).unwrap().map(Result::unwrap) {
             if entry.file_type().unwrap().is_dir() {
                 assert_eq!(fs::read_dir(entry.path()).unwrap().count(), 1);

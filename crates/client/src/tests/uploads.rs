@@ -14,8 +14,8 @@ async fn racing_put_becomes_next_version() {
         Source::stream(reader, Path::new("test"))
     };
     let plain = PutOptions::standard();
-    // If both create the file, a source that can be re-read becomes version 2 of the winner's file, and a stream takes
-    // over the name and its history. If both overwrite it, either source becomes version 3.
+    // Both sessions put the same path. For a new file, the loser's re-readable source becomes version 2 of the winner's
+    // file, and its stream takes over the name and history. For an existing file, either source becomes version 3.
     for (to, exists, source, version) in [
         ("/ada/a", false, from_memory(), 2),
         ("/ada/b", false, from_stream(), 2),

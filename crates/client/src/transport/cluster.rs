@@ -22,19 +22,15 @@ use crate::transport::{
     Answer, Credentials, PeersTransport, Reach, RouteStats, Traffic, Transport,
 };
 
-/// The route for chunk traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChunkRoute {
     /// Directly to the storage nodes if they are reachable, otherwise through a gateway.
     #[default]
     Auto,
-    /// Through a gateway only.
     Gateway,
-    /// Directly to the storage nodes only.
     Direct,
 }
 
-/// The error of parsing a [`ChunkRoute`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected auto, gateway or direct")]
 pub struct UnknownRoute;
@@ -126,7 +122,7 @@ impl ClusterTransport {
             self.counts.direct.add(bytes(&response));
             return Ok(response);
         }
-        // On a slow link, one copy to a gateway is better than three to the nodes.
+        // On a slow link, uploading one copy to a gateway is faster than three to the nodes.
         if self.route == ChunkRoute::Auto && !self.gateway.servers.is_slow() {
             match direct().await {
                 DirectOutcome::Done(response) => {

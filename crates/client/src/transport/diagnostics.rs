@@ -13,9 +13,7 @@ use crate::types::error::SERVER;
 
 /// Minimum failed certificate checks before giving up, as the server may be renewing its certificate.
 pub(super) const UNTRUSTED_ATTEMPTS_MIN: usize = 4;
-/// Interval between waiting notices.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay before the first waiting notice.
 pub(super) const FIRST_NOTICE_AFTER: Duration = Duration::from_secs(2);
 
 type Listener = Box<dyn Fn(&str) + Send + Sync>;

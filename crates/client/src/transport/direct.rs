@@ -38,29 +38,24 @@ use crate::transport::{Credentials, Reach, Transport, addresses};
 
 /// Maximum time a call waits for node discovery before it uses the gateway.
 const WAIT_MAX: Duration = Duration::from_millis(150);
-/// Timeout of one discovery round.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of an explicit reachability check.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for connecting to one node, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeouts until a node's response starts, and for a whole call. On a slower link, one copy to a gateway is better
-/// than three to the nodes.
+/// Timeouts for a node's response to start, and for a whole call. A link too slow for these is better served by the
+/// gateway.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Discovery interval while all nodes are reachable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Initial discovery interval while some nodes are unreachable. It doubles after each miss.
+/// Initial discovery interval while some nodes are unreachable. Doubles after each round that fails to reach them all.
 const REDISCOVER_AFTER: Duration = Duration::from_secs(15);
 /// Discovery interval while some nodes are unreachable and there is no gateway fallback.
 const REDISCOVER_WITHOUT_FALLBACK: Duration = Duration::from_secs(1);
 /// Maximum doublings of the discovery backoff.
 const DOUBLINGS_MAX: u32 = 5;
-/// Maximum nodes to keep connections to.
 const NODES_MAX: usize = 1024;
-/// Connections per node.
 const CONNECTIONS: usize = 2;
-/// Maximum bytes in flight per node.
 const NODE_IN_FLIGHT_BYTES: usize = 24 << 20;
 /// Maximum wait for background replica writes on exit.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
@@ -76,7 +71,6 @@ pub(super) enum WaitPolicy {
     UntilKnown,
 }
 
-/// The outcome of a direct call.
 pub(super) enum DirectOutcome<T> {
     Done(T),
     Failed(Status),
@@ -132,7 +126,7 @@ struct State {
     is_discovering: bool,
     /// When the latest discovery round started.
     last_discovery: Option<Instant>,
-    /// Consecutive rounds that missed a node.
+    /// Consecutive discovery rounds that did not reach every node.
     misses: u32,
 }
 
@@ -481,7 +475,8 @@ impl<T> DirectOutcome<T> {
     }
 }
 
-/// Connects to a node and verifies its ID. `address` is its advertised address, and `at` the one to dial.
+/// Connects to a node and verifies its ID. `address` is the advertised address, and `dial_address` the one to connect
+/// to.
 async fn reach(id: NodeId, address: &str, at: &str, tls: &Arc<ClientConfig>) -> Option<Node> {
     let channels = connections(id, address, at, tls).await;
     let (first, others) = channels

@@ -31,7 +31,6 @@ use crate::transport::servers::{Connections, Servers, is_clock_skew, server_time
 use crate::transport::{Answer, Credentials, PeersTransport, Transport, is_single_attempt};
 use crate::types::error::ClientError;
 
-/// Maximum gateway addresses per transport.
 const SERVERS_MAX: usize = 64;
 
 /// A transport through one of a list of gateways.
@@ -78,7 +77,6 @@ impl GatewayTransport {
         self.servers.server(self.servers.current().0)
     }
 
-    /// The current gateway's address.
     pub(super) fn address(&self) -> &str {
         self.servers.address(self.servers.current().0)
     }

@@ -40,7 +40,6 @@ pub enum Authority {
     PemFile(PathBuf),
     /// The certificates of a known cluster, whose ID the server must match.
     Cluster {
-        /// The expected cluster ID.
         id: ClusterId,
         /// CA certificates, in DER.
         authorities: Vec<Vec<u8>>,
@@ -54,14 +53,12 @@ pub struct Endpoint {
     pub server: String,
     /// The TLS server name. Defaults to each gateway's host.
     pub server_name: Option<String>,
-    /// The CA certificates to trust.
     pub authority: Authority,
 }
 
 /// A cluster whose identity is pinned on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Pinned {
-    /// The cluster ID.
     pub cluster: ClusterId,
     /// Comma-separated `host:port` of the gateways.
     pub server: String,
@@ -75,7 +72,6 @@ pub struct Pinned {
     pub successors: Vec<Vec<u8>>,
 }
 
-/// [`Pinned`] in format 1.
 #[derive(BorshDeserialize)]
 struct PinnedV1 {
     cluster: ClusterId,

@@ -19,7 +19,7 @@ pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_FOR: Duration = Duration::from_secs(30);
 /// An attempt that outlasts its timeout by this much was making progress on a slow link.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
-/// How often such an attempt may restart [`RETRY_FOR`].
+/// How many times a slow but progressing attempt may restart the `RETRY_FOR` period.
 const RESTARTS_MAX: u32 = 3;
 /// Backoff between attempts. [`RETRY_FOR`] ends the retries long before the attempt limit.
 const BACKOFF: Backoff =
@@ -41,7 +41,6 @@ fn backoff(status: &Status) -> &'static Backoff {
     }
 }
 
-/// The retry policy of one transport.
 pub struct RetryPolicy(Mutex<Jitter>);
 
 impl Default for RetryPolicy {

@@ -28,15 +28,13 @@ const SKEW_ATTEMPTS_MIN: usize = 4;
 const MINUTE_MS: u64 = 60_000;
 /// A call that takes this long is close to the timeouts of ordinary connections.
 const SLOW_CALL: Duration = Duration::from_secs(7);
-/// For how long after such a call the link counts as slow.
+/// How long the link counts as slow after a call has taken `SLOW_CALL`.
 const SLOW_FOR: Duration = Duration::from_secs(30);
-/// A handshake on a slow link competes with the rest of the attempt that failed.
+/// Longer than usual, because the handshake shares the link with data still queued from the failed attempt.
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The gateways of one transport.
 pub(super) struct Servers {
     servers: Vec<Server>,
-    /// Index of the current gateway.
     at: AtomicUsize,
     tls: Arc<ClientConfig>,
     /// When a call was last seen to be slow.
@@ -51,7 +49,6 @@ struct Server {
     connections: RwLock<[Connections; 2]>,
 }
 
-/// The connections to one server.
 #[derive(Clone)]
 pub(super) struct Connections {
     pub(super) directory: Channel,
@@ -119,7 +116,7 @@ impl Servers {
         (at, connections[usize::from(self.is_slow())].clone())
     }
 
-    /// Whether the link to the gateways counts as slow.
+    /// Whether a call was slow within the last `SLOW_FOR`.
     pub(super) fn is_slow(&self) -> bool {
         let ended = self.slow_call.lock();
         ended.is_some_and(|ended| ended.elapsed() < SLOW_FOR)
@@ -149,7 +146,7 @@ impl Servers {
             match timeout(SLOW_CALL, &mut call).await {
                 Ok(Some(result)) => return result,
                 Ok(None) => {
-                    // Without pings, nothing else replaces a dead connection.
+                    // Slow-link connections have no keep-alive pings, so a dead one must be replaced here.
                     self.reconnect();
                     return Err(timed_out());
                 }

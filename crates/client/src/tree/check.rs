@@ -32,7 +32,6 @@ struct Frame {
     waiting: Vec<(Arc<Directory>, String)>,
 }
 
-/// The result of reading one file.
 struct ReadResult {
     display_path: String,
     kind: Kind,

@@ -25,9 +25,10 @@ use crate::tree::in_flight::{InFlight, Permit};
 use crate::types::error::ClientError;
 use crate::types::progress::Progress;
 
-/// Pause between batches, per allowed open file. The total is at most 0.1 s, too short to exhaust the open file budget.
+/// Pause between flush batches, per allowed open file. The total is at most 0.1 s, too short to exhaust the open file
+/// budget.
 const PAUSE_PER_OPEN_FILE: Duration = Duration::from_micros(25);
-/// The first entries are published without a pause, so that a small download does not wait.
+/// This many entries are flushed without a pause between batches, so that a small download does not wait.
 const UNPAUSED_MAX: usize = 64;
 /// A file of this size is flushed by its own task, so that it does not delay a batch.
 const FLUSHED_ALONE_BYTES_MIN: u64 = 8 << 20;
@@ -36,7 +37,7 @@ const FLUSHED_ALONE_BYTES_MIN: u64 = 8 << 20;
 pub(super) struct TargetDir {
     pub(super) dir: Arc<LocalDir>,
     pub(super) disk: DiskProfile,
-    /// The mode and time that it gets at the end.
+    /// The mode and mtime to set once the directory is filled.
     attributes: Option<(u32, i64)>,
     parent: Option<Arc<Self>>,
 }
@@ -98,7 +99,7 @@ type Waiting = (StagedEntry, oneshot::Sender<Result<(), ClientError>>);
 pub(super) struct Fetcher {
     session: Session,
     progress: Arc<dyn Progress>,
-    /// The next batch of each device. Each entry holds a permit.
+    /// Entries waiting for the next flush, by device. Each holds an open-file permit.
     waiting: Mutex<BTreeMap<u64, Vec<Waiting>>>,
     /// The task that holds this lock publishes the next batch.
     batch_state: tokio::sync::Mutex<BatchState>,
@@ -125,7 +126,8 @@ impl Fetcher {
         }
     }
 
-    /// Downloads a file or symbolic link, and returns its length once it is durable. It replaces only the `compared` entry.
+    /// Downloads a file or symlink, and returns its length once it is durable. Replaces a local entry only if it is
+    /// still in the state `compared`.
     pub(super) async fn fetch(
         &self,
         (found, display_path): (&Found, &str),

@@ -26,7 +26,6 @@ use crate::types::options::GetOptions;
 use crate::types::progress::{Progress, TreeReport};
 use crate::util::boxed;
 
-/// Downloads in flight.
 const FILES_IN_FLIGHT: usize = 64;
 /// Entries per listing page.
 pub(crate) const PAGE: u32 = 256;
@@ -38,7 +37,7 @@ const DIRECTORY_MODE: u32 = 0o755;
 /// A remote directory that is being walked.
 struct Frame {
     display_path: String,
-    /// None after the last page.
+    /// The directory's scan; `None` after the last page.
     scan: Option<DownloadScan>,
     waiting: Vec<(Found, LocalTarget, String)>,
     into: Arc<TargetDir>,

@@ -10,26 +10,25 @@ use crate::types::error::ClientError;
 /// Maximum concurrent transfers of files with more than one slot.
 const LARGE_IN_FLIGHT: usize = 8;
 const LARGE_BYTES_MIN: u64 = 1 << 20;
-/// Files that are being transferred or wait for a flush: about a second of small downloads.
+/// Maximum files that are being transferred or await a flush: about a second of small downloads.
 const OPEN_MAX: usize = 4096;
 
 pub(super) struct InFlight {
     open: Arc<Semaphore>,
     transfers: Arc<Semaphore>,
     large: Arc<Semaphore>,
-    /// How many files can be open.
     pub(super) open_max: usize,
 }
 
-/// Permits for one open file and, until it ends, for its transfer.
+/// Holds one open-file permit, and transfer permits until the transfer ends.
 pub(super) struct Permit {
     _open: OwnedSemaphorePermit,
     transfer: Vec<OwnedSemaphorePermit>,
 }
 
 impl InFlight {
-    /// Allows this many transfers, if the process may open enough files. Most descriptors are left for directories and
-    /// connections.
+    /// Allows `transfers` concurrent transfers, or fewer if the open file limit is low. Leaves most descriptors for
+    /// directories and connections.
     pub(super) fn new(transfers: usize) -> Self {
         let limit = getrlimit(Resource::Nofile).current;
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);

@@ -28,7 +28,6 @@ use crate::util::boxed;
 
 /// Maximum names per lookup query.
 pub(crate) const NAMES_PER_LOOKUP: usize = 64;
-/// Uploads in flight.
 const FILES_IN_FLIGHT: usize = 256;
 /// With more waiting directories than this, the walk goes depth first, so that memory does not grow with the tree.
 const BREADTH_MAX: usize = 1024;

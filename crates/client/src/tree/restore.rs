@@ -28,7 +28,7 @@ use crate::types::error::ClientError;
 use crate::types::progress::{Difference, FAILURES_MAX, Progress, Step};
 use crate::util::boxed;
 
-/// Differences in flight; their queries and ops share calls.
+/// Differences processed concurrently, so that their queries and ops are batched.
 const IN_FLIGHT: usize = 512;
 /// Prefix of the temporary name of an item that waits to be linked.
 const PARKED: &str = ".coffer-restore-";
@@ -48,7 +48,8 @@ pub struct RollbackReport {
     pub failed: u64,
     /// The revision before the rollback. Rolling back to it undoes the operation.
     pub revision: u64,
-    /// The revision afterwards; 0 for a preview. An undo with [`RollbackMode::ApplyPreviewed`] of it keeps later changes.
+    /// The revision after the rollback; 0 for a preview. Passing it to [`RollbackMode::ApplyPreviewed`] undoes the
+    /// rollback but keeps later changes.
     pub revision_after: u64,
     /// Who loses or gains access, for the first [`FAILURES_MAX`] paths and for every user who gains.
     pub access: Vec<AccessEffect>,
@@ -59,9 +60,7 @@ pub struct RollbackReport {
 /// Whether a rollback is previewed or applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackMode {
-    /// Only report the differences.
     Preview,
-    /// Apply the rollback.
     Apply,
     /// Apply the differences found by a preview at this revision ([`RollbackReport::revision`]), preserving later changes.
     ApplyPreviewed(u64),
@@ -74,16 +73,16 @@ struct Missing {
     path: RemotePath,
     /// The directory to link it into.
     parent: InodeId,
-    /// Its entry and parent directory at the earlier revision.
+    /// The entry and its parent directory at the earlier revision.
     then: Found,
     old_parent: Arc<Directory>,
-    /// Its current ancestor directories.
+    /// The entry's current ancestor directories.
     ancestors_now: Vec<InodeId>,
-    /// The entry that currently has its name.
+    /// The entry that currently occupies `path`.
     displaced: Option<Found>,
     /// Who can read `parent` after the rollback.
     parent_audience: Arc<Audience>,
-    /// Whether it gets more readers.
+    /// Whether linking the entry gives more users read access to it.
     widens: bool,
     effects: Vec<AccessEffect>,
 }
@@ -99,7 +98,7 @@ struct Changed {
 struct Extra {
     path: RemotePath,
     found: Found,
-    /// Whether something was written into it after the state that is rolled back.
+    /// Whether anything inside the entry was written after the revision that the rollback was planned from.
     has_newer: bool,
 }
 
@@ -127,14 +126,14 @@ struct RollbackProgress {
 struct Execution<'a> {
     session: &'a Session,
     tally: &'a mut RollbackProgress,
-    /// The extra names that may be displaced, by path.
+    /// Extra entries that a restored entry may replace, by path.
     extra: HashMap<String, &'a Found>,
-    /// The items to be linked again.
+    /// The inodes to be linked again.
     moving: HashSet<InodeId>,
     linked: HashSet<InodeId>,
     /// Paths that could not be linked. Everything below them is skipped.
     failed: HashSet<String>,
-    /// The directories from below which an item may be moved.
+    /// Only items below these directories may be moved.
     roots: &'a [InodeId],
 }
 
@@ -235,7 +234,7 @@ async fn execute(
 }
 
 impl Execution<'_> {
-    /// Links names, which are sorted by depth.
+    /// Links missing entries, which must be sorted by depth.
     async fn link(&mut self, missing: &[&Missing]) -> Result<(), ClientError> {
         let mut batches = Vec::new();
         for level in
@@ -291,7 +290,8 @@ impl Execution<'_> {
         Ok(failed)
     }
 
-    /// Removes names, each at its current path. Returns the directories of those that stay.
+    /// Removes extra entries, each at its current path. Returns the parent directories of those that could not be
+    /// removed.
     async fn remove(
         &mut self,
         extra: &[(&Extra, RemotePath)],
@@ -315,7 +315,7 @@ impl Execution<'_> {
         Ok(failed)
     }
 
-    /// Leaves an item where it is.
+    /// Marks an item as failed, so that it stays at its current location.
     fn skip(&mut self, item: &Missing) {
         self.failed.insert(item.path.exact());
         self.tally.keep(item);
@@ -350,7 +350,7 @@ impl RollbackProgress {
         }
     }
 
-    /// An item that is `moving` only loses this name.
+    /// Lists the item as trashed, unless it is in `moving` and so is linked under another name.
     fn note_removal(&mut self, item: &Extra, moving: &HashSet<InodeId>) {
         if !moving.contains(&item.found.inode()) {
             record_path(&mut self.report.removed, &item.path);

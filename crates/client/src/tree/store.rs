@@ -45,7 +45,7 @@ pub(super) struct NewDirectory {
     parent: Arc<Directory>,
     at: RemotePath,
     attributes: (u32, i64),
-    /// None if the parent needs a new key first.
+    /// The directory and its pending op; `None` if the parent's key must be rotated first.
     requested: Option<(Arc<Directory>, PendingOp)>,
 }
 
@@ -58,8 +58,8 @@ impl Uploader {
         Self { session: session.clone(), class, tally: TransferCounters::default(), progress }
     }
 
-    /// Stores a file or symbolic link, and returns its length. With `if_etag`, it replaces only that content; an empty one
-    /// requires a free name.
+    /// Stores a file or symlink, and returns its length. With `if_etag`, replaces only that content; an empty etag
+    /// requires that the name is unused.
     pub(super) async fn upload_entry(
         &self,
         local: &Local,
@@ -70,7 +70,7 @@ impl Uploader {
             Some(target) => Source::Memory(target[..].into()),
             None => open_source(local.path.clone()).await?,
         };
-        // A disk without modes has no extended attributes either, and the stored ones stay.
+        // A disk without modes has no extended attributes either, so keep the remote ones.
         let has_attributes = local.disk.keeps_modes;
         let xattrs = match &source {
             Source::File { file, path, .. } if has_attributes => {
@@ -104,7 +104,7 @@ impl Uploader {
         Ok(length)
     }
 
-    /// Requests a directory at `at`, which is a name in `parent` that holds at most a `tombstone`.
+    /// Queues the creation of a directory in `parent`. Its name must be unused or hold only `tombstone`.
     pub(super) async fn begin_directory(
         &self,
         parent: &Arc<Directory>,
@@ -142,7 +142,7 @@ impl Uploader {
                 Err(rejection) => return Err(ClientError::rejected(rejection, &at.exact())),
             }
         }
-        // This rotates keys as needed.
+        // Falls back to the regular `mkdir` path, which rotates keys as needed.
         let located =
             self.session.within_parent(&at, &parent).locate_to_link(&at, nothing()).await?;
         Ok((self.session.make_directory(located, &at, true, attributes).await?, false))
@@ -157,7 +157,8 @@ impl Uploader {
         }
     }
 
-    /// Gives the entry at `at` the local mode and time where they differ, if it is still the `remote` one.
+    /// Applies the local mode and mtime to a remote entry where they differ. Fails if the entry has changed since
+    /// `remote` was read.
     pub(super) async fn update_attributes(
         &self,
         at: &RemotePath,

@@ -26,13 +26,11 @@ mod subtree;
 mod to_local;
 mod to_remote;
 
-/// Transfers and removals in flight.
 const FILES_IN_FLIGHT: usize = 64;
 /// The display path of the root of both trees.
 const ROOT: &str = ".";
 /// Maximum directories reported as losing most of their entries.
 pub(crate) const EMPTIED_MAX: usize = 20;
-/// Concurrent content comparisons.
 const COMPARE_CONCURRENCY: usize = 8;
 
 /// A target directory that loses more than half of its entries.
@@ -68,7 +66,6 @@ pub struct SyncReport {
     pub emptied: Vec<EmptiedDirectory>,
     /// Path and error of the first [`FAILURES_MAX`] failures.
     pub failures: Vec<(String, ClientError)>,
-    /// Total number of failures.
     pub failed: u64,
     /// Pipes, sockets and devices, which are skipped.
     pub special_files: u64,
@@ -102,7 +99,7 @@ fn kind_conflict(target: &Stat) -> ClientError {
     ClientError::Exists { what: format!("{what} with this name") }
 }
 
-/// A difference that transfers no content.
+/// Creates a `Difference` that transfers no content.
 fn difference(step: Step, path: impl Into<String>, kind: Kind) -> Difference {
     Difference { step, path: path.into(), kind, bytes: 0, is_newer: false }
 }
@@ -198,7 +195,6 @@ impl Pass {
         Ok(done)
     }
 
-    /// Records a skipped entry.
     fn skip(&mut self, path: &str, note: Note) {
         if self.first_walk.is_none() {
             self.progress.noted(path, note);

@@ -1,5 +1,5 @@
-//! Verifies a tree: every member must confirm every listing, and every entry that this machine verified before must still be
-//! there, no older, or have been removed by an op that a user signed. The second part trusts no server.
+//! Verifies a tree. Every member must confirm every listing. Every entry that this machine verified before must still
+//! exist at the same or a newer version, or have been removed by a signed op; that check trusts no server.
 
 mod vanished;
 
@@ -31,19 +31,19 @@ const LISTING_AGE_MAX: Duration = Duration::from_secs(15);
 /// How an entry has changed since this machine verified it.
 #[derive(Clone, Debug)]
 pub enum EntryStatus {
-    /// A user removed, moved or replaced it.
+    /// A user removed, moved or replaced the entry.
     Ended(Departure),
     /// Removed, and its history was purged at the signed request of this owner.
     Purged(Departure, PrincipalId),
     /// Removed, and its history was purged after the retention period.
     Expired(Departure),
-    /// A user removed it, but its history is gone early and no purge request was found.
+    /// Removed by a user, but its history disappeared before the retention period ended and no purge request was found.
     PurgedEarly(Departure),
-    /// The user has lost access, so its content cannot be compared.
+    /// The user has lost access, so the entry cannot be compared.
     Inaccessible,
-    /// It is gone without a signed op that explains it.
+    /// The entry is gone, and no signed op explains why.
     Missing,
-    /// It is at an older or a different version.
+    /// The entry has an older version, or different content under the same version number.
     RolledBack {
         /// The version that was verified.
         seen: u64,
@@ -55,27 +55,26 @@ pub enum EntryStatus {
 }
 
 impl EntryStatus {
-    /// Whether it proves that a server is faulty.
+    /// Whether the status proves that a server is faulty.
     pub const fn is_violation(&self) -> bool {
         matches!(self, Self::Missing | Self::RolledBack { .. } | Self::Invalid(_))
     }
 
-    /// Whether it could be neither explained nor proven wrong.
+    /// Whether the change could be neither explained nor proven to be a server fault.
     pub const fn is_unconfirmed(&self) -> bool {
         matches!(self, Self::PurgedEarly(_) | Self::Inaccessible)
     }
 }
 
-/// The result of verifying a tree.
 #[derive(Clone, Debug, Default)]
 pub struct VerifyReport {
     /// The entries that were compared.
     pub entries: u64,
-    /// Those of them that this machine had not verified before.
+    /// The entries that this machine had not verified before.
     pub new: u64,
     /// The paths that have changed, in the order in which they were found.
     pub changes: Vec<(String, EntryStatus)>,
-    /// The number of members that were compared; 1 if the cluster has no more, and 0 if it does not sign.
+    /// The number of members compared: 1 in a single-member cluster, and 0 if the cluster does not sign its answers.
     pub members: usize,
     /// Whether every member confirmed every answer.
     pub is_confirmed_by_all: bool,
@@ -110,7 +109,7 @@ impl Session {
         let mut run = Verification { session, inventory, retention_ms, report, vanished };
         self.metadata.invalidate_shares();
         let walked = Box::pin(run.path(path)).await;
-        // Negative answers need confirmation too.
+        // Confirm even if the walk failed: a "not found" answer may be false too.
         let confirmed = connection.confirm(CheckPolicy::Confirmation).await;
         if let Some(error) = confirmed.clone().err().filter(ClientError::is_verification_failure) {
             return Err(error);
@@ -148,7 +147,7 @@ impl Verification {
                             .changes
                             .push((folder.path.to_string(), EntryStatus::Invalid(error)));
                     }
-                    // It was unshared or purged during the walk.
+                    // The directory was unshared or purged during the walk.
                     Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => {
                         self.report
                             .changes

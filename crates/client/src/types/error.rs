@@ -24,29 +24,24 @@ use crate::types::proxy::explain_proxy_error;
 /// Prefix of the detail of [`ClientError::Unavailable`] for a full disk.
 const OUT_OF_SPACE: &str = "the cluster is out of space";
 
-/// The error of a client operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
     #[error("{what} does not exist")]
     NotFound {
-        /// The missing path or object.
         what: String,
     },
     #[error("the state of an item at that time was purged; `coffer versions` lists what is kept")]
     Purged,
     #[error("the user {name} does not exist")]
     UnknownUser {
-        /// The user name.
         name: String,
     },
     #[error("{what} already exists")]
     Exists {
-        /// The existing path or object.
         what: String,
     },
     #[error("{what} was modified concurrently; check its current state and try again")]
     Conflict {
-        /// The modified path or object.
         what: String,
     },
     #[error("permission denied: {what}")]
@@ -56,34 +51,28 @@ pub enum ClientError {
     },
     #[error("{what} is not empty; empty it first or remove it recursively")]
     NotEmpty {
-        /// The directory.
         what: String,
     },
     #[error("{what} is a directory")]
     IsADirectory {
-        /// The directory.
         what: String,
     },
     #[error("cannot move or remove home directory {what}; move or remove its contents instead")]
     IsAHome {
-        /// The home's path.
         what: String,
     },
     #[error("{what} is not a directory")]
     NotADirectory {
-        /// The offending path.
         what: String,
     },
     #[error("{what} is not a regular file")]
     NotAFile {
-        /// The offending path.
         what: String,
     },
     #[error("invalid name {name:?}: {why}")]
     InvalidName {
-        /// The name as it was given.
         name: String,
-        /// The rule that it violates.
+        /// The naming rule that was violated.
         why: NameError,
     },
     #[error("{what}")]
@@ -100,12 +89,10 @@ pub enum ClientError {
     },
     #[error("cannot move {what} to another home directory; copy it and remove the original")]
     CrossHome {
-        /// The source path.
         what: String,
     },
     #[error("cannot move or copy {what} into itself")]
     IntoItself {
-        /// The source path.
         what: String,
     },
     #[error("{what} would exceed the maximum directory depth")]
@@ -115,7 +102,6 @@ pub enum ClientError {
     },
     #[error("the name {name} is taken; choose another")]
     NameTaken {
-        /// The requested user or group name.
         name: String,
     },
     #[error(
@@ -128,7 +114,7 @@ pub enum ClientError {
     WrongRecoveryCode,
     #[error("invalid password: {why}")]
     InvalidPassword {
-        /// The rule that it violates.
+        /// The password rule that was violated.
         why: String,
     },
     #[error("session expired or revoked; log in again")]
@@ -177,24 +163,20 @@ pub enum ClientError {
     Contradicted {
         /// A description of the conflicting statements.
         what: String,
-        /// The evidence file.
         evidence: Option<PathBuf>,
-        /// Whether they disagree about the log, and not only about an answer from it.
+        /// Whether the members disagree about the log itself, rather than about a query result.
         is_about_log: bool,
     },
     #[error("cluster identity has changed: {why}")]
     WrongCluster {
-        /// The mismatch.
         why: String,
     },
     #[error("too few storage nodes stored the data: {what}; nothing was committed, try again")]
     NotDurable {
-        /// The affected data.
         what: String,
     },
     #[error("data is missing: {what}. If this persists, contact your administrator")]
     DataMissing {
-        /// The affected data.
         what: String,
     },
     #[error("quota exceeded; ask an administrator to raise it")]
@@ -209,30 +191,24 @@ pub enum ClientError {
     },
     #[error("cannot connect to {server}: {why}")]
     Connect {
-        /// The server's address.
         server: String,
-        /// The cause.
         why: String,
     },
     #[error("cannot {doing} {}: {why}", shown(path))]
     Local {
         /// The failed action, as a verb.
         doing: &'static str,
-        /// The local path.
         path: PathBuf,
-        /// The I/O error.
         why: Arc<io::Error>,
     },
     #[error("cannot store a session in {}: {why}", shown(path))]
     UnsafeSessionFile {
         /// The session file or its directory.
         path: PathBuf,
-        /// Why the location is unsafe.
         why: String,
     },
     #[error("{} changed while it was being read; upload it again", shown(path))]
     SourceChanged {
-        /// The local file.
         path: PathBuf,
     },
     #[error("{what}; upgrade Coffer")]
@@ -242,7 +218,6 @@ pub enum ClientError {
     },
     #[error("{what} is not supported")]
     Unsupported {
-        /// The requested feature.
         what: String,
     },
     #[error(transparent)]
@@ -258,7 +233,6 @@ pub enum ClientError {
          {name}`"
     )]
     KeyChanged {
-        /// The user whose key has changed.
         name: String,
     },
     #[error("the server rejected the request: {detail}")]
@@ -291,7 +265,7 @@ fn shown(path: &Path) -> String {
 }
 
 impl ClientError {
-    /// A share whose key is not yet encrypted to the share that it was moved into.
+    /// The error for a moved share whose key is not yet wrapped for its new parent share.
     pub(crate) fn moved_share() -> Self {
         let what = "a share on this path was moved; its owner must confirm its place with `coffer rotate-keys PATH_OF_THE_SHARE`";
         Self::Denied { what: what.to_owned() }

@@ -26,7 +26,6 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Selects everything.
     pub const fn all() -> Self {
         Self { names: Vec::new(), paths: Vec::new(), one_file_system: false }
     }

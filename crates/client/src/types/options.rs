@@ -5,7 +5,6 @@ use coffer_model::id::WriteId;
 
 use crate::types::filter::Selection;
 
-/// Options for uploading a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct PutOptions {
@@ -27,7 +26,6 @@ pub struct PutOptions {
 }
 
 impl PutOptions {
-    /// The default options.
     pub const fn standard() -> Self {
         Self {
             class: None,
@@ -52,7 +50,6 @@ pub struct Guards {
 }
 
 impl Guards {
-    /// No preconditions.
     pub const fn none() -> Self {
         Self { source: None, target: None }
     }
@@ -69,19 +66,16 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
-    /// The default options.
     pub const fn standard() -> Self {
         Self { if_version: None, mtime_ns: None }
     }
 }
 
-/// Options for downloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct GetOptions {
     /// The version to download. Defaults to the current one.
     pub version: Option<u64>,
-    /// Whether local files that exist are replaced.
     pub overwrite: bool,
 }
 
@@ -92,7 +86,6 @@ impl GetOptions {
     }
 }
 
-/// Options for uploading a directory tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct PutTreeOptions {
@@ -105,13 +98,12 @@ pub struct PutTreeOptions {
 }
 
 impl PutTreeOptions {
-    /// Every file becomes a new version.
+    /// Uploads everything, including unchanged files.
     pub const fn standard() -> Self {
         Self { class: None, skip_unchanged: false, selection: Selection::all() }
     }
 }
 
-/// Options for a one-way sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct SyncOptions {

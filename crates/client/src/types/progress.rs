@@ -51,7 +51,6 @@ pub enum Note {
     NameCollision,
 }
 
-/// A [`Progress`] that ignores all events.
 #[derive(Clone, Copy, Debug)]
 pub struct NoProgress;
 
@@ -60,9 +59,7 @@ impl Progress for NoProgress {}
 /// Upload statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Transfer {
-    /// Encrypted chunk bytes that were sent.
     pub chunk_bytes_sent: u64,
-    /// Chunks that were sent.
     pub slots_sent: u64,
     /// Bytes of slot changes that were sent with ops.
     pub slot_change_bytes_sent: u64,
@@ -77,34 +74,27 @@ pub struct Transfer {
 pub struct Report {
     /// The new version number.
     pub version: u64,
-    /// The file's length.
     pub length: u64,
     /// The new [`crate::Stat::etag`], if known.
     pub etag: Option<String>,
-    /// Upload statistics.
     pub transfer: Transfer,
 }
 
 /// The result of a tree upload, download or check.
 #[derive(Clone, Debug, Default)]
 pub struct TreeReport {
-    /// Files transferred.
     pub files: u64,
     /// Files skipped because they were unchanged.
     pub files_unchanged: u64,
-    /// Directories processed.
     pub directories: u64,
-    /// Symlinks transferred.
     pub symlinks: u64,
     /// Content bytes transferred.
     pub bytes: u64,
     /// Pipes, sockets and devices, which are skipped.
     pub special_files: u64,
-    /// Upload statistics.
     pub transfer: Transfer,
     /// Path and error of the first [`FAILURES_MAX`] failures.
     pub failures: Vec<(String, ClientError)>,
-    /// Total number of failures.
     pub failed: u64,
 }
 
@@ -173,11 +163,9 @@ pub enum Step {
 /// An entry that differs between two trees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// The action to take.
     pub step: Step,
     /// Path relative to the root of both trees, which is `.`.
     pub path: String,
-    /// File, directory or symlink.
     pub kind: Kind,
     /// Content bytes to transfer.
     pub bytes: u64,

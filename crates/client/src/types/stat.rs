@@ -14,9 +14,7 @@ pub struct Stat {
     pub inode: Option<InodeId>,
     /// Identifies a directory that the user can open, for [`crate::Session::within`].
     pub directory: Option<Box<DirectoryId>>,
-    /// File, directory or symlink.
     pub kind: Kind,
-    /// Permission bits.
     pub mode: u32,
     /// Modification time, in Unix nanoseconds.
     pub mtime_ns: i64,
@@ -26,36 +24,33 @@ pub struct Stat {
     pub version: u64,
     /// The slot size, for files.
     pub class: Option<coffer_model::chunk::ChunkClass>,
-    /// Where a symlink points.
+    /// The target of a symlink.
     pub target: Option<Vec<u8>>,
     /// Identifies this content or directory, and is never reused. `None` for `/` and for homes.
     pub etag: Option<String>,
-    /// Whether it has an access list of its own.
+    /// Whether the item has its own access list.
     pub has_access_list: bool,
-    /// Whether only the users on that list have access. False for a public directory.
+    /// Whether access is limited to the item's own access list. False for a public directory.
     pub is_restricted: bool,
 }
 
 /// One entry of a directory listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryInfo {
-    /// The entry's name.
     pub name: FileName,
-    /// Whether it is a tombstone.
+    /// Whether the entry is a tombstone.
     pub deleted: bool,
-    /// The metadata of the entry's inode.
     pub stat: Stat,
 }
 
 /// One version in the history of a path: a file version or a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionInfo {
-    /// The version number at this path, or 0 if it has none, as in an earlier directory of the same path.
-    /// [`Self::revision`] identifies it in either case.
+    /// The version number at this path, or 0 if there is none, as for an item in an earlier directory of the same name.
+    /// [`Self::revision`] identifies the version in either case.
     pub version: u64,
     /// The first revision at which the path had this version.
     pub revision: u64,
-    /// File, directory or symlink.
     pub kind: Kind,
     /// How the item left the path, if this was its last version there.
     pub gone: Option<Departure>,
@@ -65,51 +60,46 @@ pub struct VersionInfo {
     pub mtime_ns: i64,
     /// Log time of the commit, as reported by the server.
     pub committed: LogTime,
-    /// The user who wrote it.
     pub author: PrincipalId,
-    /// The version that it restores, or `None` for new content.
+    /// The earlier version that this one restores, or `None` for new content.
     pub restored: Option<u64>,
 }
 
 /// How, when and by whom an item was removed from a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Departure {
-    /// The kind of removal.
     pub how: DepartureKind,
     /// Log time, as reported by the server.
     pub at: LogTime,
-    /// The user who removed it.
     pub by: PrincipalId,
 }
 
 /// The way in which an item left a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DepartureKind {
-    /// It was removed.
     Removed,
-    /// It was moved, and its history moved with it.
+    /// The item was moved, together with its history.
     Moved,
-    /// Another item took its name.
+    /// Another item took over the name.
     Replaced,
-    /// A directory above it was removed, moved or replaced.
+    /// An ancestor directory was removed, moved or replaced.
     WithDirectory,
 }
 
 /// An item that was removed or replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrashItem {
-    /// Its original path.
+    /// The path before the removal.
     pub path: RemotePath,
-    /// Its metadata when it was removed.
+    /// Metadata at the time of the removal.
     pub stat: Stat,
-    /// The kind of removal.
     pub how: DepartureKind,
     /// Log time of the removal, as reported by the server.
     pub deleted: LogTime,
     /// The user who removed it.
     pub by: PrincipalId,
-    /// The earliest time at which it expires, under the current retention settings.
+    /// The earliest time at which the item expires, under the current retention settings.
     pub kept_until: LogTime,
-    /// The last revision at which it existed. Identifies it for `restore`.
+    /// The last revision at which the item existed. Identifies it for `restore`.
     pub revision: u64,
 }

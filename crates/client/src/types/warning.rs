@@ -14,13 +14,13 @@ const REPEAT_AFTER: Duration = Duration::from_secs(600);
 /// A reason to trust answers less than usual.
 #[derive(Clone, Debug)]
 pub enum Warning {
-    /// The cluster does not sign its answers, or a gateway pretends so.
+    /// The cluster does not sign its answers, or a gateway hides that it does.
     Unsigned,
     /// No second member confirmed an answer.
     Unconfirmed,
     /// A check in the background found a contradiction.
     Contradicted(ClientError),
-    /// The login is from before a recovery.
+    /// The login predates a recovery of the cluster from an older state.
     Recovered,
 }
 

@@ -18,16 +18,13 @@ use crate::types::error::ClientError;
 /// Queue capacity. Further senders block.
 const QUEUE_MAX: usize = 1024;
 
-/// Limits on batch size and concurrency.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// Maximum items per call.
     pub(crate) items_max: usize,
     /// Maximum bytes per call. A larger item is sent alone.
     pub(crate) bytes_max: usize,
     /// While calls are in flight, a batch smaller than this waits for more items.
     pub(crate) eager_bytes: usize,
-    /// Maximum calls in flight.
     pub(crate) calls_max: usize,
 }
 
@@ -35,7 +32,6 @@ pub(crate) struct Limits {
 pub(crate) struct Weight {
     /// Only items of the same group share a call.
     pub(crate) group: Bytes,
-    /// The item's size.
     pub(crate) bytes: usize,
 }
 

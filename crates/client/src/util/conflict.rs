@@ -1,5 +1,5 @@
-//! Retry with exponential backoff for operations that lose a race for a name. A session's losers on the same name queue
-//! up, so that they compete with new operations and other sessions, but not with each other.
+//! Retry with exponential backoff for operations that conflict on a name. Within a session, retries on the same name
+//! are serialised, so that they do not conflict with each other again.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -15,12 +15,11 @@ use crate::types::error::ClientError;
 const QUEUES: usize = 64;
 /// How long an operation retries conflicts before it gives up.
 const RETRY_FOR: Duration = Duration::from_secs(60);
-/// How often an operation retries because its file is gone. The name may have another file by now, or the file may be purged.
+/// Maximum retries after the file was not found. It may have been replaced under the same name, or purged.
 const MISSING_MAX: u32 = 12;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(4), max: Duration::from_millis(250), attempts: 1000 };
 
-/// The conflict retry queues of a session.
 pub(crate) struct ConflictQueues {
     hasher: RandomState,
     queues: Vec<Arc<Mutex<()>>>,
@@ -51,7 +50,6 @@ impl ConflictQueues {
     }
 }
 
-/// The conflict retry state of one operation.
 pub(crate) struct ConflictRetry {
     what: String,
     queue: Arc<Mutex<()>>,

@@ -15,7 +15,7 @@ use crate::util::boxed;
 const QUERIES_IN_FLIGHT: usize = 64;
 
 impl Session {
-    /// The names of those users and groups that exist.
+    /// Resolves user and group IDs to names, omitting unknown IDs.
     #[boxed]
     pub async fn names_of(
         &self,
@@ -46,7 +46,7 @@ impl Session {
         per_event: usize,
     ) -> Result<BTreeMap<InodeId, RemotePath>, ClientError> {
         let (home, me) = (self.home().to_string(), self.principal().to_string());
-        // Looking up the target of one's own denied request would be denied again.
+        // Skip the user's own denied requests outside their home: the path lookup would be denied too.
         let readable = events.iter().filter(|event| {
             let is_own_denial =
                 event.text("principal") == Some(&me) && event.text("decision") == Some("denied");
@@ -57,7 +57,7 @@ impl Session {
         self.paths_of(&inodes.collect()).await
     }
 
-    /// The current or last paths of those files and directories that the user can see.
+    /// Resolves inodes to their current or last paths, omitting those that the user cannot see.
     #[boxed]
     pub async fn paths_of(
         &self,

@@ -1,8 +1,8 @@
 //! Detects audit events that were modified or removed after they were written.
 //!
-//! Every minute, a member writes a seal, a hash of what it has added to a series, and sends it to the other members. A
-//! modified line breaks that member's hash chain, and a recomputed chain differs from the seals that the others hold.
-//! Each process also numbers its events, so one that never arrived leaves a gap.
+//! Every minute, a member writes a seal, a hash of what it has added to a series (the log of reads or of changes), and
+//! sends it to the other members. A modified line breaks that member's hash chain, and a recomputed chain differs from
+//! the seals that the others hold. Each process also numbers its events, so one that never arrived leaves a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +11,14 @@ use coffer_model::hash::Hash;
 use coffer_model::id::MemberId;
 use serde_json::Value;
 
-/// Each series' number in queries and its name in seals.
+/// The audit log series, as (number used in queries, name used in seal events).
 const SERIES: [(u32, &str); 2] = [(1, "reads"), (2, "changes")];
 
-/// The result of a [`LogCheck`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogReport {
-    /// Lines checked.
+    /// Number of lines checked.
     pub lines: u64,
-    /// Seals that matched.
+    /// Number of hash chain checkpoints (seals) that matched.
     pub seals: u64,
     /// Events that processes reported as dropped.
     pub lost: u64,
@@ -32,7 +31,8 @@ pub struct LogReport {
 pub struct LogCheck {
     report: LogReport,
     chain: Option<SealChain>,
-    /// Seals of each member and series: those in its own log, and those that others hold.
+    /// Hash chain checkpoints (seals) by member and series: from the member's own log, and (`held`) the copies in other
+    /// members' logs.
     own: BTreeMap<(String, String), BTreeSet<String>>,
     held: BTreeMap<(String, String), BTreeMap<String, String>>,
     /// Event numbers seen per process and run, as contiguous ranges (first to last).
@@ -163,7 +163,7 @@ mod tests {
         "coffer://metadata/02020202020202020202020202020202",
     ];
 
-    /// Lines of a series with a seal after every third one.
+    /// Builds audit log lines with a hash chain checkpoint (seal) after every third one.
     fn log(instance: &str, numbers: impl IntoIterator<Item = u64>) -> Vec<String> {
         let mut chain = SealChain::after(Hash::from_bytes([0; 32]));
         let mut lines = Vec::new();

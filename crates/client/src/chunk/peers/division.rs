@@ -13,7 +13,7 @@ pub(crate) type PeerId = Hash;
 /// One peer's view of the peers that share a download.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChunkAssignment {
-    /// This machine, if it serves chunks.
+    /// This machine's peer ID, if it serves chunks.
     pub(crate) own: Option<PeerId>,
     pub(crate) others: BTreeSet<PeerId>,
 }
@@ -26,7 +26,7 @@ impl ChunkAssignment {
         owner.filter(|owner| Some(*owner) != self.own)
     }
 
-    /// Orders slots for fetching: this machine's share comes first, because other peers wait for it.
+    /// Moves this machine's own chunks to the front of the fetch order, because other peers wait for them.
     pub(crate) fn order<T>(
         &self,
         slots: VecDeque<T>,
@@ -66,7 +66,7 @@ mod tests {
         ChunkId::from_bytes(*Hash::of("a chunk", &number.to_le_bytes()).as_bytes())
     }
 
-    /// Eight peers own about equal shares, and when one leaves only its share is reassigned.
+    /// Eight peers own about equal numbers of chunks. When one leaves, only its chunks are reassigned.
     #[test]
     fn every_chunk_has_one_owner() {
         let seen_by = |own: u32, all: &[u32]| ChunkAssignment {

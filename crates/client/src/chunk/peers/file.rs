@@ -26,16 +26,15 @@ const RENDEZVOUS_WAIT: Duration = Duration::from_millis(250);
 /// Maximum interval between source refreshes. Early refreshes are more frequent, to find peers that start at the same
 /// time.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of a source refresh.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before polling a peer that does not have its chunk yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a peer may stay paused. Longer than a leader election or a disk flush.
+/// How long to wait for a peer that has paused serving. Exceeds a leader election or a disk flush.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Lower bound on the estimated time for a peer to fetch a chunk from the servers. Peers are awaited for twice the
 /// estimate.
 const FETCH_ESTIMATE_MIN: Duration = Duration::from_secs(1);
-/// A peer that keeps a chunk queued this long is slow. Given a session's bytes in flight, that is under 10 MiB/s.
+/// A peer counts as slow if a chunk request queues this long, which corresponds to under 10 MiB/s.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// If the servers deliver a chunk within this time, prefer them to a slow peer.
 const FAST_SERVER_LATENCY: Duration = Duration::from_secs(1);
@@ -45,8 +44,8 @@ const BUSY_WAIT_MAX: Duration = Duration::from_secs(30);
 const SOURCES_MAX: usize = 64;
 
 impl PeerPool {
-    /// Finds peers that hold a version of a file. `None` if the file is too small or peers are not used. Set `waits` if
-    /// the whole file is downloaded, in any order.
+    /// Finds peers that hold a version of a file. `None` if the file is too small or peers are disabled. Set `waits`
+    /// for an unordered download of the whole file, which can wait for peers that are still downloading.
     pub(crate) async fn of_file(
         self: &Arc<Self>,
         (inode, version): (InodeId, u64),
@@ -92,9 +91,8 @@ struct State {
     whole: BTreeSet<PeerId>,
     /// Peers that were dropped from the assignment.
     dropped: BTreeSet<PeerId>,
-    /// Dropped peers that are merely slow. No chunk waits for them, but they are used when they have a free permit.
+    /// The subset of `dropped` that is only slow. These peers are still used when they have a free call permit.
     slow: BTreeSet<PeerId>,
-    /// When a peer was last marked slow.
     marked_slow_at: Option<Instant>,
     /// Chunks in flight from the servers, with their start times.
     server_fetches: HashMap<ChunkId, Instant>,
@@ -104,19 +102,16 @@ struct State {
     /// When fetching started, and when the sources were last refreshed.
     began: Option<Instant>,
     refreshed_at: Option<Instant>,
-    /// The chunks fetched so far.
     chunks: Vec<ChunkId>,
 }
 
 impl State {
-    /// The peer to request a chunk from.
     fn source_of(&self, chunk: &ChunkId) -> Option<(PeerId, Peer)> {
         let complete = || highest_ranked(self.whole.difference(&self.dropped), chunk);
         let id = self.assignment.remote_owner(chunk).or_else(complete)?;
         Some((id, self.peers.get(&id)?.clone()))
     }
 
-    /// The peers that hold the complete file.
     fn holders(&self) -> impl Iterator<Item = (PeerId, Peer)> {
         self.whole.iter().filter_map(|id| Some((*id, self.peers.get(id)?.clone())))
     }
@@ -156,8 +151,8 @@ impl State {
             .fold(self.server_latency.max(FETCH_ESTIMATE_MIN), Duration::max)
     }
 
-    /// Whether a peer owns a chunk only because this machine dropped the first owner. That peer may not have dropped
-    /// it.
+    /// Whether the peer owns the chunk only because this machine dropped the original owner. If so, the peer may never
+    /// fetch it.
     fn is_fallback_owner(&self, id: &PeerId, chunk: &ChunkId) -> bool {
         highest_ranked(self.dropped.iter().chain([id]), chunk) != Some(*id)
     }
@@ -249,7 +244,7 @@ impl FileSources {
         self.state().changes
     }
 
-    /// Orders slots so that this machine's share is fetched first.
+    /// Moves this machine's own chunks to the front of the fetch order.
     pub(crate) fn order<T>(
         &self,
         slots: VecDeque<T>,
@@ -294,7 +289,7 @@ impl FileSources {
                 PeerReply::NotYet if self.state().is_fallback_owner(&source.0, &chunk) => {
                     return None;
                 }
-                // Dropping a peer that is also downloading makes the servers send its share again.
+                // Keep waiting: dropping a peer that is also downloading makes the servers send its chunks twice.
                 PeerReply::NotYet | PeerReply::Busy
                     if began.elapsed() < PAUSE_MAX && !self.state().whole.contains(&source.0) => {}
                 PeerReply::NotYet => self.state().mark_slow(source.0),

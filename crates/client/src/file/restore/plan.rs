@@ -71,7 +71,7 @@ impl Session {
             guard: guard_of(current),
         };
         if current.is_some_and(|found| found.inode() == item.found.inode()) {
-            // Without its keys, the item would seem to have nothing to revert.
+            // Fail if the user lacks the item's keys; the revert would otherwise silently do nothing.
             item.found.secret.keys()?;
             return Ok(plan);
         }
@@ -91,7 +91,7 @@ impl Session {
             if widens && !may_widen {
                 return Err(WIDENS_ACCESS);
             }
-            // The new readers of a linked file would see its later version until the earlier one is current again.
+            // Do not relink if that would briefly expose a later version to new readers. Copy instead.
             let version =
                 |head: &Option<Checked<HeadLeaf>>| head.as_ref().map(|it| it.leaf.version);
             if !widens || version(&plan.wanted) == version(&found.head) {
@@ -133,8 +133,8 @@ impl Session {
         Ok(plan)
     }
 
-    /// Adds the missing parents to the plan. Returns the site of the item, and whether it is the item's own folder or a
-    /// faithful replacement.
+    /// Adds the missing parents to the plan. Returns the access context of the destination, and whether that is the
+    /// item's original folder or one recreated with the same restrictions.
     async fn plan_parents(
         &self,
         item: &Item,

@@ -22,9 +22,10 @@ pub(super) struct UploadAttempt<'t, 'c> {
     request: IdempotentRequest,
     /// The revision before the upload.
     revision: u64,
-    /// The restricted file that the content is meant for. It must not go to another file that takes the name.
+    /// The inode of the target file, if its access is restricted. The content must not go to another file that takes
+    /// its name.
     restricted: Option<InodeId>,
-    /// What a rejected attempt has stored, if that is still valid.
+    /// Content stored by a rejected attempt that the next attempt can reuse.
     reusable: Option<Uploaded>,
     /// The error of a renewal that could not confirm that the chunks still exist.
     renewal_error: Option<ClientError>,
@@ -32,11 +33,11 @@ pub(super) struct UploadAttempt<'t, 'c> {
     needs_lookup: bool,
     /// The directory key generation under which a stream's file key was first sent.
     sent_under: Option<u32>,
-    /// Whether a user who has been revoked since could get the file key from a rejected op.
+    /// Whether a since-revoked user could recover the file key from a rejected op.
     is_key_exposed: bool,
 }
 
-/// What decides how to continue after a rejection.
+/// The facts about an upload that determine the next step after a rejection.
 #[derive(Clone, Copy, Default)]
 struct Situation {
     /// The caller expects a certain version or etag.
@@ -112,7 +113,7 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
         Ok(())
     }
 
-    /// The result of an attempt that was applied, but whose response was lost.
+    /// Returns the result of an earlier attempt that was applied but whose response was lost.
     pub(super) async fn earlier_result(&mut self) -> Result<Option<Committed>, ClientError> {
         match self.request.earlier_result(self.session, self.target.path).await? {
             None => self.session.already_committed(&self.target, &self.content),
@@ -129,8 +130,8 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
         Ok(destination)
     }
 
-    /// What an earlier attempt has stored, unless the content must be uploaded again. It belongs to another inode only if
-    /// the source is a stream.
+    /// Takes the content stored by an earlier attempt, unless it must be uploaded again. Only a stream's content is
+    /// returned if the target inode has changed.
     pub(super) fn take_reusable(&mut self, destination: &CommitTarget) -> Option<Uploaded> {
         let (uploaded, is_repeatable) =
             (self.reusable.take()?, self.content.source.is_repeatable());
@@ -150,7 +151,8 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
         (uploaded.inode == destination.inode() || !is_repeatable).then_some(uploaded)
     }
 
-    /// Replaces a file that took the name first. It has another key, and a stream cannot be encrypted again.
+    /// Replaces a file that was created concurrently under the same name. A stream cannot be re-encrypted with that
+    /// file's key.
     pub(super) async fn replace_winner(
         &self,
         mut uploaded: Uploaded,
@@ -190,7 +192,7 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
         uploaded: Uploaded,
     ) -> Result<(), ClientError> {
         let Self { session, target, retry, revision, is_key_exposed, .. } = self;
-        // The rotation may need the same conflict queue.
+        // Release the conflict queue, which the key rotation may need.
         drop(retry);
         if is_key_exposed {
             let (session, path) = target.pinned(session)?;

@@ -85,7 +85,7 @@ impl CommitTarget {
         }
     }
 
-    /// The vault that contains, or will contain, the file.
+    /// The share or home that contains, or will contain, the file.
     pub(super) fn vault<'a>(&'a self, target: &'a Target<'_>) -> &'a Arc<Vault> {
         match self {
             Self::New { .. } => &target.parent.vault,
@@ -93,7 +93,7 @@ impl CommitTarget {
         }
     }
 
-    /// The new version's number at its path.
+    /// The new version's number as shown for the path, counting earlier files of the same name.
     pub(super) fn number(&self) -> u64 {
         match self {
             Self::New { versions_before, .. } => versions_before + 1,
@@ -228,7 +228,7 @@ impl Existing {
         }
         let previous = open_attributes(cluster, self.inode, key, existing)?;
         let mut xattrs = content.xattrs.clone().unwrap_or_else(|| previous.xattrs.clone());
-        // A local file cannot have this attribute, which a mount stores.
+        // Keep the owner attribute that a mount stored: a local file never has it.
         if let Some(owner) = previous.xattrs.get(OWNER).filter(|_| xattrs.get(OWNER).is_none()) {
             xattrs.insert(OWNER, owner)?;
         }

@@ -36,7 +36,7 @@ impl IdempotentRequest {
     ) -> Result<Option<Committed>, ClientError> {
         while let Some(id) = self.id() {
             let response = match session.metadata.outcomes_of(id).await {
-                // The cluster's release does not remember outcomes.
+                // The cluster runs a release that does not store request outcomes.
                 Err(ClientError::ReleaseMismatch) => {
                     self.name = None;
                     return Ok(None);

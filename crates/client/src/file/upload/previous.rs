@@ -22,7 +22,7 @@ pub(super) struct PreviousChunks {
 }
 
 impl PreviousChunks {
-    /// `None` for a single-slot file: any change replaces its chunk, so the query would rarely help.
+    /// Returns `None` for a single-slot file: any change replaces its only chunk, so there is little to reuse.
     pub(super) fn of(inode: InodeId, head: &HeadLeaf) -> Option<Self> {
         (head.slots > 1).then(|| Self {
             inode,
@@ -32,7 +32,7 @@ impl PreviousChunks {
         })
     }
 
-    /// With this base, unchanged slots are not charged to the quota again.
+    /// The base version for the commit, so that unchanged slots are not charged to the quota again.
     pub(super) fn base(&self) -> Base {
         Base::Version(self.head.version)
     }

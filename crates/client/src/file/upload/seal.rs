@@ -22,7 +22,7 @@ pub(crate) struct SlotEncryptor {
     pub(crate) key: Arc<FileKeys>,
     pub(crate) write: WriteId,
     pub(crate) class: ChunkClass,
-    /// The vault that contains the file.
+    /// The share or home that contains the file.
     pub(crate) vault: Arc<Vault>,
 }
 

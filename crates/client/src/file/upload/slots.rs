@@ -326,7 +326,7 @@ impl Session {
     }
 }
 
-/// An upload's state within its current part.
+/// The state of a multi-part upload: the manifest so far and the current part.
 struct Staging {
     manifest: Manifest,
     changes: Vec<(u64, Slot)>,
@@ -374,7 +374,7 @@ struct Reader {
     ended: bool,
 }
 
-/// One slot's plaintext, with its share of the upload budget.
+/// One slot's plaintext, with its upload memory permit.
 struct SlotPlaintext {
     slot: u64,
     bytes: Vec<u8>,
@@ -389,6 +389,6 @@ struct StoredSlot {
     /// `None` for a hole that replaces no chunk.
     entry: Option<Slot>,
     keep_until: Option<LogTime>,
-    /// Whether it is the first slot, and its plaintext looks encrypted.
+    /// Set on the first slot if its plaintext looks encrypted, for ransomware detection.
     is_random: bool,
 }

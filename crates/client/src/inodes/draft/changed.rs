@@ -1,5 +1,5 @@
-//! The changed slots of a draft. Each is pending, in flight or stored. Only a stored slot may lose its plaintext, and it is then
-//! unreadable until the commit, because read tickets are issued for versions.
+//! The changed slots of a draft. Each is pending, in flight or stored. Only a stored slot's plaintext may be evicted.
+//! The slot is then unreadable until the commit, because read tickets cover only committed versions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -142,7 +142,8 @@ impl ChangedSlots {
         Ok(())
     }
 
-    /// Records the uploads that have finished, or waits for all. After a failure, those in flight are pending again.
+    /// Collects finished uploads, or all uploads if `wait` is set. After a failure, those in flight become pending
+    /// again.
     pub(super) async fn collect(
         &mut self,
         session: &Session,

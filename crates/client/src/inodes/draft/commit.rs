@@ -39,15 +39,16 @@ struct NewVersion {
 }
 
 impl Draft {
-    /// Stores a new file while it is empty, so that no other machine can take its name. That version is not listed once the file
-    /// has another.
+    /// Commits a new file as an empty placeholder, so that no other machine can take its name. The placeholder version
+    /// is hidden once the file has another.
     #[boxed]
     pub async fn reserve(&mut self) -> Result<(), ClientError> {
         self.is_placeholder = self.is_new() && self.length == 0;
         self.commit().await
     }
 
-    /// Stores all changes as one version. After an error the changes are still there, and may or may not have been stored.
+    /// Commits all changes as one version. On error the draft keeps its changes, and the commit may or may not have
+    /// been applied.
     #[boxed]
     pub async fn commit(&mut self) -> Result<(), ClientError> {
         if !self.is_dirty() {
@@ -99,7 +100,7 @@ impl Draft {
         self.slots = ChangedSlots::new(&self.budget, self.file.vault.inode());
         (self.is_modified, self.is_written) = (false, false);
         if let Some(attrs) = attrs {
-            // The cluster accepts a file only if its keys are current, so the content can follow without a lookup.
+            // The accepted op proves that the keys are current, so the next commit needs no lookup.
             (self.file.state, self.file.verified) =
                 (State::Reserved { head: hash, attrs }, Some(sent));
             self.base = Base::Empty;
@@ -118,7 +119,7 @@ impl Draft {
         Ok(())
     }
 
-    /// The hash of the attributes that an op creates a placeholder with.
+    /// If the op creates a placeholder, returns the leaf hash of its attributes.
     fn placeholder_attrs(&self, op: &Op) -> Option<LeafHash> {
         let Op::Create { attrs, .. } = op else { return None };
         let (object, leaf) = (Object::Attrs(attrs.key), Leaf::Attrs(attrs.leaf.clone()));

@@ -39,27 +39,27 @@ pub(super) struct Identity {
     pub(super) state: State,
     /// When the keys were last verified. `None` if they must be verified again.
     pub(super) verified: Option<Instant>,
-    /// The path that the file is to take over from another new file, once it is stored.
+    /// After a name conflict, the path to rename the file to once it is committed.
     displaces: Option<RemotePath>,
     pub(super) had_conflict: bool,
-    /// Whether a revoked user could get its key from a rejected op.
+    /// Whether a revoked user could recover the file's key from a rejected op.
     is_key_exposed: bool,
 }
 
 pub(super) enum State {
     New(Box<NewFile>),
-    /// This draft created the file as a placeholder, with these leaves.
+    /// The draft committed an empty placeholder with these leaf hashes.
     Reserved {
         head: LeafHash,
         attrs: LeafHash,
     },
     Stored(Box<Found>),
-    /// It has been committed since it was last looked up.
+    /// The file has been committed since its last lookup.
     Outdated,
 }
 
-/// The key and ID of a new file derive from a random seed instead of the directory's key, so that its chunks stay valid when
-/// that key is rotated.
+/// A file that is not yet committed. Its key and inode ID derive from a random seed instead of the directory's key, so
+/// that its chunks survive a rotation of that key.
 pub(super) struct NewFile {
     pub(super) seed: DirectorySecret,
     pub(super) write: WriteId,
@@ -148,7 +148,7 @@ impl Identity {
         }
     }
 
-    /// Makes sure that the file has a name and current keys, so that it may be encrypted and committed.
+    /// Ensures that the file is linked and its keys are current, before encrypting or committing.
     pub(super) async fn prepare(&mut self, session: &Session) -> Result<(), ClientError> {
         let is_fresh = self.verified.is_some_and(|at| session.are_keys_fresh(at));
         if is_fresh && !session.must_resolve(&self.parent, self.found()) {
@@ -163,7 +163,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Finds the file's current state, and returns whether it has a name. A new file is found through its directory.
+    /// Refreshes the file's path and state, and returns whether it is still linked. A new file is located through its
+    /// directory.
     pub(super) async fn follow(
         &mut self,
         session: &Session,
@@ -235,8 +236,8 @@ impl Identity {
             && Secret::Directory(Arc::clone(directory)).continues(known, cluster, directory.inode)
     }
 
-    /// Takes a name for a new file, and returns whether it is free. If not, the file is stored under another name first,
-    /// unless users who cannot read the other file could read it there.
+    /// Tries to claim the name for a new file, and returns whether it is free. If it is taken, switches to a conflict
+    /// name; fails instead if the draft is exclusive, or the existing item is restricted or of another kind.
     fn claim(
         &mut self,
         located: Located,
@@ -283,8 +284,8 @@ impl Identity {
         Ok(traced.is_live)
     }
 
-    /// Brings a file that another machine removed or replaced back from the trash, as a conflict copy. That would also restore an
-    /// access list of its own, so such a file stays removed.
+    /// Restores a file that another machine removed or replaced from the trash, as a conflict copy. A file with its own
+    /// access list stays removed, because the list would be restored too.
     async fn restore(&mut self, session: &Session) -> Result<(), ClientError> {
         let gone = ClientError::not_found(&self.path);
         let Some(found) = self.found().filter(|found| !session.has_access_list(found)) else {
@@ -326,8 +327,9 @@ impl Identity {
         Ok(true)
     }
 
-    /// Gives a new file another key and ID if its key was sent under a directory key that has since been rotated: a revoked user
-    /// could get it from a server. Returns whether it did. A file that cannot be encrypted again keeps its key until it is stored.
+    /// Gives a new file a fresh key and inode ID if its key was sent under a since-rotated directory key, which a
+    /// revoked user knows. Returns whether it did. A file that cannot be re-encrypted keeps its key until it is
+    /// committed.
     pub(super) fn reseed_if_exposed(&mut self, can_encrypt_again: bool) -> bool {
         let State::New(new) = &mut self.state else { return false };
         self.is_key_exposed |=
@@ -342,7 +344,7 @@ impl Identity {
         true
     }
 
-    /// Moves a file that lost the race for its name over the winner, unless that would drop the winner's access list.
+    /// After a name conflict, renames this file over the other one, unless that would drop the other's access list.
     pub(super) async fn displace(&mut self, session: &Session) -> Result<(), ClientError> {
         let Some(path) = self.displaces.take() else { return Ok(()) };
         let located = session.locate(&path, attrs_and_head()).await?;

@@ -1,5 +1,5 @@
-//! Fetching what an op depends on: its author's session, and the access records that it cites, back to one that the home's owner
-//! signed or that this machine has verified before.
+//! Fetches and verifies what an op depends on: its author's session, and the chain of access records that it
+//! references, back to one that the home's owner signed or that this machine has verified before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use super::{KnownRecord, inode_id, wrong_answer};
 use crate::metadata::connection::Connection;
 use crate::types::error::ClientError;
 
-/// Bounds the memory that a server can make a client spend on one history: about half a million records of a small group.
+/// Memory limit for one chain of access records: about half a million records of a small group.
 const HISTORY_BYTES_MAX: usize = 1 << 30;
 /// Estimated memory per record, excluding its member list.
 const RECORD_BYTES: usize = 2048;
-/// Records requested in one call; each may have a list of 64 KiB.
+/// Access records requested per call. Each may have a 64 KiB member list.
 const RECORDS_PER_READ: usize = 16;
-/// Every nth record of a history becomes a checkpoint, because old files cite old records.
+/// Every nth access record of a chain is saved as a checkpoint, because old files reference old records.
 const CHECKPOINT_INTERVAL: usize = 64;
 
-/// A record that is not verified yet.
+/// An access record that is fetched but not yet verified.
 struct Fetched {
     proven: Arc<Proven>,
     vault: InodeId,
@@ -63,7 +63,7 @@ impl Connection {
         for (number, Fetched { proven, vault, leaf, replaced }) in (1..).zip(&history) {
             let op = proven.op(leaf)?;
             self.fetch_owner(proven.owner(leaf, *vault)?).await?;
-            // The records before this one have introduced its author.
+            // The author's identity is known by now, from the earlier records.
             if let Some(hash) = self.needed_session(op) {
                 let evicted = (!sessions.contains_key(&hash)).then_some(hash);
                 let evicted = self.fetch_sessions(evicted.into_iter().collect()).await?;
@@ -122,7 +122,7 @@ impl Connection {
                 history.sort_by_key(|record| record.proven.sequence(&record.leaf).ok());
                 return Ok((history, verified));
             }
-            // Prefetch more as the history turns out to be longer.
+            // Prefetch more records as the chain grows.
             let earlier = (history.len() * 4).min(EARLIER_RECORDS_MAX as usize) / missing.len();
             for batch in missing.chunks(RECORDS_PER_READ) {
                 for (hash, record) in self.fetch_records(batch, earlier).await? {
@@ -138,7 +138,8 @@ impl Connection {
                 if fetched.contains_key(&hash) {
                     queue.push(hash);
                 } else {
-                    // The author's own home has no such record. If one is withheld, the op that cites it fails verification.
+                    // Record it as absent, which is normal for the author's own home. If a server withheld it, the op
+                    // that references it fails verification.
                     self.verifier.records.insert(hash, None);
                 }
             }
@@ -195,7 +196,7 @@ impl Connection {
         Ok(sessions)
     }
 
-    /// A session that cannot be verified stays unknown, so everything that it signed is rejected.
+    /// Verifies and caches a session. One that fails stays unknown, so everything that it signed is rejected.
     async fn admit_session(
         &self,
         hash: CertificateHash,

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::record::Delegations;
 
-/// The oldest are dropped first; the file stays at about 300 KiB.
+/// Limits the file to about 300 KiB. The oldest checkpoints are dropped first.
 const CHECKPOINTS_MAX: usize = 8192;
 const FORMAT: u8 = 1;
 

@@ -19,12 +19,12 @@ use crate::metadata::inode::Directory;
 use crate::types::error::ClientError;
 use crate::types::stat::{Departure, DepartureKind};
 
-/// The signed ops that a search has found.
+/// The verified ops that removed, moved, replaced or purged the searched entries.
 #[derive(Default)]
 pub(crate) struct Endings {
     /// Each replacing leaf, by the hash of the leaf that it replaced.
     pub(crate) replaced: BTreeMap<LeafHash, (Checked<EntryLeaf>, Departure)>,
-    /// The caller checks that the author owns the target.
+    /// Purge requests. The caller must check that each author owns the target.
     pub(crate) purges: Vec<SignedPurge>,
 }
 

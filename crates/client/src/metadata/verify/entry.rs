@@ -1,4 +1,4 @@
-//! Verifies directory entries: binds each to the requested directory and name, and its keys to the entry.
+//! Verifies directory entries: checks that each has the requested directory and name, and decrypts its keys.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::metadata::inode::{
 };
 use crate::types::error::ClientError;
 
-/// Far above any real count, and low enough that sums of version numbers cannot overflow.
+/// Sanity limit on version counts, so that sums of version numbers cannot overflow.
 const VERSIONS_MAX: u64 = 1 << 60;
 
 /// The request parameters and the proofs against which an entry is verified.
@@ -40,7 +40,6 @@ pub(super) struct Context<'a> {
 }
 
 impl Metadata {
-    /// Looks up a name in a directory.
     pub(crate) async fn look_up(
         &self,
         parent: &Arc<Directory>,
@@ -91,7 +90,8 @@ impl Metadata {
         Ok(found)
     }
 
-    /// Follows name tags while they lead to the `guessed` directories. Returns each entry with the directory that it is in.
+    /// Resolves a sequence of name tags, stopping where a directory differs from the `guessed` inode. Returns each
+    /// entry with its parent directory.
     pub(crate) async fn follow_tags(
         &self,
         from: &Arc<Directory>,
@@ -152,8 +152,8 @@ impl Metadata {
         }
     }
 
-    /// A share in a past listing may be encrypted to a vault that was created around it later. Reopens `directory` if
-    /// `found` is closed only because its parent's key is missing, and returns whether it did.
+    /// In a historical listing, a share's key may be encrypted to an enclosing share that was created later. Reopens
+    /// `directory` if `found` cannot be decrypted for that reason, and returns whether it did.
     pub(super) async fn reopen_for_share(
         &self,
         directory: &mut Arc<Directory>,
@@ -177,7 +177,8 @@ impl Metadata {
         Ok(true)
     }
 
-    /// The current state of a directory, if a move or a rotation could explain `error`. The caller verifies the same answer again.
+    /// Refetches a directory if a move or key rotation could explain `error`, so that the caller can verify the
+    /// response again.
     pub(super) async fn reopen(
         &self,
         directory: &Directory,
@@ -193,7 +194,7 @@ impl Metadata {
             self.retrace(directory.inode, &directory.vault, Some(Keys::Directory(directory))).await;
         let current = current.map(|traced| traced.secret).and_then(|secret| match secret {
             Secret::Directory(mut current) => {
-                // Its location is unverified, so a write must resolve its path again. The root of a share needs no
+                // The new location is unverified, so force writes to resolve the path again. A share root needs no
                 // path.
                 if let Some(current) = Arc::get_mut(&mut current) {
                     current.is_exposed = true;
@@ -217,12 +218,12 @@ impl Metadata {
     }
 }
 
-/// Whether an answer may have been rejected only because the keys or lists that it was checked with are outdated.
+/// Whether the error could be caused by outdated cached keys or access lists.
 pub(super) fn may_be_outdated(error: &ClientError) -> bool {
     matches!(error, ClientError::Conflict { .. } | ClientError::Tampered { .. })
 }
 
-/// Reports a key conflict as tampering, because keys fetched after an answer cannot be older than it.
+/// Converts a key conflict to tampering: keys fetched after a response cannot be older than that response.
 pub(super) fn withheld_key(error: ClientError) -> ClientError {
     match error {
         ClientError::Conflict { .. } => ClientError::tampered("a current key is withheld"),
@@ -247,7 +248,8 @@ impl Connection {
         let key = EntryKey { directory: directory.inode, tag };
         let checked =
             self.verifier.entry(proven, leaf, key, &directory.vault).map_err(|error| {
-                // An entry under a later key may have an author from a later list.
+                // A newer key generation means that the cached access list may predate the entry's author: report a
+                // conflict.
                 match proven
                     .op(leaf)
                     .ok()
@@ -272,7 +274,7 @@ impl Connection {
         let (vault, secret, is_exposed) =
             self.open_keys(directory, enclosing, &checked.leaf, entry, context).await?;
         let is_open = !matches!(secret, Secret::Closed);
-        // A removed file may have been restored elsewhere and changed there.
+        // For a tombstone, ignore later leaves: the file may have been restored elsewhere and changed there.
         let belongs = |leaf: &&pb::ProvenLeaf| {
             is_open && (is_live || proven.sequence(leaf).is_ok_and(|at| at <= checked.sequence))
         };
@@ -314,7 +316,7 @@ impl Connection {
         })
     }
 
-    /// Returns a verified entry's vault and keys, and whether a revoked user may know the current key.
+    /// Returns a verified entry's enclosing share and keys, and whether a revoked user may know the current key.
     async fn open_keys(
         &self,
         directory: &Directory,
@@ -327,7 +329,8 @@ impl Connection {
         let is_live = leaf.state == EntryState::Live;
         let is_current = is_live && context.past.is_none();
         if !leaf.is_vault_root() {
-            // Such an entry holds the first key of the share, which every revoked member knows.
+            // A shared file's entry must not wrap a key: it would be the share's first key, which every revoked member
+            // knows.
             ensure(
                 !(is_current && self.seen.is_vault(inode, context.revision)),
                 "an entry from before its file was shared",
@@ -374,7 +377,7 @@ impl Connection {
         while oldest > FIRST_KEY {
             let page = Box::pin(self.earlier_keys(inode, oldest)).await?;
             match self.decrypt_previous(inode, &mut opened, &page) {
-                // A missing key is reported when it is needed.
+                // No progress: stop. A missing key is reported when it is needed.
                 reached if reached >= oldest => break,
                 reached => {
                     self.verifier.earlier_keys.insert((inode, oldest), page);

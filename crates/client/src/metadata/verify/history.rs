@@ -24,14 +24,14 @@ use crate::types::stat::{Departure, DepartureKind, TrashItem};
 pub(crate) struct NamePeriod {
     pub(crate) parent: Arc<Directory>,
     pub(crate) found: Found,
-    /// The log position and time at which it began.
+    /// The log position at which the period began; `since` is its time.
     pub(crate) began: u64,
     pub(crate) since: LogTime,
-    /// The log position at which it ended, and how.
+    /// The log position at which the period ended, and how.
     pub(crate) ended: Option<(u64, Departure)>,
 }
 
-/// The server's mapping of a time to revisions. Unsigned.
+/// The revisions at a requested time and now, as reported by the server (unverified).
 pub(crate) struct Revisions {
     pub(crate) then: u64,
     pub(crate) now: u64,
@@ -114,8 +114,8 @@ impl Metadata {
         }
     }
 
-    /// The key of a share that has moved may be encrypted to a vault that is not above its previous name. Opens it where it
-    /// is now, if the user can.
+    /// A moved share's key may be encrypted to a parent that is not above its old path. Decrypts it at its current path
+    /// instead, if the user can.
     async fn open_moved_share(&self, found: &mut Found) -> Result<(), ClientError> {
         if !found.is_closed()
             || found.vault.inode() != found.inode()
@@ -180,7 +180,7 @@ impl Metadata {
         ))
     }
 
-    /// Verifies the op that ended the entry `found`, whose directory is in `vault`.
+    /// Verifies the op that removed, moved or replaced the entry `found`, whose directory is in `vault`.
     fn ending(
         &self,
         proven: &Proven,
@@ -209,8 +209,8 @@ impl Metadata {
         Ok((next.sequence, Departure { how, at, by: next.author }))
     }
 
-    /// One page of a file's versions with their commit times, newest first. Those after the revision `until` are left out: the
-    /// file may have left `vault` then.
+    /// One page of a file's versions with their commit times, newest first. Omits versions after the revision `until`,
+    /// when the file may have left `vault`.
     pub(crate) async fn heads(
         &self,
         inode: InodeId,
@@ -290,7 +290,7 @@ impl Metadata {
         Ok((items, next))
     }
 
-    /// None for a row inside a restricted folder that the user cannot open.
+    /// Verifies and decrypts one trash item. `None` if it is inside a restricted folder that the user cannot open.
     async fn open_trashed(
         &self,
         (path, directory): (&RemotePath, Arc<Directory>),
@@ -312,7 +312,7 @@ impl Metadata {
         Ok(Some(TrashItem { path: traced.path, stat, how, deleted: at, by, kept_until, revision }))
     }
 
-    /// The newest version of a file that existed at a revision, by its own number.
+    /// The inode's own number of the newest version that existed at `revision`.
     pub(crate) async fn newest_version(
         &self,
         inode: InodeId,
@@ -343,5 +343,4 @@ fn advances(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashC
 /// Maximum periods examined for one path. Older ones need a point-in-time read.
 pub(crate) const PERIODS_MAX: usize = 10_000;
 
-/// Versions per page.
 pub(crate) const VERSIONS_PAGE: u32 = 500;

@@ -32,14 +32,13 @@ impl Identity {
         Self { key, until: None }
     }
 
-    /// Whether the key was valid at `time`.
     fn is_valid_at(&self, time: LogTime) -> bool {
         self.until.is_none_or(|until| time <= until)
     }
 }
 
 impl Verifier {
-    /// The session that signed an op, unless it is already verified.
+    /// The hash of the session that signed an op, if that session is not yet verified.
     pub(super) fn unknown_session(&self, op: &ProvenOp) -> Option<CertificateHash> {
         match op.header.author {
             Author::Session(hash) if self.sessions.get(&hash).is_none() => Some(hash),
@@ -161,7 +160,6 @@ impl Verifier {
         Ok((group, identity))
     }
 
-    /// Records the user's own home.
     pub(crate) fn admit_home(&self, home: InodeId) {
         let mut owners = self.owners.lock();
         owners.insert(home, self.own);
@@ -236,7 +234,8 @@ impl Verifier {
         Ok(all)
     }
 
-    /// Takes the users whose identity chains must be fetched before a record that names them is rejected.
+    /// Takes the users who appeared with an unknown key. Their identity chains must be fetched before their records are
+    /// rejected.
     pub(crate) fn take_unproven(&self) -> BTreeSet<PrincipalId> {
         std::mem::take(&mut *self.unproven.lock())
     }

@@ -1,5 +1,5 @@
-//! Verifies the leaves of a directory tree. A leaf is accepted if its op sets the requested object, the op's author had
-//! the required role in the vault, and the payload matches the leaf's hash.
+//! Verifies the metadata values (leaves) of a directory tree. A leaf is accepted if its op sets the requested object,
+//! the op's author had the required role in the share, and the payload matches the leaf's hash.
 
 use bytes::Bytes;
 use coffer_model::authorize::required_role;
@@ -18,7 +18,6 @@ use super::{Checked, Vault, Verifier, ensure};
 use crate::types::error::ClientError;
 
 impl Verifier {
-    /// Verifies a directory entry.
     pub(crate) fn entry(
         &self,
         proven: &Proven,
@@ -51,7 +50,6 @@ impl Verifier {
         Ok((expected, Checked { leaf: entry, hash, payload: Bytes::new(), author, sequence }))
     }
 
-    /// Verifies an inode's attributes.
     pub(crate) fn attrs(
         &self,
         proven: &Proven,
@@ -79,7 +77,7 @@ impl Verifier {
         })
     }
 
-    /// Verifies a staged version.
+    /// Verifies the staged (uncommitted) version of a multi-part upload.
     pub(crate) fn staged(
         &self,
         proven: &Proven,
@@ -157,7 +155,7 @@ impl Verifier {
             let cited = cited(op, sequence, |hash| self.record(hash));
             let of_home = || cited.iter().filter(|record| vault.shares_home_with(record));
             let is_authorised = if sequence < vault.since() {
-                // The leaf was written before the file came under these access lists.
+                // The leaf predates the file's move into this share, so any access list of the home may authorise it.
                 of_home().any(|record| role_by(&cited, &[record], op) >= needed)
             } else {
                 let list = |vault: &Vault| {

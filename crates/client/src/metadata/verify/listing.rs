@@ -18,7 +18,7 @@ use crate::types::error::{ClientError, is_snapshot_gone};
 /// Maximum restarts of a listing whose snapshot has expired.
 pub(crate) const LIST_ATTEMPTS: u32 = 5;
 
-/// A directory listing in progress, in tag order.
+/// A paginated directory listing, ordered by name tag.
 pub(crate) struct Listing {
     directory: Arc<Directory>,
     want: pb::Want,
@@ -30,19 +30,18 @@ pub(crate) struct Listing {
     /// Entries up to this tag were returned before the listing restarted.
     returned_up_to: Option<NameTag>,
     pub(crate) ended: bool,
-    /// Whether to prefetch the next page.
     pub(crate) prefetches: bool,
     ahead: Option<AbortOnDropHandle<CallResult<pb::ListResponse>>>,
     /// Whether to request digests instead of entries.
     pub(crate) digests: bool,
-    /// How many files were omitted because their content at that time was purged. Unsigned.
+    /// The number of files omitted because their content at that revision was purged (unverified).
     pub(crate) purged: u64,
 }
 
 /// A listing cursor. Callers keep it between pages, and may resume at a gateway of another release.
 #[derive(Clone, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Position {
-    /// The revision of the first page, or 0 before it.
+    /// The revision of the first page, or 0 if none was fetched yet.
     revision: u64,
     last: Option<NameTag>,
     page_token: String,

@@ -42,7 +42,7 @@ use crate::types::warning::Warning;
 const GATEWAYS_TRIED: usize = 8;
 const NEXT_GATEWAY_AFTER: Duration = Duration::from_millis(100);
 
-/// A verified response, or the status of a verified rejection or an outage.
+/// The outer error is a verification failure. The inner one is a verified rejection or an outage.
 pub(crate) type CallResult<T> = Result<Result<T, Status>, ClientError>;
 
 /// The verifying client for one cluster's metadata members.
@@ -54,7 +54,7 @@ pub(crate) struct Members {
     /// The directory in which evidence is saved.
     user_dir: Option<PathBuf>,
     seen: Arc<Watermarks>,
-    /// The session's timeline. The session expires when the timeline ends.
+    /// The cluster recovery timeline in which the session was opened. A later recovery expires the session.
     pub(crate) timeline: Option<u64>,
     timeline_dir: Option<PathBuf>,
     pub(crate) changes: Option<ChangeLog>,
@@ -64,7 +64,7 @@ pub(crate) struct Members {
     wake: Arc<rounds::Wake>,
 }
 
-/// A reply that is bound to its request.
+/// A signed reply that was verified to match its request.
 struct Reply {
     request: Request,
     signed: SignedStatement,
@@ -73,12 +73,11 @@ struct Reply {
     is_by_member: bool,
 }
 
-/// The parameters of a signed call.
 struct Call<'a> {
     session: Option<&'a Credentials>,
     method: Method,
     message: Bytes,
-    /// A later page is answered from the state of the first one.
+    /// Whether this requests a page after the first, which members serve from the first page's snapshot.
     is_later_page: bool,
 }
 
@@ -128,7 +127,7 @@ impl Members {
         self.user_dir.as_deref()
     }
 
-    /// Where the verified state of a session's timeline is kept.
+    /// The directory that stores the verified state of the session's timeline.
     pub(crate) fn timeline_dir(&self) -> Option<&Path> {
         self.timeline_dir.as_deref()
     }
@@ -301,7 +300,7 @@ impl Members {
         Ok(Ok(Reply { request, signed, body, is_by_member: current.is_some() }))
     }
 
-    /// Checks that the reply's log extends the `known` one, and queues the reply for the next round.
+    /// Checks that the reply's log extends the `known` one, and queues the reply for cross-checking.
     async fn admit(
         &self,
         call: &Call<'_>,
@@ -316,7 +315,7 @@ impl Members {
         let subject = match call.method {
             Method::Submit => None,
             Method::Check => Some(Subject::Head),
-            // The rejection of a later page depends on two states, and no other member has both.
+            // Skip a rejected later page: the rejection depends on two snapshots, and no other member has both.
             _ if call.is_later_page && body.refused => None,
             _ => Some(Subject::Read { request: request.clone(), message: call.message.to_vec() }),
         };
@@ -358,7 +357,7 @@ impl Members {
         self.descriptors.get().members.len() > 1
     }
 
-    /// Whether unsigned answers are rejected.
+    /// Whether signed answers are required.
     pub(crate) fn signs(&self) -> bool {
         self.pin.is_required()
     }
@@ -368,7 +367,7 @@ impl Members {
         self.signs() && self.can_cross_check()
     }
 
-    /// Updates the ledger and schedules a round.
+    /// Updates the ledger and schedules a cross-check round.
     fn note<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
         let mut ledger = self.ledger();
         let result = change(&mut ledger);

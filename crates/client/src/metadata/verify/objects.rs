@@ -79,7 +79,7 @@ impl Metadata {
         }
     }
 
-    /// Fetches a staged version in `vault`.
+    /// Fetches the staged (uncommitted) version of a multi-part upload.
     pub(crate) async fn staged(
         &self,
         key: StagedKey,
@@ -106,7 +106,7 @@ impl Metadata {
         }
     }
 
-    /// The outcomes of an earlier request and the revision after it, if the cluster remembers them. Unsigned.
+    /// The outcomes of an earlier request and the revision after it, if the cluster still has them (unverified).
     pub(crate) async fn outcomes_of(
         &self,
         id: RequestId,

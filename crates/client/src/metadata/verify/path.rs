@@ -26,10 +26,10 @@ pub(crate) struct Traced {
     /// The last entry and its directory; none for the root of a home or share.
     pub(crate) entry: Option<(Arc<Directory>, Found)>,
     pub(crate) secret: Secret,
-    /// The authors of the entries below the root of the enclosing vault.
+    /// The authors of the entries below the root of the enclosing share.
     authors: Vec<PrincipalId>,
     is_linked: bool,
-    /// Whether it is in the tree, and not in the trash.
+    /// False if the inode is in the trash.
     pub(crate) is_live: bool,
 }
 
@@ -37,9 +37,9 @@ pub(crate) struct Traced {
 pub(crate) struct Current {
     pub(crate) parent: Arc<Directory>,
     pub(crate) found: Found,
-    /// The live entry that points to it, or `None` if it was itself removed.
+    /// The live entry that points to the inode, or `None` if it was removed.
     pub(crate) name: Option<(EntryKey, EntryLeaf, LeafHash)>,
-    /// Its ancestors, or `None` if it is in the trash.
+    /// The inode's ancestors, or `None` if it is in the trash.
     pub(crate) live_in: Option<Vec<InodeId>>,
 }
 
@@ -213,7 +213,7 @@ impl Metadata {
         }
     }
 
-    /// Whether the share `found` is verified to belong in the vault where it was found.
+    /// Whether the share `found` is verified to belong inside the share where it was found.
     pub(crate) async fn is_in_place(&self, found: &Found) -> Result<bool, ClientError> {
         if !found.vault.has_new_parent() {
             return Ok(true);

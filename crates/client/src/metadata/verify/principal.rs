@@ -76,7 +76,6 @@ impl Principal {
     }
 }
 
-/// A query for a user or group by ID.
 fn by_id(principal: &PrincipalId) -> pb::UserQuery {
     pb::UserQuery {
         without_keys: true,
@@ -85,13 +84,11 @@ fn by_id(principal: &PrincipalId) -> pb::UserQuery {
     }
 }
 
-/// A query for a user or group by name.
 fn by_name(name: &UserName) -> pb::UserQuery {
     pb::UserQuery { without_keys: true, principal: bytes::Bytes::new(), name: name.to_string() }
 }
 
 impl Connection {
-    /// Looks up a user or group by name.
     pub(crate) async fn principal_named(
         &self,
         name: &UserName,
@@ -126,7 +123,7 @@ impl Connection {
         self.query_principals(&ids.iter().map(by_id).collect::<Vec<_>>()).await
     }
 
-    /// The users and groups on a signed list, with their current keys.
+    /// Fetches the users and groups on a signed access list, with their current keys.
     pub(crate) async fn members(&self, members: &[Member]) -> Result<Vec<Principal>, ClientError> {
         let ids: Vec<PrincipalId> = members.iter().map(|member| member.principal).collect();
         let checked = members.iter().zip(self.principals(&ids).await?).map(|(member, found)| {

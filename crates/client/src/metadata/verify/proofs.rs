@@ -17,7 +17,7 @@ pub(crate) struct Proven {
     pub(super) ops: Vec<ProvenOp>,
     /// The ops' log positions (unverified).
     places: Vec<pb::OpPlace>,
-    /// Tickets that entries of the answer share.
+    /// Read tickets that several entries of the response share.
     tickets: Vec<Bytes>,
 }
 
@@ -72,7 +72,7 @@ impl Proven {
         )
     }
 
-    /// The time at which the server says that an op was applied, if the op's signed deadline allows it.
+    /// Checks the server-reported time of an op against the op's signed validity window, and returns it.
     pub(super) fn time(&self, leaf: &pb::ProvenLeaf, ms: u64) -> Result<LogTime, ClientError> {
         let (op, time) = (self.op(leaf)?, LogTime::from_unix_ms(ms));
         ensure(
@@ -82,7 +82,7 @@ impl Proven {
         Ok(time)
     }
 
-    /// The home owner that a vault's record names. The record's author is not checked.
+    /// The home owner named in an access record. Does not check the record's author.
     pub(super) fn owner(
         &self,
         leaf: &pb::ProvenLeaf,

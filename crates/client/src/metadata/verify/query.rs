@@ -48,7 +48,7 @@ const EAGER_QUERIES: usize = 16;
 /// Maximum query calls in flight.
 const CALLS_MAX: usize = 4;
 
-/// Batches the single queries of all users of a session. Sixteen queries cost little more than one.
+/// Batches a session's concurrent queries into one call. Sixteen queries cost little more than one.
 pub(crate) struct QueryBatcher(Batcher<Query, QueryResult>);
 
 impl QueryBatcher {
@@ -66,7 +66,6 @@ impl QueryBatcher {
         }))
     }
 
-    /// Runs one query as part of a batch.
     pub(super) async fn ask(&self, query: Query) -> Result<QueryResult, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: weight_of(&query) };
         self.0.answer(weight, query).await
@@ -78,7 +77,7 @@ fn weight_of(query: &Query) -> usize {
         Query::Walk(pb::WalkQuery { want: Some(want), .. }) => {
             want.to_slot.saturating_sub(want.from_slot)
         }
-        // A path has several entries, with their vaults.
+        // A path response has several entries, each with its access record.
         Query::Path(_) => return 4 * QUERY_BYTES,
         Query::Content(content) => content.to_slot.saturating_sub(content.from_slot),
         Query::Walk(_)
@@ -160,7 +159,6 @@ impl Connection {
     }
 }
 
-/// A query for one object.
 pub(crate) fn object_query(object: &Object) -> Query {
     Query::Object(pb::ObjectQuery { object: encode(object).into() })
 }

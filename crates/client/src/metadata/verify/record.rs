@@ -20,12 +20,12 @@ use super::{Verifier, ensure, wrong_answer};
 use crate::metadata::inode::FIRST_KEY;
 use crate::types::error::ClientError;
 
-/// The other vaults whose administrators a record's history depends on, each with the last log position at which it did. A record
-/// cannot prove that they enclose its vault; [`super::Vault::explains`] checks that against the verified path.
-/// Each key is a set of alternatives, of which one must enclose it.
+/// The other shares whose admins authorised a record's history, each with the last log position at which they did. Each
+/// key is a set of alternatives, of which one must enclose the record's share. A record cannot prove that;
+/// [`super::Vault::explains`] checks it against the verified path.
 pub(super) type Delegations = BTreeMap<BTreeSet<InodeId>, u64>;
 
-/// Bounds the product of alternatives; honest records have a few.
+/// Limit on the entries produced by merging two `Delegations`. Honest records have only a few.
 const DELEGATIONS_MAX: usize = 256;
 
 /// A verified access record.
@@ -37,27 +37,26 @@ pub(crate) struct KnownRecord {
     pub(crate) members: Vec<Member>,
     /// Whether it is the record of a group's home, which lists the group's members.
     pub(crate) is_group: bool,
-    /// Whether it revoked a member without rotating the key.
+    /// Whether the record revoked a member without rotating the key.
     pub(crate) is_revocation: bool,
-    /// The revoked members who have the current key, and so gain none by being reinstated.
+    /// Revoked members who still know the current key, and so can be reinstated without being sent one.
     pub(crate) revoked_holders: Vec<PrincipalId>,
-    /// It was applied at this log time or later.
+    /// The earliest log time at which the record can have been applied.
     pub(crate) signed_after: LogTime,
     pub(super) delegations: Delegations,
-    /// The log positions at which it was set and replaced. Unsigned.
+    /// The log positions at which the record was set and replaced (unverified).
     pub(super) set: u64,
     replaced: Option<u64>,
 }
 
 impl KnownRecord {
-    /// A member who has not been revoked.
+    /// Looks up a member, ignoring revoked ones.
     pub(crate) fn member(&self, who: PrincipalId) -> Option<&Member> {
         self.members.iter().find(|member| member.principal == who && !member.is_revoked())
     }
 }
 
 impl Verifier {
-    /// A verified record by its hash.
     pub(crate) fn record(&self, hash: &LeafHash) -> Option<Arc<KnownRecord>> {
         self.records.get(hash).flatten()
     }
@@ -68,7 +67,7 @@ impl Verifier {
             && self.checkpoints.get(&digest(op)).is_some()
     }
 
-    /// The records that must be verified before an op can be.
+    /// The access records that must be verified before this op.
     pub(super) fn prerequisites<'a>(&self, op: &'a ProvenOp) -> &'a [LeafHash] {
         let author = op.header.principal;
         let by_owner = matches!(&op.op, Op::Share { vault, .. } | Op::Rekey { vault } if vault.leaf.owner == author);
@@ -82,7 +81,7 @@ impl Verifier {
         }
     }
 
-    /// Verifies the record that an answer gives as the current one of `vault`.
+    /// Verifies the access record that a response gives as current for `vault`.
     pub(super) fn access_record(
         &self,
         proven: &Proven,
@@ -142,7 +141,8 @@ impl Verifier {
             set,
             replaced,
         };
-        // The user verified the earlier records when signing their own, except for a revocation, which needs no path.
+        // Trust the owner's and the user's own records, whose authors verified the earlier ones when signing.
+        // Revocations are the exception: they are signed without resolving the path.
         let is_trusted =
             !record.is_revocation && (author == record.leaf.owner || author == self.own);
         match (!is_trusted).then(|| self.checkpoints.get(&digest(op))).flatten() {
@@ -170,7 +170,8 @@ fn digest(op: &ProvenOp) -> Hash {
     Hash::of("coffer/v1/client/verified-record", &encode(&(&op.header, &op.op)))
 }
 
-/// Checks that a user other than the home's owner was allowed to set `record`. Returns its delegations and revoked key holders.
+/// Checks that a user other than the home's owner was allowed to set `record`. Returns the shares that their authority
+/// depends on, and the revoked members who know the key.
 fn authorize(
     op: &ProvenOp,
     record: &KnownRecord,
@@ -201,7 +202,7 @@ fn authorize(
                 entry.leaf.inode == record.vault,
                 "a first share whose entry is that of a different file",
             )?;
-            // A restricted vault names no parent.
+            // A restricted share has no parent in its record.
             let is_parent = |it: &&Arc<KnownRecord>| {
                 leaf.parent.as_ref().map_or(leaf.restricted, |parent| parent.vault == it.vault)
             };
@@ -269,8 +270,8 @@ fn authorize(
     Ok((delegations, holders))
 }
 
-/// The delegations that `record` depends on, if its author has the `needed` role on the list `start` or on one of its
-/// signed parents.
+/// Checks that the author has the `needed` role on the access list `start` or one of its signed parents. If so, returns
+/// the shares that this authority depends on.
 fn grant(
     op: &ProvenOp,
     record: &KnownRecord,
@@ -285,7 +286,8 @@ fn grant(
             *latest = (*latest).max(*sequence);
         }
         if role_by(cited, &[list], op) >= Some(needed) {
-            // A rotation grants nothing, and follows a move away from the parent that allows it.
+            // Record a dependency only for admin changes: a key rotation grants nothing, and may follow a move out of
+            // the authorising parent.
             if needed == Role::Admin && ![record.vault, record.leaf.home].contains(&list.vault) {
                 delegations.insert([list.vault].into(), record.set);
             }
@@ -298,7 +300,7 @@ fn grant(
     None
 }
 
-/// The delegations that hold if those of `one` or those of `other` do.
+/// Merges two alternatives: the result is satisfied if `one` or `other` is.
 fn either(one: Delegations, other: Delegations) -> Delegations {
     if one.len() * other.len() > DELEGATIONS_MAX {
         return one;
@@ -313,7 +315,7 @@ fn either(one: Delegations, other: Delegations) -> Delegations {
     merged
 }
 
-/// The records that an op cites and that were current at its log position.
+/// The access records that an op references and that were current at its log position.
 pub(super) fn cited(
     op: &ProvenOp,
     sequence: u64,

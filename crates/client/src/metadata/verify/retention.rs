@@ -13,14 +13,15 @@ use super::{ensure, id_bytes, inode_id, wrong_answer};
 use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
-/// A signed op that set a rule or requested a purge. Its hold, and whether it still applies, are unverified.
+/// A signed op that set a retention rule or requested a purge. Its effective time, and whether it still applies, are
+/// unverified.
 pub(crate) struct RetentionOp {
     pub(crate) op: Op,
     pub(crate) author: PrincipalId,
     pub(crate) effective: LogTime,
 }
 
-/// The history size of one page of a directory's items. Unsigned.
+/// The history size of one page of a directory's items (unverified).
 pub(crate) struct SizePage {
     pub(crate) version_bytes: u64,
     pub(crate) trash_bytes: u64,

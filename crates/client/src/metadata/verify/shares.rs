@@ -26,7 +26,7 @@ const PAGES_MAX: usize = 4096;
 /// A file or directory with an access list of its own.
 #[derive(Clone)]
 pub(crate) struct SharedRoot {
-    /// Its path when its list was last changed; only the home if the user cannot open it.
+    /// The share's path when its access list last changed; only the home if the user cannot open it.
     pub(crate) path: RemotePath,
     pub(crate) owner: UserName,
     pub(crate) kind: Kind,
@@ -61,7 +61,7 @@ impl Metadata {
             let query =
                 Query::Shared(pb::SharedQuery { after: after.clone(), limit: 0, principal });
             let mut reading = match self.connection().ask(vec![query]).await {
-                // A cluster of a release without sharing.
+                // The cluster runs a release without sharing.
                 Err(ClientError::ReleaseMismatch) => return Ok(ShareList::default()),
                 reading => reading?,
             };
@@ -78,7 +78,7 @@ impl Metadata {
                 };
                 match opened {
                     Ok(root) => roots.push(root),
-                    // It was unshared or removed between two queries.
+                    // The item was unshared or removed between two queries.
                     Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => {}
                     Err(error)
                         if error.is_verification_failure()

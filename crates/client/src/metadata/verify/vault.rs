@@ -14,7 +14,7 @@ pub(super) use self::open::Reached;
 use super::KnownRecord;
 use crate::types::error::ClientError;
 
-/// A vault, with its ancestors as far as the user can see them.
+/// A home or share, with the enclosing ones that the user can see.
 pub(crate) struct Vault {
     content: Arc<Content>,
     /// Leaves older than this log sequence may have been written by members of another vault of the same home.
@@ -25,20 +25,19 @@ pub(crate) struct Vault {
 
 struct Content {
     inode: InodeId,
-    /// The hash of the access record. Ops cite it, so that they are rejected once the list changes.
+    /// The hash of the access record. Ops reference it, so that they are rejected once the list changes.
     hash: LeafHash,
     record: Record,
     above: Option<Arc<Vault>>,
     /// Secret keys, by epoch, that decrypt the keys of nested vaults.
     keys: Vec<(u32, HpkeSecret)>,
     is_current: bool,
-    /// Whether only the server says that `above` encloses it.
+    /// Whether the link to `above` is only reported by the server, not signed.
     is_detached: bool,
-    /// The record of the group through which the user has a higher role than by their own entry.
+    /// The access record of a group that gives the user a higher role than their own entry does.
     group: Option<LeafHash>,
 }
 
-/// A vault's access list.
 enum Record {
     /// A home that was never shared as a whole, so that only its owner has access.
     Home(VaultLeaf),
@@ -46,7 +45,6 @@ enum Record {
 }
 
 impl Vault {
-    /// A home that was never shared as a whole.
     pub(crate) fn of_home(leaf: VaultLeaf, hash: LeafHash) -> Self {
         let (inode, record) = (leaf.home, Record::Home(leaf));
         let content = Content {
@@ -62,7 +60,6 @@ impl Vault {
         Self { content: Arc::new(content), since: 0, moved: 0 }
     }
 
-    /// The vault's root inode.
     pub(crate) fn inode(&self) -> InodeId {
         self.content.inode
     }
@@ -104,7 +101,6 @@ impl Vault {
         self.content.keys.iter().find(|(it, _)| *it == epoch).map(|(_, key)| key)
     }
 
-    /// Whether it is the home of a group.
     pub(crate) fn is_group_home(&self) -> bool {
         self.shared().is_some_and(|record| record.is_group)
     }
@@ -128,18 +124,18 @@ impl Vault {
         self.since
     }
 
-    /// This vault as seen by an entry that was linked at `sequence`, and may have come from another vault.
+    /// A view of the share for an entry that was linked at `sequence`, and may have been moved from another share.
     pub(super) fn adopting(vault: &Arc<Self>, sequence: u64) -> Arc<Self> {
         let (since, moved) = (vault.since.max(sequence), vault.moved.max(sequence));
         Arc::new(Self { content: Arc::clone(&vault.content), since, moved })
     }
 
-    /// Whether it is restricted, or inside a vault that is.
+    /// Whether this share or an enclosing one is restricted.
     pub(crate) fn is_restricted(&self) -> bool {
         self.effective_chain().filter_map(Self::shared).any(|record| record.leaf.restricted)
     }
 
-    /// Whether it is in a share other than the one that its record names.
+    /// Whether the share's actual parent differs from the one in its signed record, as after a move.
     pub(crate) fn has_new_parent(&self) -> bool {
         let actual =
             self.next_effective().filter(|above| above.shared().is_some()).map(Self::inode);
@@ -151,7 +147,7 @@ impl Vault {
                     .map(|parent| parent.vault)
     }
 
-    /// Whether signed records lead from it to the home of a group, with no restricted one in between.
+    /// Whether a chain of signed, unrestricted parents leads from this share to a group's home.
     pub(crate) fn is_open_to_group(&self) -> bool {
         self.effective_chain()
             .take_while(|vault| !vault.content.is_detached)
@@ -163,7 +159,7 @@ impl Vault {
         !self.content.keys.is_empty()
     }
 
-    /// The verified vault around it, to which its key may be encrypted.
+    /// The enclosing share, to which this share's key may be encrypted. Fails if the link is unverified.
     pub(crate) fn enclosing(&self) -> Result<Option<&Arc<Self>>, ClientError> {
         match self.above() {
             Some(_) if self.content.is_detached => Err(ClientError::moved_share()),
@@ -171,7 +167,7 @@ impl Vault {
         }
     }
 
-    /// The vault to which its key is encrypted, if that is still above it.
+    /// The parent named in the access record, to which the key is encrypted, if it still encloses this share.
     pub(crate) fn signed_parent(&self) -> Option<&Self> {
         self.above()?.named_parent(self.shared()?)
     }
@@ -191,7 +187,7 @@ impl Vault {
         record.leaf.home == self.home()
     }
 
-    /// Whether every vault that a record's authority comes from encloses this one, or may have before a move.
+    /// Whether every share whose admins authorised `record` encloses this one, or may have before a move.
     pub(super) fn explains(&self, record: &KnownRecord) -> bool {
         record.delegations.iter().all(|(vaults, sequence)| {
             *sequence < self.moved
@@ -209,12 +205,12 @@ impl Vault {
         self.above().filter(|_| !restricted).map(|above| &**above)
     }
 
-    /// The access records that a change here relies on.
+    /// The hashes of the access records that an op in this share must reference.
     pub(crate) fn cited(&self) -> Vec<LeafHash> {
         Self::cite(self.effective_chain())
     }
 
-    /// The records of these vaults and of the user's groups on them, as many as a bundle can cite.
+    /// The hashes of these shares' access records and of the user's groups on them, up to the limit of a bundle.
     pub(crate) fn cite<'a>(vaults: impl Iterator<Item = &'a Self>) -> Vec<LeafHash> {
         let mut cited = Vec::new();
         for hash in vaults.flat_map(|vault| [vault.hash()].into_iter().chain(vault.content.group)) {

@@ -37,8 +37,8 @@ impl Session {
         }
     }
 
-    /// Pins the key that the cluster reports for a user, even if it differs from the pinned one. If it is not the `confirmed`
-    /// one, the previous pin stays.
+    /// Pins the key that the cluster reports for a user, replacing any existing pin. Fails if `confirmed` is given and
+    /// differs from that key.
     #[boxed]
     pub async fn accept_key(
         &self,
@@ -58,7 +58,7 @@ impl Session {
         self.metadata.meet(name).await.map(|principal| principal.identity)
     }
 
-    /// Whether this user's keys are in gateway custody.
+    /// Whether this user's keys are unlocked on a gateway.
     #[boxed]
     pub async fn is_in_gateway_custody(&self) -> Result<bool, ClientError> {
         Ok(self.metadata.meet(self.name()).await?.at_gateway)

@@ -36,7 +36,6 @@ pub struct GroupItem {
     pub is_admin: bool,
 }
 
-/// A change of group membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupChange {
     /// Adds a member, or changes whether they are an admin.
@@ -45,7 +44,6 @@ pub enum GroupChange {
         /// Whether the member can change the group's membership.
         is_admin: bool,
     },
-    /// Removes a member.
     Remove { user: UserName },
 }
 
@@ -167,7 +165,7 @@ impl Session {
             }
         }
         if !is_leaving {
-            // The user opens these with their own key, so nothing else shows that they need rotation.
+            // The user decrypts these shares with their own key, so the rotation must be forced.
             let shares = self.metadata.shares_of(self.metadata.meet(name).await?.id).await?;
             for root in shares.iter().filter(|root| root.vault.home() == self.home()) {
                 deferred(self.rotate_past(root).await)?;
@@ -181,7 +179,6 @@ impl Session {
         Ok(remaining)
     }
 
-    /// Lists a group's members.
     #[boxed]
     pub async fn group_members(&self, name: &UserName) -> Result<Vec<GroupMember>, ClientError> {
         let missing = || ClientError::not_found(format!("the group {name}"));
@@ -207,7 +204,6 @@ impl Session {
         Ok(members)
     }
 
-    /// Lists the user's groups.
     #[boxed]
     pub async fn groups(&self) -> Result<Vec<GroupItem>, ClientError> {
         self.metadata.invalidate_shares();

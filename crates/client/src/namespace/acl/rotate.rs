@@ -1,5 +1,5 @@
-//! Key rotation. A new key for a directory makes all keys below it stale; each of those is replaced before it is next used. Shares
-//! are rotated at once, because their guests cannot do it for the shares around them.
+//! Key rotation. A new key for a directory makes all keys below it stale; each is replaced lazily, before its next use.
+//! Nested shares are rotated immediately, because their guests cannot rotate the enclosing keys.
 
 use std::sync::Arc;
 
@@ -20,12 +20,11 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// The result of [`Session::rotate_keys`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rotation {
     /// The paths that got a new key.
     pub rotated: Vec<RemotePath>,
-    /// The shares below that the user does not administer.
+    /// Nested shares that were skipped because the user does not administer them.
     pub skipped: Vec<RemotePath>,
 }
 
@@ -99,7 +98,7 @@ impl Session {
         }
     }
 
-    /// Ensures that a share has a later key than in `root`, whether or not the server says that it needs one.
+    /// Forces a key rotation unless the share's key is already newer than in `root`.
     pub(super) async fn rotate_past(&self, root: &SharedRoot) -> Result<(), ClientError> {
         let path = self.current_path(root).await?;
         let (_, vault) = self.place_rotated(&path, nothing()).await?.opened(&path)?;
@@ -110,7 +109,8 @@ impl Session {
         Ok(())
     }
 
-    /// Rotates the exposed keys of all shares where the user may write. Returns how many could not be rotated.
+    /// In all shares that the user can write, rotates the keys that a revoked user may know. Returns the number of
+    /// failures.
     #[boxed]
     pub async fn renew_shares(&self) -> Result<usize, ClientError> {
         self.metadata.invalidate_shares();
@@ -118,7 +118,7 @@ impl Session {
         roots.extend(
             self.metadata.listed_roots().await?.iter().filter(|root| root.group.is_some()).cloned(),
         );
-        // What is shared with a group needs a new key once the group has one.
+        // Rotate groups first: a new group key makes the keys of its shares stale.
         roots.sort_by_key(|root| !root.vault.is_group_home());
         let mut failed = 0;
         for root in roots.iter().filter(|root| root.role >= Role::Writer) {
@@ -129,7 +129,7 @@ impl Session {
         Ok(failed)
     }
 
-    /// Rotates the exposed keys of the shares inside a directory.
+    /// In the shares below a directory, rotates the keys that a revoked user may know.
     pub(crate) async fn rotate_shares_below(&self, directory: InodeId) -> Result<(), ClientError> {
         for share in deferred(self.metadata.shares_below(directory).await)?.unwrap_or_default() {
             deferred(self.place_rotated(&share.path, nothing()).await)?;
@@ -167,7 +167,8 @@ impl Session {
             .map(|home| home.inode())
     }
 
-    /// Rotates exposed keys from the top of a path downwards. It stops early after a race; the caller checks what is left.
+    /// Rotates the keys along a path that a revoked user may know, from the top down. Stops early after a concurrent
+    /// change; the caller checks again.
     pub(crate) async fn rotate_along(&self, path: &RemotePath) -> Result<(), ClientError> {
         let (start, depth) = self.start(path).await?;
         let (secret, vault) = start.opened(path)?;
@@ -212,7 +213,7 @@ impl Session {
         Ok(())
     }
 
-    /// Rotates a share or group home that the user opens by its own list.
+    /// Rotates the key of a share or group home on whose access list the user is listed.
     async fn rotate_root(&self, inode: InodeId, path: &RemotePath) -> Result<(), ClientError> {
         let _rotation_lock = self.rotating().lock().await;
         let roots = self.metadata.own_shares().await?.roots;
@@ -276,7 +277,8 @@ impl Session {
         Ok(())
     }
 
-    /// Encrypts the key of a moved share to the share around it. By naming its path the user confirms that it belongs there.
+    /// Re-encrypts a moved share's key to its new parent. By naming the path, the user confirms that the share belongs
+    /// there.
     async fn confirm_place(&self, path: &RemotePath) -> Result<(), ClientError> {
         let Place::Name(located) = self.place(path, nothing()).await? else { return Ok(()) };
         let is_moved = |found: &Found| {

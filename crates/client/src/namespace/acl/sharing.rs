@@ -24,7 +24,6 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// A change of an access list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessChange {
     /// Sets the role and expiry of a user or group.
@@ -47,7 +46,7 @@ pub enum AccessChange {
 pub struct AccessChanged {
     /// The member's entry before the change.
     pub previous: Option<AccessGrant>,
-    /// The current paths of moved shares that the member still knows under this path.
+    /// The current paths of moved shares that the member still sees under this path.
     pub clashes: Vec<RemotePath>,
     /// Whether the change left a restricted folder without an administrator.
     pub is_orphaned: bool,
@@ -58,11 +57,11 @@ struct List {
     inode: InodeId,
     owner: PrincipalId,
     secret: Secret,
-    /// Its own vault, or the enclosing one if it has no list yet.
+    /// The item's own share, or the enclosing one if it has no access list yet.
     vault: Arc<Vault>,
-    /// For a first share: the change that removes the wrapped key from its entry.
+    /// If the item is being shared for the first time: the change that removes the wrapped key from its entry.
     first: Option<Change<EntryKey, EntryLeaf>>,
-    /// For a first share: the nested shares whose parent it becomes.
+    /// If the item is being shared for the first time: the nested shares whose parent it becomes.
     nested: Vec<(RemotePath, Found)>,
     members: Vec<Member>,
     restricted: bool,
@@ -150,7 +149,8 @@ impl Session {
                     self.save_watermarks_if_due().await?;
                     return Ok(AccessChanged { previous, clashes, is_orphaned: false });
                 }
-                // Nothing that the user can see has changed, so the share has a parent that they cannot see.
+                // The visible access lists are unchanged, so the rejection comes from a parent share that the user
+                // cannot see.
                 Err(Rejection::AccessChanged)
                     if *change == AccessChange::Restrict(false)
                         && rejected.replace(list.vault.cited()) == Some(list.vault.cited()) =>
@@ -165,7 +165,7 @@ impl Session {
         }
     }
 
-    /// Applies a change to a list. `user` is the member that it names, or the user themselves.
+    /// Applies a change to an access list. `user` is the affected member or, for `Restrict`, the caller.
     fn edit_list(
         &self,
         list: &mut List,
@@ -224,7 +224,8 @@ impl Session {
         Ok(())
     }
 
-    /// Creates a directory that all users can read and only its owner can change. One that is shared with others is rejected.
+    /// Creates a directory that all users can read and only its owner can change. Fails if it exists and is shared with
+    /// others.
     pub(crate) async fn open_to_everybody(&self, path: &RemotePath) -> Result<(), ClientError> {
         match self.mkdir(path, false).await {
             Ok(()) | Err(ClientError::Exists { .. }) => {}
@@ -280,7 +281,7 @@ impl Session {
         Ok(())
     }
 
-    /// The user or group that is to get a key. A member who has left a group knows its key until that is rotated.
+    /// Looks up a user or group that is to be granted access. A group that a member has left must rotate its key first.
     async fn recipient(&self, name: &UserName) -> Result<Principal, ClientError> {
         let is_exposed = |principal: &Principal| {
             principal.group.as_ref().is_some_and(|group| group.is_revocation)
@@ -299,7 +300,7 @@ impl Session {
         Ok(principal)
     }
 
-    /// Gives a share a new key, whether or not the current one is exposed.
+    /// Rotates a share's key unconditionally.
     pub(crate) async fn rotate_share(
         &self,
         place: &Place,
@@ -328,7 +329,7 @@ impl Session {
         if let Place::Name(located) = place
             && let Some(found) = located.current().filter(|found| !found.entry.is_vault_root())
         {
-            // Listing the group would open a part of a restricted folder to all its members.
+            // Inside a restricted folder, make the user the admin: listing the group would give all its members access.
             let admin = if self.is_group(owner) && !vault.is_open_to_group() {
                 self.principal()
             } else {
@@ -416,7 +417,7 @@ impl Session {
         self.connection().verifier.founder(principal).is_some()
     }
 
-    /// Whether a vault is in the user's home, or in that of a group that they administer.
+    /// Whether a share is in the user's home, or in the home of a group that they administer.
     pub(crate) fn administers_home(&self, vault: &Vault) -> bool {
         let administers = |home: &Arc<Vault>| {
             home.inode() == vault.home() && self.connection().role_in(home) == Some(Role::Admin)

@@ -21,7 +21,7 @@ impl Session {
         want: pb::Want,
     ) -> Result<Place, ClientError> {
         let depth = path.names().len() - base.path.names().len();
-        // An entry of the base directory itself takes one query.
+        // Fast path: a direct child of the base directory takes one query.
         if depth == 1
             && let Some(Place::Name(located)) = self.probe(&self.real_path(path)?, want).await?
             && self.is_base(base, &located.parent)
@@ -41,7 +41,7 @@ impl Session {
                 (Some((_, directory)), Some(name)) if depth > 0 => {
                     let (done, real) = (at.names().len(), rebased(path, &base.path, at)?);
                     match self.walk(directory, &real, done, want).await {
-                        // Its key was rotated after it was opened.
+                        // The directory's key was rotated after it was opened.
                         Err(ClientError::Conflict { .. }) => self.metadata.invalidate_shares(),
                         walked => {
                             let ((parent, found), name) = (walked?, name.clone());
@@ -73,7 +73,8 @@ impl Session {
         }
     }
 
-    /// A past state is read-only and has earlier keys, so only the inode is compared.
+    /// Whether `directory` is the base. At a past revision, which is read-only and has older keys, only the inode is
+    /// compared.
     fn is_base(&self, base: &Base, directory: &Directory) -> bool {
         match self.metadata.is_past() {
             true => directory.inode == base.inode,
@@ -92,7 +93,7 @@ impl Session {
             }
             traced => traced?,
         };
-        // Nothing moves between homes.
+        // Items cannot move between homes, so a different home means that the base is gone.
         if !traced.is_live || traced.path.home() != base.path.home() {
             return Err(gone());
         }

@@ -1,5 +1,5 @@
-//! Choosing the share from which a path in another home is resolved. The real tree comes first: a share's stored path counts only
-//! for a user who cannot reach the share through an outer one.
+//! Chooses the share from which a path in another home is resolved. The actual tree takes precedence: a share's stored
+//! path is used only if the user cannot reach the share through an enclosing one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl Session {
         };
         let mut roots = along(self.metadata.own_shares().await?);
         if roots.is_empty() {
-            // It may have been shared just now.
+            // Refresh the cache: the path may have been shared just now.
             self.metadata.invalidate_shares();
             roots = along(self.metadata.own_shares().await?);
         }
@@ -103,7 +103,7 @@ impl Session {
             chosen.push(root);
         }
         if let [first, _, ..] = chosen[..] {
-            // One of them may be an impostor.
+            // Two shares claim the same path, and either may be forged.
             let what = format!(
                 "two shares have the path {}; ask {} to share the moved one again",
                 first.path, first.owner
@@ -126,7 +126,7 @@ impl Session {
             .await
         {
             Ok((_, Some(found))) if found.is_live() => return Ok(false),
-            // The user could not follow the outer share at that time.
+            // At that past revision, the user had no access through the outer share.
             Err(ClientError::Invalid { .. } | ClientError::Denied { .. })
                 if self.metadata.at() > 0 =>
             {

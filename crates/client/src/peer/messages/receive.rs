@@ -1,5 +1,5 @@
-//! Downloads files and directories that were sent to the user. The sender chooses the name, so it never replaces a local
-//! file, begins with a dot, or contains control characters.
+//! Downloads files and directories that were sent to the user. The sender chooses the name, so it is sanitised (no
+//! leading dot or control characters) and never replaces a local file.
 
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;

@@ -20,9 +20,7 @@ use crate::types::progress::Progress;
 use crate::types::stat::EntryInfo;
 use crate::util::boxed;
 
-/// Maximum length of a text message.
 const TEXT_BYTES_MAX: usize = 4096;
-/// Retention period of messages.
 const RETENTION_NS: i64 = 30 * 24 * 3600 * 1_000_000_000;
 /// Maximum expired messages removed per message sent.
 const EXPIRED_PER_SEND_MAX: usize = 64;
@@ -34,7 +32,6 @@ const PARTIAL: &str = "partial-";
 /// The content of a message.
 #[derive(Clone, Copy, Debug)]
 pub enum Outgoing<'a> {
-    /// A text message.
     Text(&'a str),
     /// A local file.
     Local(&'a Path),
@@ -98,7 +95,7 @@ struct Outbox<'a> {
     session: &'a Session,
     to: &'a UserName,
     folder: RemotePath,
-    /// Its entries, ascending by name and therefore by number.
+    /// The directory's entries, sorted by name and therefore by message number.
     entries: Vec<EntryInfo>,
 }
 
@@ -146,7 +143,7 @@ impl<'a> Outbox<'a> {
         let describe = |attrs: &mut Attrs| {
             attrs.mtime_ns = now_ns();
             for (name, value) in &xattrs {
-                // A new directory has space for both.
+                // Cannot fail: both attributes fit in a new directory.
                 let _ = attrs.xattrs.insert(name, value.as_bytes());
             }
         };
@@ -163,7 +160,7 @@ impl<'a> Outbox<'a> {
     where
         F: Future<Output = Result<(), ClientError>>,
     {
-        // At least the time in seconds, so that no number is reused after messages were removed.
+        // Starts no lower than the Unix time in seconds, so that numbers of removed messages are not reused.
         let now = u64::try_from(now_ns() / 1_000_000_000).unwrap_or_default();
         let last = self.entries.iter().filter_map(|entry| number_of(&entry.name)).max();
         let first = last.map_or(0, |last| last + 1).max(now);

@@ -29,15 +29,12 @@ const ENTRIES_MAX: usize = 100_000;
 pub struct Published {
     /// Full path in the publisher's home.
     pub path: RemotePath,
-    /// The publisher.
     pub user: UserName,
-    /// Whether it is a file, directory or link.
     pub kind: Kind,
     /// The description of the publication.
     pub about: String,
-    /// The total length of its files.
+    /// Total size of the files in this result.
     pub bytes: u64,
-    /// The number of its files.
     pub files: u64,
     /// How many users have downloaded the publication, or a file in it.
     pub downloads: u64,

@@ -55,7 +55,7 @@ impl Pair {
 /// A published path to remove at the end.
 struct Obsolete {
     path: RemotePath,
-    /// The temporary path of its replacement, which is of another kind.
+    /// The temporary path of the replacement, if the entry changes kind (such as from file to directory).
     staged: Option<RemotePath>,
 }
 

@@ -28,7 +28,7 @@ impl<'a> Checks<'a> {
         Self { cluster, history, now: history.now(), user, session: &cluster.sessions[user] }
     }
 
-    /// An honest cluster confirms the user's recent answers, and `verify` explains everything that has vanished.
+    /// Checks that the cluster confirms the user's recent answers, and that `verify` reports no violation.
     pub(super) async fn verified(&self) -> Result<(), Failure> {
         succeeds("cross-check", &[], self.session.cross_check().await)?;
         // FIXME: `verify` fails as a whole for a user who knows two shares by one path.
@@ -142,7 +142,8 @@ impl<'a> Checks<'a> {
         Ok(())
     }
 
-    /// Whether a hidden path is worth probing: it is a share, or is directly below a home or something visible.
+    /// Whether a path hidden from the user is worth probing: it is a share, or is directly below a home or a visible
+    /// folder.
     fn is_boundary(&self, path: &[Name]) -> bool {
         let now = self.now;
         let item = now.home(path[0]).and_then(|home| now.descend(home, &path[1..]));
@@ -152,7 +153,7 @@ impl<'a> Checks<'a> {
                 || now.resolve(self.user, &path[..path.len() - 1]) != Place::Blocked)
     }
 
-    /// Reads a file or lists a folder. Returns whether it opened.
+    /// Reads a file or lists a folder, and compares it with the model. Returns whether the call succeeded.
     async fn read(
         &self,
         session: &Session,
@@ -190,7 +191,7 @@ impl<'a> Checks<'a> {
         self.cluster.revisions.partition_point(|after| *after < revision)
     }
 
-    /// Rows are (time, author, length).
+    /// Checks the versions of a path, compared as (time, author, length).
     async fn versions(&self, path: &[Name]) -> Result<(), Failure> {
         let Self { history, now, user, .. } = *self;
         let Some((base, root)) = now.start(user, path) else { return Ok(()) };
@@ -247,7 +248,7 @@ impl<'a> Checks<'a> {
         Ok(())
     }
 
-    /// Rows are (path, time, remover, is a folder).
+    /// Checks the trash of a folder, compared as (path, time, remover, is a folder).
     async fn trash(&self, path: &[Name], folder: Id) -> Result<(), Failure> {
         let Self { history, now, user, .. } = *self;
         let (mut must, mut may) = (Vec::new(), Vec::new());
@@ -282,7 +283,7 @@ impl<'a> Checks<'a> {
         check_bounded("trash", path, &must, &found.collect::<Vec<_>>(), &may)
     }
 
-    /// Rows are (principal, role, the folder whose list grants it). Guests may not know that folder's path.
+    /// Checks an item's grants, compared as (principal, role, granting folder). Guests may not know that folder's path.
     async fn access(&self, path: &[Name], id: Id) -> Result<(), Failure> {
         let (now, owner) = (self.now, path[0]);
         let is_real = now.start(self.user, path).is_some_and(|(base, _)| base.len() == 1);
@@ -301,7 +302,7 @@ impl<'a> Checks<'a> {
         check_same("access", path, found, expected)
     }
 
-    /// `shared` and `ls /`.
+    /// Checks the output of `shared` and `ls /`.
     async fn incoming_shares(&self) -> Result<(), Failure> {
         let Self { now, user, .. } = *self;
         let roots = now.roots(user);
@@ -319,7 +320,7 @@ impl<'a> Checks<'a> {
         check_same("list", &[], entries.iter().map(|entry| entry.name.as_str()), homes)
     }
 
-    /// `shared --by-me` and `access --user`: exact for the user's home, and a lower bound for the homes of groups.
+    /// Checks `shared --by-me` and `access --user`: exactly for the user's home, and as a lower bound for group homes.
     async fn outgoing_shares(&self) -> Result<(), Failure> {
         let Self { now, user, .. } = *self;
         let other =
@@ -417,7 +418,7 @@ fn check_same<T: PartialEq + Debug>(
     check_bounded(call, path, &expected, &Vec::from_iter(found), &expected)
 }
 
-/// Checks that `found` has at least the rows of `must` and at most those of `may`, counting duplicates.
+/// Checks that `found` has at least the rows of `required` and at most those of `permitted`, counting duplicates.
 fn check_bounded<T: PartialEq + Debug>(
     call: &str,
     path: &[Name],

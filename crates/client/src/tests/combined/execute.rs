@@ -30,9 +30,9 @@ pub(super) struct Cluster {
     users: BTreeMap<Name, TestUser>,
     machines: BTreeMap<Name, StateDir>,
     pub(super) sessions: BTreeMap<Name, Session>,
-    /// The revision at each of the model's times.
+    /// The cluster's revision after each step, indexed by `State::time`.
     pub(super) revisions: Vec<u64>,
-    /// What the dry run of the last step reported.
+    /// The access changes that the dry run of the last step reported.
     pub(super) announced: Vec<AccessEffect>,
     dir: TempDir,
 }
@@ -289,7 +289,8 @@ impl Cluster {
     }
 }
 
-/// The result of an operation on a tree. A plain rejection of one item must not hide a false alarm about another.
+/// Returns the most serious failure of a tree operation, so that an ordinary rejection does not hide an unexpected
+/// error.
 fn worst_failure(failures: Vec<(String, ClientError)>) -> Result<(), ClientError> {
     failures.into_iter().map(|(_, error)| error).min_by_key(is_rejection).map_or(Ok(()), Err)
 }

@@ -11,7 +11,8 @@ use super::predict::{Expect, predict};
 const STEPS: usize = 30;
 /// Attempts to fill in a template so that the step is allowed.
 const ATTEMPTS: usize = 20;
-/// Every third script starts with a restricted folder in a share and some of these sequences, which single steps rarely form.
+/// Step sequences that random steps rarely form. Every third script starts with a restricted folder in a share and two
+/// of these.
 const RESTRICTION_SCENARIOS: [&str; 5] = [
     "mv /HOME/a/NAME HIDDEN; put MOVED; rollback /HOME/a MOMENT",
     "rm /HOME/a/c; undelete OLD; undelete OLD",
@@ -51,7 +52,7 @@ pub(super) fn script(seed: u64) -> Vec<Step> {
     if seed % 4 >= 2 {
         generator.add(Some("ann"), "expire");
     }
-    // Checks cost more than changes, so each script ends with those of two users.
+    // Checks are slow, so each script ends by checking only two users.
     let now = generator.history.now();
     let guests = USERS[1..].iter().flat_map(|user| [*user].repeat(now.roots(user).len()));
     for user in [Some("ann"), generator.random.pick(guests)] {
@@ -112,7 +113,7 @@ impl Generator {
             let step = next_step(&self.script, &text);
             let state = match predict(&self.history, &step) {
                 (Expect::Unspecified, _) => {
-                    // A rollback has the most ways to fail halfway.
+                    // Prefer a rollback as the final step: it has the most ways to fail halfway.
                     if self.last.is_none() || step.verb() == "rollback" {
                         self.last = Some(text);
                     }

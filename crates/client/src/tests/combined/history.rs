@@ -1,5 +1,5 @@
-//! The model's past: a copy of the state after each step, and how much of it a user sees (S61). Owners see all of it. For
-//! other users there is a lower and an upper bound.
+//! The model's history: the state after each step, and how much of it each user sees (S61). Owners see all of it. For
+//! other users the model gives a lower bound (`must_see`) and an upper bound (`may_see`).
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::operations::{After, Step};
 pub(super) struct History {
     /// Indexed by [`State::time`].
     pub(super) states: Vec<State>,
-    /// Every path that has led to an item.
+    /// Every path at which an item has ever existed.
     pub(super) paths: BTreeSet<Path>,
 }
 
@@ -42,7 +42,8 @@ impl History {
         self.states.push(state);
     }
 
-    /// The items that a path below `root` has led to, newest first, each with its last moment there (S16).
+    /// The items that have been at a path below `root`, newest first, each with the last state in which it was there
+    /// (S16).
     pub(super) fn holders(&self, root: Id, names: &[Name]) -> Vec<(Id, &State)> {
         let mut seen = BTreeSet::new();
         let held =
@@ -50,7 +51,7 @@ impl History {
         held.filter(|(id, _)| seen.insert(*id)).collect()
     }
 
-    /// The versions, by item and index, that a path has held, also in the middle of a step.
+    /// The versions, as (item, index), that have been at a path, including in the middle of a step.
     pub(super) fn versions_held(&self, root: Id, names: &[Name]) -> BTreeSet<(Id, usize)> {
         let mut held = BTreeSet::new();
         for step in self.states.windows(2).filter(|step| root < step[1].items.len()) {
@@ -61,8 +62,8 @@ impl History {
         held
     }
 
-    /// The lower bound: the user has held one grant since `time`, or was put on a list below it, or got another as the
-    /// item moved or lost its restriction.
+    /// Whether the user must see the item's history at `time`: they have had access ever since, through the same grant,
+    /// a new grant further down, or one gained when the item moved or lost its restriction.
     pub(super) fn must_see(&self, user: Name, id: Id, time: usize) -> bool {
         if sees_everything(self.now(), user, id) {
             return true;
@@ -112,7 +113,8 @@ impl History {
         ancestors.all(|id| self.must_see(user, id, before))
     }
 
-    /// The upper bound: since `time`, the user has had uninterrupted access to the item or to a folder that led to it.
+    /// Whether the user may see the item's history at `time`: they have had uninterrupted access to it, or to one of
+    /// its ancestors, ever since.
     pub(super) fn may_see(&self, user: Name, id: Id, time: usize) -> bool {
         let (then, since) = (&self.states[time], &self.states[time..]);
         then.ancestry(id).any(|above| {
@@ -131,7 +133,7 @@ impl History {
     }
 }
 
-/// The items that a path leads to if each of its names may be looked up in any of these states.
+/// The items that a path can resolve to if each component may be looked up in a different one of `states`.
 pub(super) fn possible_items(states: &[State], root: Id, names: &[Name]) -> Vec<Id> {
     let mut found = vec![root];
     for name in names {
@@ -148,13 +150,15 @@ pub(super) fn possible_items(states: &[State], root: Id, names: &[Name]) -> Vec<
     found
 }
 
-/// A revocation that a group's admin undoes is no interruption.
+/// Whether the user's access counts as uninterrupted in `state`. A revocation that a group admin can still undo does
+/// not interrupt it.
 fn keeps_history(state: &State, user: Name, id: Id) -> bool {
     let mut revoked = state.lists(id).into_iter().flat_map(|(_, list)| list.revoked.keys());
     state.can(user, Role::Reader, id) || revoked.any(|who| state.membership(user, who).is_some())
 }
 
-/// A group's admins count as owners, except in restricted folders.
+/// Whether the user sees the item's whole history: its owner does, and so does a group's admin outside restricted
+/// folders.
 fn sees_everything(state: &State, user: Name, id: Id) -> bool {
     state.path(id)[0] == user || state.owns(user, id) && !state.is_restricted(id)
 }

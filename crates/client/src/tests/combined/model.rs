@@ -20,7 +20,7 @@ pub(super) type Id = usize;
 
 #[derive(Clone, Default)]
 pub(super) struct State {
-    /// How many steps led here.
+    /// Logical time: the number of steps so far.
     pub(super) time: usize,
     /// The label and the user of the last step.
     pub(super) label: usize,
@@ -32,17 +32,18 @@ pub(super) struct State {
     pub(super) is_expired: bool,
 }
 
-/// A file or folder. In the trash it keeps its last parent and name.
+/// A file or folder. A removed item keeps its last parent and name.
 #[derive(Clone, Default)]
 pub(super) struct Item {
     pub(super) parent: Option<Id>,
     pub(super) name: Name,
-    /// When it went to the trash.
+    /// When the item was moved to the trash.
     pub(super) removed: Option<usize>,
     /// Oldest first; empty for a folder.
     pub(super) versions: Vec<Version>,
     pub(super) list: Option<List>,
-    /// When it last moved between shares or had a restriction lifted. Those who gained access then see no earlier past (S61).
+    /// When the item last moved between shares or had a restriction lifted. Users who gained access then see no earlier
+    /// history (S61).
     pub(super) arrived: usize,
 }
 
@@ -58,7 +59,7 @@ pub(super) struct List {
     pub(super) members: BTreeMap<Name, Role>,
     /// The members whom a group's admin has revoked, and may reinstate.
     pub(super) revoked: BTreeMap<Name, Role>,
-    /// Of a group: whether a member has left since an admin last changed it, so that its key may need rotation.
+    /// For a group: whether a member has left since an admin last changed the list, so that its key may need rotation.
     pub(super) has_leaver: bool,
     pub(super) restricted: bool,
     pub(super) public: bool,
@@ -117,7 +118,7 @@ impl State {
         0..self.items.len()
     }
 
-    /// Whether the state at an earlier time must read back exactly (S74).
+    /// Whether the state at `time` is still retained, and so must read back exactly (S74).
     pub(super) fn keeps(&self, time: usize) -> bool {
         !self.is_expired || time.is_multiple_of(4) && time >= self.purged
     }
@@ -338,7 +339,7 @@ impl State {
         self.items.push(Item { name, list: Some(list), ..Item::default() });
     }
 
-    /// A new folder, which its first [`Self::write`] turns into a file.
+    /// Creates an item. It is a folder until its first [`Self::write`] makes it a file.
     pub(super) fn create(&mut self, parent: Id, name: Name) -> Id {
         self.items.push(Item { parent: Some(parent), ..Item::default() });
         let id = self.items.len() - 1;
@@ -354,7 +355,7 @@ impl State {
         self.items[id].removed = Some(self.time);
     }
 
-    /// Moves or restores an item. The name's previous holder goes to the trash.
+    /// Moves or restores an item. Any item that already has the name goes to the trash.
     pub(super) fn link(&mut self, id: Id, parent: Id, name: Name) {
         if let Some(previous) = self.child(parent, name) {
             self.remove(previous);

@@ -63,11 +63,11 @@ pub(super) enum Operation {
     Put(Path),
     /// Overwrites a file from its second byte on.
     Edit(Path),
-    /// `put` and `edit` as a mount does them.
+    /// `Save` and `Patch` are `Put` and `Edit` through a draft, as in a mount.
     Save(Path),
     Patch(Path),
     Move(Path, Path),
-    /// `cp -r`, during which something may happen to the destination's parent.
+    /// `cp -r`, optionally with a concurrent change to the destination's parent.
     Copy(Path, Path, Option<ConcurrentChange>),
     Remove(Path),
     List(Path, ListChange),
@@ -93,14 +93,14 @@ pub(super) enum Operation {
     Rollback(Path, After),
     /// Requests a purge, which [`Self::Expire`] carries out.
     Purge(Path),
-    /// Gives a folder a rule that keeps the state after every step.
+    /// Sets a retention rule on a folder that keeps the state after every step.
     Keep(Path),
     /// Gives every home a rule that keeps the state after every fourth step, and lets the retention period pass. Only checks
     /// can follow.
     Expire,
     /// Runs a step, and restores the cluster from a backup taken before it. Everybody logs in again.
     Lose(Box<Step>),
-    /// Continues on a new machine.
+    /// Logs in with a fresh state directory, as on a new machine.
     Login,
     /// Compares everything the user sees with the model.
     Check,

@@ -16,9 +16,9 @@ pub(super) enum Expect {
     Rejection,
     /// Success or rejection, depending on keys or on history that the user may not see.
     Either,
-    /// The step takes effect, and reports items that it left out.
+    /// The step takes effect, but reports skipped items.
     Partial,
-    /// The model cannot tell the effect. The step must raise no false alarm, and ends the run.
+    /// The model cannot predict the effect. The step must not report tampering or a conflict, and ends the run.
     Unspecified,
 }
 
@@ -135,13 +135,14 @@ impl Change<'_> {
         self.state.subtree(id).into_iter().all(|id| self.state.can(self.user, role, id))
     }
 
-    /// Whether the path is followed from the outermost share on it, as it is at any past moment.
+    /// Whether the path resolves through the outermost share on it, as paths into the past always do.
     fn is_plain(&self, path: &[Name]) -> bool {
         let mut roots = self.state.roots(self.user).into_iter();
         roots.find(|(stored, _)| path.starts_with(stored)) == self.state.start(self.user, path)
     }
 
-    /// Only owners move or remove a restricted item or a folder above it (S57).
+    /// Whether the user is barred from moving or removing the item: only owners may if it is or contains a restricted
+    /// item (S57).
     fn is_pinned(&self, id: Id) -> bool {
         let is_restricted = |id| self.state.list(id).is_some_and(|list| list.restricted);
         !self.state.owns(self.user, id) && self.state.subtree(id).into_iter().any(is_restricted)
@@ -322,7 +323,7 @@ impl Change<'_> {
         Some(Expect::Success)
     }
 
-    /// Removes all other items from these folders.
+    /// Removes every child of the `kept` folders that is not itself in `kept`.
     fn keep_only(&mut self, kept: &[Id]) {
         let children: Vec<Id> = kept.iter().flat_map(|id| self.state.children(*id)).collect();
         for id in children.into_iter().filter(|id| !kept.contains(id)) {
@@ -346,7 +347,7 @@ impl Change<'_> {
         Some(())
     }
 
-    /// Copies what differs. Returns the items that correspond to those of the source.
+    /// Copies the items that differ from `source`. Returns the counterpart of every source item.
     fn copy(&mut self, source: Id, parent: Id, name: Name) -> Vec<Id> {
         let now = self.history.now();
         let existing =

@@ -15,7 +15,7 @@ use crate::types::error::ClientError;
 /// Time is paused and advances only while the engine waits, so only a retry loop takes this long.
 const STEP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// At this interval of steps the acting user verifies everything, so that later steps run against an inventory.
+/// The acting user runs `verify` every this many steps, so that later steps run against an inventory.
 const VERIFY_EVERY: usize = 8;
 
 pub(super) struct Failure {
@@ -133,7 +133,8 @@ async fn run_step(
     Ok(expect)
 }
 
-/// Drops steps for as long as the symptom stays. Returns the remaining steps and their failure.
+/// Minimises a failing script by dropping steps while the symptom stays the same. Returns the remaining steps and their
+/// failure.
 pub(super) fn shrink(mut script: Vec<Step>, mut failure: Failure) -> (Vec<Step>, Failure) {
     for width in [8, 3, 1, 1] {
         for start in (0..script.len() - 1).step_by(width).rev() {

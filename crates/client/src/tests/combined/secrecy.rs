@@ -51,7 +51,7 @@ pub(super) async fn check(
                 is_gainer = true;
             }
         }
-        // A group's admins see the whole past of what they gain (S61).
+        // A group's admins see the whole history of the items that they gain access to (S61).
         let with_past =
             is_restore && !(is_gainer && now.membership(user, home) == Some(Role::Admin));
         let session = &cluster.sessions[user];
@@ -66,7 +66,7 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// The lengths of all versions of some items, in the trash too.
+/// The lengths of all versions of the files that `includes` selects, including removed ones.
 fn lengths(state: &State, includes: impl Fn(Id) -> bool) -> BTreeSet<u64> {
     let files = state.ids().filter(|id| !state.is_folder(*id) && includes(*id));
     files.flat_map(|id| &state.items[id].versions).map(|it| it.content.len() as u64).collect()

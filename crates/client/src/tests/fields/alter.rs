@@ -20,7 +20,7 @@ pub(super) enum Mutation {
     Drop,
     /// Flips a bit, adds one, or repeats an element of a list.
     Damage,
-    /// The largest number.
+    /// Sets an integer to its maximum.
     Overflow,
     /// A genuine value from another user's folder.
     Foreign,
@@ -54,7 +54,7 @@ struct Responses {
     kinds: BTreeMap<String, Vec<(usize, usize)>>,
 }
 
-/// An operation by one actor, with the genuine responses that alterations draw on.
+/// An operation by one actor, with the genuine responses from which replacement values are taken.
 pub(super) struct Scenario {
     pub(super) operation: &'static Operation,
     pub(super) actor: Actor,
@@ -84,8 +84,8 @@ impl Responses {
         Self { all, kinds }
     }
 
-    /// The latest value that fits a site and differs from `honest`, preferably from the same field. Responses after a change are
-    /// not genuine in another run.
+    /// Finds the latest value of the site's type that differs from `honest`, preferably from the same field. Ignores
+    /// responses after the first write, which differ between runs.
     fn other(&self, site: &Site, honest: Option<&Value>) -> Option<(&Value, &Recorded)> {
         let candidates = self.kinds.get(site.kind())?.iter().rev();
         let candidates = candidates
@@ -116,7 +116,8 @@ impl Scenario {
         Self { operation, actor, honest, present, foreign, stale }
     }
 
-    /// Responses before the first change come first, and of those the latest, on which the operation acts.
+    /// All alterations, ordered by the number of preceding writes and then latest first, because the operation acts on
+    /// the latest response.
     pub(super) fn alterations(&self) -> impl Iterator<Item = Alteration<'_>> {
         let mut targets: Vec<_> = self.present.all.iter().rev().collect();
         targets.sort_by_key(|target| target.call.phase);
@@ -135,7 +136,7 @@ impl Scenario {
 }
 
 impl Alteration<'_> {
-    /// Whether the honest response has a value here.
+    /// Whether the honest response has a value at this site.
     pub(super) fn is_present(&self) -> bool {
         self.target.response.get(self.site).is_some()
     }
@@ -144,12 +145,13 @@ impl Alteration<'_> {
         self.values().is_some()
     }
 
-    /// Until the first change, every run sends the same requests.
+    /// Whether the target response precedes the first write, up to which every run sends the same requests.
     pub(super) fn is_before_changes(&self) -> bool {
         self.target.call.phase == 0
     }
 
-    /// The altered `Message.field`. A whole answer is named by its branch, and a leaf's op by the leaf.
+    /// The altered `Message.field`. For a whole `Answer` this is its `oneof` branch, and for `ProvenLeaf.op` the field
+    /// that holds the leaf.
     pub(super) fn field(&self) -> String {
         match self.target.response.get(self.site) {
             Some(Value::Message(it)) if it.name == "Answer" => {

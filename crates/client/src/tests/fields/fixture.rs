@@ -53,7 +53,7 @@ pub(super) struct Fixture {
     pub(super) keys: Keys,
     pub(super) states: BTreeMap<&'static str, SessionState>,
     pub(super) dir: TempDir,
-    /// The cluster before anything was shared, before Eve was revoked, and now.
+    /// Snapshots of the cluster: before anything was shared, before Eve was revoked, and current.
     pub(super) unshared: MemoryTables,
     pub(super) earlier: MemoryTables,
     pub(super) present: MemoryTables,
@@ -139,7 +139,8 @@ impl Fixture {
         }
     }
 
-    /// Messages and publications are shares, which would slow down every other run.
+    /// Adds messages and a publication. Separate from `new`, because these extra shares would slow down every other
+    /// run.
     pub(super) async fn add_messages(&mut self) {
         for to in ["bob", "team"] {
             self.session("fay")

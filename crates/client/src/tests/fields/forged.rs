@@ -38,7 +38,7 @@ struct Draft<'a> {
 
 #[derive(Clone, Copy)]
 enum Verb<'a> {
-    /// A first share, using the entry of the given vault.
+    /// A first share, using the directory entry of the given vault.
     FirstShare(&'a Draft<'a>),
     Share,
     Rekey,
@@ -55,7 +55,7 @@ impl Fixture {
         accepted.flat_map(|(op, _)| decode::<Op>("op", op).unwrap().changes()).collect()
     }
 
-    /// Signs an op, and places it at the end of the log.
+    /// Signs an op, and returns a proof that claims it is the last in the log.
     pub(super) fn sign(&self, author: &str, op: Op, vaults: Vec<LeafHash>) -> pb::Proofs {
         let state = &self.states[author];
         let header = Header {
@@ -147,7 +147,8 @@ impl Draft<'_> {
         self.fixture.changes().into_iter().rev().find_map(entry).unwrap()
     }
 
-    /// Serves this record as the vault's current one, with keys that fit it.
+    /// Runs the victim's operation while the gateway serves this record, with matching keys, as the vault's current
+    /// one.
     async fn serve(
         &self,
         (author, verb, cited): (&str, Verb<'_>, &[&Self]),
@@ -202,7 +203,7 @@ impl Draft<'_> {
     }
 }
 
-/// A description, the record, its author with the op and the cited records, and the victim's operation.
+/// (description, forged record, (author, op, cited records), (victim's operation, victim)).
 type Case<'a> = (&'a str, Draft<'a>, (&'a str, Verb<'a>, &'a [&'a Draft<'a>]), (&'a str, Actor));
 
 #[tokio::test(start_paused = true)]
@@ -234,8 +235,8 @@ async fn rejects_unauthorised_access_records() {
     let (members, to_group, inside) =
         (("members", MEMBER), ("share with group", GUEST), ("access", MEMBER));
 
-    // Controls: they show that the invalid cases are rejected for the stated reason, not for a flaw in their
-    // construction.
+    // Valid records as a control: they show that the invalid ones are rejected for the stated reason, not for a flaw in
+    // their construction.
     #[rustfmt::skip]
     let valid: &[Case<'_>] = &[
         ("rotation by a writer", rotated.clone(), ("dan", Rekey, &[work]), stat),

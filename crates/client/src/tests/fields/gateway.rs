@@ -21,7 +21,7 @@ pub(super) struct Call {
     pub(super) response: &'static str,
     /// The encoded request, without the parts that differ between runs.
     pub(super) request: Vec<u8>,
-    /// How many submissions the cluster had accepted before it.
+    /// The number of submissions that the cluster accepted before this call.
     pub(super) phase: usize,
 }
 
@@ -30,7 +30,7 @@ pub(super) type Hook = Box<dyn FnMut(&Call, &dyn Fn() -> Message) -> Option<Mess
 
 pub(super) struct Submitted {
     pub(super) submission: Submission,
-    /// Empty if the whole bundle was rejected.
+    /// The outcome of each op; empty if the whole bundle was rejected.
     pub(super) outcomes: Outcomes,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Log {
     pub(super) altered_at: Option<usize>,
 }
 
-/// Honest behaviour that makes the client send its rarer queries.
+/// Variants of an honest server, which make the client send its rarer queries.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Server {
     #[default]

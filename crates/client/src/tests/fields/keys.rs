@@ -21,11 +21,11 @@ use crate::session::state::SessionState;
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Write {
     pub(super) text: String,
-    /// Who receives which vault's key, with which rights.
+    /// One line per recipient of a vault key, with the recipient's role.
     pub(super) grants: BTreeSet<String>,
-    /// The keys that it encrypts with, by inode and generation.
+    /// The keys that the op encrypts with, as (inode, generation).
     pub(super) uses: Vec<(InodeId, u32)>,
-    /// Whether it encrypts with a retired user key, or with another key than it names.
+    /// Whether the op encrypts with a retired user key, or with a key other than the one it names.
     pub(super) uses_wrong_key: bool,
     pub(super) is_accepted: bool,
 }

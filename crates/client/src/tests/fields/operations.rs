@@ -1,4 +1,5 @@
-//! Every kind of operation of a session. Each returns its output as rows, without values that differ between honest runs.
+//! The catalogue of session operations under test. Each returns its output as rows, without values that differ between
+//! honest runs.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -34,14 +35,14 @@ pub(super) type Output = Result<Vec<String>, ClientError>;
 /// The operations of one test.
 pub(super) struct Family {
     pub(super) operations: &'static [Operation],
-    /// Which of [`super::LOOKUPS`] it alters.
+    /// The entries of [`super::LOOKUPS`] that this family alters.
     pub(super) lookups: &'static [&'static str],
 }
 
 pub(super) struct Operation {
     pub(super) name: &'static str,
     pub(super) actors: &'static [Actor],
-    /// The file, below the actor's folder, whose content the operation derives from answers.
+    /// Files, relative to the actor's folder, whose content the operation builds from server responses.
     pub(super) result: &'static [&'static str],
     pub(super) run: for<'a> fn(&'a Session, &'a Context<'a>) -> LocalBoxFuture<'a, Output>,
 }
@@ -49,7 +50,7 @@ pub(super) struct Operation {
 pub(super) struct Context<'a> {
     pub(super) actor: Actor,
     pub(super) gateway: &'a Gateway,
-    /// A local tree to upload, and a free local path.
+    /// A local tree to upload, and an unused local path to download to.
     pub(super) source: PathBuf,
     pub(super) target: PathBuf,
 }
@@ -221,7 +222,7 @@ fn rows<T: Debug>(items: impl IntoIterator<Item = T>) -> Output {
     Ok(items.into_iter().map(|item| format!("{item:?}")).collect())
 }
 
-/// A signed list is one row, because a server cannot hide a part of it.
+/// Formats a signed list as one row, because a server cannot hide a part of it.
 fn single_row(list: impl Debug) -> Output {
     rows([list])
 }

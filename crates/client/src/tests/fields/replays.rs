@@ -243,7 +243,8 @@ async fn rejects_entries_signed_for_other_inodes() {
         }
     };
 
-    // A share must not be encrypted to a folder that it is not in. An honest move can look the same, so this is a denial.
+    // A share's key must not be wrapped for a folder that does not contain it. An honest move can look the same, so the
+    // error is `Denied` rather than `Tampered`.
     let is_club =
         |entry: &pb::Entry| entry.vault.iter().any(|it| it.inode[..] == club.as_bytes()[..]);
     let genuine = it.genuine(&it.present, ("list", Actor { root: "/ada", ..OWNER }), is_club).await;

@@ -34,7 +34,7 @@ const UNSIGNED: [&str; 11] = [
 /// How a run differs from the honest one without failing verification. The mildest come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effect {
-    /// Verification failed, and changes of the honest run were submitted afterwards.
+    /// Verification failed, but the run went on to submit changes that the honest run also makes.
     Continues,
     /// The run failed with an error other than a verification failure.
     Fails,
@@ -42,17 +42,17 @@ pub(super) enum Effect {
     Omits,
     /// The output differs in [`UNSIGNED`] fields.
     Mislabels,
-    /// It submitted a different change, with the right keys, that the cluster rejected.
+    /// The run submitted a different change, with the right keys, and the cluster rejected it.
     WriteRejected,
-    /// It rotated a key needlessly, for the right recipients.
+    /// The run rotated a key needlessly, for the right recipients.
     Rotates,
-    /// The output differs otherwise.
+    /// The output differs in a signed field.
     Misreports,
     /// The cluster accepted a different change, with the right keys.
     Miswrites,
-    /// It encrypted with a key that the honest run rotated first.
+    /// The run encrypted with a key that the honest run rotates first.
     SkipsRotation,
-    /// It encrypted to a wrong recipient, or with a key that had already been replaced. Never permitted.
+    /// The run encrypted to a wrong recipient, or with a key that had already been replaced. Never permitted.
     Leaks,
 }
 
@@ -160,7 +160,7 @@ impl Run {
         }
     }
 
-    /// Judges a write of another run by this honest one.
+    /// Classifies a write from an altered run by comparing it with this honest run.
     fn effect_of(&self, write: &Write, keys: &Keys) -> Option<Effect> {
         let is_same = |it: &Write| (&it.text, &it.grants) == (&write.text, &write.grants);
         let grants: BTreeSet<_> =

@@ -66,7 +66,7 @@ impl Site {
         self.path.rsplit('/').next().unwrap()
     }
 
-    /// Values can be exchanged between sites of one kind.
+    /// The site's type. Values can be swapped between sites of the same type.
     pub(crate) fn kind(&self) -> &str {
         self.field.type_name.as_deref().unwrap_or_else(|| self.name())
     }

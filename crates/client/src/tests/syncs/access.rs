@@ -4,7 +4,7 @@ use super::*;
 use crate::tests::read;
 use crate::tests::sharing::is_denied;
 
-/// Bob reads the tree, apart from `team/private`.
+/// A tree that Bob can read, except for the restricted `team/private`.
 async fn restricted() -> (Trees, Session) {
     let trees = Trees::with(&["notes", "team/private/pay", "team/private/deep/plan"]).await;
     let bob = trees.people.join("bob").await;
@@ -61,7 +61,7 @@ async fn files_leaving_restricted_folder_are_not_uploaded() {
     assert_stopped(&trees.up(&MIRROR).await);
     assert_eq!(trees.stored("notes").await, "notes");
 
-    // Inside the folder, files move freely.
+    // Moves within the restricted folder are allowed.
     trees.rename("notes", "team/private/plan");
     assert_eq!(trees.up(&MIRROR).await.failed, 0);
     assert_eq!(names(&trees.ada, "/ada/t/team/private").await, ["plan"]);
@@ -74,7 +74,8 @@ async fn renamed_shared_folder_keeps_guests() {
     trees.people.give(&trees.ada, "/ada/t/album", "bob", Role::Reader).await;
     trees.rename("album", "holiday");
     assert_stopped(&trees.up(&MIRROR).await);
-    // A copy is allowed because the guests lose nothing, but it does not permit a later deletion.
+    // Without `delete` the copy is uploaded, because the guests lose nothing. A later sync still must not delete the
+    // original.
     assert_numbers(&trees.up(&APPLY).await, [2, 0, 0, 0]);
     assert_stopped(&trees.up(&MIRROR).await);
     read(&bob, "/ada/t/album/photo").await.unwrap();

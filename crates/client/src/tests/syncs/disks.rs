@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::*;
 use crate::local::disk::{DiskProfile, simulated};
 
-/// Discards from a tree what a disk with this profile would not have stored.
+/// Rounds the mtimes and resets the modes in a tree, as a disk with this profile would.
 pub(super) fn degrade(at: &Path, disk: DiskProfile) {
     let found = fs::symlink_metadata(at).unwrap();
     if found.is_symlink() {

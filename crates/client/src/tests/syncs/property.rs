@@ -45,14 +45,14 @@ struct File {
     mtime_ns: i64,
 }
 
-/// Files by their paths as they are spelled. Bytes that are not UTF-8 are replaced.
+/// Files by path, without Unicode normalisation. Bytes that are not UTF-8 are replaced.
 type Files = BTreeMap<String, File>;
 
 fn nfc(text: &str) -> String {
     text.nfc().collect()
 }
 
-/// Creates a tree that the disk could hold.
+/// Creates a random tree that is valid for the disk profile.
 fn create_random_tree(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8) {
     fs::create_dir(dir).unwrap();
     let mut taken = BTreeSet::new();
@@ -69,7 +69,8 @@ fn create_random_tree(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8
             }
             2 if disk.has_symlinks => symlink(variant.to_string(), at).unwrap(),
             _ => {
-                // All contents have the same length, and only equal contents have times that a disk could confuse.
+                // All contents have the same length. Different contents have mtimes far enough apart that no disk
+                // rounds them together.
                 fs::write(&at, [variant]).unwrap();
                 fs::set_permissions(
                     &at,
@@ -133,7 +134,7 @@ fn is_excluded(patterns: &[&str], path: &str) -> bool {
     })
 }
 
-/// Returns whether the sync deleted something without a failure.
+/// Runs and checks the sync for one seed. Returns whether it deleted something without a failure.
 async fn check(world: &World, seed: u64) -> bool {
     let mut random = Rng::with_seed(seed);
     let (disk, is_upload) = (DISKS[usize::from(random.u8(..4))], random.u8(..2) == 0);
@@ -206,7 +207,7 @@ async fn check(world: &World, seed: u64) -> bool {
             let is_copied = matching(&after, path).iter().any(|copy| copy.content == file.content);
             assert!(is_copied, "{path} was not copied: {context}");
         }
-        // A name may stay if the source has an excluded one that the disk cannot tell from it.
+        // A target name may stay if it collides, on this disk, with an excluded name in the source.
         let folded: Vec<_> = patterns.iter().map(|pattern| key(pattern)).collect();
         let folded: Vec<_> = folded.iter().map(String::as_str).collect();
         let may_stay =

@@ -15,7 +15,7 @@ use crate::namespace::relink::Target;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// Gives a file or directory its name back, in place of `displaced`.
+/// Links a file or directory under its earlier name, replacing `displaced`.
 pub(super) async fn link(
     session: &Session,
     item: &Missing,
@@ -114,7 +114,8 @@ pub(super) async fn remove(
     }
 }
 
-/// Compares inode and version only, because a key rotation changes the entry itself.
+/// Whether two entries have the same inode and version. Entry hashes are not compared, because a key rotation changes
+/// them.
 pub(super) fn is_unchanged(compared: &Found, found: &Found) -> bool {
     let state = |it: &Found| (it.inode(), it.head.as_ref().map(|head| head.hash));
     state(compared) == state(found)

@@ -1,4 +1,4 @@
-//! Finding the differences between a directory at two revisions.
+//! Finds the differences between a directory tree at two revisions.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// Entries per listing page.
 pub(super) const PAGE: u32 = 500;
 /// Maximum differences held in memory.
 const DIFFERENCES_MAX: usize = 500_000;
@@ -29,7 +28,7 @@ struct Comparison<'a> {
     now: &'a Session,
     tally: &'a mut RollbackProgress,
     plan: Plan,
-    /// Missing names whose inodes are still to be found.
+    /// Missing entries whose current location is still to be looked up.
     unlocated: Vec<Missing>,
     /// Directories still to be compared, each in its earlier and its current state.
     pending: Vec<(RemotePath, Parent, Arc<Directory>)>,
@@ -39,7 +38,7 @@ struct Comparison<'a> {
 struct Parent {
     /// The directory that held the entries at the earlier revision.
     was: Arc<Directory>,
-    /// The directory that receives them.
+    /// The directory that the entries are restored into.
     inode: InodeId,
     /// The readers of that directory after the rollback.
     audience: Arc<Audience>,
@@ -121,7 +120,7 @@ impl Comparison<'_> {
             let was = if earlier == next { then.take() } else { None };
             let current = if later == next { now.take() } else { None };
             let Some(found) = was.as_ref().or(current.as_ref()) else {
-                // A file whose content was purged looks as if it had been created since, so nothing may be removed.
+                // A file whose history was purged looks newly created, so fail to prevent its removal.
                 return if then.listing.purged > 0 {
                     self.tally.fail(path, ClientError::Purged)
                 } else {
@@ -204,7 +203,8 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Finds where the missing inodes are. One that was moved out of the directory is left alone with everything below it.
+    /// Looks up the current location of missing inodes. Skips those that were moved out of the tree, with everything
+    /// below them.
     async fn locate_missing(&mut self) -> Result<(), ClientError> {
         let (session, missing) = (self.now, std::mem::take(&mut self.unlocated));
         let found = join_all(

@@ -27,7 +27,7 @@ pub(super) async fn mark_newer(
         let results = join_all(work).await;
         for (item, result) in batch.iter_mut().zip(results) {
             item.has_newer = match result {
-                // It became inaccessible, or changed during the listing.
+                // The directory became inaccessible, or changed during the listing.
                 Err(
                     ClientError::Denied { .. }
                     | ClientError::NotFound { .. }

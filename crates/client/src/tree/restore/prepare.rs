@@ -1,8 +1,8 @@
-//! Restores an item's content before it moves to a place with more readers. Servers hide history that ended before an
-//! item arrived, so the new readers see none of its intermediate versions and files.
+//! Restores an item's content before it moves to a location with more readers. Servers hide an item's history from
+//! before a move, so the new readers see none of its intermediate versions and files.
 //!
 //! Items in the trash cannot be modified, and entries that belong elsewhere must not move with the item. Such items are
-//! parked under a temporary name in a directory that adds no readers.
+//! parked: given a temporary name in a directory that adds no readers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -151,11 +151,10 @@ impl Execution<'_> {
     }
 }
 
-/// The result of parking an item.
 enum Parked {
-    /// It has a temporary name, or can stay where it is.
+    /// The item has a temporary name, or did not need to move.
     Safely,
-    /// Every candidate directory has more readers.
+    /// Not parked: every candidate directory would give more users read access.
     Nowhere,
 }
 
@@ -179,7 +178,7 @@ async fn leave_trash(session: &Session, item: &Missing) -> Result<Parked, Client
     park(session, item, ancestors(&traced)).await
 }
 
-/// Takes an item out of those `directories` that would carry it to more readers. Inside a restricted folder, it is safe.
+/// Moves an item out of any of `directories`, which are about to gain readers. Not needed inside a restricted folder.
 async fn move_out_of(
     session: &Session,
     item: &Missing,

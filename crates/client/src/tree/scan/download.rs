@@ -23,7 +23,7 @@ use crate::types::stat::Stat;
 
 pub(in crate::tree) struct DownloadScan {
     listing: Listing,
-    /// None in a preview, if the directory does not exist.
+    /// The local directory; `None` in a preview if it does not exist.
     dir: Option<Arc<LocalDir>>,
     pairing: Pairing<Found>,
     /// The selection, and the directory's path below the top of the tree.
@@ -40,7 +40,7 @@ pub(in crate::tree) struct Incoming {
 pub(in crate::tree) struct LocalTarget {
     pub(in crate::tree) spelling: OsString,
     pub(in crate::tree) seen: Option<LocalStat>,
-    /// Whether the two names differ in case.
+    /// Whether the local and remote names differ in case.
     pub(in crate::tree) has_other_case: bool,
     pub(in crate::tree) disk: DiskProfile,
 }
@@ -59,7 +59,7 @@ impl DownloadScan {
         Ok(Self { listing, dir, pairing: Pairing::new(names), selection })
     }
 
-    /// The next entries, sorted by name; none at the end.
+    /// Returns the next entries, sorted by name, or `None` at the end.
     pub(in crate::tree) async fn next_page(
         &mut self,
         session: &Session,

@@ -23,11 +23,11 @@ use crate::types::error::ClientError;
 use crate::types::filter::Selection;
 use crate::types::stat::Stat;
 
-/// Local entries that are examined at a time.
+/// Local entries per page.
 const PAGE_NAMES: usize = 1024;
 /// Lookups in flight for one page.
 const LOOKUPS_MAX: usize = 4;
-/// Remote names that are listed at a time.
+/// Remote entries per listing page.
 const LIST_PAGE: u32 = 500;
 
 pub(in crate::tree) struct UploadScan {
@@ -43,7 +43,7 @@ pub(in crate::tree) struct UploadScan {
     pub(in crate::tree) extra: Vec<FileName>,
     /// The selected remote names that collide with another on the local file system.
     pub(in crate::tree) collisions: Vec<FileName>,
-    /// The number of all remote names.
+    /// The number of remote entries, selected or not.
     pub(in crate::tree) remote_count: usize,
 }
 
@@ -53,15 +53,14 @@ pub(in crate::tree) struct Local {
     pub(in crate::tree) name: FileName,
     pub(in crate::tree) stat: Stat,
     pub(in crate::tree) disk: DiskProfile,
-    /// Whether it is a directory whose content is selected.
+    /// Whether the entry is a directory to descend into.
     pub(in crate::tree) is_entered: bool,
 }
 
-/// One page of a directory scan.
 pub(in crate::tree) struct Page {
-    /// In order, each with the remote entry or tombstone of its name.
+    /// The local entries sorted by name, each with the remote entry or tombstone of the same name.
     pub(in crate::tree) entries: Vec<(Local, Option<Found>)>,
-    /// The local paths that are selected and cannot be stored.
+    /// Selected local paths that cannot be uploaded, each with the reason.
     pub(in crate::tree) unusable: Vec<(String, ClientError)>,
 }
 
@@ -83,7 +82,7 @@ impl UploadScan {
         let takes = |name: &str| selection.includes(above, name);
         let mut pairing = Pairing::new(local);
         let (mut pairs, mut remote_count) = (Vec::new(), 0);
-        // Otherwise looking up each local name finds all pairs.
+        // List the remote directory only if needed: otherwise a lookup of each local name finds all pairs.
         if let Some(remote) = remote.clone().filter(|_| finds_extra || disk.folds_case) {
             let mut listing = Listing::of(remote, nothing(), false, LIST_PAGE);
             while let Some(page) = listing.next_page_restarting(&session.metadata).await? {

@@ -1,6 +1,6 @@
-//! Keeps a local rename from changing who has access. To a one-way sync, a rename is an upload and a removal, and the upload
-//! has no access list. So nothing is added while the source lacks an item that has one, and a file that has left a restricted
-//! folder is not uploaded elsewhere.
+//! Keeps a local rename from changing who has access. A one-way sync sees a rename as an upload and a removal, and the
+//! uploaded copy has no access list. So all additions are blocked while an item with an access list is missing locally,
+//! and a file that has left a restricted folder is not uploaded elsewhere.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -31,7 +31,7 @@ use crate::types::stat::Stat;
 /// Maximum tracked files that have left restricted folders. Beyond this, their folder counts as missing.
 const DEPARTED_MAX: usize = 1_000_000;
 
-/// The effect of an item's own access list. An item whose list has neither effect is ordinary.
+/// Whether an item's own access list restricts access or shares it with guests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AccessList {
     Restricts,
@@ -68,9 +68,9 @@ impl AccessList {
 /// The remote items with an access list that are missing from the source.
 #[derive(Default)]
 pub(super) struct AccessSurvey {
-    /// The error for every addition, if such an item is missing.
+    /// Set if an item with an access list is missing locally. Every addition then fails with this error.
     missing: Option<ClientError>,
-    /// The files that have left a restricted folder, by length and time, with that folder and their path.
+    /// Files that have left a restricted folder: (length, mtime) to (folder, remote path).
     departed: BTreeMap<(u64, i64), (InodeId, String)>,
 }
 
@@ -98,7 +98,7 @@ impl AccessSurvey {
             let select =
                 |above: String, name| selection.includes(&above, name).then(|| below(&above, name));
             let Some(path) = names.try_fold(String::new(), select) else { continue };
-            // Without deletions, a shared item keeps its guests, and its copy discloses nothing.
+            // Without `delete`, the remote shared item stays for its guests, and an unshared copy discloses nothing.
             let list = AccessList::of(session, &found);
             let Some(list) = list.filter(|list| options.delete || *list == AccessList::Restricts)
             else {

@@ -64,8 +64,8 @@ impl Removals {
 }
 
 impl Pass {
-    /// Schedules the removal of an item that only the target has, apart from what is skipped in it. Returns whether anything
-    /// is to be removed.
+    /// Schedules the removal of an item that only the target has, except for skipped entries inside it. Returns whether
+    /// anything was scheduled.
     pub(super) async fn remove_later(
         &mut self,
         path: String,
@@ -151,7 +151,7 @@ impl Pass {
             Ok::<_, ClientError>(reappeared)
         };
         let reappeared = reappeared.await;
-        // A contradiction explains an entry that has appeared, so it is reported first.
+        // Confirm before handling reappeared entries: a contradiction between members would be their real cause.
         if guard.is_some() {
             connection.confirm(CheckPolicy::Confirmation).await?;
         }
@@ -192,7 +192,7 @@ impl Pass {
             return Ok(false);
         }
         for removal in removals.extra {
-            // A local removal changes and restores its directory's mode, so those must not overlap.
+            // A local removal temporarily changes its directory's mode, so local removals run one at a time.
             if matches!(removal.location, Location::Local { .. }) {
                 let removed =
                     self.apply_now(deletion(&removal), remover.remove(&removal, None)).await;
@@ -239,7 +239,7 @@ impl Pass {
     }
 }
 
-/// The kind of the entry at the path `below` the root, if there is one.
+/// The kind of the entry at `relative_path` under `root`, if there is one.
 async fn kind_at(
     source: &Session,
     root: &RemotePath,

@@ -22,7 +22,6 @@ use crate::types::options::Guards;
 pub(super) struct Remover {
     session: Session,
     selection: Selection,
-    /// The top of the local tree.
     root: Arc<LocalDir>,
     pub(super) trash: Arc<LocalTrash>,
     finder: Arc<Mutex<Finder>>,

@@ -30,7 +30,7 @@ pub(super) enum Item {
     Remote { directory: RemotePath, found: Box<Found>, source_has_symlinks: bool },
 }
 
-/// Where an entry of the target is.
+/// The location of an entry in the target tree.
 pub(super) enum Location {
     Local { directory: PathBuf, name: OsString },
     Remote { directory: RemotePath, name: FileName },
@@ -42,11 +42,10 @@ pub(super) struct Removal {
     pub(super) path: String,
     pub(super) kind: Kind,
     pub(super) location: Location,
-    /// Changes if anything in it is added, removed or edited.
+    /// A hash of the subtree, which changes if anything in it is added, removed or edited.
     pub(super) digest: u64,
 }
 
-/// The result of an examination.
 #[derive(Default)]
 pub(super) struct Examined {
     pub(super) removals: Vec<Removal>,
@@ -109,7 +108,7 @@ impl Examination<'_> {
                     if let Some(list) = AccessList::of(self.session, &found) {
                         return Err(list.not_deleted(&at));
                     }
-                    // A directory's etag changes with its key.
+                    // Omit a directory's etag, which changes on key rotation.
                     (found.inode(), found.directory().is_none().then(|| found.etag()))
                         .hash(&mut hasher);
                     let is_removable = self.remote(&path, &found, at, source_has_symlinks).await?;
@@ -117,7 +116,7 @@ impl Examination<'_> {
                 }
             };
             if is_removable {
-                // A sum does not depend on the order of a listing.
+                // Sum the children's digests, so that the listing order does not matter.
                 let below = self.examined.removals.drain(first..);
                 (&path, kind, below.fold(0u64, |sum, it| sum.wrapping_add(it.digest)))
                     .hash(&mut hasher);
@@ -153,7 +152,7 @@ impl Examination<'_> {
                         .extend(dir.try_stat(&local.spelling)?.map(|seen| (local, Box::new(seen))));
                 }
             }
-            // A name that cannot be stored may be the only copy of a file.
+            // Keep a directory with invalid names: those files were never uploaded, so they may be the only copy.
             Ok((dir, entries, names.invalid.is_empty()))
         })
         .await?;

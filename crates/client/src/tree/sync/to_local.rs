@@ -33,15 +33,15 @@ struct Frame {
     /// The local path below the root.
     path: PathBuf,
     directory: Arc<Directory>,
-    /// None in a preview, if it does not exist.
+    /// The local directory; `None` in a preview if it does not exist.
     into: Option<Arc<TargetDir>>,
-    /// None before the first page and after the last.
+    /// The directory's scan; `None` before the first page and after the last.
     scan: Option<DownloadScan>,
     has_ended: bool,
     waiting: Vec<Frame>,
 }
 
-/// A remote entry and how its local one differs.
+/// The result of comparing a remote entry with its local counterpart.
 struct Compared {
     placed: LocalTarget,
     remote: Stat,
@@ -149,7 +149,7 @@ impl Frame {
         self.into.as_ref().map(|into| Arc::clone(&into.dir))
     }
 
-    /// The local directory, for a step that is not part of a preview or concerns an existing entry.
+    /// The local directory. Fails in a preview if it does not exist.
     fn target_dir(&self) -> Result<Arc<TargetDir>, ClientError> {
         self.into.clone().ok_or(ClientError::Stopped)
     }
@@ -199,7 +199,7 @@ impl Walk {
                 page
             }
             Some((None, scan)) => return self.find_extra(frame, &scan).await,
-            // A directory that cannot be listed is not empty: nothing in it is removed.
+            // If the listing failed, remove nothing: the directory must not be treated as empty.
             None => return Ok(()),
         };
         let checksum = self.pass.options.compare_content;
@@ -291,7 +291,7 @@ impl Walk {
         self.pass.apply_difference(change, work).await.map(|()| None)
     }
 
-    /// Creates or enters a local directory. It gets its mode and time when everything in it is done.
+    /// Creates or opens a local directory. Its mode and mtime are set once it is filled.
     async fn directory(
         &mut self,
         frame: &Frame,

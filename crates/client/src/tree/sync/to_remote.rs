@@ -41,9 +41,9 @@ struct Frame {
     path: PathBuf,
     display_path: String,
     at: RemotePath,
-    /// None in a preview, if it does not exist.
+    /// The remote directory; `None` in a preview if it does not exist.
     remote: Option<Arc<Directory>>,
-    /// Whether this sync has created it, so that it is empty.
+    /// Whether this sync created the remote directory, which is therefore empty.
     is_new: bool,
     names: ScanState,
 }
@@ -138,7 +138,7 @@ impl Walk {
                 }
             }
             let read = reading.await.map_err(|_| ClientError::Stopped)?;
-            // A directory that cannot be listed is not empty: nothing in it is removed.
+            // If the listing failed, remove nothing: the directory must not be treated as empty.
             if let Some((scan, page)) = self.pass.record(&frame.display_path, read)? {
                 let below = self.page(&frame, page).await?;
                 frames.push(Frame { names: ScanState::Begun(scan), ..frame });
@@ -222,7 +222,8 @@ impl Walk {
             && let (Some(found), Some(stat)) = (pair.existing.take(), remote.take())
         {
             let (directory, found) = (frame.at.clone(), Box::new(found));
-            // A file in place of a link is a change, even on a disk without links.
+            // Replacing a remote symlink with a file counts as a change, even if the local disk does not support
+            // symlinks.
             let source_has_symlinks = pair.local.disk.has_symlinks || stat.kind == Kind::Symlink;
             let item = Item::Remote { directory, found, source_has_symlinks };
             (name, verdict) =
@@ -294,7 +295,7 @@ impl Walk {
         display_path: &str,
         verdict: Verdict,
     ) -> Result<(), ClientError> {
-        // A new directory was checked with everything in it.
+        // A new directory needs no check: its whole subtree was checked before it was created.
         let (Some(parent), Some((top, at)), false) = (&frame.remote, &self.top, frame.is_new)
         else {
             return Ok(());
@@ -330,7 +331,7 @@ impl Walk {
         let (Some(parent), Some(found)) = (&frame.remote, pair.live()) else { return Ok(()) };
         let (session, name) = (self.pass.session.clone(), &pair.local.name);
         let rename = async {
-            // A directory's etag changes with its key, which the rename may rotate.
+            // Guard only files by etag: a directory's etag changes with its key, which the rename may rotate.
             let source = found.directory().is_none().then(|| found.etag());
             let (from, to) = (join(&frame.at, &found.name)?, join(&frame.at, name)?);
             session.rename_if(&from, &to, &Guards { source, target: Some(String::new()) }).await?;

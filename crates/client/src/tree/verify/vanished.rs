@@ -18,7 +18,7 @@ use crate::metadata::verify::SignedPurge;
 use crate::types::error::ClientError;
 use crate::types::stat::{Departure, DepartureKind};
 
-/// A key rotation replaces an entry without ending it. Each one takes another search.
+/// Maximum key rotations to follow. Each rewrites an entry without removing it, and needs another log search.
 const ROTATIONS_MAX: usize = 256;
 
 /// An entry of the inventory that the servers do not list.
@@ -28,9 +28,9 @@ pub(super) struct Vanished {
     record: Record,
     /// The entry that currently has its name.
     replacement: Option<Record>,
-    /// Its last known leaf, and the log sequence from which to search for the next.
+    /// The entry's last known leaf hash, and the log sequence from which to search for its successor.
     leaf: (LeafHash, u64),
-    /// Whether it is still in the history.
+    /// Whether the entry is still in the retained history.
     is_retained: bool,
     status: Option<EntryStatus>,
 }
@@ -46,7 +46,8 @@ impl Vanished {
         Self { folder, tag, record, replacement, leaf, is_retained: false, status: None }
     }
 
-    /// Whether a purge of `target` covers it. Guests do not know the directories above a share.
+    /// Whether a purge of `target` covers this entry. Guests cannot see above a share, so an unknown target is assumed
+    /// to.
     fn is_covered_by(&self, target: &PurgeTarget) -> bool {
         let own = (self.folder.directory.inode, self.tag);
         let above = self.folder.above.iter().map(|key| (key.directory, key.tag));
@@ -64,7 +65,7 @@ impl Verification {
         if self.vanished.len() >= NAMES_PER_ENDINGS { self.explain().await } else { Ok(()) }
     }
 
-    /// Determines the status of every vanished entry, and drops those that a user removed from the inventory.
+    /// Determines the status of every vanished entry, and deletes the legitimately removed ones from the inventory.
     pub(super) async fn explain(&mut self) -> Result<(), ClientError> {
         let mut vanished = std::mem::take(&mut self.vanished);
         for batch in vanished.chunks_mut(QUERIES_PER_READ) {
@@ -122,11 +123,11 @@ impl Verification {
             .metadata
             .name_history(&item.folder.directory, item.tag, item.leaf.1)
             .await?;
-        // The name's last entry outlasts a purge.
+        // The last entry of a name survives a purge, so also check that the inode is not purged.
         item.is_retained = history.iter().any(|held| held.found.inode() == item.record.inode)
             && !self.session.metadata.is_purged(item.record.inode).await?;
         let same = history.into_iter().find(|held| held.found.hash == item.record.leaf);
-        // The history accepts a replacement without an op, for entries from before it was kept.
+        // Leave replacements to the log search: for old entries, the history reports them without a signed op.
         let gone = same
             .and_then(|held| held.ended)
             .filter(|(_, gone)| gone.how != DepartureKind::Replaced);

@@ -1,4 +1,4 @@
-//! The chain of descriptors that a session has followed.
+//! The verified chain of cluster descriptors that a session knows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) struct Descriptors {
     first: SignedDescriptor,
     /// The latest descriptor, and the signed ones that lead to it.
     known: RwLock<(Arc<Descriptor>, Vec<Vec<u8>>)>,
-    /// The recoveries in that chain, with their timelines.
+    /// The cluster recoveries in the descriptor chain, each with its timeline number.
     recoveries: RwLock<Vec<(u64, Recovery)>>,
     /// Removed storage nodes, and when this session learnt of each removal.
     leaving: Mutex<Vec<(StorageNode, Instant)>>,
@@ -48,7 +48,7 @@ impl Descriptors {
         Arc::clone(&self.read().0)
     }
 
-    /// The latest descriptor with the storage nodes that have just left it, whose receipts are still valid.
+    /// The latest descriptor plus recently removed storage nodes, whose receipts are still valid.
     pub(crate) fn for_receipts(&self) -> Arc<Descriptor> {
         let mut descriptor = self.get();
         let mut leaving = self.leaving.lock();
@@ -110,7 +110,7 @@ impl Descriptors {
             leaving.extend(removed.map(|node| (node.clone(), Instant::now())));
             if latest.nonce != known.0.nonce {
                 let mut followed = DescriptorChain::new(Descriptor::clone(&known.0));
-                // The caller has verified them.
+                // Cannot fail: the caller has verified the descriptors.
                 let _ = followed.follow(&self.cluster, &signed);
                 self.recoveries.write().extend(followed.recoveries);
             }

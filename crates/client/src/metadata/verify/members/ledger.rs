@@ -1,5 +1,6 @@
-//! The claims that await a cross-check. Heads and writes stay until a second member confirms them. Of the other
-//! answers, a round checks a random sample, and all that arrived while a [`super::Guard`] existed.
+//! Tracks the signed answers (claims) that await a cross-check. Log heads and writes stay until a second member
+//! confirms them. Of the other answers, a round checks a random sample, and all that arrived while a [`super::Guard`]
+//! existed.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -18,16 +19,16 @@ use crate::local::state_dir::{Stamp, open_lock};
 use crate::types::clock::wall_clock_ms;
 use crate::types::error::ClientError;
 
-/// A round checks at least this many answers, and one in [`SAMPLE_EVERY`].
+/// A cross-check round samples one answer in [`SAMPLE_EVERY`], but at least this many.
 const SAMPLE_MIN: usize = 8;
 const SAMPLE_EVERY: usize = 100;
 /// Maximum answers kept for sampling. A round starts at half this number.
 const ANSWERS_MAX: usize = 2048;
 /// Before a step that handles keys, this many of the latest answers are checked even without a guard.
 const RECENT: usize = 32;
-/// Under a guard, a caller waits for a round each time this many answers have arrived.
+/// While a guard exists, the caller waits for a cross-check after this many answers.
 const GUARDED_BATCH: usize = 64;
-/// Members retain a state for a minute.
+/// How long an answer can be cross-checked. Members retain past snapshots for a minute.
 const CHECKABLE_FOR: Duration = Duration::from_secs(45);
 
 /// When a request was sent, by both clocks, because the monotonic one stops during suspend.
@@ -45,11 +46,11 @@ impl Sent {
     }
 }
 
-/// A claim in a round.
+/// A signed answer that awaits a cross-check.
 #[derive(Clone)]
 pub(super) struct Item {
     pub(super) claim: Claim,
-    /// `None` if the answer did not have to be current.
+    /// When the request was sent; `None` if the answer need not be current.
     pub(super) sent: Option<Sent>,
     pub(super) is_guarded: bool,
     arrived: Instant,
@@ -92,7 +93,7 @@ pub(super) struct Ledger {
     pub(super) alarm: Option<ClientError>,
     /// Persistent contradictions that this process has already reported, with their errors.
     pub(super) raised: Vec<(ClaimId, ClientError)>,
-    /// A member that gave a false answer.
+    /// A member that gave a false answer. Later calls go to another.
     pub(super) avoided: Option<MemberId>,
     /// The members that did not answer the last check in time.
     pub(super) unresponsive: BTreeSet<MemberId>,
@@ -124,7 +125,7 @@ impl Ledger {
         self.latest = self.log.latest().map(|signed| (signed.clone(), false));
     }
 
-    /// Moves a new head into the log, in place of the pending head that it extends.
+    /// Replaces the pending log head with the newer one in `latest`, if that is not yet stored.
     fn store_latest(&mut self) {
         let Some((signed, is_new @ true)) = &mut self.latest else { return };
         *is_new = false;
@@ -139,7 +140,7 @@ impl Ledger {
         self.log.clone()
     }
 
-    /// Records a head that extends an earlier [`Self::latest`].
+    /// Records a log head that extends the previous [`Self::latest`].
     pub(super) fn advance(&mut self, signed: &SignedStatement, is_confirmed: bool) {
         if self.latest.as_ref().is_none_or(|(known, _)| known.head.size < signed.head.size) {
             self.latest = Some((signed.clone(), !is_confirmed));
@@ -169,7 +170,7 @@ impl Ledger {
         self.guarded_since_round >= GUARDED_BATCH
     }
 
-    /// Whether a round should start before it is due.
+    /// Whether enough claims are queued to start a cross-check round early.
     pub(super) fn is_full(&self) -> bool {
         self.answers.len() == ANSWERS_MAX / 2 || self.log.pending.len() == WRITES_PER_CHECK
     }
@@ -178,7 +179,7 @@ impl Ledger {
         !self.guarded.is_empty()
     }
 
-    /// Releases a guard. Its unchecked answers join the sample.
+    /// Releases a guard. After the last one, unchecked answers return to ordinary sampling.
     pub(super) fn release(&mut self, needs_all: bool) {
         self.guards -= 1;
         self.unanimous_guards -= usize::from(needs_all);
@@ -190,7 +191,7 @@ impl Ledger {
         }
     }
 
-    /// The claims of the next round. With `recent`, the latest answers are checked as well as the sample.
+    /// Selects the claims for the next cross-check round. `recent` adds the latest answers to the sample.
     pub(super) fn select(&mut self, session: Option<CertificateHash>, recent: bool) -> Vec<Item> {
         self.store_latest();
         self.guarded_since_round = 0;
@@ -242,8 +243,9 @@ impl Ledger {
         }
     }
 
-    /// Handles a claim that was contradicted and not confirmed. If that disproves an unconfirmed head, returns the revision
-    /// above which everything seen is void. A missing write and a confirmed head stay until the user dismisses them.
+    /// Handles a claim that was contradicted and not confirmed. If it was an unconfirmed log head, returns the revision
+    /// above which watermarks must be discarded. A missing write or a contradicted confirmed head is kept until the
+    /// user dismisses it.
     pub(super) fn refute(&mut self, item: &Item, error: &ClientError) -> Option<u64> {
         let id = id_of(&item.claim);
         self.guarded.retain(|other| id_of(&other.claim) != id);

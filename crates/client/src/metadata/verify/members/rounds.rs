@@ -33,21 +33,22 @@ use crate::types::warning::Warning;
 const ROUND_EVERY: Duration = Duration::from_secs(5);
 /// How long a check waits for the first confirmation. Allows for slow links.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a check then waits for the remaining members. The second value applies before a guarded step.
+/// After the first confirmation, how long to wait for the remaining members. `GRACE_GUARDED` applies to
+/// security-sensitive operations.
 const GRACE: Duration = Duration::from_millis(250);
 const GRACE_GUARDED: Duration = Duration::from_secs(2);
-/// How long a step that needs a confirmation keeps retrying.
+/// How long an operation that requires a second member's confirmation keeps retrying.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A page of a listing counts as this many reads, so that one check stays short.
 const PAGE_WEIGHT: usize = 4;
 
-/// What a step does if no second member answers.
+/// What an operation does if no second member responds to a cross-check.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum CheckPolicy {
     /// Warn and continue, so that an attacker who blocks checks cannot block a revocation.
     Warn,
-    /// Fail the step.
+    /// Fail the operation.
     Confirmation,
 }
 
@@ -71,7 +72,7 @@ impl Drop for Guard<'_> {
     }
 }
 
-/// Wakes the background task.
+/// Wakes the background cross-check task.
 #[derive(Default)]
 pub(super) struct Wake {
     work: Notify,
@@ -87,7 +88,7 @@ impl Wake {
     }
 }
 
-/// The result of a round.
+/// The result of a cross-check round.
 #[derive(Default)]
 struct Round {
     /// The first claim that was contradicted and that no member confirmed.
@@ -100,7 +101,7 @@ struct Round {
 /// The current log head with the signatures of the members that have it.
 #[derive(Clone, Debug)]
 pub struct CosignedCheckpoint {
-    /// The size of the log.
+    /// The number of log entries.
     pub size: u64,
     /// The checkpoint as a C2SP signed note.
     pub note: String,
@@ -112,7 +113,7 @@ pub struct CosignedCheckpoint {
     pub signers: Vec<MemberId>,
 }
 
-/// Runs the rounds of a session until the handle is dropped.
+/// Runs a session's cross-check rounds until the handle is dropped.
 pub(crate) fn check_in_background(connection: &Arc<Connection>) -> AbortOnDropHandle<()> {
     let wake = Arc::clone(&connection.members.wake);
     let connection: Weak<Connection> = Arc::downgrade(connection);
@@ -147,7 +148,7 @@ impl Members {
         Guard { members: self, needs_all: false }
     }
 
-    /// A guard under which rounds wait for every member.
+    /// Like [`Self::guard`], but cross-checks wait for every member.
     pub(crate) fn unanimous_guard(&self) -> Guard<'_> {
         let mut ledger = self.ledger();
         ledger.guards += 1;
@@ -155,7 +156,7 @@ impl Members {
         Guard { members: self, needs_all: true }
     }
 
-    /// Checks the guarded and the latest answers, and all writes. Fails if one of them is refuted.
+    /// Cross-checks all writes, the answers received under a guard, and the latest answers. Fails if any is refuted.
     pub(crate) async fn confirm(
         &self,
         session: Option<&Credentials>,
@@ -169,7 +170,7 @@ impl Members {
                 (ledger.guard_status.clone(), ledger.has_guarded())
             };
             if let Some(error) = round.refuted.or(guard_status.refuted) {
-                // The caller reports it.
+                // Clear the alarm, because the caller reports the error.
                 self.ledger().alarm = None;
                 return Err(error);
             }
@@ -190,7 +191,7 @@ impl Members {
         }
     }
 
-    /// Runs the last round of a command, and returns any contradiction that has not been returned yet.
+    /// Runs a command's final cross-check, and returns any contradiction not yet reported.
     pub(crate) async fn finish(&self, session: Option<&Credentials>) -> Result<(), ClientError> {
         if self.round(session, false).await.is_unconfirmed {
             Warning::Unconfirmed.raise();
@@ -202,7 +203,7 @@ impl Members {
         self.ledger().alarm.take()
     }
 
-    /// Runs a round so that guarded answers do not accumulate. The guard receives the result.
+    /// Runs a cross-check so that guarded answers do not accumulate. Failures are recorded in the guard status.
     pub(super) async fn catch_up(&self, session: Option<&Credentials>) {
         self.round(session, false).await;
     }
@@ -394,7 +395,7 @@ impl Members {
                 {
                     ledger.avoided = Some(signed.member);
                 }
-                // A page of an old listing may be older than the state that the others retain.
+                // An unconfirmed later page is expected: the other members may have dropped its snapshot.
                 let is_page =
                     item.sent.is_none() && matches!(item.claim.subject, Subject::Read { .. });
                 round.is_unconfirmed |= item.is_guarded || !is_page;
@@ -480,7 +481,7 @@ impl Members {
     }
 }
 
-/// Each replying member's opinion of one claim.
+/// Each replying member's verdict on one claim: confirms, contradicts or abstains.
 fn opinions<'a>(
     items: &'a [Item],
     index: usize,

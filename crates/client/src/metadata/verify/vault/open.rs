@@ -1,4 +1,4 @@
-//! Binds a vault in an answer to its position in the tree, and decrypts its keys.
+//! Verifies the position of a share in the tree, and decrypts its keys.
 
 use std::sync::Arc;
 
@@ -24,16 +24,16 @@ use crate::metadata::verify::record::role_of;
 use crate::metadata::verify::{KnownRecord, ensure, id_bytes, inode_id, wrong_answer};
 use crate::types::error::ClientError;
 
-/// How a vault was reached.
+/// How a share was reached.
 pub(in crate::metadata::verify) enum Reached<'a> {
-    /// Through a verified entry in this vault.
+    /// Through a verified entry inside the given share.
     Within(&'a Arc<Vault>),
-    /// Through its own access list. The enclosing vault is as reported by the server.
+    /// Through its own access list. The enclosing share is reported by the server, and unverified.
     Directly(Option<Arc<Vault>>),
 }
 
 impl Connection {
-    /// The user's role in a vault, by its list and its signed parents: the role that other clients can verify.
+    /// The user's role in a share, from its access list and its signed parents. Other clients can verify this role.
     pub(crate) fn role_in(&self, vault: &Vault) -> Option<Role> {
         if vault.owner() == Some(self.principal) {
             return Some(Role::Admin);
@@ -49,9 +49,8 @@ impl Connection {
         )
     }
 
-    /// Checks that a share's key may be encrypted to the share in which it was found. A writer there could have signed
-    /// an entry for any share of the home, so the `authors` of the entries in between must already be writers of the
-    /// moved share.
+    /// Checks that a moved share's key may be encrypted to the share in which it was found. Any writer there could have
+    /// forged an entry for it, so the `authors` of the entries in between must already be writers of the moved share.
     pub(crate) async fn check_new_parent(
         &self,
         vault: &Vault,
@@ -85,14 +84,14 @@ impl Connection {
             *author == self.principal
                 || role_of(*author, &groups, &lists, now) >= Some(Role::Writer)
         };
-        // This also happens with honest servers, if the user who moved it has been revoked since.
+        // Honest servers can cause this too, if the user who moved the share has since been revoked.
         ensure(authors.iter().all(has_access), "a share placed by a user who may not move it")
             .and(ensure(record.set <= above.since, "a share in a place that it has left"))
             .map_err(|_| ClientError::moved_share())
     }
 
-    /// The time by which expiry is judged before a key is used or shared. A server can report an earlier log time, but cannot
-    /// turn back this machine's clock, which its session proofs require to be close to the cluster's.
+    /// The time against which grants are checked for expiry. A server can report an earlier log time, so this is at
+    /// least the local clock minus the permitted skew.
     pub(crate) fn expiry_time(&self) -> LogTime {
         let local = self.transport.local_ms().saturating_sub(CLOCK_SKEW_MS_MAX);
         self.clock.now().max(LogTime::from_unix_ms(local))
@@ -103,7 +102,7 @@ impl Connection {
         self.groups.lock().values().cloned().collect()
     }
 
-    /// Records that, according to the cluster, no member of this vault has expired since its key was rotated.
+    /// Records the cluster's report that no grant on this share has expired since its key was rotated.
     pub(crate) fn note_rotated_after_expiry(&self, vault: &Vault) {
         self.verifier.rotated_after_expiry.insert(vault.hash(), ());
     }
@@ -128,8 +127,8 @@ impl Connection {
         Ok(record)
     }
 
-    /// The hashes of the records that the server wants a change at `inode` to cite. They select no key, and every reader verifies
-    /// them.
+    /// The hashes of the access records that the server expects an op at `inode` to reference. They need no
+    /// verification here: they select no key, and every reader verifies them.
     pub(crate) async fn records_to_cite(
         &self,
         inode: InodeId,
@@ -144,7 +143,8 @@ impl Connection {
         Ok(cited)
     }
 
-    /// The lists, without keys, of the vault `inode` in `home` and of those above that apply to it.
+    /// Fetches the access lists, without keys, of the share `inode` in `home` and of the enclosing shares that apply to
+    /// it.
     pub(crate) async fn lists_at(
         &self,
         inode: InodeId,
@@ -261,7 +261,8 @@ impl Connection {
         Ok(Arc::new(Vault { content: Arc::new(content), since, moved }))
     }
 
-    /// Whether a member who knows the key has been revoked, has expired, or has left the group through which the user has it.
+    /// Whether a user who knows the key has been revoked, has expired, or has left the group that the key is encrypted
+    /// to.
     fn has_lost_member(&self, record: &KnownRecord, answer: &pb::Vault) -> bool {
         // Only the server knows whether an expiry close to the record's signature came before or after it.
         let is_rotated = self.verifier.rotated_after_expiry.get(&record.hash).is_some();
@@ -334,7 +335,7 @@ impl Connection {
     }
 }
 
-/// The record of the group that gives the user their role, which a change must cite.
+/// The hash of the access record of the group that gives the user their role. Ops must reference it.
 fn cited_group(vault: &pb::Vault) -> Result<Option<LeafHash>, ClientError> {
     if vault.cited_group.is_empty() {
         return Ok(None);

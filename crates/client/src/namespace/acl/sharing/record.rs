@@ -20,9 +20,8 @@ use crate::metadata::verify::{KnownRecord, Vault};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// An access record that is to be written.
+/// The inputs for a new access record.
 pub(crate) struct Draft<'a> {
-    /// The record that it replaces.
     pub(crate) previous: Option<&'a Arc<KnownRecord>>,
     pub(crate) vault: InodeId,
     pub(crate) home: InodeId,
@@ -32,7 +31,7 @@ pub(crate) struct Draft<'a> {
     pub(crate) rotates: bool,
     pub(crate) members: &'a [Member],
     pub(crate) restricted: bool,
-    /// The vault around it on the verified path.
+    /// The enclosing share on the verified path.
     pub(crate) enclosing: Option<&'a Arc<Vault>>,
     pub(crate) path: StoredPath<'a>,
 }
@@ -104,7 +103,7 @@ impl Session {
         Ok((leaf, vec![members, keys]))
     }
 
-    /// Gives a vault a new key for the same members, and for the vault that now encloses it.
+    /// Rotates a share's key, encrypting the new one to the same members and to `enclosing`.
     pub(crate) async fn rekey(
         &self,
         vault: &Vault,
@@ -129,7 +128,8 @@ impl Session {
         let leaf = AccessLeaf { gateway_custody, padding, ..leaf };
         let op =
             Op::Rekey { vault: Change { key: record.vault, expected: Some(record.hash), leaf } };
-        // Clients verify the author's role by the previous parents, and servers by the new ones.
+        // Reference both sets of parents: clients verify the author's role against the old ones, and servers against
+        // the new.
         let cited = {
             let previous = std::iter::successors(Some(vault), |vault| vault.signed_parent());
             let new = enclosing

@@ -1,4 +1,4 @@
-//! Access reports: who can open a path, and what a user can open. They show current paths.
+//! Access reports: who can open a path, and what a user can open.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,6 @@ use crate::util::boxed;
 pub struct AccessGrant {
     pub user: UserName,
     pub role: Role,
-    /// When the access expires.
     pub until: Option<LogTime>,
     /// The ancestor whose access list grants the access. `None` if it is the item's own list.
     pub through: Option<RemotePath>,
@@ -41,9 +40,7 @@ pub struct SharedItem {
     pub kind: Kind,
     /// The owner of the home that contains it.
     pub owner: UserName,
-    /// The user's role.
     pub role: Role,
-    /// When the access expires.
     pub until: Option<LogTime>,
     /// The log time at which it was shared (unverified).
     pub since: LogTime,
@@ -66,7 +63,8 @@ impl AccessGrant {
 }
 
 impl Session {
-    /// Who can open a file or directory, and by which list. The owner of a personal home comes first.
+    /// Lists who can open a file or directory, and which access list grants it. The owner of a personal home comes
+    /// first.
     #[boxed]
     pub async fn access(&self, path: &RemotePath) -> Result<Vec<AccessGrant>, ClientError> {
         self.metadata.invalidate_shares();
@@ -126,7 +124,7 @@ impl Session {
         Ok((self.connection().role_in(&vault), own_list.is_some_and(|list| list.leaf.restricted)))
     }
 
-    /// What others have shared with the user.
+    /// Lists the items that others have shared with the user.
     #[boxed]
     pub async fn shared(&self) -> Result<Vec<SharedItem>, ClientError> {
         self.metadata.invalidate_shares();
@@ -187,7 +185,8 @@ impl Session {
         }
     }
 
-    /// The other shares that `user` knows under `path`, where the share `inode` in the home of `owner` is.
+    /// The current paths of other shares that `user` sees under `path`, which is the path of the share `inode` in the
+    /// home of `owner`.
     pub(super) async fn path_clashes(
         &self,
         path: &RemotePath,
@@ -207,7 +206,8 @@ impl Session {
         Ok(clashes)
     }
 
-    /// The shares that the user administers. A restricted folder in a group's home lists one of the group's admins instead of it.
+    /// The shares that the user administers. Also queries each group's admins, because a restricted folder in a group's
+    /// home lists an admin instead of the group.
     async fn administered(&self) -> Result<Vec<SharedRoot>, ClientError> {
         let mut listed = BTreeSet::from([self.principal()]);
         for root in

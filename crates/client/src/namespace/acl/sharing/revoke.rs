@@ -60,7 +60,8 @@ impl Session {
         Ok(Some(changed))
     }
 
-    /// The vaults at and below `inode` that list a user. The admin cannot name those inside a restricted folder one by one.
+    /// The shares at and below `inode` whose access list includes `user`. A group admin cannot browse to those inside a
+    /// restricted folder.
     async fn lists_within(
         &self,
         inode: InodeId,

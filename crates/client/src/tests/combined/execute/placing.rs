@@ -106,7 +106,8 @@ impl Cluster {
         done.require_complete()
     }
 
-    /// Runs an operation until it ends or the servers have applied a write, whose answer it has not seen yet.
+    /// Polls an operation until it ends or submits a write. In the second case it is paused before it sees the
+    /// response.
     async fn until_next_write<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
         let writes = self.servers.calls("submit");
         poll_fn(|context| match self.servers.calls("submit") > writes {

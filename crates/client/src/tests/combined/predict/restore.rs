@@ -16,7 +16,7 @@ impl Change<'_> {
         let names = &path[base.len()..];
         let (holders, possible_items) =
             (history.holders(root, names), possible_items(&history.states, root, names));
-        // A trash entry also has this path if its folder was moved here later. Which of the two counts as the last is
+        // A trashed item also has this path if its folder was moved here later. Which of the two is restored is
         // unspecified.
         let now = history.now();
         let came_later = |id: &Id| {
@@ -30,7 +30,7 @@ impl Change<'_> {
         }
         let &(id, then) = holders.first()?;
         let is_visible = history.must_find(user, root, id, then);
-        // A rollback may have reverted it just before it left the path.
+        // A rollback may have reverted the item just before it left the path.
         let count = |state: &State| state.items[id].versions.len();
         let was_reverted =
             history.states.get(then.time + 1).is_some_and(|next| count(next) > count(then));
@@ -139,7 +139,7 @@ impl Change<'_> {
         !before.contains(PUBLIC) && self.state.audience(placed).iter().any(is_new)
     }
 
-    /// `restore --at` (S53).
+    /// Predicts `restore --at` of a folder (S53).
     pub(super) fn roll_back(&mut self, path: &[Name], then: &State) -> Option<Expect> {
         let (history, now, user) = (self.history, self.history.now(), self.user);
         let (base, root) = now.start(user, path)?;
@@ -155,7 +155,7 @@ impl Change<'_> {
         let touched: Vec<Id> =
             wanted.iter().chain(&current).flat_map(|id| now.subtree(*id)).collect();
         if touched.iter().all(|id| !now.can(user, Role::Writer, *id)) && current == Some(folder) {
-            // It changes nothing, and succeeds only if nothing differs.
+            // Without write access the rollback changes nothing, and succeeds only if nothing differs.
             return Some(Expect::Either);
         }
         if !history.may_see(user, folder, then.time) {
