@@ -100,7 +100,8 @@ async fn respond(files: &Files, request: Request<()>) -> Result<Response, Status
     Ok(response.body(body).unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response()))
 }
 
-/// One byte range, which is empty if it cannot be satisfied. Anything else is ignored, as RFC 9110 allows.
+/// Parses a `Range` header with one byte range, which is empty if it cannot be satisfied. Other forms are ignored, as
+/// RFC 9110 allows.
 fn parse_range(header: &str, length: u64) -> Option<Range<u64>> {
     match header.strip_prefix("bytes=")?.trim().split_once('-')? {
         ("", count) => Some(length.saturating_sub(count.parse().ok()?)..length),
