@@ -30,7 +30,6 @@ fn aws_lc(message: &mut [u8]) {
     }
 }
 
-/// The median time in microseconds.
 fn measure(encrypt: fn(&mut [u8]), bytes: usize) -> f64 {
     let mut message = vec![7; bytes];
     let time = |_| {

@@ -1,4 +1,5 @@
-//! The keys of backups. Each file has a random key, which HPKE encrypts to every recipient. See `docs/formats/backup.md`.
+//! Backup encryption keys. Each backup file has a random key, which is wrapped with HPKE for every recipient. See
+//! `docs/formats/backup.md`.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
@@ -37,7 +38,7 @@ pub enum KeyTextError {
     Invalid,
 }
 
-/// The prefix, the key in hexadecimal, and a checksum of the public key.
+/// Formats a key as the prefix, the key in hexadecimal, and a checksum of the public key.
 fn text(prefix: &str, key: &[u8; 32], public: &Recipient) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(128));
     text.push_str(prefix);
@@ -48,7 +49,7 @@ fn text(prefix: &str, key: &[u8; 32], public: &Recipient) -> Zeroizing<String> {
     text
 }
 
-/// The key after `prefix`. Its checksum is not checked.
+/// Parses the hexadecimal key after `prefix`, without verifying the checksum.
 fn parse_hex_key(text: &str, prefix: &str) -> Result<Zeroizing<[u8; 32]>, KeyTextError> {
     let digits = text.get(prefix.len()..prefix.len() + 64).ok_or(KeyTextError::Invalid)?;
     let mut key = Zeroizing::new([0; 32]);
@@ -120,7 +121,7 @@ impl BackupKey {
         is_valid.then_some(key).ok_or(KeyTextError::Invalid)
     }
 
-    /// Decrypts the key of a file.
+    /// Unwraps the key of one backup file.
     pub fn unwrap_cipher(&self, wrapped: &[u8]) -> Result<FileCipher, CryptoError> {
         let opened = open_key(&self.0, INFO, wrapped)?;
         let key = <&[u8; 32]>::try_from(&opened[..]).map_err(|_| CryptoError::Tampered)?;
@@ -143,7 +144,6 @@ impl FileCipher {
         seal_message(&self.0, context, &random_bytes(), plaintext)
     }
 
-    /// Decrypts one frame.
     pub fn decrypt(&self, context: &[u8], ciphertext: &[u8]) -> Result<Plaintext, CryptoError> {
         open_message(&self.0, context, ciphertext)
     }

@@ -32,7 +32,8 @@ const HEADER_BYTES: usize = SALT_BYTES + COMMITMENT_BYTES;
 const FRAME_BYTES: usize = 16_384;
 const SEALED_FRAME_BYTES: usize = FRAME_BYTES + TAG_BYTES;
 
-/// The position that a chunk is bound to. It excludes the version, so an upload that loses a race need not re-encrypt.
+/// The file position that a chunk's ciphertext is bound to. It excludes the version, so an upload that loses a race
+/// need not re-encrypt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize)]
 pub struct ChunkContext {
     pub cluster: ClusterId,
@@ -85,7 +86,6 @@ fn salt(key: &[u8; 32], context: &[u8], plaintext: &[u8]) -> [u8; SALT_BYTES] {
     salt
 }
 
-/// The keys of one message.
 struct MessageKeys {
     cipher_key: Zeroizing<[u8; 32]>,
     nonce: [u8; 12],

@@ -54,7 +54,6 @@ impl Xattrs {
         self.0.get(name).map(Vec::as_slice)
     }
 
-    /// Names and values, ascending by name.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.0.iter().map(|(name, value)| (name.as_slice(), value.as_slice()))
     }
@@ -98,7 +97,6 @@ pub struct Attrs {
 
 /// The encrypted metadata of a version.
 pub struct VersionInfo {
-    /// The length of the content.
     pub length: u64,
     /// Modification time in nanoseconds since the Unix epoch.
     pub mtime_ns: i64,

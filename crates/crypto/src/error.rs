@@ -1,7 +1,6 @@
 //! The crate's error type. Messages never reveal which check failed, so that a caller cannot be used as a decryption
 //! oracle.
 
-/// An encryption or decryption failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CryptoError {
     #[error("these bytes do not open here: wrong key, wrong place, or tampered with")]

@@ -9,7 +9,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use crate::error::CryptoError;
 
 pub(crate) const TAG_BYTES: usize = 16;
-/// Shorter messages have a single frame.
+/// Minimum message size for AWS-LC. Shorter messages have a single frame and use `aes-gcm`.
 const BULK_BYTES_MIN: usize = 16 << 10;
 const FRAME_WITHIN_LIMIT: &str = "a frame is far shorter than the limit of AES-GCM";
 

@@ -50,7 +50,7 @@ pub struct VaultKeyContext {
     pub vault: InodeId,
     /// The generation of the root key.
     pub epoch: u32,
-    /// The recipient.
+    /// The user or group that the key is encrypted to.
     pub principal: PrincipalId,
 }
 
@@ -119,7 +119,7 @@ impl VaultKeyContext {
 }
 
 impl VaultKeyContext {
-    /// The context for encrypting to the parent vault, whose ID replaces the member's.
+    /// The context for encrypting a key to the parent vault, whose ID is used as `principal`.
     pub const fn of_parent(
         cluster: ClusterId,
         vault: InodeId,

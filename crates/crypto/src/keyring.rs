@@ -66,7 +66,7 @@ pub struct Pin {
 
 /// A user's secret keys and pinned identities.
 pub struct Keyring {
-    /// Signs sessions.
+    /// Signs session certificates.
     pub identity: IdentityKey,
     /// Decrypts vault keys.
     pub hpke: HpkeSecret,
@@ -117,7 +117,6 @@ impl BorshDeserialize for PreviousFields {
 }
 
 impl FormerKeys {
-    /// Copies the keys for a session.
     pub fn copied(&self) -> Self {
         let (key, tag_key) = self.home.as_secret_bytes();
         Self {
@@ -142,7 +141,7 @@ impl FormerKeys {
     }
 }
 
-/// The key that encrypts a keyring. Every wrap contains the same one.
+/// The key that encrypts a keyring. The password wrap and the recovery wrap both contain it.
 #[derive(ZeroizeOnDrop)]
 pub struct KeyringKey([u8; KEYRING_KEY_BYTES]);
 
@@ -151,9 +150,9 @@ pub struct KeyringKey([u8; KEYRING_KEY_BYTES]);
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 pub enum WrapKind {
-    /// By the password, through OPAQUE's export key.
+    /// Unlocked by the password, through OPAQUE's export key.
     Password = 0,
-    /// By the recovery code.
+    /// Unlocked by the recovery code.
     Recovery = 1,
     /// Reserved for a device's key. The only wrap of this kind is [`KeyringWrap::signed_answers_mark`].
     Device = 2,
@@ -236,12 +235,10 @@ impl KeyringKey {
         Self(random_bytes())
     }
 
-    /// Wraps the key with a password's OPAQUE export key.
     pub fn wrap_for_password(&self, owner: &KeyringOwner, export_key: &ExportKey) -> KeyringWrap {
         self.wrap(owner, random_bytes(), &WrapKeys::of_password(export_key))
     }
 
-    /// Wraps the key for a recovery code.
     pub fn wrap_for_recovery(&self, owner: &KeyringOwner, code: &RecoveryCode) -> KeyringWrap {
         self.wrap(owner, random_bytes(), &WrapKeys::of_recovery(code))
     }
@@ -253,14 +250,15 @@ impl KeyringKey {
 }
 
 impl KeyringWrap {
-    /// Holds no key. It tells a new machine that the cluster signs its answers, and the user record's signature covers it.
+    /// A keyless wrap that tells a new machine to require signed answers from the cluster. The user record's signature
+    /// covers it.
     pub const fn signed_answers_mark() -> Self {
         Self { kind: WrapKind::Device, id: *b"coffer/signs/v1\0", bytes: Vec::new() }
     }
 }
 
 impl SealedKeyring {
-    /// Whether it has the [`KeyringWrap::signed_answers_mark`].
+    /// Whether the keyring contains the [`KeyringWrap::signed_answers_mark`].
     pub fn requires_signed_answers(&self) -> bool {
         self.wraps.contains(&KeyringWrap::signed_answers_mark())
     }
@@ -325,7 +323,6 @@ impl SealedKeyring {
         self.open(owner, &WrapKeys::of_password(export_key))
     }
 
-    /// Decrypts the keyring with the recovery code.
     pub fn open_with_recovery(
         &self,
         owner: &KeyringOwner,
@@ -334,7 +331,7 @@ impl SealedKeyring {
         self.open(owner, &WrapKeys::of_recovery(code))
     }
 
-    /// The next epoch of this keyring, with a new password in place of the old.
+    /// Returns the keyring at the next epoch, with the password replaced.
     pub fn with_password(
         &self,
         owner: &KeyringOwner,
@@ -344,7 +341,7 @@ impl SealedKeyring {
         self.with_wrap(owner, open, open.key.wrap_for_password(owner, export_key))
     }
 
-    /// The next epoch of this keyring, with a new recovery code in place of the old.
+    /// Returns the keyring at the next epoch, with the recovery code replaced.
     pub fn with_recovery(
         &self,
         owner: &KeyringOwner,
@@ -354,7 +351,7 @@ impl SealedKeyring {
         self.with_wrap(owner, open, open.key.wrap_for_recovery(owner, code))
     }
 
-    /// The next epoch of this keyring, with new content (pins) and the same wraps.
+    /// Returns the keyring at the next epoch, with new content (pins) and the same wraps.
     pub fn with_content(
         &self,
         owner: &KeyringOwner,
@@ -453,7 +450,7 @@ fn with_keyring_slot<T>(
     })
 }
 
-/// Allows at most one wrap per secret, so that a server cannot add a second password.
+/// Allows at most one password wrap and one recovery wrap, so that a server cannot add a second password.
 fn wraps_are_valid(wraps: &[KeyringWrap]) -> bool {
     let count = |kind| wraps.iter().filter(|wrap| wrap.kind == kind).count();
     wraps.len() <= WRAPS_MAX && count(WrapKind::Password) <= 1 && count(WrapKind::Recovery) <= 1

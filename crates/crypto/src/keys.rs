@@ -71,7 +71,7 @@ impl Label {
     }
 }
 
-/// HKDF-Expand(SHA-512, key, label ‖ 0x00 ‖ about). The key is already uniformly random, so there is no extract step.
+/// HKDF-Expand(SHA-512, key, label ‖ 0x00 ‖ context). The key is already uniformly random, so there is no extract step.
 pub(crate) fn derive<const N: usize>(key: &[u8], label: Label, about: &[u8]) -> Zeroizing<[u8; N]> {
     let mut derived = Zeroizing::new([0u8; N]);
     expand(key, &[label.text().as_bytes(), &[0], about], derived.as_mut_slice());
@@ -128,12 +128,12 @@ impl DirectorySecret {
         (&self.key, &self.tag_key)
     }
 
-    /// The random secrets of a new vault root.
+    /// Generates random secrets for a new vault root.
     pub fn generate() -> Self {
         Self { key: random_bytes(), tag_key: random_bytes() }
     }
 
-    /// The next generation: a new random key with the same tag key, so that name tags stay valid.
+    /// Rotates the key. The tag key is kept, so that name tags stay valid.
     pub fn renewed(&self) -> Self {
         Self { key: random_bytes(), tag_key: self.tag_key }
     }
@@ -242,7 +242,7 @@ impl ChildSecret {
 }
 
 impl ObjectKey<'_> {
-    /// Generates the object's next key generation.
+    /// Returns the object's secret with a new random key.
     pub fn renewed(self) -> ChildSecret {
         match self {
             Self::Directory(secret) => ChildSecret::Directory(secret.renewed()),

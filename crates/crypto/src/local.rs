@@ -8,21 +8,18 @@ use crate::hpke::HpkeSecret;
 use crate::plaintext::Plaintext;
 use crate::random::random_bytes;
 
-/// The key of the local record of a user's changes.
+/// Encrypts the client's on-disk record of a user's changes.
 pub struct LocalKey(Zeroizing<[u8; 32]>);
 
 impl LocalKey {
-    /// Derives it from the user's secret key.
     pub fn of(user: &HpkeSecret) -> Self {
         Self(Zeroizing::new(blake3::derive_key("coffer/v1/local/changes", user.as_secret_bytes())))
     }
 
-    /// Encrypts one record.
     pub fn encrypt(&self, plaintext: &[u8]) -> Vec<u8> {
         seal_message(&self.0, &[], &random_bytes(), plaintext)
     }
 
-    /// Decrypts one record.
     pub fn decrypt(&self, ciphertext: &[u8]) -> Result<Plaintext, CryptoError> {
         open_message(&self.0, &[], ciphertext)
     }

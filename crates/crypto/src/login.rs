@@ -23,7 +23,6 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 use crate::error::CryptoError;
 use crate::random::OsRandom;
 
-/// OPAQUE's context string.
 pub const CONTEXT: &[u8] = b"coffer/v1/login";
 /// The longest password, in bytes of UTF-8 after normalisation.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
@@ -37,7 +36,7 @@ pub fn client_identifier(name: &UserName) -> &[u8] {
     name.as_str().as_bytes()
 }
 
-/// OPAQUE's server identity: the cluster, whichever member answers.
+/// OPAQUE's server identity. It names the cluster, so it is the same for every member.
 pub fn server_identifier(cluster: &ClusterId) -> Vec<u8> {
     [b"coffer".as_slice(), cluster.as_bytes()].concat()
 }
@@ -73,7 +72,6 @@ pub struct RegistrationState(ClientRegistration<Suite>);
 pub struct LoginState(ClientLogin<Suite>);
 
 impl Password {
-    /// Normalises a password and checks its length.
     pub fn new(input: &str) -> Result<Self, CryptoError> {
         const TOO_LONG: CryptoError =
             CryptoError::TooLong { what: "a password", bytes_max: PASSWORD_BYTES_MAX };

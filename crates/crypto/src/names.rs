@@ -19,7 +19,6 @@ use crate::siv::{Purpose, SIV_BYTES, SivContext};
 const RANDOM_BYTES: usize = 16;
 /// The sizes to which a name and its length byte are padded.
 pub const NAME_BUCKETS: [usize; 4] = [32, 64, 128, 256];
-/// Maximum size of an encrypted name.
 pub const SEALED_NAME_BYTES_MAX: usize = RANDOM_BYTES + SIV_BYTES + NAME_BUCKETS[3];
 
 /// The directory entry that an encrypted name is bound to.

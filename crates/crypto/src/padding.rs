@@ -12,12 +12,12 @@ pub enum Padding {
 /// Minimum padded size of a file's last chunk.
 pub const CHUNK_BYTES_MIN: usize = 256;
 
-/// The padded size of a chunk of `length` bytes, in a file whose slots have `class_bytes`.
+/// The padded size of a chunk of `length` bytes, in a file with a slot size of `slot_bytes`.
 pub fn padded_len(length: usize, class_bytes: usize) -> usize {
     bucket(length, CHUNK_BYTES_MIN).min(class_bytes).max(length)
 }
 
-/// The bucket of `length`, at least `length_min`.
+/// Rounds `length` up to a Padmé length of at least `length_min`.
 pub(crate) fn bucket(length: usize, length_min: usize) -> usize {
     padme(length).max(length_min)
 }
@@ -90,7 +90,6 @@ mod tests {
         *blake3::hash(&entries.concat()).as_bytes()
     }
 
-    /// Counts the values that occur exactly once.
     fn count_unique<T: Ord>(values: impl IntoIterator<Item = T>) -> usize {
         let mut counts = BTreeMap::<T, usize>::new();
         for value in values {

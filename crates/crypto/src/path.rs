@@ -42,7 +42,6 @@ pub fn path_generation(sealed: &[u8]) -> Option<u32> {
     sealed.first_chunk().map(|generation| u32::from_le_bytes(*generation))
 }
 
-/// Decrypts a path.
 pub fn open_path(
     root: ObjectKey<'_>,
     context: &PathContext,

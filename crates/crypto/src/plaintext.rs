@@ -35,7 +35,7 @@ impl Plaintext {
         &mut self.0
     }
 
-    /// Never grow beyond `capacity`: a reallocation would leave a copy that is not zeroised.
+    /// The caller must not grow the buffer beyond `capacity`: a reallocation would leave a copy that is not zeroised.
     pub(crate) fn with_capacity(capacity: usize) -> Self {
         Self(Vec::with_capacity(capacity))
     }

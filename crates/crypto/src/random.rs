@@ -11,22 +11,19 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A new inode id, where none can be derived from a write (see [`crate::keys::DirectorySecret::inode_for`]).
+/// A random inode ID, for when none can be derived from a write (see [`crate::keys::DirectorySecret::inode_for`]).
 pub fn inode_id() -> InodeId {
     InodeId::from_bytes(random_bytes())
 }
 
-/// A new id for one attempt to write content.
 pub fn write_id() -> WriteId {
     WriteId::from_bytes(random_bytes())
 }
 
-/// A new id for one request.
 pub fn request_id() -> RequestId {
     RequestId::from_bytes(random_bytes())
 }
 
-/// A new id for a user.
 pub fn principal_id() -> PrincipalId {
     PrincipalId::from_bytes(random_bytes())
 }

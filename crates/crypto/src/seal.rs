@@ -23,7 +23,6 @@ pub const VERSION_OVERHEAD_BYTES: usize = SIV_BYTES;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AttrsContext {
     pub cluster: ClusterId,
-    /// The file, directory or symlink.
     pub inode: InodeId,
 }
 
@@ -31,7 +30,6 @@ pub struct AttrsContext {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionContext {
     pub cluster: ClusterId,
-    /// The file or symlink.
     pub inode: InodeId,
     pub write: WriteId,
 }
@@ -48,7 +46,6 @@ pub fn seal_attrs(
         .seal(random, plaintext)
 }
 
-/// Decrypts attributes.
 pub fn open_attrs(
     key: ObjectKey<'_>,
     context: &AttrsContext,
@@ -67,7 +64,6 @@ pub fn seal_version(key: &FileKey, context: &VersionContext, plaintext: &[u8]) -
         .seal(&[], plaintext)
 }
 
-/// Decrypts version metadata.
 pub fn open_version(
     key: &FileKey,
     context: &VersionContext,

@@ -34,18 +34,18 @@ use crate::siv::{Purpose, SivContext};
 
 const TOKEN_PREFIX: &str = "coffer_";
 const TOKEN_KEY_BYTES: usize = 32;
-/// The certificate hash and the key.
+/// Size of a token: the certificate hash followed by the key.
 const TOKEN_BYTES: usize = 32 + TOKEN_KEY_BYTES;
 /// Format version of an encrypted gateway session.
 const FORMAT: u8 = 1;
 
 /// The unlocked keys of one session.
 pub struct SessionSecrets {
-    /// Signs bundles and proofs.
+    /// Signs bundles and session proofs.
     pub key: SessionKey,
     /// Decrypts vault keys.
     pub hpke: HpkeSecret,
-    /// Pinned identities.
+    /// Other users' identities, pinned on first use.
     pub pins: Vec<Pin>,
     /// Keys replaced by rotation, oldest first.
     pub previous: Vec<FormerKeys>,
@@ -71,7 +71,7 @@ pub struct GatewaySession {
     pub identity: PublicKey,
     /// Certifies the session key.
     pub certificate: SignedCertificate,
-    /// Signs bundles and proofs.
+    /// Signs bundles and session proofs.
     pub key: SessionKey,
     /// Decrypts vault keys.
     pub hpke: HpkeSecret,
@@ -111,7 +111,6 @@ impl SessionSecrets {
         frame(&FormerKeys::append(&self.previous, encode(&fields)), Padding::Bucket)
     }
 
-    /// The inverse of [`Self::to_secret_bytes`].
     pub fn from_secret_bytes(bytes: &[u8]) -> Result<Self, CryptoError> {
         const MALFORMED: CryptoError = CryptoError::Malformed("session");
         let mut fields: SecretFields = unframe(bytes).ok_or(MALFORMED)?;
@@ -212,7 +211,7 @@ impl BearerToken {
         self.with_slot(cluster, |slot| slot.seal(&[FORMAT], &plaintext))
     }
 
-    /// Decrypts a session and checks that it is this token's.
+    /// Decrypts a session and checks that its certificate matches this token.
     pub fn open(&self, cluster: &ClusterId, sealed: &[u8]) -> Result<GatewaySession, CryptoError> {
         let (format, sealed) = sealed.split_first().ok_or(CryptoError::Tampered)?;
         if *format != FORMAT {

@@ -38,7 +38,6 @@ impl SessionKey {
         Zeroizing::new(self.0.to_bytes())
     }
 
-    /// The inverse of [`Self::to_secret_bytes`].
     pub fn from_secret_bytes(bytes: &Zeroizing<[u8; 32]>) -> Self {
         Self(SigningKey::from_bytes(bytes))
     }

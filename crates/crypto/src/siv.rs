@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 use crate::error::CryptoError;
 use crate::plaintext::Plaintext;
 
-/// Bytes of the synthetic IV in front of the ciphertext.
+/// Size of the synthetic IV that precedes the ciphertext.
 pub(crate) const SIV_BYTES: usize = 16;
 
 /// The purpose of an encrypted value. It is authenticated as a header, for domain separation.
@@ -152,7 +152,7 @@ mod tests {
         }
     }
 
-    /// Headers are separate strings, not one concatenation.
+    /// Moving the boundary between two associated-data headers makes decryption fail.
     #[test]
     fn header_boundaries_are_authenticated() {
         let slot =

@@ -26,7 +26,7 @@ const WRITE: WriteId = WriteId::from_bytes([0x04; 16]);
 const PRINCIPAL: PrincipalId = PrincipalId::from_bytes([0x05; 16]);
 const OWNER: KeyringOwner = KeyringOwner { cluster: CLUSTER, principal: PRINCIPAL };
 const RANDOM: [u8; 16] = [0x06; 16];
-/// Generation of the directory's key, epoch of the vault.
+/// Used both as the generation of the directory's key and as the epoch of the vault.
 const GENERATION: u32 = 7;
 const SLOT: u64 = 8;
 const DIRECTORY_KEY: u8 = 0x11;

@@ -12,16 +12,16 @@ use crate::error::CryptoError;
 use crate::keys::{ChildSecret, DirectorySecret, FileKey, Label, ObjectKey};
 use crate::siv::{Purpose, SIV_BYTES, SivContext};
 
-/// Bytes of a directory's wrap.
+/// Size of a directory's wrapped keys.
 pub const DIRECTORY_WRAP_BYTES: usize = SIV_BYTES + DirectorySecret::BYTES;
-/// Bytes of a file's or symlink's wrap.
+/// Size of a file's or symlink's wrapped key.
 pub const FILE_WRAP_BYTES: usize = SIV_BYTES + FileKey::BYTES;
 
 /// The context that a child's wrapped key is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WrapContext {
     pub cluster: ClusterId,
-    /// The directory whose key wraps.
+    /// The directory whose key is the wrapping key.
     pub directory: InodeId,
     /// The inode whose key is wrapped.
     pub child: InodeId,
@@ -82,7 +82,6 @@ impl DirectorySecret {
         )
     }
 
-    /// Unwraps this directory's previous secrets.
     pub fn unwrap_previous(
         &self,
         context: &PreviousContext,
@@ -107,7 +106,6 @@ impl FileKey {
         )
     }
 
-    /// Unwraps this file's previous key.
     pub fn unwrap_previous(
         &self,
         context: &PreviousContext,
@@ -137,7 +135,6 @@ impl ChildSecret {
         }
     }
 
-    /// Unwraps the previous key.
     pub fn unwrap_previous(
         &self,
         context: &PreviousContext,

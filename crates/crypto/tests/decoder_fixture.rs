@@ -425,7 +425,6 @@ fn build() -> Value {
         hash_of(&Object::Head(sparse.inode), None, Leaf::Head(draft_head.clone()));
     let draft_hash = hash_of(&Object::Entry(draft_key), None, Leaf::Entry(draft_leaf.clone()));
 
-    // A symlink.
     let link = Item::new(&directory, 0x33, Kind::Symlink);
     let target = "Übergröße.bin".as_bytes().to_vec();
     let link_version = link.version(

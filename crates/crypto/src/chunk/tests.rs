@@ -74,7 +74,7 @@ fn encryption_is_deterministic_per_context_and_plaintext() {
     assert_eq!(salts.len(), 9);
 }
 
-/// A06, A33: a chunk of another file, write, slot or cluster.
+/// A06, A33: a chunk does not decrypt as part of another file, write, slot or cluster.
 #[test]
 fn wrong_context_or_key_is_rejected() {
     let chunk = seal_chunk(&file(1), &context(), b"content").unwrap();
@@ -89,7 +89,7 @@ fn wrong_context_or_key_is_rejected() {
     assert_eq!(open_chunk(&file(2), &context(), &chunk).err(), Some(CryptoError::Tampered));
 }
 
-/// A05: one bit of salt, commitment, body and tag of the first, a middle and the last frame.
+/// A05: flips one bit of the salt, the commitment, and the body and tag of the first, middle and last frames.
 #[test]
 fn flipped_bit_is_rejected() {
     let sealed = sealed(2 * FRAME_BYTES + 100);
@@ -142,7 +142,7 @@ fn rearranged_frames_are_rejected() {
     }
 }
 
-/// A header from one message and frames from another, of equal length.
+/// Joins the start of one message to the end of another of equal length.
 #[test]
 fn spliced_messages_are_rejected() {
     let (one, other) = (sealed(FRAME_BYTES + 5), {

@@ -67,7 +67,7 @@ fn extended_attributes_have_bounds() {
     assert!(xattrs.insert(b"a\0b", b"x").is_err());
     assert!(xattrs.insert(&[b'x'; XATTR_NAME_BYTES_MAX + 1], b"").is_err());
     assert!(xattrs == before);
-    // Replacing counts the new value only.
+    // When a value is replaced, only the new value counts towards the size limit.
     xattrs.insert(b"user.big", b"small").unwrap();
     assert_eq!(xattrs.get(b"user.big"), Some(&b"small"[..]));
     assert!(xattrs.remove(b"user.big") && !xattrs.remove(b"user.big"));

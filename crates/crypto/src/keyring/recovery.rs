@@ -75,7 +75,7 @@ impl RecoveryCode {
     }
 }
 
-/// The characters of a code as numbers: 160 bits of secret, then the first 20 bits of its hash.
+/// Returns the base-32 digits of a code: 160 bits of secret, then the first 20 bits of its hash.
 fn digits(code: &[u8; CODE_BYTES]) -> Zeroizing<[u8; CHARACTERS]> {
     let checksum = blake3::derive_key("coffer/v1/recovery-code-checksum", code);
     let mut digits = Zeroizing::new([0u8; CHARACTERS]);
@@ -139,7 +139,7 @@ mod tests {
                 typed.swap(position, position - 1);
             }
         }
-        // 1,151 typing errors against 20 bits of checksum.
+        // Each of the up to 1,151 typos has a 2^-20 chance of passing the checksum.
         assert!(missed <= 1, "{missed} typing errors went unnoticed");
         for bad in [
             "",

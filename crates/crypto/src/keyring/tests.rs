@@ -29,7 +29,7 @@ fn pin(name: &str) -> Pin {
     Pin { name: name.parse().unwrap(), identity: Keyring::generate().public_keys().0 }
 }
 
-/// A keyring that opens with export key 1 and with the code.
+/// Encrypts `keyring` so that both `export_key(1)` and `code` unlock it.
 fn sealed(keyring: &Keyring, code: &RecoveryCode) -> SealedKeyring {
     let key = KeyringKey::generate();
     let wraps = vec![
@@ -106,7 +106,7 @@ fn swapped_parts_are_rejected() {
     assert!(rejected(&crossed, &owner()));
 }
 
-/// A11: every byte of the blob matters.
+/// A11: flipping any byte of the blob breaks at least one unlock method.
 #[test]
 fn modified_blob_is_rejected() {
     let code = RecoveryCode::generate();

@@ -10,13 +10,13 @@ pub(crate) fn export_key(fill: u8) -> ExportKey {
     ExportKey([fill; 64])
 }
 
-/// A03: the costs are compiled in; `testdata/coffer_v1.json` holds what they give.
+/// A03: the Argon2id hash of 64 zero bytes. `testdata/coffer_v1.json` records it, so a change to the costs is detected.
 pub(crate) fn stretched_zeros() -> Vec<u8> {
     let zeros: GenericArray<u8, opaque_ke::generic_array::typenum::U64> = GenericArray::default();
     KeyStretching.hash(zeros).unwrap().to_vec()
 }
 
-/// The server's suite: the same, without key stretching.
+/// The client's cipher suite without key stretching.
 struct ServerSuite;
 
 impl CipherSuite for ServerSuite {
@@ -97,7 +97,7 @@ fn only_correct_password_yields_export_key() {
     let alice = identity("alice");
     let (record, registered) = register(&server, &alice, "corr\u{e9}ct horse");
 
-    // Typed on a keyboard that composes the accent.
+    // The same password, with the accent as a combining character.
     let right = password("corre\u{301}ct horse");
     let (state, message) = login_start(&right).unwrap();
     let (response, verify) = server.login(&alice, Some(&record), &message);

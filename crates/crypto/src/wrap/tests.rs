@@ -20,7 +20,6 @@ fn previous() -> PreviousContext {
     }
 }
 
-/// The raw bytes of an unwrapped secret.
 fn bytes_of(secret: Result<ChildSecret, CryptoError>) -> Result<Vec<u8>, CryptoError> {
     Ok(match secret? {
         ChildSecret::Directory(secret) => secret.to_plaintext().to_vec(),
