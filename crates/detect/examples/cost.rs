@@ -14,7 +14,7 @@ const USERS: u64 = 100_000;
 const BATCHES: u64 = 3000;
 const LINES_PER_BATCH: u64 = 1000;
 
-/// A line as a member stores it. The first line of each user is a login; half of the later ones are reads.
+/// Builds an audit log line. Each user's first line is a login; half of the later ones are reads.
 fn line(number: u64) -> String {
     let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let user = if number < USERS { number } else { (hash >> 20) % USERS };

@@ -1,4 +1,4 @@
-//! Findings, and the settings that affect them: expected findings and decoy files.
+//! Findings, alert suppressions (`Expectation`) and decoy files.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use crate::rule::{Rule, Severity};
 use crate::subject::{Id, Network, Subject, mix};
 use crate::{DAY_MS, HOUR_MS, MINUTE_MS};
 
-/// Events join a finding for this long after it was detected.
+/// New matches are grouped into an existing finding for this long after its detection.
 const GROUP_MS: u64 = 3 * HOUR_MS;
 /// A finding is active for this long after its last event.
 const ACTIVE_MS: u64 = 10 * MINUTE_MS;
-/// Findings and removed settings are kept for this long.
+/// Retention period of findings, expired suppressions and removed decoys.
 const KEEP_MS: u64 = 90 * DAY_MS;
-/// The bound is for each rule, so a flood of one kind cannot displace the others.
+/// The limit is per rule, so a flood of one kind of finding cannot evict the others.
 const FINDINGS_PER_RULE: usize = 200;
-/// In a full list, a subject with this many findings displaces only its own.
+/// When a rule's list is full, a subject with this many findings evicts only its own.
 const FINDINGS_PER_SUBJECT: usize = 10;
-/// Files and traces that a finding names as evidence.
+/// The maximum number of sample inodes, and of trace IDs, in a finding.
 const SAMPLES_MAX: usize = 20;
 const EXPECTATIONS_MAX: usize = 1000;
 const DECOYS_PER_HOME: usize = 16;
@@ -40,37 +40,36 @@ pub struct Finding {
     pub network: Option<Network>,
     /// The home that contains `inodes`.
     pub home: Option<Id>,
-    /// No later than the first event that was counted, in ms since the Unix epoch.
+    /// A lower bound for the time of the first counted event, in ms since the Unix epoch.
     pub first_ms: u64,
     /// When the rule fired.
     pub detected_ms: u64,
-    /// The time of the last event.
     pub last_ms: u64,
-    /// What the rule counts: files, requests, logins or names.
+    /// The number of files, requests, logins or names, depending on the rule.
     pub count: u64,
-    /// Some of the affected files.
+    /// A sample of the affected files.
     pub inodes: Vec<Id>,
-    /// Some of the commands.
+    /// A sample of the events' trace IDs.
     pub traces: Vec<Id>,
     /// The last revision before the damage; 0 if unknown.
     pub revision: u64,
-    /// Whether an administrator marked it as expected. It then raises no alert.
+    /// Whether an administrator marked the finding as expected, which suppresses its alert.
     pub expected: bool,
 }
 
 impl Finding {
-    /// Whether it raises an alert now.
+    /// Whether the finding currently raises an alert.
     pub const fn is_active(&self, now_ms: u64) -> bool {
         !self.expected && now_ms < self.last_ms.saturating_add(ACTIVE_MS)
     }
 }
 
-/// A rule and subject whose findings raise no alert for a time.
+/// An alert suppression: findings of this rule and subject raise no alert before `until_ms`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Expectation {
     rule: Rule,
     subject: Subject,
-    /// None: any network.
+    /// `None` matches any network.
     network: Option<Network>,
     until_ms: u64,
 }
@@ -80,28 +79,27 @@ pub(crate) struct Expectation {
 pub struct Decoy {
     pub inode: Id,
     pub home: Id,
-    /// The user who added it.
+    /// The user who added the decoy.
     pub user: Id,
-    /// When it was added.
+    /// When the decoy was added.
     pub since_ms: u64,
-    /// A removed decoy stays for a while, so that other members learn of the removal.
+    /// A tombstone flag, so that the removal replicates to other members.
     removed: bool,
 }
 
-/// An event that started or joined a finding.
+/// The finding that an event created or was added to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hit {
     pub id: String,
     pub rule: Rule,
     pub severity: Severity,
     pub subject: Subject,
-    /// Whether the event started the finding or raised its severity.
+    /// Whether the event created the finding or raised its severity.
     pub is_new: bool,
-    /// Whether the finding is expected.
+    /// Whether the finding's alert is suppressed.
     pub expected: bool,
 }
 
-/// Errors from changing an expectation or a decoy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AlertsError {
     #[error("there is no such finding")]
@@ -116,20 +114,19 @@ pub enum AlertsError {
     TooManyExpectations,
 }
 
-/// A rule's verdict on an event.
+/// A rule that an event triggered.
 #[derive(Clone, Copy)]
 pub(crate) struct Match {
     pub(crate) rule: Rule,
     pub(crate) severity: Severity,
     pub(crate) subject: Subject,
     pub(crate) since_ms: u64,
-    /// The sum of the rule's window, and this event's part of it.
+    /// The sum over the rule's sliding window, of which this event contributed `added`.
     pub(crate) total: u32,
     pub(crate) added: u32,
     pub(crate) revision: u64,
 }
 
-/// Findings, expectations, decoys and the last assessment.
 #[derive(Default)]
 pub struct Alerts {
     pub(crate) findings: BTreeMap<Rule, Vec<Tracked<Finding>>>,
@@ -145,30 +142,27 @@ impl Alerts {
         self.findings.values().flatten().map(|finding| &finding.value)
     }
 
-    /// The current decoys.
     pub fn decoys(&self) -> impl Iterator<Item = &Decoy> {
         self.decoys.values().map(|decoy| &decoy.value).filter(|decoy| !decoy.removed)
     }
 
-    /// The last assessment.
     pub fn assessment(&self) -> Option<&Assessment> {
         self.assessment.as_ref().map(|assessment| &assessment.value)
     }
 
-    /// Replaces the last assessment.
     pub fn set_assessment(&mut self, assessment: Assessment) {
         let previous = self.assessment.as_ref().map_or(0, |previous| previous.version);
         let version = assessment.time_ms.max(previous + 1);
         self.assessment = Some(self.changes.track(assessment, version));
     }
 
-    /// The expiry time of the expectation that covers this finding, if any.
+    /// The expiry time of the alert suppression that covers this finding, if any.
     pub fn expected_until_ms(&self, finding: &Finding) -> Option<u64> {
         self.expectation(finding.rule, finding.subject, finding.network)
     }
 
-    /// Marks a finding as expected, and further ones of its rule, subject and network until a time. A time in the past ends
-    /// the expectation.
+    /// Suppresses alerts for a finding, and for later ones with its rule, subject and network, until `until_ms`. A time
+    /// in the past removes the suppression.
     pub fn expect(
         &mut self,
         id: &str,
@@ -202,7 +196,6 @@ impl Alerts {
         Ok(())
     }
 
-    /// Makes a file a decoy.
     pub fn add_decoy(
         &mut self,
         inode: Id,
@@ -222,14 +215,13 @@ impl Alerts {
         Ok(())
     }
 
-    /// Makes a decoy an ordinary file again.
     pub fn remove_decoy(&mut self, inode: Id, now_ms: u64) -> Result<(), AlertsError> {
         let decoy = self.decoys.get_mut(&inode).ok_or(AlertsError::NoDecoy)?;
         self.changes.update(decoy, now_ms).removed = true;
         Ok(())
     }
 
-    /// Drops old findings, and settings that ended long ago.
+    /// Drops findings, expired suppressions and decoy tombstones older than `KEEP_MS`.
     pub fn prune(&mut self, now_ms: u64) {
         let is_kept = |time_ms: u64| time_ms.saturating_add(KEEP_MS) > now_ms;
         for findings in self.findings.values_mut() {
@@ -252,7 +244,7 @@ impl Alerts {
         })
     }
 
-    /// Adds an event to its finding, or starts one. `inodes` are the files that the match is about.
+    /// Adds an event to the matching open finding, or creates one. `inodes` are the affected files.
     pub(crate) fn raise(&mut self, matched: Match, event: &Event, inodes: &[Id]) -> Hit {
         let Match { rule, severity, subject, .. } = matched;
         let now_ms = event.time_ms;
@@ -262,7 +254,7 @@ impl Alerts {
         let open = findings.iter().position(|Tracked { value: open, .. }| {
             (open.subject, open.expected) == (subject, expected)
                 && now_ms < open.detected_ms.saturating_add(GROUP_MS)
-                // The owner of each decoy sees a finding of their own.
+                // Decoy findings are kept separate per home, because each is shown to that home's owner.
                 && (rule != Rule::Watched || open.home == event.home)
         });
         let at = open.unwrap_or_else(|| {
@@ -325,7 +317,7 @@ impl Expectation {
     }
 }
 
-/// Adds a finding and returns its index. If the list is full, it replaces the oldest of the least urgent ones.
+/// Inserts a finding and returns its index. If the list is full, evicts the one with the lowest priority.
 pub(crate) fn insert_bounded(findings: &mut Vec<Tracked<Finding>>, new: Tracked<Finding>) -> usize {
     if findings.len() >= FINDINGS_PER_RULE {
         let own = (0..findings.len()).filter(|at| findings[*at].value.subject == new.value.subject);
@@ -349,13 +341,13 @@ fn least_urgent(findings: &[Tracked<Finding>]) -> Option<usize> {
     (0..findings.len()).min_by_key(|at| urgency(&findings[*at].value))
 }
 
-/// Recent findings count more, and a critical one counts as if it were a week younger.
+/// Priority for eviction, lowest first: the time of the last event, plus a week if the finding is critical.
 fn urgency(finding: &Finding) -> u64 {
     let bonus_ms = if finding.severity == Severity::Critical { 7 * DAY_MS } else { 0 };
     finding.last_ms.saturating_add(bonus_ms)
 }
 
-/// Keeps the first half of the samples, and the most recent ones in the second half.
+/// Appends samples. When the list is full, its first half is kept and its second half holds the most recent ones.
 fn add_samples(samples: &mut Vec<Id>, new: &[Id]) {
     for id in new.iter().take(SAMPLES_MAX) {
         if samples.contains(id) {

@@ -1,5 +1,5 @@
-//! Measures the rules on generated traffic. Two detectors see the same normal weeks. One sees nothing else, and its
-//! findings are the false alarms. The other also sees labelled attacks.
+//! Measures recall and false alarms on generated traffic. One detector sees only normal traffic, so its findings are
+//! the false alarms. A second sees the same traffic plus labelled attacks.
 //!
 //! Thresholds are tuned on seeds below 1,000 only.
 
@@ -26,80 +26,75 @@ use crate::{DAY_MS, MINUTE_MS};
 const START_MS: u64 = 20_003 * DAY_MS;
 /// Weeks in which the detector learns the networks and baselines. Their false alarms are reported separately.
 const LEARNING_WEEKS: u32 = 4;
-/// A finding is late if it comes this long after the end of the attack, and does not count after the second limit.
+/// A detection counts as late if it comes more than this long after the attack ends, and as missed after `MISSED_MS`.
 const LATE_MS: u64 = 2 * MINUTE_MS;
 const MISSED_MS: u64 = 30 * MINUTE_MS;
 
-/// The size of an assessment.
+/// The parameters of an assessment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Determines all generated traffic.
     pub seed: u64,
-    /// Simulated users.
     pub users: u32,
     /// Measured weeks, after four weeks of learning.
     pub weeks: u32,
-    /// Attacks for each rule.
+    /// The number of attacks per rule.
     pub attacks: u32,
 }
 
 impl Plan {
-    /// The size of the weekly assessment.
+    /// The parameters of the weekly assessment.
     pub const fn standard(seed: u64) -> Self {
         Self { seed, users: 500, weeks: 10, attacks: 40 }
     }
 }
 
-/// The result of an assessment.
+/// The recall and false alarm rate of the detection rules on generated traffic.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Assessment {
     /// Always `generated`: no real traffic is involved.
     pub traffic: String,
-    /// When it ran, in ms since the Unix epoch.
+    /// When the assessment ran, in ms since the Unix epoch.
     pub time_ms: u64,
     /// The release whose rules were assessed.
     pub version: String,
     pub plan: Plan,
-    /// Generated events of normal work.
+    /// The number of generated benign events.
     pub normal_events: u64,
-    /// Attacks above the thresholds, for each rule.
+    /// Results per rule for attacks above the thresholds.
     pub rules: Vec<ScenarioResult>,
-    /// The share of those attacks that were found, on time or late.
+    /// The fraction of attacks above the thresholds that were detected, on time or late.
     pub recall: Estimate,
     /// Attacks that are designed to stay below the thresholds.
     pub below_thresholds: Vec<ScenarioResult>,
-    /// False alarms in the measured weeks, for each 100 users and week.
+    /// False alarms per 100 users per week, excluding the learning period.
     pub false_alarm_rate: Estimate,
-    /// The number of those false alarms, by activity and rule.
+    /// False alarm counts by activity and rule, excluding the learning period.
     pub false_alarms: BTreeMap<String, u32>,
-    /// The number of false alarms in the weeks of learning.
     pub learning_false_alarms: u32,
 }
 
 /// The results for one kind of attack.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ScenarioResult {
-    /// The rule that should find it.
+    /// The rule that should detect the attack.
     pub rule: Rule,
     /// The rule's name, or a description of an attack below the thresholds.
     pub name: String,
-    /// Attacks that were played.
+    /// The number of simulated attacks.
     pub incidents: u32,
-    /// Those found within two minutes of their end.
+    /// Attacks detected within two minutes of their end.
     pub found: u32,
-    /// Those found later.
+    /// Attacks detected more than two minutes after their end.
     pub late: u32,
-    /// Those not found.
     pub missed: u32,
-    /// The share that was found, on time or late.
+    /// The fraction of attacks detected, on time or late.
     pub recall: Estimate,
     /// The median time from the first event to the finding.
     pub median_detection_seconds: Option<u64>,
-    /// The median number of files that were read or changed until the finding.
+    /// The median number of files read or changed before detection.
     pub median_files_affected: Option<u64>,
 }
 
-/// The assessment itself is faulty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the assessment is invalid: it found the control attack, which was never played")]
 pub struct AssessmentError;
@@ -188,7 +183,7 @@ fn observe(
     hits.retain(|hit| !hit.expected);
     if let Source::Job(_) = source {
         for hit in &hits {
-            // If too many are expected, the job keeps raising false alarms, and the result shows that.
+            // If the limit on suppressions is reached, the job keeps raising false alarms, which the result counts.
             let _ =
                 detector.alerts.expect(&hit.id, event.time_ms + 365 * DAY_MS, false, event.time_ms);
         }

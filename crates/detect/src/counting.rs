@@ -1,4 +1,4 @@
-//! Bounded structures for counting: sliding windows, a table that evicts, and a filter for repeated files.
+//! Bounded counting structures: a sliding window, an LRU table and a deduplication filter.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -14,14 +14,14 @@ const RECENT_SLOTS: usize = 1 << 19;
 /// A sum over a sliding window.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Window {
-    /// The number of the latest step since the Unix epoch.
+    /// The index of the latest step, counted from the Unix epoch.
     step: u32,
-    /// The latest step first.
+    /// One sum per step, newest first.
     buckets: [u32; BUCKETS],
 }
 
 impl Window {
-    /// Adds to the window and returns its sum. A late event counts as a current one.
+    /// Adds `amount` and returns the window's sum. An out-of-order event goes into the newest bucket.
     pub(crate) fn add(&mut self, span_ms: u64, time_ms: u64, amount: u32) -> u32 {
         let step = u32::try_from(time_ms / (span_ms / STEPS)).unwrap_or(u32::MAX);
         let passed = (step.saturating_sub(self.step) as usize).min(BUCKETS);
@@ -32,14 +32,14 @@ impl Window {
         self.buckets.iter().fold(0, |sum: u32, bucket| sum.saturating_add(*bucket))
     }
 
-    /// Undoes the latest count.
+    /// Decrements the newest non-empty bucket.
     pub(crate) fn remove_one(&mut self) {
         if let Some(bucket) = self.buckets.iter_mut().find(|bucket| **bucket > 0) {
             *bucket -= 1;
         }
     }
 
-    /// The start of the earliest step that counted something.
+    /// The start time of the oldest non-empty bucket.
     pub(crate) fn since_ms(&self, span_ms: u64) -> u64 {
         let oldest = self.buckets.iter().rposition(|bucket| *bucket > 0).unwrap_or(0);
         u64::from(self.step).saturating_sub(oldest as u64) * (span_ms / STEPS)
@@ -58,7 +58,6 @@ impl<K: Copy + Eq + Hash, V: Default> Table<K, V> {
         Self { entries: HashMap::new(), entries_max, uses: 0 }
     }
 
-    /// The value for a key, which is created if it is missing.
     pub(crate) fn entry(&mut self, key: K) -> &mut V {
         if self.entries.len() >= self.entries_max && !self.entries.contains_key(&key) {
             self.evict();
@@ -86,16 +85,16 @@ impl<K: Copy + Eq + Hash, V: Default> Table<K, V> {
     }
 }
 
-/// Remembers which keys were counted recently, so that a file that is read again and again counts once. All users share
-/// it. A key that is displaced by another counts again, so a flood cannot hide anything.
+/// A lossy deduplication filter, shared by all users, so that a file that is read repeatedly counts once. A key evicted
+/// by a collision counts again, so flooding the filter cannot hide events.
 #[derive(Default)]
 pub(crate) struct Recent {
-    /// The upper half of each key, and the second at which it was counted. Allocated on first use.
+    /// The upper 32 bits of each key and its insertion time in seconds. Allocated on first use.
     slots: Vec<(u32, u32)>,
 }
 
 impl Recent {
-    /// Records a key, and returns whether it was not counted within the span.
+    /// Inserts a key, and returns whether it is new, that is, not inserted in the last `span_ms`.
     pub(crate) fn insert(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
         let is_new = !self.contains(key, time_ms, span_ms);
         if is_new {
@@ -104,7 +103,7 @@ impl Recent {
         is_new
     }
 
-    /// Forgets a key, and returns whether it was counted within the span.
+    /// Removes a key, and returns whether it was inserted in the last `span_ms`.
     pub(crate) fn remove(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
         let is_present = self.contains(key, time_ms, span_ms);
         if is_present {

@@ -1,4 +1,4 @@
-//! The rules. `docs/detection.md` describes each of them for users.
+//! The detection rules, as described in `docs/detection.md`.
 
 use crate::alerts::{Alerts, Hit, Match};
 use crate::counting::{Recent, Table, Window};
@@ -21,33 +21,34 @@ const BASELINE_FACTOR: u32 = 5;
 const REREAD_MS: u64 = 12 * HOUR_MS;
 /// Listing this many files counts as one read, because a listing contains only the content of small files.
 const LISTED_PER_READ: u32 = 10;
-/// A copy that reaches the daily threshold reads more than this fraction of it in ten minutes.
+/// The daily read threshold applies only while the ten-minute count is at least that threshold divided by this.
 const BUSY_PER_DAY: u32 = 200;
-/// A removed directory counts as at most this fraction of the threshold, because deleting an old project is routine.
+/// A removed directory counts as at most the mass change threshold divided by this, because deleting an old project is
+/// routine.
 const TREES_PER_THRESHOLD: u32 = 4;
-/// A wrong password is logged up to 70 seconds later, so it can follow the login that came after it.
+/// A failed login is logged up to 70 seconds late, so it can appear after a later successful login.
 const FAILURE_DELAY_MS: u64 = 2 * MINUTE_MS;
 /// A failed login is a typing error if the user logged in from the same network within this time.
 const TYPING_ERROR_MS: u64 = 10 * MINUTE_MS;
 
-/// The thresholds that depend on how a team works.
+/// The configurable thresholds of the mass read and mass change rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// Files that one user reads in ten minutes.
+    /// The threshold for files read by one user in ten minutes.
     pub mass_read_files: u32,
-    /// Old files that one user overwrites or deletes in ten minutes.
+    /// The threshold for old files overwritten or deleted by one user in ten minutes.
     pub mass_change_files: u32,
 }
 
 impl Thresholds {
     pub const STANDARD: Self = Self { mass_read_files: 10_000, mass_change_files: 500 };
 
-    /// Files that one user reads in a day.
+    /// The threshold for files read by one user in a day.
     pub(crate) const fn daily_read_files(self) -> u32 {
         self.mass_read_files.saturating_mul(2)
     }
 
-    /// Files that one user reads from new networks in ten minutes.
+    /// The threshold for files read by one user from new networks in ten minutes.
     pub(crate) const fn new_network_read_files(self) -> u32 {
         self.mass_read_files / 5
     }
@@ -97,7 +98,7 @@ struct Count {
 }
 
 impl Count {
-    /// The count of a rule that has no window.
+    /// A count of this event alone, for rules without a sliding window.
     const fn single(subject: Subject, event: &Event) -> Self {
         Self { subject, total: event.count, added: event.count, since_ms: event.time_ms }
     }
@@ -114,7 +115,6 @@ impl Count {
 
 /// Applies the rules to a stream of events.
 pub struct Detector {
-    /// The findings so far, and the settings.
     pub alerts: Alerts,
     thresholds: Thresholds,
     pub(crate) profiles: Table<Id, Tracked<Profile>>,
@@ -138,7 +138,7 @@ impl Detector {
         }
     }
 
-    /// Applies the rules to an event, and returns the findings that it started or joined.
+    /// Applies the rules to an event, and returns the findings that it created or was added to.
     pub fn observe(&mut self, event: &Event) -> Vec<Hit> {
         let mut hits = Vec::new();
         let caller = event.user.map(Subject::User).or(event.network.map(Subject::Network));
@@ -160,7 +160,7 @@ impl Detector {
         hits
     }
 
-    /// As [`Self::observe`], for a saved log, which is also the only source of the decoys.
+    /// Like [`Self::observe`], but also adds and removes decoys as the event records. Used for saved logs.
     pub fn replay(&mut self, event: &Event) -> Vec<Hit> {
         // The cluster accepted these changes, so they are within the bounds unless the log is incomplete.
         let _ = match (event.kind, event.ids.first(), event.home, event.user) {
@@ -195,7 +195,7 @@ impl Detector {
             Kind::Listed { files, first } => {
                 let page = Id((u128::from_le_bytes(first.0) ^ u128::from(files)).to_le_bytes());
                 let pages = self.distinct(Counter::DailyReads, event, &[page], REREAD_MS);
-                // IDs are random, so short pages are rounded up just often enough to add up.
+                // Round randomly, by the first file's ID, so that short pages add up to the right total on average.
                 let reads =
                     files.saturating_add(u32::from(first.0[0]) % LISTED_PER_READ) / LISTED_PER_READ;
                 self.mass_read(event.user?, event, pages * reads)
@@ -248,7 +248,7 @@ impl Detector {
         if self.recent.remove(mix(key, TRIED), now_ms, Counter::Accounts.span_ms()) {
             self.windows.entry((Counter::Accounts, Subject::Network(network))).remove_one();
         }
-        // A span of zero refreshes the time.
+        // A span of zero always updates the key's timestamp.
         self.recent.insert(mix(key, SUCCEEDED), now_ms, 0);
         if self.recent.insert(mix(key, COUNTED), now_ms, DAY_MS) {
             self.network_users.entry(network).add(DAY_MS, now_ms, 1);
@@ -298,7 +298,7 @@ impl Detector {
         {
             return None;
         }
-        // The threshold grows with the number of users behind the address, who mistype more passwords.
+        // The threshold grows with the number of users on the network, because more users mistype more passwords.
         let users = self.network_users.get(&network).copied();
         let users = users.map_or(0, |mut users| users.add(DAY_MS, now_ms, 0));
         let count = self.count(Counter::Accounts, Subject::Network(network), event, 1);
@@ -318,7 +318,8 @@ impl Detector {
         let (subject, limits) = (Subject::User(user), self.thresholds);
         // The daily sum stays high after a large download. Ordinary reads must not raise a second finding for it.
         let is_busy = |recent: Count| recent.total >= limits.daily_read_files() / BUSY_PER_DAY;
-        // A thief could hide behind the user's nightly backup, so the baseline does not apply to a new network.
+        // An attacker's reads could hide within the user's nightly backup volume, so the baseline does not apply to a
+        // new network.
         if self.is_new_network(user, event) {
             let recent = self.count(Counter::NewNetworkReads, subject, event, files);
             let daily = self.count(Counter::NewNetworkDailyReads, subject, event, files);
@@ -353,7 +354,7 @@ impl Detector {
         threshold: u32,
         event: &Event,
     ) -> Option<Count> {
-        // A lower peak could never raise the threshold. Leaving it out spares members most profile updates.
+        // Smaller peaks cannot raise the effective threshold. Skipping them avoids most profile updates.
         count.reaches(threshold / BASELINE_FACTOR)?;
         let profile = self.profiles.entry(user);
         if profile.value.record(peak, event.time_ms, count.total) {
@@ -370,7 +371,7 @@ impl Detector {
         known.is_some_and(|(profile, network)| profile.value.is_new(network, event.time_ms))
     }
 
-    /// The number of `ids` that this caller has not had counted within the span.
+    /// Counts the `ids` not already counted for this user and network in the last `span_ms`.
     fn distinct(&mut self, counter: Counter, event: &Event, ids: &[Id], span_ms: u64) -> u32 {
         let network = event.network.map_or(0, Network::digest);
         let caller =
@@ -386,10 +387,10 @@ impl Detector {
     }
 }
 
-/// Failed logins in an hour that make a login from a new network suspicious.
+/// This many failed logins in an hour make a login from a new network suspicious.
 const GUESSED_FAILURES: u32 = 5;
 
-/// Key tags in [`Recent`] for a pair of account and network.
+/// Tags mixed into the [`Recent`] key of an (account, network) pair.
 const TRIED: u64 = 1;
 const SUCCEEDED: u64 = 2;
 const COUNTED: u64 = 3;

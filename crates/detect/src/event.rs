@@ -1,4 +1,4 @@
-//! Classifies a line of the audit log (`docs/formats/audit.md`) by what it means to the rules.
+//! Parses audit log lines (`docs/formats/audit.md`) and classifies them for the detection rules.
 
 use std::net::SocketAddr;
 
@@ -10,23 +10,24 @@ use crate::subject::{Id, Network, Subject, Text, mix_bytes};
 
 /// Values that servers write into the audit log for the detector.
 pub mod marks {
-    /// `operation`: a keyring was updated without a new login record, as a login does to store pinned keys.
+    /// Value of `operation` for a keyring update that keeps the password, as when a login stores pinned keys.
     pub const SAVE_PINS: &str = "save_pins";
-    /// `detail`: the session was revoked before it expired, or the user is suspended.
+    /// Value of `detail` when the session was revoked before it expired, or the user is suspended.
     pub const REVOKED: &str = "revoked";
-    /// `detail`: an order shortened the retention period.
+    /// Value of `detail` when an order shortens the retention period.
     pub const RETENTION_SHORTENED: &str = "retention_shortened";
-    /// `detail`: a descriptor opened registration.
+    /// Value of `detail` when a descriptor opens registration.
     pub const REGISTRATION_OPENED: &str = "registration_opened";
-    /// The start of `detail`: an administrator expects a finding until the time that follows.
+    /// Prefix of `detail` when an administrator suppresses an alert. The expiry time follows.
     pub const UNTIL: &str = "until ";
-    /// `detail`: an administrator ended an expectation or removed a decoy.
+    /// Value of `detail` when an administrator removes an alert suppression or a decoy.
     pub const ENDED: &str = "ended";
-    /// `operation`: the path of a known ID was looked up, as `coffer audit log` does for every event.
+    /// Value of `operation` for a path lookup by ID, which `coffer audit log` makes for every event.
     pub const FIND_PATH: &str = "find_path";
 }
 
-/// Reasons for a denial that expired sessions, expired tickets and mistyped passwords do not cause.
+/// Denial reasons that suggest probing. Excludes those caused by expired sessions, expired tickets or mistyped
+/// passwords.
 const PROBING: [&str; 12] = [
     "DENIED",
     "ENROLMENT_DENIED",
@@ -46,24 +47,22 @@ const OVERLOAD: [&str; 3] = ["BUSY", "OVERLOADED", "TOO_MANY_ATTEMPTS"];
 /// One line of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When it happened by the leader's clock, in ms since the Unix epoch.
+    /// The event's time by the leader's clock, in ms since the Unix epoch.
     pub time_ms: u64,
     pub kind: Kind,
-    /// The user who acted.
     pub user: Option<Id>,
-    /// The caller's network.
     pub network: Option<Network>,
     /// The home that contains the files.
     pub home: Option<Id>,
-    /// The files or directories.
+    /// The inode IDs of the affected files or directories.
     pub ids: Vec<Id>,
     /// The number of identical events that the line represents.
     pub count: u32,
-    /// The command that caused it.
+    /// The trace ID of the client command that caused the event.
     pub trace: Option<Id>,
 }
 
-/// What an event means to the rules.
+/// The classification of an audit event for the detection rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A session was opened.
@@ -76,38 +75,36 @@ pub enum Kind {
     CredentialsChanged,
     /// A revoked session or suspended account was used.
     RevokedUsed,
-    /// The files' content was returned.
+    /// File content was read.
     Read,
     /// A page of a directory was listed with versions, which contain the content of small files.
     Listed {
         /// The number of files on the page.
         files: u32,
-        /// The first of them.
+        /// The ID of the first file on the page.
         first: Id,
     },
-    /// The files were overwritten, replaced or removed.
+    /// Files were overwritten, replaced or removed.
     Changed {
-        /// Whether they were old.
+        /// Whether the files were old enough to count for the mass change rule.
         is_aged: bool,
     },
     /// Directories were removed with their contents.
     TreesRemoved {
-        /// The number of old files in them.
+        /// The number of old files in the directories.
         aged: u32,
     },
     /// A share or a group was changed.
     AccessChanged,
-    /// The caller asked for something that it has no right to.
+    /// A request was denied for a reason that suggests probing.
     Denied,
     /// A request was rejected because of a limit.
     Overloaded,
-    /// An administrator weakened a protection.
+    /// An administrator weakened a security setting, such as the retention period.
     ProtectionLowered,
-    /// The files became decoys.
     DecoyAdded,
-    /// An administrator removed decoys.
     DecoyRemoved,
-    /// A client reported what only it can see.
+    /// A client reported an attack that servers cannot detect.
     Reported {
         rule: Rule,
         /// The number of affected files.
@@ -121,7 +118,6 @@ pub enum Kind {
     Information,
 }
 
-/// A line that is not an audit event.
 #[derive(Debug, thiserror::Error)]
 #[error("not an audit event: {0}")]
 pub struct LineError(serde_json::Error);
@@ -181,13 +177,12 @@ impl Event {
         Self { time_ms, kind, user: None, network: None, home: None, ids, count: 1, trace: None }
     }
 
-    /// Parses one line of JSON.
     pub fn parse(line: &[u8]) -> Result<Self, LineError> {
         let line: Line<'_> = serde_json::from_slice(line).map_err(LineError)?;
         // A port means a direct connection. If a server made it, the address is the server's and not the user's.
         let is_server_address = line.process.is_some() && line.from.0.parse::<SocketAddr>().is_ok();
         let kind = line.kind();
-        // A submission names its author before the session is checked.
+        // A submission's author is logged before the session proof is checked, so ignore it if that check failed.
         let is_proven = line.reason.0 != "SESSION_PROOF_INVALID";
         let user = if kind == Kind::RevokedUsed { line.account } else { None };
         Ok(Self {
@@ -233,7 +228,7 @@ impl Line<'_> {
             "get_keyring" if is_allowed || reason == "USER_UNKNOWN" => {
                 Kind::KeyringRequested(self.account())
             }
-            // The mark means that the change was made, even if the call failed afterwards.
+            // These `detail` values mean that the change was made, even if the call failed afterwards.
             "expect_finding" if self.detail.0.starts_with(marks::UNTIL) => Kind::ProtectionLowered,
             "unwatch_file" if self.detail.0 == marks::ENDED => Kind::DecoyRemoved,
             "other_log" => self.server_fault(Rule::OtherLog),
@@ -273,7 +268,7 @@ impl Line<'_> {
         }
     }
 
-    /// The account that a login is for. Logs of earlier releases only have its name.
+    /// The account targeted by a login. Logs of earlier releases contain only its name.
     fn account(&self) -> Subject {
         let hashed = || Subject::Name(mix_bytes(0, self.object.0.as_bytes()).to_le_bytes());
         match (self.account, self.object.0.parse()) {

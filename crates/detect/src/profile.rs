@@ -8,9 +8,11 @@ use crate::subject::{Network, upper};
 
 const NETWORKS: usize = 8;
 const DAYS: usize = 30;
-/// A network stays new for this long after the first login from it. An attacker has to log in too.
+/// A network counts as new for this long after the first login from it, so that an attacker's own login does not make
+/// it trusted.
 const NEW_FOR_MS: u64 = DAY_MS;
-/// The baseline is the third-highest day: it takes three days to raise, and it covers a weekly job.
+/// The baseline is the third-highest daily peak: an attacker needs three days to raise it, and a weekly job still sets
+/// it.
 const RANK: usize = 3;
 /// Peaks are stored as one byte, on a logarithmic scale with this many steps for each doubling.
 const STEPS_PER_DOUBLING: f64 = 8.0;
@@ -26,21 +28,21 @@ pub(crate) enum Peak {
 /// The long-lived state of one user.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Profile {
-    /// A hash of each network and the second of the first login from it, most recently used first. Unused: zeros.
+    /// (network hash, time of first login in seconds), most recently used first. Unused entries are zero.
     networks: [(u32, u32); NETWORKS],
-    /// The latest day with a peak, since the Unix epoch.
+    /// The latest day with a recorded peak, in days since the Unix epoch.
     day: u32,
     /// Daily values for each [`Peak`], starting at `day` and going back.
     peaks: [[u8; DAYS]; 3],
 }
 
-/// What a login changed.
+/// How a login changed the user's known networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Learned {
     Nothing,
     /// The user's first network, which is trusted at once.
     First,
-    /// A further network.
+    /// A new network other than the user's first.
     Another,
 }
 
@@ -61,7 +63,7 @@ impl Profile {
         if is_first { Learned::First } else { Learned::Another }
     }
 
-    /// Whether the user has been logging in from this network for a while.
+    /// Whether this is the user's first network, or has been known for at least `NEW_FOR_MS`.
     pub(crate) fn is_familiar(&self, network: Network, time_ms: u64) -> bool {
         let tag = tag(network);
         self.networks.iter().any(|(known, since)| {
@@ -74,7 +76,7 @@ impl Profile {
         self.networks[0].0 != 0 && !self.is_familiar(network, time_ms)
     }
 
-    /// Whether the user's first login from a further network was at most this long ago.
+    /// Whether a network other than the user's first was added in the last `span_ms`.
     pub(crate) fn learned_within(&self, time_ms: u64, span_ms: u64) -> bool {
         let is_recent = |since: u32| seconds(time_ms).saturating_sub(since) <= seconds(span_ms);
         self.networks.iter().any(|(_, since)| *since > 0 && is_recent(*since))

@@ -11,7 +11,7 @@ use crate::detector::Detector;
 use crate::profile::Profile;
 use crate::subject::Id;
 
-/// One piece of long-lived state.
+/// A versioned finding, suppression, decoy, assessment or user profile.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     version: u64,
@@ -29,12 +29,12 @@ enum Value {
     Profile(Id, Profile),
 }
 
-/// A kind of state. Each has its own sequence of changes.
+/// A group of records with its own change sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// Findings, expectations, decoys and the last assessment: small, and urgent to save.
     Alerts,
-    /// The users' profiles: large, and cheap to lose.
+    /// User profiles: large, and losing recent changes does little harm.
     Profiles,
 }
 
@@ -42,7 +42,7 @@ impl Scope {
     pub const ALL: [Self; 2] = [Self::Alerts, Self::Profiles];
 }
 
-/// A value with its version, and the position of its last change in this process.
+/// A value with its version, and the process-local sequence number of its last change.
 #[derive(Default)]
 pub(crate) struct Tracked<T> {
     pub(crate) value: T,
@@ -51,7 +51,7 @@ pub(crate) struct Tracked<T> {
     sequence: u64,
 }
 
-/// Numbers the changes of one scope.
+/// Allocates change sequence numbers for one scope.
 #[derive(Default)]
 pub(crate) struct Changes(u64);
 
@@ -77,7 +77,7 @@ impl Changes {
 }
 
 impl Detector {
-    /// The position of the last change in a scope.
+    /// The sequence number of the last change in a scope.
     pub const fn sequence(&self, scope: Scope) -> u64 {
         match scope {
             Scope::Alerts => self.alerts.changes.0,
@@ -85,7 +85,7 @@ impl Detector {
         }
     }
 
-    /// Up to `limit` records that changed after a position, and the position to continue from.
+    /// Up to `limit` records changed after sequence number `after`, and the sequence number to continue from.
     pub fn records_after(&self, scope: Scope, after: u64, limit: usize) -> (Vec<Record>, u64) {
         let end = after.saturating_add(limit as u64).min(self.sequence(scope));
         if after >= end {
@@ -106,7 +106,7 @@ impl Detector {
         (records, end)
     }
 
-    /// Adopts a record, unless a later version of it is known.
+    /// Merges a record; the highest version wins.
     pub fn merge(&mut self, Record { version, value }: Record) {
         let alerts = &mut self.alerts;
         let changes = &mut alerts.changes;
@@ -139,7 +139,7 @@ impl Detector {
         }
     }
 
-    /// Calls `visit` with each record's position, and a function that builds the record.
+    /// Calls `visit` with each record's sequence number and a function that builds the record.
     fn visit(&self, scope: Scope, visit: &mut Visitor<'_>) {
         fn each<'a, T: Clone + 'a>(
             all: impl IntoIterator<Item = &'a Tracked<T>>,

@@ -1,8 +1,7 @@
-//! The names of the rules. They are metric labels and API values, so they never change.
+//! Rule names and severities. The names are metric labels and API values, so they must never change.
 
 use serde::{Deserialize, Serialize};
 
-/// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
@@ -26,7 +25,6 @@ impl Severity {
 
 macro_rules! rules {
     ($($variant:ident $name:literal $summary:literal,)*) => {
-        /// A detection rule.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum Rule {
             $(#[doc = $summary] #[serde(rename = $name)] $variant,)*
@@ -71,12 +69,11 @@ rules! {
 }
 
 impl Rule {
-    /// The rule with this name.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|rule| rule.name() == name)
     }
 
-    /// Whether only a client can see the evidence, and reports it.
+    /// Whether clients report findings of this rule, because only they can see the evidence.
     pub const fn is_reported_by_clients(self) -> bool {
         matches!(
             self,

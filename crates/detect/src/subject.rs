@@ -23,11 +23,10 @@ pub enum Network {
 /// The user, network or server that a rule counts events for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
-    /// A registered user.
     User(Id),
-    /// Callers without a session.
+    /// Unauthenticated callers, grouped by network.
     Network(Network),
-    /// The keyed hash of a name that is not registered.
+    /// The keyed hash of an unregistered user name.
     Name([u8; 8]),
     /// A storage node, metadata member or gateway.
     Server(Id),
@@ -35,12 +34,11 @@ pub enum Subject {
     Cluster,
 }
 
-/// Text that is not an ID, a network or a subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid ID or address")]
 pub struct InvalidText;
 
-/// A fast hash for table positions. It is not keyed: a collision only makes one file count twice, or not at all.
+/// A fast, unkeyed hash for table indices. A collision only makes one file count twice, or not at all.
 pub(crate) const fn mix(state: u64, value: u64) -> u64 {
     // The finaliser of SplitMix64 (Steele, Lea and Flood, 2014).
     let mixed = (state.rotate_left(23) ^ value).wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -49,7 +47,6 @@ pub(crate) const fn mix(state: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The upper half of a hash.
 pub(crate) const fn upper(hash: u64) -> u32 {
     (hash >> 32) as u32
 }

@@ -14,7 +14,7 @@ fn id(number: u32) -> String {
     format!("{number:032x}")
 }
 
-/// A detector and a clock. Alice has logged in from the office.
+/// A detector with a simulated clock. Alice has already logged in from the office.
 struct Log {
     detector: Detector,
     now_ms: u64,
@@ -30,7 +30,7 @@ impl Log {
         log
     }
 
-    /// Adds an event of Alice, and returns the findings that it starts or makes critical, unless they are expected.
+    /// Logs an event by Alice, and returns the unsuppressed findings that it creates or makes critical.
     fn add(&mut self, from: &str, fields: Value) -> Vec<(Rule, Severity)> {
         let mut line = json!({
             "time_ms": self.now_ms, "role": "metadata", "decision": "allowed", "principal": id(ALICE), "from": from,
@@ -59,7 +59,7 @@ impl Log {
         raised
     }
 
-    /// Reads or overwrites files that were not touched before, 100 to a line.
+    /// Reads or overwrites previously untouched files, 100 per audit line.
     fn bulk(
         &mut self,
         action: &str,
@@ -179,7 +179,7 @@ fn guessed_password_detected_in_any_order() {
         raised.extend(log.repeat(5 - failures_before, 5000, ELSEWHERE, &failure(ALICE)));
         assert_eq!(raised, [(Rule::Guessed, Critical)], "{failures_before}");
     }
-    // A service with an old password fails in the office while its user travels.
+    // A service with an outdated password fails to log in from the office while its user logs in elsewhere: no finding.
     let mut log = Log::new();
     log.repeat(20, MINUTE_MS, OFFICE, &failure(ALICE));
     assert_eq!(log.add(ELSEWHERE, json!({"action": "open_session"})), []);
@@ -217,7 +217,7 @@ fn backup_baseline_does_not_mask_theft() {
     assert_eq!(log.bulk("read", 2100, 100, ELSEWHERE), [(Rule::MassRead, Critical)]);
     log.now_ms += 2 * DAY_MS;
     assert_eq!(log.bulk("read", 70_000, 100, OFFICE), [(Rule::MassRead, Warning)]);
-    // After a month without it, the baseline is gone.
+    // After a month without backups, the baseline has expired.
     log.now_ms += 31 * DAY_MS;
     assert_eq!(log.bulk("read", 12_000, 100, OFFICE), [(Rule::MassRead, Warning)]);
 }
@@ -336,7 +336,7 @@ fn records_merge_in_any_order() {
     }
 }
 
-/// The file was written by the first release with detection. Every later one must read it.
+/// `records.jsonl` was written by the first release with detection. All later releases must read it.
 #[test]
 fn stored_records_stay_readable() {
     let mut detector = Detector::new(Thresholds::STANDARD);

@@ -13,9 +13,9 @@ use crate::{HOUR_MS, MINUTE_MS};
 /// A kind of attack.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scenario {
-    /// The rule that should find it.
+    /// The rule that should detect the attack.
     pub(super) rule: Rule,
-    /// The description of an attack that stays below the rule's thresholds.
+    /// The attack's description if it stays below the rule's thresholds, otherwise `None`.
     pub(super) below: Option<&'static str>,
 }
 
@@ -39,24 +39,24 @@ pub(super) fn scenarios() -> impl Iterator<Item = Scenario> {
     above.chain(BELOW.map(|(rule, name)| Scenario { rule, below: Some(name) }))
 }
 
-/// An attack that has not started.
+/// An attack whose events have not been generated yet.
 pub(super) struct Scheduled {
     scenario: Scenario,
     pub(super) begin_ms: u64,
 }
 
-/// The label of an attack.
+/// The ground truth about a generated attack, against which findings are scored.
 pub(super) struct Attack {
     pub(super) scenario: Scenario,
     pub(super) subject: Subject,
     pub(super) begin_ms: u64,
     pub(super) end_ms: u64,
-    /// The time of each event that read or changed files, and their number.
+    /// (time, number of files) for each event that read or changed files.
     files: Vec<(u64, u64)>,
 }
 
 impl Attack {
-    /// The files that were affected until a time; none if the attack touches no files.
+    /// The number of files affected up to `time_ms`; `None` if the attack touches no files.
     pub(super) fn files_until(&self, time_ms: u64) -> Option<u64> {
         let until = self.files.iter().filter(|(at_ms, _)| *at_ms <= time_ms);
         (!self.files.is_empty()).then(|| until.map(|(_, files)| files).sum())
@@ -68,7 +68,8 @@ pub(super) fn schedule(each: u32, period: Range<u64>, random: &mut Random) -> Ve
     all.map(|scenario| Scheduled { scenario, begin_ms: random.uniform(period.clone()) }).collect()
 }
 
-/// An attack that is labelled but never played, at a time before the first real one. It must not be found.
+/// A negative control: a labelled attack, before the first real one, whose events are discarded. It must not be
+/// detected.
 pub(super) fn control(population: &Population, before_ms: u64, random: &mut Random) -> Attack {
     let scenario = Scenario { rule: Rule::Watched, below: None };
     let scheduled = Scheduled { scenario, begin_ms: before_ms - 2 * HOUR_MS };
@@ -111,10 +112,10 @@ impl Scheduled {
     }
 }
 
-/// Files that the victim's normal work does not touch.
+/// The first file number of a range that the victim's normal work does not touch.
 const ARCHIVE: u64 = 1 << 30;
 
-/// Plays an attack that is at least as large and as fast as the rule's thresholds, and returns its subject.
+/// Generates an attack that meets or exceeds the rule's thresholds, and returns its subject.
 fn above(
     rule: Rule,
     is_insider: bool,
@@ -166,7 +167,7 @@ fn above(
             };
             let per_minute = random.size(least.div_ceil(minutes), least.max(30_000));
             let files = random.size(least, least.saturating_mul(5));
-            // The attack ends within the simulated time.
+            // Cap the size so that the attack ends within the simulated period.
             actor.bulk(
                 Kind::Read,
                 ARCHIVE,
@@ -194,7 +195,7 @@ fn above(
             actor.act(Kind::DecoyAdded, vec![decoy]);
             actor.bulk(Kind::Read, ARCHIVE, random.size(1, 200), random.size(10, 3000));
             actor.act(Kind::Read, vec![decoy]);
-            // Otherwise a small population would reach the bound on decoys.
+            // Remove the decoy, or a small population would reach the decoy limit.
             actor.time_ms += 1;
             actor.act(Kind::DecoyRemoved, vec![decoy]);
         }
@@ -214,7 +215,7 @@ fn above(
     victim
 }
 
-/// Plays the attack that [`BELOW`] describes for a rule, and returns its subject.
+/// Generates the attack that [`BELOW`] describes for a rule, and returns its subject.
 fn below(rule: Rule, actor: &mut Actor, thresholds: Thresholds, random: &mut Random) -> Subject {
     let victim = Subject::User(actor.user);
     match rule {

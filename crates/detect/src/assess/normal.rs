@@ -1,13 +1,14 @@
-//! Generates normal work. The frequencies and sizes are assumptions, not measurements; `docs/detection.md` lists them.
+//! Generates benign traffic. The frequencies and sizes are assumptions, not measurements; `docs/detection.md` lists
+//! them.
 
 use super::random::Random;
 use crate::event::{Event, Kind};
 use crate::subject::{Id, Network, Subject, mix_bytes};
 use crate::{HOUR_MS, MINUTE_MS};
 
-/// Users who share one office address.
+/// The number of users who share one office network.
 const OFFICE_SIZE: u32 = 300;
-/// Files in one line of a bulk transfer, as the client batches them.
+/// The maximum number of files per audit line in a bulk transfer: the client's batch size.
 const FILES_PER_LINE: u32 = 64;
 /// A wrong password is logged when the login times out.
 const FAILURE_DELAY_MS: u64 = 65_000;
@@ -16,7 +17,6 @@ const FAILURE_DELAY_MS: u64 = 65_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Source {
     Activity(&'static str),
-    /// A scheduled job.
     Job(&'static str),
     Attack,
 }
@@ -30,7 +30,7 @@ impl Traffic {
         self.0.extend(events.into_iter().map(|event| (event, source)));
     }
 
-    /// Removes the events before a time, and returns them in order.
+    /// Removes the events before `end_ms` and returns them in time order.
     pub(super) fn take_until(&mut self, end_ms: u64) -> Vec<(Event, Source)> {
         self.0.sort_by_key(|(event, _)| event.time_ms);
         let later = self.0.split_off(self.0.partition_point(|(event, _)| event.time_ms < end_ms));
@@ -38,7 +38,7 @@ impl Traffic {
     }
 }
 
-/// Writes the events of one user at one place, and advances the time.
+/// Generates the events of one user on one network, advancing its own clock.
 pub(super) struct Actor {
     pub(super) user: Id,
     pub(super) network: Network,
@@ -123,7 +123,7 @@ struct Job {
 pub(super) struct User {
     pub(super) id: Id,
     pub(super) office: Network,
-    /// None: the provider assigns another address every day.
+    /// The user's home network; `None` if the ISP assigns a new address every day.
     home: Option<Network>,
     is_developer: bool,
     job: Option<Job>,
@@ -157,7 +157,7 @@ impl Population {
         Self((0..users.max(1)).map(user).collect())
     }
 
-    /// Generates one day.
+    /// Generates one day of traffic for all users.
     pub(super) fn work(
         &mut self,
         day: u32,
@@ -234,10 +234,10 @@ impl User {
     }
 }
 
-/// Converts a yearly frequency for something that only happens on workdays.
+/// Scales a yearly frequency for events that happen only on workdays.
 const WORKDAY: f64 = 7.0 / 5.0;
 
-/// A name, how often it happens to a user in a year, whether only to developers, and its events.
+/// (name, occurrences per user per year, developers only, event generator).
 type Occasion = (&'static str, f64, bool, fn(&mut Actor, &mut Random));
 
 const OCCASIONS: [Occasion; 14] = [
@@ -250,7 +250,7 @@ const OCCASIONS: [Occasion; 14] = [
     ("formatter", 2.0, true, |actor, random| {
         actor.bulk(OVERWRITE, 1 << 20, random.size(20, 2000), random.size(3000, 30_000));
     }),
-    // New files are information only.
+    // No rule counts new files.
     ("photo import", 2.0, false, |actor, random| {
         actor.repeat(Kind::Information, random.size(2, 50), 5000);
     }),

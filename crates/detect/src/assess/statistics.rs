@@ -9,14 +9,12 @@ const Z: f64 = 1.959_964;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Estimate {
     pub value: f64,
-    /// The lower end of the interval.
     pub low: f64,
-    /// The upper end of the interval.
     pub high: f64,
 }
 
 impl Estimate {
-    /// A share, with the Wilson score interval.
+    /// A proportion, with the Wilson score interval.
     pub(super) fn of_share(part: u32, total: u32) -> Self {
         let total = f64::from(total.max(1));
         let (value, widening) = (f64::from(part) / total, Z * Z / total);
