@@ -6,7 +6,6 @@ use std::time::Duration;
 /// Poll interval for address changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The kind of network behind an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InterfaceKind {
     /// A physical network, or loopback.
@@ -20,7 +19,7 @@ pub enum InterfaceKind {
 const CONTAINER_PREFIXES: [&str; 6] = ["docker", "br-", "podman", "virbr", "lxc", "cni"];
 const TUNNEL_PREFIXES: [&str; 5] = ["tun", "tap", "wg", "tailscale", "zt"];
 
-/// An address of this machine.
+/// An IP address of this machine, and the kind of interface that has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
     pub address: IpAddr,
@@ -28,7 +27,7 @@ pub struct Interface {
 }
 
 impl Interface {
-    /// Classifies an address by the name of its interface.
+    /// Classifies an address by the name of its interface, such as `docker0` or `wg0`.
     pub fn new(name: &str, address: IpAddr) -> Self {
         let has_prefix = |with: &[&str]| with.iter().any(|start| name.starts_with(start));
         let used_for = match () {
@@ -56,7 +55,7 @@ pub async fn network_changed(before: &[Interface]) {
     }
 }
 
-/// The local address that routes to `address`. Sends no packets.
+/// The source address that this machine would use to reach `address`. Sends no packets.
 pub fn source_address_for(address: SocketAddr) -> Option<IpAddr> {
     let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any).ok()?;

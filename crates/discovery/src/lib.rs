@@ -22,7 +22,7 @@ pub use interfaces::{Interface, InterfaceKind, interfaces, network_changed, sour
 
 const SERVICE: &str = "_coffer._tcp.local.";
 const VERSION: &str = "1";
-/// Maximum announcements collected, separately for known and for unknown clusters.
+/// Maximum announcements that `browse` collects. Known and unknown clusters are counted separately.
 const FOUND_MAX: usize = 64;
 /// Maximum length of an announced address or name.
 const TEXT_BYTES_MAX: usize = 253 + 6;
@@ -31,29 +31,29 @@ const TEXT_BYTES_MAX: usize = 253 + 6;
 #[error("multicast DNS is unavailable")]
 pub struct DiscoveryError(#[from] mdns_sd::Error);
 
-/// An announced gateway of a cluster.
+/// The content of an mDNS announcement: a cluster and one of its gateways.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Announcement {
-    /// The claimed cluster ID.
+    /// Not authenticated: any host can announce any cluster ID.
     pub cluster: ClusterId,
-    /// `host:port` of a gateway.
+    /// The address of a gateway, as `host:port`.
     pub at: String,
-    /// The name in the gateway's certificate; `None` means its host.
+    /// The host name in the gateway's TLS certificate, if it differs from the host in the gateway's address.
     pub server_name: Option<String>,
 }
 
-/// A received announcement.
+/// An announcement received by `browse`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Found {
-    /// The announcer's random instance name.
+    /// The sender's random mDNS instance name.
     pub instance: String,
     pub announcement: Announcement,
 }
 
-/// An active announcement, withdrawn on drop.
+/// Keeps a cluster announced until it is dropped.
 pub struct AnnouncementGuard {
     daemon: ServiceDaemon,
-    /// Its random instance name.
+    /// The random mDNS instance name of this announcement.
     pub instance: String,
 }
 
@@ -69,11 +69,11 @@ impl Drop for AnnouncementGuard {
 pub enum Reach {
     /// All interfaces except loopback. A loopback gateway is announced only on loopback.
     Everywhere,
-    /// On the interfaces with these addresses.
+    /// Only the interfaces with these addresses.
     Only(Vec<IpAddr>),
 }
 
-/// Announces a cluster.
+/// Announces a cluster over mDNS until the returned guard is dropped.
 pub fn announce(
     announcement: &Announcement,
     reach: &Reach,
@@ -107,7 +107,7 @@ pub fn announce(
     Ok(AnnouncementGuard { daemon, instance })
 }
 
-/// Collects announcements for the duration `within`. Known clusters have a separate limit, so that a flood of others
+/// Listens for announcements until the timeout. Known clusters have a separate limit, so that a flood of unknown ones
 /// cannot displace them.
 pub async fn browse(
     within: Duration,
@@ -150,7 +150,7 @@ fn parse(text: &TxtProperties) -> Option<Announcement> {
 
 fn instance() -> String {
     let mut random = [0; 8];
-    // Without randomness, names may collide, which multicast DNS detects.
+    // If this fails, instance names may collide, which mDNS detects.
     let _ = getrandom::fill(&mut random);
     random.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -165,7 +165,8 @@ mod tests {
         info.get_properties().clone()
     }
 
-    /// Untrusted announcements must not inject terminal escapes or extra addresses. Each case corrupts one field.
+    /// An announcement is untrusted, and must not inject terminal escapes or extra addresses. Each case corrupts one
+    /// TXT property.
     #[test]
     fn malformed_announcements_are_ignored() {
         let id = ClusterId::from_bytes([7; 32]).to_string();
