@@ -25,19 +25,18 @@ use crate::READ_AHEAD_BYTES;
 use crate::convert::{error_status, report};
 use crate::download::{Content, SLOW_AFTER};
 
-/// The central directory stays in memory until the end. This bounds it, and allows for about 500,000 entries.
+/// Memory limit of the zip central directory, which is held until the end. Allows about 500,000 entries.
 const DIRECTORY_BYTES_MAX: usize = 96 << 20;
 /// Memory per entry, excluding its name.
 const ENTRY_BYTES: usize = 128;
 /// How many files are opened ahead, and the size up to which their content is also prefetched.
 const FILES_AHEAD: usize = 32;
 const SMALL_BYTES: u64 = 128 << 10;
-/// Small entries are sent together.
+/// Output is buffered up to this size, so that small entries are sent together.
 const FLUSH_BYTES: usize = 64 << 10;
 
 type Piece = Result<Option<Bytes>, Status>;
 
-/// The byte stream of an archive.
 pub(crate) struct Archive(mpsc::Receiver<Piece>);
 
 impl Content for Archive {
@@ -94,7 +93,7 @@ impl Output {
 
 enum Item {
     Directory,
-    /// The first bytes of a file, and the rest.
+    /// A file's prefetched content, or a reader if it is too large to prefetch.
     File(Vec<u8>, Option<Box<FileReader>>),
     Skipped(&'static str),
 }

@@ -30,7 +30,6 @@ struct Page {
 }
 
 impl Files {
-    /// Handles `AuditService.ListEvents`.
     pub async fn list_events(
         &self,
         request: Request<pb::ListEventsRequest>,
@@ -58,7 +57,6 @@ impl Files {
         }))
     }
 
-    /// Handles `AuditService.ListFindings`.
     pub async fn list_findings(
         &self,
         request: Request<pb::ListFindingsRequest>,
@@ -70,7 +68,6 @@ impl Files {
         Ok(Response::new(page))
     }
 
-    /// Handles `AuditService.WatchFile`.
     pub async fn watch_file(
         &self,
         request: Request<pb::WatchFileRequest>,

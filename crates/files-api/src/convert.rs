@@ -221,7 +221,7 @@ pub(crate) fn error_status(error: &ClientError) -> Status {
     status(code, reason, message, &[])
 }
 
-/// Describes the items that a tolerant session omitted from a listing.
+/// Reports and describes the items that were omitted from a listing because they failed verification.
 pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
     let mut skipped = session.skipped();
     skipped.retain(|error| !matches!(error, ClientError::Purged));
@@ -240,7 +240,7 @@ pub(crate) fn report(session: &Session, error: &ClientError) {
     }
 }
 
-/// Formats paths as requests accept them.
+/// Formats paths in the lossless form that requests accept.
 pub(crate) fn exact(paths: &[RemotePath]) -> Vec<String> {
     paths.iter().map(RemotePath::exact).collect()
 }
@@ -262,7 +262,6 @@ pub(crate) fn written(report: &Report, sha256: Bytes) -> pb::Written {
     pb::Written { version, length, etag: report.etag.clone().unwrap_or_default(), sha256 }
 }
 
-/// Converts a directory entry.
 pub(crate) fn entry(directory: &RemotePath, entry: EntryInfo) -> Result<pb::File, Status> {
     let path = directory.join(entry.name.clone());
     let path = path.map_err(|why| invalid(Reason::PathInvalid, &why.to_string()))?;
@@ -278,14 +277,13 @@ pub(crate) fn kind(kind: Kind) -> pb::FileKind {
     }
 }
 
-/// User names by ID.
 pub(crate) type Names = BTreeMap<PrincipalId, UserName>;
 
 fn name_in(names: &Names, id: &PrincipalId) -> String {
     names.get(id).map(ToString::to_string).unwrap_or_default()
 }
 
-/// Converts the record of how an item left its path.
+/// Converts the record of an item's removal, move or replacement.
 fn gone(gone: &Departure, names: &Names) -> pb::Gone {
     let how = match gone.how {
         DepartureKind::Removed => pb::GoneHow::Removed,
@@ -377,7 +375,6 @@ pub(crate) fn version(info: &VersionInfo, names: &Names) -> pb::FileVersion {
     }
 }
 
-/// Converts milliseconds since the Unix epoch.
 pub(crate) fn timestamp_ms(ms: u64) -> Timestamp {
     timestamp(i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000))
 }

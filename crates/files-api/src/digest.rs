@@ -28,7 +28,6 @@ impl StreamingDigest {
         self.0.lock().update(bytes);
     }
 
-    /// The digest of the bytes hashed so far.
     pub(crate) fn current_digest(&self) -> Bytes {
         let digest = self.0.lock().clone();
         Bytes::copy_from_slice(&digest.finalize())

@@ -31,7 +31,7 @@ pub(crate) trait Content: Send + 'static {
     fn pause(&mut self);
 }
 
-/// The session is used to report verification failures.
+/// A file download. The session is used to report verification failures.
 impl Content for (FileReader, Session) {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let piece = self.0.next().await.inspect_err(|error| report(&self.1, error));
@@ -44,7 +44,7 @@ impl Content for (FileReader, Session) {
     }
 }
 
-/// `Ok(None)` marks the end. A channel that closes without it was cut off.
+/// `Ok(None)` marks the end. A channel that closes without it means that the download was aborted.
 type Message = Result<Option<Bytes>, Status>;
 
 /// Streams `content` as messages. `permit` is released when the download completes or is abandoned.

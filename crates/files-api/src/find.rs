@@ -11,7 +11,6 @@ use super::convert::{entry, error_status, invalid, report};
 
 /// Maximum number of names scanned per call.
 const NAMES_MAX: usize = 20_000;
-/// The longest pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256;
 
 pub(crate) struct NameFilter {

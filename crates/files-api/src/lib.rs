@@ -158,13 +158,13 @@ impl Files {
             self.uploads.sweep(now);
             self.links.sweep(now);
             self.sessions.sweep(now);
-            // This also erases the keys after a `coffer logout`.
+            // Also erases the in-memory keys after a `coffer logout`.
             self.save_state().await;
         }
     }
 
-    /// Authenticates a request. Fails if a cross-check has contradicted an earlier response, since this is the first
-    /// chance to report it.
+    /// Authenticates a request. Also fails if a background cross-check has contradicted an earlier response, since this
+    /// is the first chance to report it.
     async fn session_of<M>(
         &self,
         request: &Request<M>,
@@ -273,7 +273,6 @@ impl Files {
         self.links.revoke(|link| link.owner.session == *hash);
     }
 
-    /// Resolves user IDs to names.
     async fn names(
         &self,
         hash: &CertificateHash,
@@ -319,7 +318,6 @@ impl PutParams {
     }
 }
 
-/// Creates the missing parent directories of a path.
 async fn make_parents(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
     match path.split() {
         // The home directory always exists.

@@ -57,7 +57,6 @@ const SESSION_LOADS: Bounds = Bounds {
 
 /// The concurrency limits of this process, except those of multipart uploads.
 pub(crate) struct Limits {
-    /// Unary calls.
     pub(crate) calls: Arc<FairSemaphore<PrincipalId>>,
     pub(crate) streams: Arc<FairSemaphore<PrincipalId>>,
     pub(crate) archives: Arc<FairSemaphore<PrincipalId>>,

@@ -37,7 +37,7 @@ pub(crate) enum Target {
 
 pub(crate) struct Link {
     pub(crate) owner: Owner,
-    /// None for published items, which have no history.
+    /// The revision to read; `None` for published items, which have no history.
     pub(crate) revision: Option<u64>,
     pub(crate) target: Target,
     pub(crate) is_inline: bool,
@@ -132,7 +132,7 @@ impl Links {
         self.0.lock()
     }
 
-    /// Returns the link's secret.
+    /// Stores a link and returns its secret.
     pub(crate) fn insert(&self, link: Link) -> Result<String, Status> {
         let (mut links, user) = (self.lock(), link.owner.user);
         let fits = |(count, bytes), count_max, bytes_max| {

@@ -39,7 +39,7 @@ struct Token {
 
 /// The login in the session file.
 struct CurrentLogin {
-    /// Its first certificate, which identifies it across renewals.
+    /// The hash of the login's first certificate, which identifies it across renewals.
     id: CertificateHash,
     expires: LogTime,
     session: Session,
@@ -122,7 +122,7 @@ impl LocalLogin {
         let expires = state.expires();
         let is_kept = match current.as_mut() {
             Some(known) if (known.expires, known.session.name()) == (expires, state.name()) => true,
-            // A login is renewed only while it is valid.
+            // Treat the changed file as a renewal only if the known login is still valid.
             Some(known) => {
                 known.session.check_login().await.is_ok() && known.session.continue_as(state)
             }

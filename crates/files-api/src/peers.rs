@@ -49,7 +49,6 @@ fn message(message: Message) -> pb::Message {
 }
 
 impl Files {
-    /// Handles `PeersService.ListPeers`.
     pub async fn list_peers(
         &self,
         request: Request<pb::ListPeersRequest>,
@@ -59,7 +58,6 @@ impl Files {
         page.map(Response::new).map_err(|error| self.refused(&call.hash, &error))
     }
 
-    /// Handles `PeersService.WatchPeers`.
     pub async fn watch_peers(
         &self,
         request: Request<pb::WatchPeersRequest>,
@@ -69,7 +67,6 @@ impl Files {
         Ok(Response::new(events.map_err(|error| self.refused(&call.hash, &error))?))
     }
 
-    /// Handles `PeersService.Publish`.
     pub async fn publish(
         &self,
         request: Request<pb::PublishRequest>,
@@ -101,7 +98,6 @@ impl Files {
         }))
     }
 
-    /// Handles `PeersService.Unpublish`.
     pub async fn unpublish(
         &self,
         request: Request<pb::UnpublishRequest>,
@@ -112,7 +108,6 @@ impl Files {
         Ok(Response::new(pb::UnpublishResponse {}))
     }
 
-    /// Handles `PeersService.Search`.
     pub async fn search(
         &self,
         request: Request<pb::SearchRequest>,
@@ -131,7 +126,6 @@ impl Files {
         }))
     }
 
-    /// Handles `PeersService.SendMessage`.
     pub async fn send_message(
         &self,
         request: Request<pb::SendMessageRequest>,
@@ -162,7 +156,6 @@ impl Files {
         Ok(Response::new(pb::SendMessageResponse { number, restricted }))
     }
 
-    /// Handles `PeersService.MarkRead`.
     pub async fn mark_read(
         &self,
         request: Request<pb::MarkReadRequest>,
@@ -180,7 +173,6 @@ impl Files {
         Ok(Response::new(pb::MarkReadResponse {}))
     }
 
-    /// Handles `PeersService.ListMessages`.
     pub async fn list_messages(
         &self,
         request: Request<pb::ListMessagesRequest>,

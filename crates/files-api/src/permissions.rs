@@ -89,7 +89,8 @@ const fn access_rule(change: &AccessChange) -> &'static str {
     }
 }
 
-/// Reports what a tolerant session skipped during a change. A damaged share must not block a revocation, nor go unreported.
+/// Fails, after the change was applied, if any share was skipped because it failed verification. A damaged share must
+/// not block a revocation, but must be reported.
 fn require_verified(session: &Session) -> Result<(), Status> {
     if !session.skipped().iter().any(ClientError::is_verification_failure) {
         return Ok(());

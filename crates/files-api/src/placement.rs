@@ -1,5 +1,5 @@
-//! Where a write goes: base directories, and moves, copies and restores with their dry runs. The engine decides what is
-//! created or restricted; this module only translates.
+//! Base directories, and moves, copies and restores with their dry runs. The client engine decides what is created or
+//! restricted; this module only converts requests and results.
 
 use std::sync::Arc;
 

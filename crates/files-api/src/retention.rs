@@ -108,7 +108,7 @@ impl Files {
         Ok(pb::ListRetentionResponse { rules: rules.collect(), purges: purges.collect() })
     }
 
-    /// Admits a call, and checks its password under the limits of a login.
+    /// Admits a call and verifies its password, subject to the login concurrency limit.
     async fn admit_with_password<M: Message>(
         &self,
         request: Request<M>,

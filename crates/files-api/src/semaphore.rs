@@ -19,7 +19,6 @@ use tonic::{Code, Status};
 /// Maximum wait for a permit. Shorter than common client deadlines, so that clients receive the reason.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The limits of one semaphore.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     /// The resource's name in error messages.
@@ -28,7 +27,7 @@ pub(crate) struct Bounds {
     pub(crate) all: usize,
     /// Maximum permits per key.
     pub(crate) per_key: usize,
-    /// A key that holds `free / share` permits or more gets no more, unless it holds none. 0 disables this rule.
+    /// Fairness divisor: a key may hold at most `free permits / share`, but always one. 0 disables this rule.
     pub(crate) share: usize,
     /// Retry hint in rejections.
     pub(crate) retry_delay: Duration,
@@ -48,7 +47,7 @@ impl Queue {
 }
 
 impl Bounds {
-    /// Whether a key that holds `own` permits may take another, with `free` left.
+    /// Whether a key that holds `held` permits may take another, with `free` left.
     fn allow(&self, own: usize, free: usize) -> bool {
         let part = free.checked_div(self.share).unwrap_or(self.per_key);
         free > 0 && own < part.clamp(1, self.per_key)
@@ -100,7 +99,6 @@ impl<K: Copy + Eq + Hash> SemaphoreState<K> {
         }
     }
 
-    /// Removes waiters that have been cancelled.
     fn remove_cancelled(&mut self) {
         self.waiting.retain(|waiting| !waiting.sender.is_closed());
     }
@@ -218,7 +216,6 @@ impl<K: Copy + Eq + Hash> FairSemaphore<K> {
     }
 
     fn state(&self) -> MutexGuard<'_, SemaphoreState<K>> {
-        // No code panics while holding the lock.
         self.state.lock()
     }
 }

@@ -311,7 +311,7 @@ impl FilesService for Files {
         let to_status = |error: ClientError| self.refused(&hash, &error);
         let mut file = file(&path, session.stat(&path).await.map_err(to_status)?);
         if with_sha256 && file.kind() == pb::FileKind::File {
-            // A past view has exactly one version, and does not accept a version number.
+            // A point-in-time session sees exactly one version, and does not accept a version number.
             let version = Some(file.version).filter(|_| at.is_none());
             let reader =
                 session.open_range(&path, version, 0, u64::MAX).await.map_err(to_status)?;
@@ -416,7 +416,7 @@ impl FilesService for Files {
         let names =
             self.names(&hash, &session, page.items.iter().map(|item| item.by).collect()).await?;
         let (session, names) = (&session, &names);
-        // The cluster's own flag for this cannot be verified.
+        // Check whether the path is occupied with a `stat`, because the cluster's `replaced` flag cannot be verified.
         let items = stream::iter(page.items).map(|item| async move {
             let replaced = match session.stat(&item.path).await {
                 Ok(_) => true,

@@ -40,7 +40,7 @@ pub(crate) struct Sessions {
 /// Where a login takes place: on a gateway or in the local console.
 pub(crate) enum Host<'a> {
     Gateway,
-    /// Carries the console token that gets access to the login.
+    /// The local console, with the token that will be bound to the new login.
     Local(&'a LocalLogin, BearerToken),
 }
 
@@ -80,7 +80,8 @@ impl Sessions {
         Ok(Host::Local(local, token))
     }
 
-    /// A console token may not replace another user's login, unless it has access to that login.
+    /// Rejects logging in as a different user while the machine has a valid session, unless the console token belongs
+    /// to that session.
     pub(crate) async fn check_login_as(
         &self,
         host: &Host<'_>,
@@ -118,7 +119,7 @@ impl Sessions {
         }
     }
 
-    /// Creates a user in the host's custody, and logs in.
+    /// Registers a user, in gateway or local custody according to `host`, and logs in.
     pub(crate) async fn register(
         &self,
         host: Host<'_>,
@@ -143,7 +144,6 @@ impl Sessions {
         (self.open.lock().len(), SESSIONS_MAX)
     }
 
-    /// The engine, for calls without a session.
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine
     }

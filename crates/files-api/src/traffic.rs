@@ -15,7 +15,6 @@ impl TrafficCounters {
         self.received.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Counts sent bytes.
     pub fn add_sent(&self, bytes: usize) {
         self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }

@@ -23,7 +23,7 @@ use crate::{Call, Files, READ_AHEAD_BYTES, archive, download};
 
 const PATHS_MAX: usize = 10_000;
 
-/// The bytes of a download. An error means that they are incomplete.
+/// The byte stream of a download. An error means that the content is incomplete.
 pub type Content = BoxStream<'static, Result<Bytes, Status>>;
 
 /// A resolved download link.

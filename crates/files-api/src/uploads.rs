@@ -53,14 +53,12 @@ pub(crate) struct Uploads {
     session_permits: Arc<FairSemaphore<CertificateHash>>,
 }
 
-/// The session and user that own an upload.
 #[derive(Clone, Copy)]
 pub(crate) struct Owner {
     pub(crate) session: CertificateHash,
     pub(crate) user: PrincipalId,
 }
 
-/// The permits that an upload holds while in flight.
 struct UploadPermit {
     user: FairPermit<PrincipalId>,
     session: FairPermit<CertificateHash>,
@@ -292,12 +290,11 @@ impl Uploads {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Upload>> {
-        // Every update of the map is atomic, so poisoning is harmless.
         self.known.lock()
     }
 }
 
-/// The finished upload to evict: the oldest of the user who has the most.
+/// The finished upload to evict: the oldest one of the user with the most finished uploads.
 fn eviction_candidate(uploads: &HashMap<String, Upload>) -> Option<String> {
     let ended = || uploads.iter().filter(|(_, upload)| !upload.permits.user.is_held());
     let mut counts: HashMap<PrincipalId, usize> = HashMap::new();
