@@ -9,7 +9,7 @@ use super::Finding;
 
 /// The default heartbeat interval of storage nodes.
 const REPORT_INTERVAL_MS: u64 = 3000;
-/// A node reports any progress within this time.
+/// Maximum delay before a node's repair progress appears in the status.
 const REPORT_DELAY_MS_MAX: u64 = 4000;
 
 /// Findings for missing and lost replicas.
@@ -49,15 +49,16 @@ pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
 /// Where missing replicas can be repaired from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    /// Another reachable node.
+    /// A reachable node has an intact replica.
     Others,
-    /// Possibly only an unreachable node.
+    /// The only remaining replica may be on an unreachable node.
     Unreachable,
-    /// Possibly nowhere: all nodes are reachable, and as many lack chunks as there are replicas.
+    /// No replica may remain: all nodes are reachable, but at least as many are missing chunks as there are replicas.
     Doubtful,
 }
 
-/// A source must exist if fewer nodes are incomplete or unreachable than there are replicas.
+/// Classifies where repair can fetch from. A replica must be reachable if the incomplete and unreachable nodes number
+/// fewer than the replicas.
 fn source(status: &GetStatusResponse) -> Source {
     let holders = || status.nodes.iter().filter(|node| node.in_layout);
     let copies = usize::from(REPLICAS).min(holders().count().max(1));
@@ -104,12 +105,11 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Starts from the first status.
     pub fn new(first: &GetStatusResponse) -> Self {
         Self { first: first.nodes.clone(), paces: BTreeMap::new() }
     }
 
-    /// Whether another sample could add information, `elapsed_ms` after the first.
+    /// Whether to take another status sample: a repairing node has no rate yet, and its next report is not overdue.
     pub fn needs_another_sample(&self, latest: &GetStatusResponse, elapsed_ms: u64) -> bool {
         let is_unmeasured = |node: &NodeStatus| {
             node.missing_chunks > 0 && node.reachable && !self.paces.contains_key(&node.id)

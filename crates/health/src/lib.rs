@@ -29,7 +29,7 @@ const NAMES_MAX: usize = 4;
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Everything works, but will fail without intervention.
+    /// The cluster works, but will fail without intervention.
     Warning,
     /// Something has failed or is about to.
     Problem,
@@ -53,7 +53,6 @@ impl Finding {
     }
 }
 
-/// Counts the findings of one level.
 pub fn count(findings: &[Finding], level: Level) -> usize {
     findings.iter().filter(|finding| finding.level == level).count()
 }
@@ -109,7 +108,7 @@ pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// How long a member may stay unchecked before a warning. A small state is compared within seconds of a snapshot.
+/// How long a member may run on an unverified snapshot before a warning. A small state is verified within seconds.
 const UNCHECKED_SECONDS_MAX: u64 = 60;
 
 /// Findings for members with a high replication lag.
@@ -163,7 +162,7 @@ pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// The remedy for a read-only node. Its fault is free text, which is matched only to choose this advice.
+/// The remedy for a read-only storage node, chosen by keywords in its free-text fault message.
 fn remedy_for(fault: &str, retention_ms: u64) -> String {
     let mentions = |words: &[&str]| words.iter().any(|word| fault.contains(word));
     if mentions(&["restart"]) {
@@ -218,7 +217,7 @@ pub fn findings(status: &GetStatusResponse) -> Vec<Finding> {
 /// The rollout state of the current layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// The servers do not report it.
+    /// The servers do not report layout progress.
     Unknown,
     /// Every node in the layout has verified its data.
     Proven {
@@ -234,7 +233,6 @@ pub enum Layout {
     },
 }
 
-/// The rollout state of the current layout.
 pub fn layout(status: &GetStatusResponse) -> Layout {
     let holders: Vec<_> = status.nodes.iter().filter(|node| node.in_layout).collect();
     let proven = holders.iter().filter(|node| has_proven(status, node)).count();
@@ -247,7 +245,7 @@ pub fn layout(status: &GetStatusResponse) -> Layout {
     }
 }
 
-/// Whether a node has verified its share of the current layout.
+/// Whether a node has verified that it holds all chunks that the current layout assigns to it.
 pub fn has_proven(status: &GetStatusResponse, node: &NodeStatus) -> bool {
     node.proven_layout >= status.layout_version
 }
@@ -278,7 +276,7 @@ pub fn headline(status: &GetStatusResponse) -> String {
     }
 }
 
-/// The status with its interpretation, for the API.
+/// Builds the `GetHealth` response: the status plus headline, findings and free space.
 pub fn report(status: GetStatusResponse) -> GetHealthResponse {
     let issue = |Finding { level, what, fix }| HealthIssue {
         level: if level == Level::Problem { "problem" } else { "warning" }.to_owned(),

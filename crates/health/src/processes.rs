@@ -28,12 +28,10 @@ const URGENT_DIVISOR: u64 = 4;
 /// Clock skew above which a finding is raised.
 pub const CLOCKS_DIFFER_MS: u64 = 60_000;
 
-/// A server's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The metadata leader.
     Leader,
-    /// Another metadata member.
+    /// A metadata member other than the leader.
     Member,
     Node,
     Gateway,
@@ -62,7 +60,6 @@ impl Process {
         Self { role, name: format!("{what} {which}"), address: address.to_owned(), status }
     }
 
-    /// The host part of its address.
     pub(super) fn host(&self) -> &str {
         host_of(&self.address)
     }
@@ -84,8 +81,8 @@ pub fn processes(status: &GetStatusResponse) -> Vec<Process> {
     members.chain(nodes).chain(gateway).collect()
 }
 
-/// The median of the cluster's clocks, in milliseconds since the Unix epoch. For servers that report no clock, falls
-/// back to log time, which is never ahead for long.
+/// The median of the servers' clocks, in milliseconds since the Unix epoch. Falls back to the log time if the leader
+/// reports no clock.
 pub fn clock(status: &GetStatusResponse) -> u64 {
     match status.clock_ms {
         0 => status.log_time_ms,
@@ -192,7 +189,7 @@ pub fn clock_finding(what: String, ahead_ms: i64) -> Finding {
     }
 }
 
-/// A clock offset in words.
+/// Formats a clock offset, such as "5 min ahead of".
 pub fn ahead_text(ahead_ms: i64) -> String {
     let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
     format!("{} {direction}", span_text(ahead_ms.unsigned_abs()))
@@ -204,8 +201,8 @@ fn offset_ms(process: &Process) -> Option<i64> {
     (offset_ms != 0 || process.role == Role::Leader).then_some(offset_ms)
 }
 
-/// The median clock offset from the leader, whose own clock may be wrong. For an even count, the value between the
-/// middle two that is nearest to the leader's.
+/// The median of the clock offsets from the leader, whose own clock may be wrong. For an even count, picks the value
+/// closest to zero between the two middle offsets.
 fn median_offset_ms(processes: &[Process]) -> i64 {
     let mut offsets: Vec<i64> = processes.iter().filter_map(offset_ms).collect();
     if !processes.iter().any(|process| process.role == Role::Leader) {

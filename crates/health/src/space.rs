@@ -11,10 +11,10 @@ use super::{Finding, Level, Process, Role, join_names, percent};
 const LOW_PERCENT: u64 = 15;
 /// Free space, in per cent, below which a problem is raised.
 const VERY_LOW_PERCENT: u64 = 5;
-/// Absolute warning threshold, capped at half of the volume. A percentage is too little on a small volume: stores grow
-/// in 64 MiB files, and storage nodes reserve as much again.
+/// Free bytes below which a warning is raised, capped at half of the volume. A percentage alone is too low on a small
+/// volume: stores grow in 64 MiB files, and storage nodes reserve another 64 MiB.
 const LOW_BYTES: u64 = 384 << 20;
-/// Absolute problem threshold, capped at a quarter of the volume.
+/// Free bytes below which a problem is raised, capped at a quarter of the volume.
 const VERY_LOW_BYTES: u64 = 160 << 20;
 
 /// The capacity that a storage node reports if none is configured. It is unrelated to the volume's size.
@@ -133,7 +133,6 @@ pub fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// How to free space on a storage node.
 pub fn how_to_free_space(retention_ms: u64) -> String {
     format!("enlarge its volume, or {}", other_remedies(retention_ms))
 }

@@ -62,7 +62,7 @@ fn each_fault_has_its_finding() {
     }
 }
 
-/// A node that recovers by itself must not get the advice to restart.
+/// A restart is not advised for a fault from which the node recovers by itself.
 #[test]
 fn restart_is_advised_only_when_needed() {
     let rows = [
@@ -121,7 +121,8 @@ fn warning_keeps_headline_healthy() {
     assert_eq!(headline(&status), "1 problem, 1 warning");
 }
 
-/// Such a node counts as neither healthy nor unreachable. Older servers, which report no process status, are exempt.
+/// A node that has not reported to a new leader is neither healthy nor unreachable. Older servers, which report no
+/// process status, are exempt.
 #[test]
 fn unreported_node_has_unknown_health() {
     let mut status = healthy_with_processes();

@@ -3,7 +3,7 @@ use crate::Level;
 use crate::samples::healthy;
 use crate::tests::check;
 
-/// The advice must not promise automatic repair when no reachable node may have the chunks.
+/// The remedy must not promise automatic repair if the missing chunks might not be on any reachable node.
 #[test]
 fn lost_chunks_are_not_called_repair() {
     let lacks = |node: &mut NodeStatus| (node.missing_chunks, node.quarantined_chunks) = (10, 10);

@@ -119,7 +119,7 @@ fn clock_skew_is_grouped_by_host() {
     assert!(found[0].what.contains("metadata member b:1, storage node b:2"), "{found:?}");
 }
 
-/// One wrong clock does not affect the result, even the leader's.
+/// One wrong clock does not affect the cluster time, even if it is the leader's.
 #[test]
 fn cluster_time_is_median_of_clocks() {
     let mut status = healthy_with_processes();
