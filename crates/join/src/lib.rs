@@ -36,7 +36,6 @@ pub use crate::waiting::identify;
 
 /// Timeout of a call to a member, which consults the other members and waits for a majority to sync.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Size of the channel pool.
 const CHANNELS_MAX: usize = 64;
 /// Maximum consecutive `GetDescriptor` calls. Each returns up to 64 descriptors.
 const DESCRIPTOR_CALLS_MAX: usize = 64;
@@ -93,7 +92,7 @@ pub async fn join(
         serving.cancel();
         joined
     };
-    // The port is free again when this returns.
+    // Wait for the listener to stop, so that the port is free on return.
     tokio::join!(asked, served).0
 }
 
@@ -168,7 +167,7 @@ pub struct JoinParams<'a> {
     pub cluster: ClusterId,
     pub tls: &'a Arc<LiveTls>,
     pub newcomer: Newcomer,
-    /// The public key on its volume.
+    /// The public key on the server's volume.
     pub key: PublicKey,
     /// Without a token, the server requests no replacement and waits for an administrator to add it.
     pub token: Option<&'a JoinToken>,
@@ -184,7 +183,8 @@ struct Joiner<'a> {
     successors: Vec<Vec<u8>>,
     /// Whether any descriptor so far listed this volume.
     was_listed: bool,
-    /// The lost volume whose place was last requested. Only a later attempt may learn that the request succeeded.
+    /// The lost volume that this server last asked to replace. Only a later attempt may learn that the request
+    /// succeeded.
     requested: Option<String>,
 }
 
@@ -255,7 +255,7 @@ impl Joiner<'_> {
                     self.description.0.get_or_init(|| describe(id.as_bytes(), address, zone));
                 pb::AnnounceRequest { node: Some(node.clone()), member: None }
             }
-            // A member that is to replace an address runs at that address.
+            // If `replaces` is an address, the new member runs at that address.
             Newcomer::Member { id, replaces } if replaces.contains(':') => {
                 let member = describe(&u128::from(id.as_u64()).to_le_bytes(), replaces, "");
                 pb::AnnounceRequest { node: None, member: Some(member) }

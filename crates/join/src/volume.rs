@@ -10,7 +10,6 @@ use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 
 /// The role of a metadata member, in its identity and its certificate.
 pub const METADATA: &str = "metadata";
-/// The role of a storage node.
 pub const STORAGE: &str = "storage";
 /// The directory on a storage node's volume that holds the descriptors after the first.
 pub const DESCRIPTORS: &str = "descriptors";

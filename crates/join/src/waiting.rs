@@ -32,7 +32,8 @@ pub fn identify(node: &pb::WaitingNode) -> Option<(NodeId, PublicKey)> {
     (key.is_usable() && is_plain(&node.address) && is_plain(&node.zone)).then_some((id, key))
 }
 
-/// Empty until the node knows that it was never in the cluster: a removed volume must not be added again.
+/// The node's self-description. Unset until the node knows that it was never in the cluster: a removed volume must not
+/// be added again.
 #[derive(Clone, Default)]
 pub(crate) struct Description(pub(crate) Arc<OnceLock<pb::WaitingNode>>);
 
