@@ -1,12 +1,14 @@
-//! The entries of `upgrade.confirmed`. Each applies to one upgrade.
+//! The Helm value `upgrade.confirmed`: a list of entries, each of which overrides a failed pre-upgrade check for one
+//! upgrade.
 //!
-//! `--reuse-values` and values files carry entries into later upgrades, so an entry that the installed release already
-//! has is ignored. A suffix (`coffer-storage-0@2`) makes a new entry for the same subject. Helm's revision number
-//! cannot do this job: tools that use `helm template` always render revision 1.
+//! An entry names a *subject*: an unready pod, or a changed value as `name=value`. `--reuse-values` and values files
+//! carry entries into later upgrades, so an entry that the installed release already has is ignored. A suffix
+//! (`coffer-storage-0@2`) confirms the same subject again. Helm's revision number cannot be used for this: tools that
+//! use `helm template` always render revision 1.
 
 use std::collections::BTreeSet;
 
-/// The entries of the new release, and those of the installed one.
+/// The `upgrade.confirmed` entries of the new release (`given`) and of the installed release (`used`).
 #[derive(Clone, Copy)]
 pub(crate) struct Confirmations<'a> {
     pub(crate) given: &'a BTreeSet<String>,
@@ -14,12 +16,14 @@ pub(crate) struct Confirmations<'a> {
 }
 
 impl Confirmations<'_> {
-    /// Whether `subject` is confirmed for this upgrade.
+    /// Whether the new release confirms `subject` (a pod name or `name=value`) with an entry that no earlier upgrade
+    /// used.
     pub(crate) fn covers(self, subject: &str) -> bool {
         self.given.difference(self.used).any(|entry| entry.split('@').next() == Some(subject))
     }
 
-    /// The list that confirms `subjects` too; empty if there are none.
+    /// The `upgrade.confirmed` value to suggest: the unused entries plus one for each of `subjects`. Empty if
+    /// `subjects` is empty.
     pub(crate) fn extended(self, subjects: impl Iterator<Item = String>) -> BTreeSet<String> {
         let mut entries: BTreeSet<String> = subjects.map(|it| self.unused_entry(&it)).collect();
         if !entries.is_empty() {

@@ -16,7 +16,7 @@ use crate::release::{Release, Role, Volume};
 
 /// Annotation on the authority's StatefulSet in which the chart records the bootstrap-only values.
 const BOOTSTRAP_ANNOTATION: &str = "coffer/founding";
-/// Annotation in which the chart records `upgrade.confirmed`.
+/// Annotation in which the chart records the Helm value `upgrade.confirmed`.
 const CONFIRMED_ANNOTATION: &str = "coffer/confirmed";
 const COMPONENT: &str = "app.kubernetes.io/component";
 
@@ -29,14 +29,13 @@ pub(crate) struct Existing {
     pub(crate) recorded: Recorded,
 }
 
-/// The values of the last release that was applied.
+/// The Helm values that the last applied release recorded in its annotations.
 #[derive(Debug, Default)]
 pub(crate) struct Recorded {
     pub(crate) founding: BTreeMap<String, String>,
     pub(crate) confirmed: BTreeSet<String>,
 }
 
-/// A pod's PersistentVolumeClaim.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) name: String,
@@ -49,7 +48,7 @@ pub(crate) struct Claim {
 pub(crate) enum ClaimState {
     /// Never bound, so it holds no data.
     Pending,
-    /// It may hold data.
+    /// Bound, so it may hold data.
     Kept,
     /// Marked for deletion; it is removed with its pod.
     Deleted,
@@ -90,7 +89,7 @@ impl Existing {
         self.claims.iter().any(|claim| claim.state == ClaimState::Kept)
     }
 
-    /// Whether only the volumes of a cluster are left.
+    /// Whether this is a reinstall: volumes with data exist, but no StatefulSet or ready pod does.
     pub(crate) fn is_reinstall(&self) -> bool {
         self.has_data() && self.sets.is_empty() && !self.pods.iter().any(|pod| pod.is_ready)
     }
@@ -105,7 +104,7 @@ impl Recorded {
         }
     }
 
-    /// Reads the copy that outlives the StatefulSet (`templates/founding.yaml`).
+    /// Reads the recorded values from the ConfigMap that survives an uninstall (`templates/founding.yaml`).
     async fn from_config_map(client: &Client, release: &Release) -> Result<Self, PrepareError> {
         let Some(set) = release.sets.iter().find(|set| set.role == Role::Authority) else {
             return Ok(Self::default());
@@ -133,7 +132,7 @@ where
         + DeserializeOwned,
     K::DynamicType: Default,
 {
-    // Do not select by the chart's name, which a value can override: the previous release's objects must match too.
+    // Do not select by chart name: a Helm value can override it, and the previous release's objects must still match.
     let labels = format!(
         "app.kubernetes.io/instance={},{COMPONENT} in (authority,metadata,storage)",
         release.name

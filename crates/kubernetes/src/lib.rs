@@ -31,7 +31,6 @@ pub enum PrepareError {
     NoCluster(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("cannot list the {what} in this namespace through the Kubernetes API")]
     List {
-        /// The kind of resource.
         what: &'static str,
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
@@ -42,9 +41,8 @@ pub enum PrepareError {
     Refused(#[from] Rejection),
 }
 
-/// Creates the Secret in this pod's namespace if it is missing; an existing one is never changed. If `release` is
-/// given, first rejects it if it would destroy the cluster or its data. The callback runs once if pods have to become
-/// ready first.
+/// Runs the hook: rejects `release`, if given, when it would destroy the cluster or its data, then creates the Secret
+/// in this pod's namespace if it is missing. Calls `on_wait` once if it has to wait for unready pods.
 pub async fn prepare(
     secret: &str,
     contents: BTreeMap<String, Zeroizing<Vec<u8>>>,

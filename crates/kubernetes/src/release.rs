@@ -8,17 +8,17 @@ use serde::Deserialize;
 use crate::confirmations::Confirmations;
 use crate::existing::{Claim, ClaimState, Existing, ExistingPod};
 
-/// The value that is compared with the cluster's actual setting.
+/// The Helm value for open registration. It is checked against the running cluster's setting.
 const REGISTRATION: &str = "authority.openRegistration";
 
-/// Who can register, according to the running cluster.
+/// The running cluster's user registration setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Registration {
-    /// Anyone.
+    /// Anyone can register.
     Open,
-    /// Only users with an invite.
+    /// Registration requires an invite.
     Closed,
-    /// No cluster answered.
+    /// The cluster is unreachable or does not exist yet.
     Unknown,
 }
 
@@ -29,9 +29,9 @@ pub struct Release {
     pub name: String,
     pub namespace: String,
     pub sets: Vec<Set>,
-    /// Values that apply only at bootstrap.
+    /// Helm values that apply only when the cluster is bootstrapped, by name.
     pub founding: BTreeMap<String, BootstrapValue>,
-    /// The entries of `upgrade.confirmed`, which override faults.
+    /// The entries of the Helm value `upgrade.confirmed`. Each overrides a failed pre-upgrade check.
     pub confirmed: BTreeSet<String>,
 }
 
@@ -43,13 +43,11 @@ pub struct Set {
     pub role: Role,
     /// Number of replicas.
     pub pods: u32,
-    /// Whether an upgrade replaces its pods.
+    /// Whether an upgrade restarts this StatefulSet's pods.
     pub is_replaced: bool,
-    /// The volume claim template.
     pub volume: Volume,
 }
 
-/// The server role of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -87,27 +85,27 @@ impl Role {
         }
     }
 
-    /// Whether `ready` pods out of `of` keep this role available.
+    /// Whether this role is available when `ready` of its `total` pods are ready.
     const fn is_served_by(self, ready: usize, of: usize) -> bool {
         match self {
             Self::Authority => true,
             Self::Metadata => ready > of / 2,
-            // The write quorum is two.
+            // A write needs two storage nodes.
             Self::Storage => ready >= 2,
         }
     }
 }
 
-/// The reasons for rejecting a release.
+/// The pre-upgrade checks that a release failed.
 #[derive(Debug)]
 pub struct Rejection {
     pub faults: Vec<Fault>,
     namespace: String,
-    /// The `upgrade.confirmed` that overrides the faults; empty if none can be overridden.
+    /// The value to suggest for `upgrade.confirmed` to override the failed checks; empty if none can be overridden.
     to_confirm: BTreeSet<String>,
 }
 
-/// One reason to reject a release.
+/// A failed pre-install or pre-upgrade check.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A cluster's volumes exist, but the Secret that it was bootstrapped with is missing.
@@ -120,28 +118,30 @@ pub enum Fault {
         /// Claims that were never bound, and can be deleted safely.
         waiting: Vec<String>,
     },
-    /// Claims of an earlier release are pending on another storage class, and would never be bound.
+    /// PersistentVolumeClaims left by an earlier release request a different storage class, and would stay pending
+    /// forever.
     ClaimsLeft { claims: Vec<String> },
-    /// A bootstrap-only value has changed.
+    /// A Helm value that applies only at bootstrap has changed.
     BootstrapValueChanged {
         name: String,
-        /// The recorded value.
+        /// The value that the installed release recorded.
         was: String,
-        /// The new value.
+        /// The value in the new release.
         is: String,
         /// Instructions for changing the setting in a running cluster.
         instead: String,
     },
-    /// The values close registration, but it is open in the running cluster. This cannot be confirmed.
+    /// The Helm values disable open registration, but it is enabled in the running cluster. `upgrade.confirmed` cannot
+    /// override this.
     RegistrationOpen,
-    /// The values close registration, and nothing records the setting of the cluster on the existing volumes.
+    /// The Helm values disable open registration, but the setting of the cluster on the existing volumes is unknown.
     RegistrationUnknown,
-    /// Pods are down, and the upgrade would stop more than the cluster tolerates.
+    /// Pods are not ready, and a rolling update would stop more pods than the cluster tolerates.
     PodsDown { role: Role, pods: Vec<String> },
 }
 
 impl Rejection {
-    /// Whether all faults may clear by waiting.
+    /// Whether the only failures are unready pods, which may become ready.
     pub(crate) fn is_transient(&self) -> bool {
         self.faults.iter().all(|fault| matches!(fault, Fault::PodsDown { .. }))
     }
@@ -252,7 +252,7 @@ impl Fault {
         }
     }
 
-    /// The `upgrade.confirmed` subjects that override this fault.
+    /// The `upgrade.confirmed` entries, without suffix, that override this failed check.
     fn confirmations(&self) -> Vec<String> {
         match self {
             Self::BootstrapValueChanged { name, is, .. } => vec![confirmation(name, is)],
@@ -263,13 +263,13 @@ impl Fault {
     }
 }
 
-/// The subject that confirms a changed value.
+/// The `upgrade.confirmed` entry, without suffix, that confirms a changed Helm value.
 fn confirmation(name: &str, value: &str) -> String {
     format!("{name}={value}")
 }
 
 impl Release {
-    /// Checks that the release is safe for the existing cluster.
+    /// Runs all pre-upgrade checks against the existing resources.
     pub(crate) fn check(
         &self,
         secret: &str,
@@ -354,7 +354,7 @@ impl Release {
         faults
     }
 
-    /// Whether registration may stay open although the values close it.
+    /// Fails if the Helm values disable open registration but the cluster has it enabled, or might have.
     fn left_open(&self, existing: &Existing, registration: Registration) -> Option<Fault> {
         self.founding.get(REGISTRATION).filter(|wanted| wanted.value == "false")?;
         match registration {
@@ -374,7 +374,8 @@ impl Release {
             .iter()
             .filter_map(|(name, was)| {
                 let BootstrapValue { value, instead } = self.founding.get(name)?;
-                // The cluster already has the new setting, or `left_open` reports it.
+                // A changed registration value is not an error here if the cluster already has that setting, or if
+                // `left_open` reports that registration is still open.
                 let is_settled = name == REGISTRATION
                     && matches!(
                         (registration, value.as_str()),
@@ -396,8 +397,8 @@ impl Release {
             .collect()
     }
 
-    /// Finds unready pods that make a rolling update unsafe. A StatefulSet replaces its last pod first, whether or not
-    /// the others are ready, so only trailing unready pods are fixed before a ready one is stopped.
+    /// Finds unready pods that make a rolling update unsafe. A StatefulSet updates from the highest ordinal down,
+    /// regardless of readiness, so an unready pod is safe only if it is replaced before any ready pod is stopped.
     fn unsafe_unready_pods(&self, role: Role, existing: &Existing) -> Option<Fault> {
         let retained: Vec<(&ExistingPod, &Set, u32)> = existing
             .pods
@@ -425,7 +426,7 @@ impl Release {
 }
 
 impl Volume {
-    /// Whether Kubernetes considers the two equal.
+    /// Whether Kubernetes considers the two volume claim templates equal.
     fn is(&self, other: &Self) -> bool {
         let same_size = match (bytes(&self.size), bytes(&other.size)) {
             (Some(one), Some(other)) => one == other,
@@ -438,7 +439,7 @@ impl Volume {
     }
 }
 
-/// Parses a volume size, since Kubernetes may normalise `1024Mi` to `1Gi`.
+/// Parses a Kubernetes quantity into bytes, so that `1024Mi` equals `1Gi`.
 fn bytes(quantity: &str) -> Option<u128> {
     let end = quantity.find(|it: char| !it.is_ascii_digit()).unwrap_or(quantity.len());
     let (number, unit) = quantity.split_at(end);

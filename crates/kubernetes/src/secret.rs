@@ -29,12 +29,10 @@ pub enum SecretError {
     },
 }
 
-/// The outcome of ensuring that the secrets exist.
+/// Whether the Secret was created or already existed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ensured {
-    /// They were created.
     Created,
-    /// They already existed and were left unchanged.
     Kept,
 }
 
@@ -68,7 +66,7 @@ pub(crate) async fn ensure(
     };
     match secrets.create(&PostParams::default(), &secret).await {
         Ok(_) => Ok(Ensured::Created),
-        // A concurrent create won, so use that Secret.
+        // Another process created the Secret concurrently, so use that one.
         Err(kube::Error::Api(status)) if status.code == 409 => {
             let found = secrets.get(name).await.map_err(api_error("read", name))?;
             check_existing(name, &wanted, &found)

@@ -16,7 +16,7 @@ struct Namespace {
     claims: Vec<Value>,
     pods: Vec<Value>,
     sets: Vec<Value>,
-    /// The ConfigMap that outlives the release.
+    /// The ConfigMap of recorded Helm values, which survives an uninstall.
     kept: Option<Value>,
     /// The running cluster's registration setting.
     registration: Option<Registration>,
@@ -71,7 +71,7 @@ impl Namespace {
         self.sets.push(json!({ "metadata": metadata, "spec": spec }));
     }
 
-    /// Records a release as the chart does.
+    /// Stores a release's values in the StatefulSet annotations and the ConfigMap, as the chart does.
     fn record(&mut self, release: &Release) {
         self.sets.clear();
         let founding = json!({ OPEN: release.founding[OPEN].value });
@@ -81,7 +81,7 @@ impl Namespace {
         self.kept = Some(json!({ "metadata": metadata }));
     }
 
-    /// The list that the rejection of a release suggests, if any.
+    /// The `upgrade.confirmed` value that the hook suggests when it rejects `release`.
     async fn suggestion(&self, release: &Release) -> Option<String> {
         let text = self.prepare(release).await.unwrap_err().to_string();
         Some(text.split_once("upgrade.confirmed={")?.1.trim_end_matches("}'").to_owned())
@@ -192,7 +192,7 @@ const ALL: [&str; 7] = [
     "coffer-storage-2 ready",
 ];
 
-/// The standard pods, with those in `down` not ready.
+/// A namespace with the default pods, of which those in `down` are not ready.
 fn with_down(down: &[&str]) -> Namespace {
     let pods: Vec<String> = ALL
         .iter()
@@ -254,17 +254,17 @@ async fn removing_pods_with_data_is_rejected() {
     assert_eq!(namespace.faults(&release(3, 2)).await, []);
 }
 
-/// An upgrade must not stop a pod that the cluster needs. A StatefulSet replaces its last pod first, and waits only for
-/// the pods that it has replaced.
+/// An upgrade must not stop a pod that the cluster needs. Rows are (unready pods, pods that block the upgrade). A
+/// StatefulSet replaces the highest ordinal first, and waits only for pods that it has replaced.
 #[tokio::test]
 async fn upgrade_waits_for_unready_pods() {
     let rows: [(&[&str], &[&str]); 8] = [
         (&[], &[]),
         (&["coffer-metadata-0"], &["coffer-metadata-0"]),
         (&["coffer-metadata-1"], &["coffer-metadata-1"]),
-        // It is replaced first, so the upgrade fixes it.
+        // The highest ordinal is replaced first, so no ready pod stops while it is down.
         (&["coffer-metadata-2"], &[]),
-        // There is no majority to lose.
+        // The quorum is already lost, so the upgrade cannot make it worse.
         (&["coffer-metadata-0", "coffer-metadata-1"], &[]),
         (&["coffer-storage-0"], &["coffer-storage-0"]),
         (&["coffer-storage-2"], &[]),
@@ -284,7 +284,7 @@ async fn upgrade_waits_for_unready_pods() {
     let mut confirmed = release(3, 3);
     confirmed.confirmed.insert("coffer-metadata-0".to_owned());
     assert_eq!(with_down(&["coffer-metadata-0"]).faults(&confirmed).await, []);
-    // Pods that are not replaced are not stopped.
+    // The upgrade does not restart this StatefulSet, so its unready pod is harmless.
     let mut not_replaced = release(3, 3);
     not_replaced.sets[2].is_replaced = false;
     assert_eq!(with_down(&["coffer-storage-0"]).faults(&not_replaced).await, []);
@@ -296,7 +296,7 @@ async fn upgrade_waits_for_unready_pods() {
     assert_eq!(five.faults(&release(5, 3)).await, []);
 }
 
-/// The rejection names the command that changes the setting, and can be confirmed.
+/// The error names the command that changes the setting, and `upgrade.confirmed` overrides it.
 #[tokio::test]
 async fn changed_bootstrap_value_is_rejected() {
     let mut namespace = Namespace::with(&ALL).with_secret();
@@ -314,8 +314,8 @@ async fn changed_bootstrap_value_is_rejected() {
     assert_eq!(namespace.faults(&confirmed).await, []);
 }
 
-/// The claims of a first installation are pending, with and without their StatefulSet. The rejection names what to
-/// delete.
+/// A first installation left pending claims of the wrong storage class. With or without their StatefulSet, the error
+/// names what to delete.
 #[tokio::test]
 async fn wrong_storage_class_can_be_corrected() {
     let mut namespace = Namespace::default().with_secret();
@@ -360,7 +360,7 @@ async fn registration_is_compared_with_the_running_cluster() {
 
         namespace.registration = Some(Registration::Closed);
         assert_eq!(namespace.faults(&with_registration("false", &[])).await, []);
-        // Closing registration by command does not block unrelated upgrades.
+        // Closing registration with the CLI does not block later upgrades that leave the Helm value unchanged.
         let faults = namespace.faults(&with_registration("true", &[])).await;
         assert_eq!(faults.is_empty(), recorded == "true");
     }
@@ -372,7 +372,7 @@ async fn reinstall_over_existing_volumes_is_checked() {
     namespace.pods.clear();
     let (closed, confirmed) =
         (with_registration("false", &[]), with_registration("false", &[CLOSING]));
-    // An earlier chart left no record.
+    // An older chart version did not record its values.
     assert_eq!(namespace.faults(&closed).await, [Fault::RegistrationUnknown]);
     assert_eq!(namespace.faults(&confirmed).await, []);
 
@@ -383,7 +383,7 @@ async fn reinstall_over_existing_volumes_is_checked() {
     namespace.record(&with_registration("true", &[CLOSING]));
     namespace.sets.clear();
     assert_eq!(namespace.suggestion(&confirmed).await, Some(format!("{CLOSING}@2")));
-    // Without the volumes it is a new cluster.
+    // Without the volumes, the release installs a new cluster.
     namespace.claims.clear();
     assert_eq!(namespace.faults(&closed).await, []);
 }
