@@ -19,11 +19,9 @@ pub enum Purpose {
     File = 2,
 }
 
-/// A MAC key.
 pub struct BackupSecret(Zeroizing<[u8; 32]>);
 
 impl Opaque {
-    /// The secret of this cluster's backups.
     pub fn backup_secret(&self) -> BackupSecret {
         let setup = Zeroizing::new(self.setup.serialize().to_vec());
         BackupSecret(Zeroizing::new(blake3::derive_key("coffer/v1/backup/mac", &setup)))
@@ -33,7 +31,7 @@ impl Opaque {
 impl BackupSecret {
     /// Derives the secret from an OPAQUE setup file.
     pub fn read(setup: &Path) -> Result<Self, SetupError> {
-        // The cluster matters only to logins.
+        // The cluster ID affects only logins, so a dummy value will do.
         Ok(Opaque::read(setup, &ClusterId::from_bytes([0; 32]))?.backup_secret())
     }
 

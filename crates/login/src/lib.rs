@@ -32,7 +32,6 @@ const MODE_FORBIDDEN: u32 = 0o027;
 /// File on a member's volume with the hexadecimal fingerprint of its original setup.
 const FINGERPRINT_FILE: &str = "login-fingerprint";
 
-/// Errors from loading the OPAQUE setup.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("cannot read the OPAQUE setup {}", path.display())]
