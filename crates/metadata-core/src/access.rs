@@ -19,7 +19,7 @@ use crate::tables::{Table, TableError, Tables};
 /// otherwise unbounded.
 const LISTED_MAX: usize = 10_000;
 
-/// The summary that every op in a shared vault reads. `None` for a home whose root was never shared.
+/// Loads the summary row of a share's access record. `None` for a home whose root was never shared.
 pub(crate) fn shared_vault(
     tables: &impl Tables,
     vault: &InodeId,
@@ -42,7 +42,6 @@ pub(crate) fn record(tables: &impl Tables, state: &VaultState) -> Result<AccessR
         .ok_or_else(|| TableError("an access record is missing".to_owned()))
 }
 
-/// The owner of a home.
 pub(crate) fn owner(
     tables: &impl Tables,
     home: &InodeId,
@@ -116,14 +115,14 @@ pub(crate) fn public_grant(
     Ok(if row.is_some() && is_a_user()?.is_none() { row } else { None })
 }
 
-/// The entries for `principal_id` in the access lists that apply at a location.
+/// One principal's entries in the access lists that apply to a path.
 pub(crate) struct Lists {
     pub(crate) lists: Vec<AccessList>,
     /// Whether a list was omitted because the caller's filter excluded it.
     pub(crate) is_truncated: bool,
 }
 
-/// Reads the access lists at a location, stopping at the first vault that the filter excludes.
+/// Reads the access lists along a path from the item upwards, stopping at the first vault that `include` rejects.
 pub(crate) fn lists(
     tables: &impl Tables,
     principal_id: PrincipalId,
@@ -170,7 +169,7 @@ pub(crate) fn lists(
     Ok(Lists { lists, is_truncated })
 }
 
-/// A user's read access at a location.
+/// A user's read access to an item and its history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Reader {
     pub(crate) role: Role,
@@ -188,14 +187,14 @@ pub(crate) fn reader(
     Readers::at(place).find(tables, principal_id, now)
 }
 
-/// Evaluates several users at one location, reading shared rows only once.
+/// Computes the read access of several users to one path, loading common rows only once.
 pub(crate) struct Readers<'a> {
     place: &'a Location,
-    /// One per level of the location, loaded lazily.
+    /// For the item and each ancestor, when it began to inherit its parent's access lists. Loaded lazily.
     arrivals: Vec<Arrival>,
 }
 
-/// When an item began to inherit its ancestors' access lists, and which readers kept its history then.
+/// When an item began to inherit its ancestors' access lists, and which existing readers kept access to its history.
 struct Arrival {
     sequence: u64,
     continuity: Option<Continuity>,
@@ -206,7 +205,7 @@ impl<'a> Readers<'a> {
         Self { place, arrivals: Vec::new() }
     }
 
-    /// See [`reader`].
+    /// The read access of `principal_id` under the current access lists, if any.
     pub(crate) fn find(
         &mut self,
         tables: &impl Tables,
@@ -249,7 +248,8 @@ impl Arrival {
     /// The log entry from which a user sees the item's history, given the starts of their `inherited` access and of their
     /// access by the item's own list.
     fn visible_since(&self, principal_id: PrincipalId, inherited: u64, listed: u64) -> u64 {
-        // Access that began after the change was interrupted.
+        // A user whose current access began after the item's inheritance changed has lost access in between, so keeps
+        // no earlier history.
         let continuity = self.continuity.as_ref().filter(|it| inherited.min(listed) <= it.at);
         let preserved = continuity.and_then(|it| {
             let index =

@@ -62,7 +62,6 @@ pub enum CoreError {
     LaterVersion { version: u32 },
 }
 
-/// Why an op failed: a rejection or a store error.
 pub(crate) enum OpError {
     Refused(Rejection),
     Store(TableError),
@@ -238,7 +237,7 @@ fn apply_bundle<T: Tables>(
         }
     }
 
-    // The author is unregistered and stays so. Keep the bundle out of the log, since anyone could have signed it.
+    // The bundle did not register its unknown author. Keep it out of the log, since anyone could have signed it.
     if tables.get(Table::Principals, header.principal.as_bytes())?.is_none() {
         return Ok(Reply::Bundle { outcomes, revision: sequence, repeated: false });
     }

@@ -7,7 +7,6 @@ use coffer_model::id::ClusterId;
 use coffer_model::log::SystemOp;
 use coffer_model::signing::Verified;
 
-/// One replicated command.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Command {
     System(SystemOp),
@@ -20,7 +19,6 @@ pub enum Command {
 #[derive(Clone, Debug)]
 pub enum Prepared {
     System(SystemOp),
-    /// A verified submission.
     Submission(Box<(Verified<Bundle>, Payloads)>),
     /// A submission that is invalid in any state.
     Refused(BundleRejection),
@@ -55,7 +53,6 @@ impl Prepared {
     }
 }
 
-/// The result of applying a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     /// A system op was applied or ignored.
@@ -63,7 +60,6 @@ pub enum Reply {
     /// The bundle was applied, or is a retry that gets its original result. Also returned for a rejected registration,
     /// which changes nothing and is not logged.
     Bundle {
-        /// The result of each op.
         outcomes: Outcomes,
         /// The log size after the bundle.
         revision: u64,

@@ -50,7 +50,7 @@ fn spread(nodes: &[&StorageNode], replicas: usize, partitions: usize) -> Vec<Vec
             load[best] += 1;
             row.push(best);
         }
-        // Rotate, so that each node is first in its share of partitions.
+        // Rotate the replica order, so that each node is listed first for a fair share of the partitions.
         let shift = partition / nodes.len().max(1) % row.len().max(1);
         row.rotate_left(shift);
         rows.push(row);
@@ -92,7 +92,6 @@ pub fn next(current: &Layout, nodes: &[StorageNode]) -> Result<Layout, LayoutErr
     layout_of(version, current.partition_bits(), replicas, ids, rows)
 }
 
-/// The data movement between two layouts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Movement {
     /// Partitions that gain a new node.

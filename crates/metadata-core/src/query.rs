@@ -70,7 +70,6 @@ pub use whereabouts::{Whereabouts, whereabouts};
 /// The most descriptors that [`successors`] returns.
 pub const SUCCESSORS_MAX: usize = 64;
 
-/// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
     #[error(transparent)]
@@ -109,14 +108,14 @@ impl From<Rejection> for QueryError {
     }
 }
 
-/// A leaf's hash and payload, and the op that set it.
+/// A stored metadata value (leaf): its hash, its payload and the op that set it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundLeaf {
     pub at: OpRef,
     pub hash: LeafHash,
-    /// The detached payload.
+    /// The payload, which is stored separately from the signed leaf.
     pub payload: Vec<u8>,
-    /// Log time when it was set.
+    /// The log time of the op that set the leaf.
     pub time: LogTime,
 }
 
@@ -125,7 +124,7 @@ pub struct FoundLeaf {
 pub struct Want {
     /// Mode, times and attributes.
     pub attrs: bool,
-    /// The current version.
+    /// The file's current version.
     pub head: bool,
     /// The first slot for which to return manifest pages.
     pub from_slot: u64,
@@ -137,24 +136,25 @@ pub struct Want {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundEntry {
     pub key: EntryKey,
-    /// The inode to which it points, or last pointed.
+    /// The inode to which the entry points, or last pointed.
     pub inode: InodeId,
     /// The entry's leaf, whose payload is the encrypted name.
     pub entry: FoundLeaf,
     pub attrs: Option<FoundLeaf>,
-    /// The current version.
+    /// The file's current version.
     pub head: Option<FoundLeaf>,
     /// Manifest pages, parents first.
     pub pages: Vec<Vec<u8>>,
     /// The chunks in the requested slot range.
     pub chunks: Vec<ChunkId>,
-    /// The name's version count before this inode. For a tombstone, the count includes this inode's versions.
+    /// The number of versions that earlier inodes had under this name. For a tombstone, includes this inode's versions.
     pub versions_before: u64,
     /// The inode's previous keys, newest first.
     pub former_keys: Vec<FoundKey>,
     /// For a vault root, the access record that holds its key.
     pub vault: Option<Box<FoundVault>>,
-    /// In a listing of the past: whether its version or attributes of that time were purged. Such an entry is counted, not shown.
+    /// In a point-in-time listing: whether the entry's version or attributes at that time were purged. Clients count
+    /// such entries but do not show them.
     pub is_purged: bool,
 }
 
@@ -198,7 +198,7 @@ impl FoundEntry {
     }
 }
 
-/// A version with manifest pages.
+/// A file version with the manifest pages of a slot range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundContent {
     pub head: FoundLeaf,
@@ -208,7 +208,7 @@ pub struct FoundContent {
     pub chunks: Vec<ChunkId>,
 }
 
-/// The parts of a user record that login needs.
+/// The fields of a user record that are needed to log in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoginUser {
     /// The op that set the record.
@@ -292,7 +292,7 @@ fn entry_access(
     }
 }
 
-/// Whether the inode of a deleted entry in `directory` still exists, and is connected to a home through its last name.
+/// Whether the inode of a deleted entry in `directory` still exists, and has a path to a home's root.
 fn is_reachable(
     tables: &impl Tables,
     directory: &InodeId,
@@ -490,7 +490,6 @@ pub fn object(
 /// A session's keys, as encrypted by a gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SealedSession {
-    /// The user's name.
     pub name: String,
     pub sealed: Vec<u8>,
     /// Whether the session was closed or has expired.
@@ -580,7 +579,7 @@ pub fn versions(
     Ok((versions, None))
 }
 
-/// An op with the proof of its signature.
+/// Loads a logged op with its bundle's signature and its Merkle inclusion proof.
 pub fn op_proof(tables: &impl Tables, at: OpRef) -> Result<OpProof, TableError> {
     let missing = || TableError(format!("op {}/{} is not in the log", at.sequence, at.index));
     let entry: LogEntry =
@@ -615,13 +614,13 @@ pub fn login_user(tables: &impl Tables, name: &UserName) -> Result<Option<LoginU
     }))
 }
 
-/// A user or a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundPrincipal {
     pub name: String,
     /// The record, without the keyring.
     pub record: FoundLeaf,
-    /// For a group, its home's access record, which lists the members. Anyone may see whom they would share with.
+    /// For a group, its home's access record, which lists the members. Any user may read it, to see whom they would
+    /// share with.
     pub home: Option<FoundVault>,
     /// The key rotation records of the user, or of the group's founder, oldest first.
     pub renewals: Vec<FoundLeaf>,
@@ -636,7 +635,6 @@ fn renewals(tables: &impl Tables, principal: &PrincipalId) -> Result<Vec<FoundLe
     rows.iter().map(row).collect()
 }
 
-/// Looks up a user or group by ID.
 pub fn principal(
     tables: &impl Tables,
     principal: &PrincipalId,
@@ -647,7 +645,6 @@ pub fn principal(
     }
 }
 
-/// Looks up a user or group by name.
 pub fn principal_named(
     tables: &impl Tables,
     name: &[u8],
@@ -716,7 +713,6 @@ pub fn log_head(tables: &impl Tables) -> Result<LogHead, TableError> {
     })
 }
 
-/// The log's Merkle root.
 pub fn log_root(tables: &impl Tables) -> Result<[u8; 32], TableError> {
     Ok(frontier(tables)?.root())
 }
@@ -738,7 +734,6 @@ pub fn genesis(tables: &impl Tables) -> Result<Option<Genesis>, TableError> {
     Ok(descriptor.zip(layout(tables)?))
 }
 
-/// The current signed descriptor.
 pub fn descriptor(tables: &impl Tables) -> Result<Option<Vec<u8>>, TableError> {
     crate::apply::descriptor(tables)
 }
@@ -750,7 +745,6 @@ pub fn successors(tables: &impl Tables, after: u64) -> Result<Vec<Vec<u8>>, Tabl
     Ok(rows.into_iter().map(|(_, signed)| signed).collect())
 }
 
-/// The current signed layout.
 pub fn layout(tables: &impl Tables) -> Result<Option<Vec<u8>>, TableError> {
     tables.get(Table::Meta, meta::LAYOUT)
 }

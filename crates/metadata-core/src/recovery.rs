@@ -11,18 +11,18 @@ use crate::query::{is_suspended, policy, revision};
 use crate::state::{Suspension, after_prefix, load, meta, parse};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// Each timeline has its own range of order numbers, so that no order of a lost one can be replayed.
+/// Each recovery starts a new range of administrative order numbers, so that orders from the lost part of the log
+/// cannot be replayed.
 const ORDERS_PER_TIMELINE: u64 = 1 << 32;
 const ROWS_PER_SCAN: usize = 4096;
 
-/// The latest recovery.
+/// A record of the latest disaster recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Recovered {
-    /// The number of its descriptor.
+    /// The number of the recovery descriptor.
     pub timeline: u64,
-    /// The log size just after that descriptor.
+    /// The log size just after the recovery descriptor was applied.
     pub revision: u64,
-    /// The descriptor's recovery details.
     pub recovery: Recovery,
 }
 
@@ -52,7 +52,7 @@ pub fn begin_timeline<T: Tables>(
     let order_number =
         policy(tables)?.order_number.max(timeline.saturating_mul(ORDERS_PER_TIMELINE));
     tables.put(Table::Meta, meta::ORDER_NUMBER, encode(&order_number));
-    // Nodes may hold fewer chunks than they had proven.
+    // Discard the storage nodes' confirmations that they hold their chunks, which may not be true after a disaster.
     for (node, _) in tables.scan(Table::Proofs, &[], &[u8::MAX; 17], usize::MAX)? {
         tables.delete(Table::Proofs, &node);
     }

@@ -18,27 +18,27 @@ pub const CORE_VERSION_MAX: u32 = 11;
 /// The core version of a new cluster. An op raises it once every member supports the next one. This value must never
 /// change: a member that replays the log years later has to reach the same state.
 pub const CORE_VERSION_FIRST: u32 = 2;
-/// Adds descriptor and layout changes, orders, purging and encrypted sessions.
+/// The core version that adds descriptor and layout changes, administrative orders, purging and encrypted sessions.
 pub(crate) const CORE_VERSION_CHANGES: u32 = 2;
-/// Adds the replacement of a lost volume under the replacement policy.
+/// The core version that adds the automatic replacement of lost volumes.
 pub const CORE_VERSION_REPLACEMENT: u32 = 3;
 /// From this version, a chunk belongs to the first file that references it.
 pub(crate) const CORE_VERSION_OWN_CHUNKS: u32 = 4;
 /// From this version, every member can log in a user whose password has its own credential ID.
 pub const CORE_VERSION_CREDENTIALS: u32 = 4;
 
-/// Adds the history of entries and attributes.
+/// The core version that adds the history of entries and attributes.
 pub const CORE_VERSION_HISTORY: u32 = 5;
-/// Adds sharing and user suspension.
+/// The core version that adds sharing and user suspension.
 pub const CORE_VERSION_ACCESS: u32 = 6;
-/// Adds public shares and download counts.
+/// The core version that adds public shares and download counts.
 pub const CORE_VERSION_PUBLIC: u32 = 7;
-/// Adds revocation without the key and key rotation on demand. A user who is added to another access list keeps their
-/// visible history.
+/// The core version that adds revocation without the share's key, and key rotation on demand. From it on, a user who is
+/// added to another access list keeps their visible history.
 pub const CORE_VERSION_REVOKE: u32 = 8;
-/// Adds retention rules and purge requests.
+/// The core version that adds retention rules and purge requests.
 pub const CORE_VERSION_RETENTION: u32 = 9;
-/// Adds signed answers. No command changes.
+/// The core version that adds signed query responses. It changes no command.
 pub const CORE_VERSION_SIGNED: u32 = 10;
 /// From this version, a file's history survives saving by rename, and stays visible to users who keep access.
 pub const CORE_VERSION_CONTINUITY: u32 = 11;
@@ -61,25 +61,24 @@ pub struct Event {
     pub time: LogTime,
 }
 
-/// A leaf as it is stored.
+/// A stored metadata value (leaf), with its payloads and the op that set it.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Row<L> {
-    /// The op that set it.
+    /// The op that set the leaf.
     pub at: OpRef,
-    /// The leaf's hash.
     pub hash: LeafHash,
     pub leaf: L,
-    /// The detached payload; for a user, the keyring.
+    /// The payload that the leaf references by hash; for a user, the keyring.
     pub payload: Vec<u8>,
     /// For a user, the login record. For an entry, its [`EntryHistory`]. For an access record, the member keys. For a
     /// version or attributes whose successor was pruned, when they were replaced ([`Event`]). Otherwise empty.
     pub second_payload: Vec<u8>,
-    /// Log time when it was set.
+    /// The log time of the op that set the leaf.
     pub time: LogTime,
 }
 
 impl<L> Row<L> {
-    /// When it was set.
+    /// The op that set the leaf, and its log time.
     pub(crate) const fn event(&self) -> Event {
         Event { at: self.at, time: self.time }
     }
@@ -88,7 +87,7 @@ impl<L> Row<L> {
 /// History metadata stored with an entry. Omitted when empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EntryHistory {
-    /// The name's version count before this inode.
+    /// The number of versions that earlier inodes had under this name.
     pub before: u64,
     /// The other end of the interval in which the name pointed to the inode: the start for a tombstone, or the end for
     /// a replaced live leaf.
@@ -121,16 +120,14 @@ impl EntryHistory {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct IntervalBound {
     pub at: OpRef,
-    /// Log time when it was applied.
     pub time: LogTime,
-    /// The hash of the entry leaf that it set.
+    /// The hash of the entry leaf that the op set.
     pub hash: LeafHash,
     /// The inode's final version count; 1 for a directory.
     pub versions: u64,
 }
 
 impl Row<EntryLeaf> {
-    /// Decodes the entry's history metadata.
     pub fn note(&self) -> Result<EntryHistory, TableError> {
         if self.second_payload.is_empty() {
             return Ok(EntryHistory::default());
@@ -138,7 +135,6 @@ impl Row<EntryLeaf> {
         EntryHistory::decode(&self.second_payload)
     }
 
-    /// Replaces the entry's history metadata.
     pub(crate) fn with_note(mut self, note: &EntryHistory) -> Self {
         let is_empty = *note == EntryHistory::default();
         self.second_payload = if is_empty { Vec::new() } else { encode(note) };
@@ -166,11 +162,11 @@ impl Row<EntryLeaf> {
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct InodeState {
     pub kind: Kind,
-    /// The root of the home it is charged to; never changes.
+    /// The root of the home whose quota the inode counts against. Never changes.
     pub home: InodeId,
-    /// The entry that points at it, or last did; none for a home's root.
+    /// The inode's current or last directory entry; `None` for a home's root.
     pub parent: Option<EntryKey>,
-    /// Whether that entry is live.
+    /// Whether the `parent` entry is live.
     pub linked: bool,
     /// The number of live entries in a directory.
     pub children: u64,
@@ -181,7 +177,7 @@ pub struct InodeState {
 /// An inode that awaits purging: it was unlinked, or was never created and only has partial versions.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct PendingPurge {
-    /// When it was unlinked, or when its last part was staged.
+    /// When the inode was unlinked, or when its last partial version was staged.
     pub since: LogTime,
     /// Set once the purge has begun: the chunk row at which to resume, empty at the start. From then on, the inode
     /// cannot be restored.
@@ -196,10 +192,10 @@ impl PendingPurge {
     }
 }
 
-/// The summary of a shared vault that every op in it reads.
+/// A summary of a shared vault's access record, small enough for every op in the vault to read.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct VaultState {
-    /// The hash of its access record.
+    /// The hash of the vault's access record.
     pub record: LeafHash,
     /// The owner of the home.
     pub owner: PrincipalId,
@@ -211,19 +207,18 @@ pub struct VaultState {
     pub restricted: bool,
     /// The earliest expiry among the members who have the root key.
     pub next_until: Option<LogTime>,
-    /// The log entry since which the vault has had its current chain of inherited access lists. Older content may have
+    /// The log sequence at which the set of access lists that the vault inherits last changed. Older content may have
     /// been written by members of another vault.
     pub since: u64,
     /// The log entry since which the vault has inherited its ancestors' access lists. Inherited access does not show
     /// history removed or replaced earlier.
     pub inherits_since: u64,
-    /// The groups on its list.
+    /// The groups on the vault's access list.
     pub groups: Vec<ListedGroup>,
     /// The members who have rotated their keys.
     pub renewed: Vec<PrincipalId>,
 }
 
-/// A group on the access list of a vault.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ListedGroup {
     pub principal: PrincipalId,
@@ -236,13 +231,13 @@ pub struct ListedGroup {
     pub until: Option<LogTime>,
 }
 
-/// An access record with its lists.
+/// A vault's access record, with its member and key lists.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct AccessRecord {
     pub vault: InodeId,
     /// The record; its payload is the list of members, its second payload that of their keys.
     pub row: Row<AccessLeaf>,
-    /// The op that superseded it.
+    /// The op that superseded the record.
     pub replaced: Option<OpRef>,
 }
 
@@ -254,32 +249,30 @@ pub struct AccessRow {
     pub until: Option<LogTime>,
     /// The op that granted access.
     pub since: OpRef,
-    /// The log time of that op.
+    /// The log time at which access was granted.
     pub time: LogTime,
 }
 
 /// The history of an item that stays visible after it was moved or its restriction changed.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Continuity {
-    /// The log sequence of the change.
+    /// The log sequence of the move or restriction change.
     pub at: u64,
-    /// The users who had access before and after it, ascending, with the log sequence from which each saw the history.
+    /// The users who had access both before and after the change, sorted, each with the log sequence from which they
+    /// could see the history.
     pub readers: Vec<(PrincipalId, u64)>,
 }
 
-/// A previous key of an inode, as stored.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct StoredKey {
-    /// The generation of the key that encrypts it.
+    /// The generation of the newer key that encrypts this one.
     pub sealed_under: u32,
-    /// The encrypted key.
     pub sealed: Vec<u8>,
 }
 
 /// A user's suspension state and session cut-off.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Suspension {
-    /// Whether the user is currently suspended.
     pub is_suspended: bool,
     /// Sessions opened before this log entry are invalid.
     pub at: u64,
@@ -292,7 +285,7 @@ pub struct Usage {
     pub bytes: u64,
     /// Inodes, deleted ones included.
     pub inodes: u64,
-    /// Chunk rows.
+    /// The number of chunk references.
     pub rows: u64,
 }
 
@@ -319,7 +312,7 @@ pub const PREVIOUS_LAYOUTS_MAX: usize = 8;
 /// The current layout and the previous ones that are not yet retired.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layouts {
-    /// The signed encodings, newest first.
+    /// The signed encodings of the layouts, newest first.
     pub signed: Vec<Vec<u8>>,
     /// The decoded layouts, in the same order. Never empty.
     pub layouts: Vec<Layout>,
@@ -352,7 +345,8 @@ impl Layouts {
         &self.layouts[1..]
     }
 
-    /// The feed position up to which `node` has proven its share of the current layout.
+    /// The feed position up to which `node` has confirmed that it holds the chunks that the current layout assigns to
+    /// it.
     pub fn proven(&self, tables: &impl Tables, node: NodeId) -> Result<Option<u64>, TableError> {
         let proof: Option<ShareProof> = load(tables, Table::Proofs, node.as_bytes())?;
         let of_this = proof.filter(|proof| proof.layout == self.current().version());
@@ -362,7 +356,6 @@ impl Layouts {
 
 /// Keys of [`Table::Meta`].
 pub mod meta {
-    /// The cluster ID.
     pub const CLUSTER: &[u8] = b"cluster";
     /// Encoding of the first signed descriptor.
     pub const DESCRIPTOR: &[u8] = b"descriptor";
@@ -374,21 +367,20 @@ pub mod meta {
     pub const PREVIOUS_LAYOUTS: &[u8] = b"former_layouts";
     /// The feed position at which the current layout was activated; absent for the first.
     pub const LAYOUT_SINCE: &[u8] = b"layout_since";
-    /// Log time.
     pub const TIME: &[u8] = b"time";
     /// The frontier of the log's Merkle tree. Its size is the next sequence.
     pub const FRONTIER: &[u8] = b"frontier";
     /// The last assigned feed position. It never decreases, so positions are never reused.
     pub const FEED: &[u8] = b"feed";
-    /// Totals over all homes.
+    /// The total usage of all homes.
     pub const TOTAL: &[u8] = b"total";
-    /// The number of the last order; absent if there is none.
+    /// The number of the last administrative order; absent if there is none.
     pub const ORDER_NUMBER: &[u8] = b"order_number";
     /// The retention period in ms; absent for the default.
     pub const RETENTION: &[u8] = b"retention";
-    /// How long purge requests and changed rules wait, in ms; absent: the default.
+    /// How long purge requests and rule changes wait before they take effect, in ms; absent for the default.
     pub const PURGE_HOLD: &[u8] = b"purge_hold";
-    /// The optional retention rule for directories that have none; absent: none was ever ordered.
+    /// The optional retention rule for directories without their own; absent if administrators never set one.
     pub const DEFAULT_RULE: &[u8] = b"default_rule";
     /// The log time until which no retention rule removes anything, because the clock has jumped or the default rule has changed.
     pub const RULES_PAUSED: &[u8] = b"rules_paused";
@@ -396,7 +388,6 @@ pub mod meta {
     pub const QUOTA: &[u8] = b"quota";
     /// The number of unlinked inodes that have not been purged.
     pub const DELETED: &[u8] = b"deleted";
-    /// The current core version.
     pub const CORE_VERSION: &[u8] = b"core_version";
     /// Progress of the history migration for core version 5: the table and key of the last migrated row.
     pub const MIGRATION_CURSOR: &[u8] = b"taken_over";
@@ -406,12 +397,12 @@ pub mod meta {
     pub const RECOVERY: &[u8] = b"recovery";
 }
 
-/// inode ‖ home.
+/// The key in [`Table::InodeUsage`]: inode ‖ home.
 pub fn inode_usage_key(inode: &InodeId, home: &InodeId) -> Vec<u8> {
     [inode.as_bytes().as_slice(), home.as_bytes()].concat()
 }
 
-/// directory ‖ tag.
+/// The key in [`Table::Entries`] and [`Table::Removed`]: directory ‖ name tag.
 pub fn entry_key(key: &EntryKey) -> Vec<u8> {
     [key.directory.as_bytes().as_slice(), key.tag.as_bytes()].concat()
 }
@@ -419,18 +410,18 @@ pub fn entry_key(key: &EntryKey) -> Vec<u8> {
 /// The reserved tag of an inode's previous attributes in [`Table::Former`]. No name has it.
 pub const ATTRS_TAG: NameTag = NameTag::from_bytes([0; 32]);
 
-/// directory ‖ tag ‖ starting op, inverted so that the newest sorts first.
+/// The key in [`Table::Former`]: directory ‖ name tag ‖ linking op, inverted so that the newest sorts first.
 pub fn former_key(key: &EntryKey, began: OpRef) -> Vec<u8> {
     let (sequence, index) = (!began.sequence, !began.index);
     [entry_key(key).as_slice(), &sequence.to_be_bytes(), &index.to_be_bytes()].concat()
 }
 
-/// inode ‖ [`ATTRS_TAG`] ‖ starting op, inverted.
+/// The key of previous attributes in [`Table::Former`]: inode ‖ [`ATTRS_TAG`] ‖ the op that set them, inverted.
 pub fn previous_attrs_key(inode: &InodeId, began: OpRef) -> Vec<u8> {
     former_key(&EntryKey { directory: *inode, tag: ATTRS_TAG }, began)
 }
 
-/// principal ‖ vault.
+/// The key in [`Table::Access`]: principal ‖ vault.
 pub fn access_key(principal: &PrincipalId, vault: &InodeId) -> Vec<u8> {
     [principal.as_bytes().as_slice(), vault.as_bytes()].concat()
 }
@@ -440,7 +431,7 @@ pub fn continuity_key(inode: &InodeId) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &[0]].concat()
 }
 
-/// principal ‖ key rotation number.
+/// The key in [`Table::Renewals`]: principal ‖ key rotation number.
 pub fn renewal_key(principal: &PrincipalId, number: u32) -> Vec<u8> {
     [principal.as_bytes().as_slice(), &number.to_be_bytes()].concat()
 }
@@ -448,34 +439,34 @@ pub fn renewal_key(principal: &PrincipalId, number: u32) -> Vec<u8> {
 /// How long a loss of access is remembered. No ticket or listing is valid for longer.
 pub const LOSS_RETENTION_MS: u64 = 15 * 60 * 1000;
 
-/// principal ‖ log time, inverted: the latest comes first.
+/// The key in [`Table::Losses`]: principal ‖ log time, inverted so that the latest sorts first.
 pub fn loss_key(principal: &PrincipalId, from: LogTime) -> Vec<u8> {
     [principal.as_bytes().as_slice(), &(!from.unix_ms()).to_be_bytes()].concat()
 }
 
-/// inode ‖ principal.
+/// The key in [`Table::Downloads`]: inode ‖ principal.
 pub fn download_key(inode: &InodeId, principal: &PrincipalId) -> Vec<u8> {
     [inode.as_bytes().as_slice(), principal.as_bytes()].concat()
 }
 
-/// inode ‖ 0 ‖ generation. The zero marks an inode's key.
+/// The key in [`Table::FormerKeys`]: inode ‖ 0 ‖ key generation.
 pub fn previous_key_key(inode: &InodeId, generation: u32) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &[0], &generation.to_be_bytes()].concat()
 }
 
-/// home ‖ log time, inverted ‖ inode: the latest removal sorts first.
+/// The key in [`Table::TrashByHome`]: home ‖ log time ‖ inode. The time is inverted, so the latest removal sorts first.
 pub fn trash_by_home_key(home: &InodeId, since: LogTime, inode: &InodeId) -> Vec<u8> {
     let time = (!since.unix_ms()).to_be_bytes();
     [home.as_bytes().as_slice(), &time, inode.as_bytes()].concat()
 }
 
-/// inode ‖ starting op ‖ name. The name is needed because an inode renamed before core version 5 has two names with the
-/// same starting op.
+/// The key in [`Table::LeftNames`]: inode ‖ linking op ‖ name. The name is needed because an inode renamed before core
+/// version 5 has two names with the same linking op.
 pub fn left_name_key(inode: &InodeId, began: OpRef, name: &EntryKey) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &op_key(began), &entry_key(name)].concat()
 }
 
-/// Parses a [`left_name_key`] into its starting op and name.
+/// Parses a [`left_name_key`] into its linking op and name.
 pub(crate) fn left_name(key: &[u8]) -> Result<(OpRef, EntryKey), TableError> {
     let parts = key.get(16..).and_then(|rest| rest.split_first_chunk::<8>());
     let parts = parts.and_then(|(sequence, rest)| {
@@ -489,37 +480,37 @@ pub(crate) fn left_name(key: &[u8]) -> Result<(OpRef, EntryKey), TableError> {
     parts.ok_or_else(|| TableError("a name that was left has 74 bytes".to_owned()))
 }
 
-/// directory ‖ inode.
+/// The key in [`Table::Trash`]: directory ‖ inode.
 pub fn trash_key(directory: &InodeId, inode: &InodeId) -> Vec<u8> {
     [directory.as_bytes().as_slice(), inode.as_bytes()].concat()
 }
 
-/// inode ‖ version.
+/// The key in [`Table::Versions`]: inode ‖ version.
 pub fn version_key(inode: &InodeId, version: u64) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &version.to_be_bytes()].concat()
 }
 
-/// inode ‖ write.
+/// The key in [`Table::Staged`]: inode ‖ write ID.
 pub fn staged_key(key: &StagedKey) -> Vec<u8> {
     [key.inode.as_bytes().as_slice(), key.write.as_bytes()].concat()
 }
 
-/// inode ‖ page hash.
+/// The key in [`Table::Pages`]: inode ‖ page hash.
 pub fn page_key(inode: &InodeId, page: &coffer_model::hash::Hash) -> Vec<u8> {
     [inode.as_bytes().as_slice(), page.as_bytes()].concat()
 }
 
-/// chunk ‖ position.
+/// The key in [`Table::Rows`]: chunk ID ‖ feed position.
 pub fn row_key(chunk: &ChunkId, position: u64) -> Vec<u8> {
     [chunk.as_bytes().as_slice(), &position.to_be_bytes()].concat()
 }
 
-/// sequence ‖ op number.
+/// The key in [`Table::LogOps`]: log sequence ‖ op index.
 pub fn op_key(at: OpRef) -> Vec<u8> {
     [at.sequence.to_be_bytes().as_slice(), &at.index.to_be_bytes()].concat()
 }
 
-/// principal ‖ request.
+/// The key in [`Table::Repeats`]: principal ‖ request ID.
 pub fn stored_result_key(principal: &PrincipalId, request: &RequestId) -> Vec<u8> {
     [principal.as_bytes().as_slice(), request.as_bytes()].concat()
 }
@@ -546,7 +537,6 @@ pub fn load<V: BorshDeserialize>(
     parse(table, &bytes).map(Some)
 }
 
-/// Decodes a stored value.
 pub fn parse<V: BorshDeserialize>(table: Table, bytes: &[u8]) -> Result<V, TableError> {
     decode(table.name(), bytes).map_err(|error| TableError(error.to_string()))
 }

@@ -7,31 +7,31 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 #[repr(u8)]
 pub enum Table {
-    /// Single values: cluster, descriptor, layout, time, frontier, counters.
+    /// Singleton values, keyed by the constants in [`crate::state::meta`].
     Meta = 0,
     /// inode → [`crate::state::InodeState`].
     Inodes = 1,
-    /// directory ‖ tag → row of an entry, with its encrypted name.
+    /// directory ‖ name tag → directory entry, with its encrypted name.
     Entries = 2,
-    /// directory ‖ inode → row of the entry that last pointed at a replaced inode.
+    /// directory ‖ inode → the last entry of a replaced inode. Only written before core version 5.
     Trash = 3,
-    /// inode → row of the current version, with its payload.
+    /// inode → the file's current version.
     Heads = 4,
-    /// inode ‖ version (big-endian) → row of a previous version.
+    /// inode ‖ version (big-endian) → a previous version of the file.
     Versions = 5,
-    /// inode → row of the attributes.
+    /// inode → its current attributes.
     Attrs = 6,
-    /// inode → row of a vault.
+    /// inode → the original access list of a home whose root was never shared.
     Vaults = 7,
-    /// hash of a vault's current leaf → inode.
+    /// hash of a vault's current access list leaf → the vault's root inode.
     VaultHashes = 8,
-    /// user name → row of a user.
+    /// user name → user record.
     Users = 9,
-    /// principal → user name.
+    /// principal → user or group name.
     Principals = 10,
-    /// certificate hash → row of a session.
+    /// certificate hash → session record.
     Sessions = 11,
-    /// inode ‖ write → row of a partial version.
+    /// inode ‖ write ID → a partly uploaded version.
     Staged = 12,
     /// inode ‖ page hash → manifest page.
     Pages = 13,
@@ -42,7 +42,7 @@ pub enum Table {
     Feed = 15,
     /// sequence (big-endian) → log entry.
     Log = 16,
-    /// sequence ‖ op number (big-endian) → op bytes and path.
+    /// sequence ‖ op index (big-endian) → the encoded op and its Merkle path.
     LogOps = 17,
     /// principal ‖ request → the request's result, for idempotent retries.
     Repeats = 18,
@@ -52,13 +52,13 @@ pub enum Table {
     Usage = 20,
     /// storage node → its last report.
     Nodes = 21,
-    /// certificate hash → row of a session's encrypted keys.
+    /// certificate hash → the session's encrypted keys.
     SealedSessions = 22,
     /// number (big-endian) → a signed descriptor after the first.
     Descriptors = 23,
-    /// storage node → the last proof of its share.
+    /// storage node → its latest signed statement that it holds all its assigned chunks.
     Proofs = 24,
-    /// home → its own quota in bytes.
+    /// home → its individual quota in bytes.
     Quotas = 25,
     /// invite → expiry time.
     Invites = 26,
@@ -72,9 +72,9 @@ pub enum Table {
     Removed = 30,
     /// [`crate::state::former_key`] → row of a superseded entry or attributes.
     Former = 31,
-    /// home ‖ log time, inverted ‖ inode → the op that gave the inode its last name ([`crate::state::OpRef`]).
+    /// home ‖ unlink time, inverted ‖ inode → the op that gave the inode its last name ([`crate::state::OpRef`]).
     TrashByHome = 32,
-    /// inode ‖ starting op ‖ name → nothing: the inode's previous names.
+    /// inode ‖ linking op ‖ name → nothing: the index of the inode's previous names.
     LeftNames = 33,
     /// vault → [`crate::state::VaultState`], once it is shared.
     SharedVaults = 34,
@@ -82,7 +82,7 @@ pub enum Table {
     AccessRecords = 35,
     /// principal ‖ vault → [`crate::state::AccessRow`]: the index of access list members.
     Access = 36,
-    /// inode ‖ 0 ‖ generation (big-endian) → [`crate::state::KeptKey`]: a previous key of the inode.
+    /// inode ‖ 0 ‖ generation (big-endian) → [`crate::state::StoredKey`]: a previous key of the inode.
     FormerKeys = 37,
     /// inode → number of live restricted vaults at or below it; absent if zero.
     Restricted = 38,
@@ -90,9 +90,9 @@ pub enum Table {
     Suspended = 39,
     /// inode → the log sequence at which it was moved in from another vault; inode ‖ 0 → [`crate::state::Continuity`].
     Adopted = 40,
-    /// name of a group → row; its second payload is empty.
+    /// group name → group record.
     Groups = 41,
-    /// principal ‖ log time, inverted → nothing: when the principal loses some access.
+    /// principal ‖ log time, inverted → nothing: the times at which the principal loses access to something.
     Losses = 42,
     /// principal ‖ number (big-endian) → row of the user record that rotated the user's keys, without its payloads.
     Renewals = 43,
@@ -100,7 +100,7 @@ pub enum Table {
     Downloads = 44,
     /// Purge requests and retention rules; see [`crate::retention`] for the keys.
     Rules = 45,
-    /// inode → the state of its garbage collection; inode ‖ kind ‖ hash → nothing: a mark of that collection.
+    /// inode → the state of its garbage collection; inode ‖ kind ‖ hash → nothing: a page or chunk found reachable.
     Collections = 46,
 }
 
@@ -304,7 +304,6 @@ impl<T: Tables> Tables for Overlay<T> {
 pub struct MemoryTables(BTreeMap<(Table, Vec<u8>), Vec<u8>>);
 
 impl MemoryTables {
-    /// Applies a batch of changes.
     pub fn write(&mut self, changes: Changes) {
         for (key, value) in changes {
             match value {

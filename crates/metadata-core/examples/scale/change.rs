@@ -14,9 +14,7 @@ use crate::fleet::{Fleet, ideal, loads, zones_by_node};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Event {
     Nothing,
-    /// One node joins.
     Join,
-    /// One node leaves.
     Leave,
     /// All nodes of one zone are lost.
     ZoneLoss,
@@ -44,7 +42,6 @@ impl Event {
     }
 }
 
-/// A planned layout, its nodes and the planning time.
 pub(crate) struct Planned {
     pub(crate) nodes: Vec<StorageNode>,
     pub(crate) layout: Layout,

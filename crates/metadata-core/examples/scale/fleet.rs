@@ -16,7 +16,6 @@ pub(crate) enum Kind {
     Mixed,
 }
 
-/// A cluster of storage nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Fleet {
     pub(crate) kind: Kind,

@@ -81,13 +81,13 @@ impl Placement {
         Self { zones: zone_of.values().copied().collect(), sets, shared }
     }
 
-    /// The cuts that consist of nodes only.
+    /// The minimal sets of nodes whose simultaneous failure loses a partition.
     pub(crate) fn node_cuts(&self) -> BTreeSet<Vec<Part>> {
         let cut = |set: &Vec<usize>| set.iter().map(|node| Part::Node(*node)).collect();
         self.sets.iter().map(cut).collect()
     }
 
-    /// The cuts that include at least one zone.
+    /// The minimal sets of failures that lose a partition and include at least one zone.
     pub(crate) fn zone_cuts(&self) -> BTreeSet<Vec<Part>> {
         let mut cuts = BTreeSet::new();
         for set in &self.sets {
@@ -125,7 +125,7 @@ fn pairs(set: &[usize]) -> impl Iterator<Item = (usize, usize)> + '_ {
     (0..set.len()).flat_map(later)
 }
 
-/// The rate per hour at which any of the cuts occurs.
+/// The hourly rate of data loss, summed over all `cuts`.
 pub(crate) fn rate(cuts: &BTreeSet<Vec<Part>>, times: &Times) -> f64 {
     let last = |cut: &Vec<Part>, at: usize| {
         let others = cut.iter().enumerate().filter(|(other, _)| *other != at);

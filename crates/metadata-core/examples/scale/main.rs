@@ -176,7 +176,7 @@ impl Run {
             zone_life: ZONE_LIFE_HOURS,
             zone_repair,
         };
-        // One node copies what two lost ones shared.
+        // The time for one node to copy the partitions that two failed nodes had in common.
         let window = |partitions: u32| {
             DETECTION_HOURS + f64::from(partitions) * copy_bytes / REPAIR_BYTES_PER_SECOND / 3600.0
         };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use crate::loss::{Part, Times};
 
-/// Simulates until `count` cuts have occurred, and returns their rate per hour.
+/// Simulates failures until `count` data losses have occurred, and returns their hourly rate.
 pub(crate) fn simulate(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, seed: u64) -> f64 {
     let mut of_part: BTreeMap<Part, Vec<&Vec<Part>>> = BTreeMap::new();
     for cut in cuts {
@@ -34,7 +34,6 @@ pub(crate) fn simulate(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, se
     0.0
 }
 
-/// A seeded SplitMix64 generator.
 struct SplitMix64(u64);
 
 impl SplitMix64 {

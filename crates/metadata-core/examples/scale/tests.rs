@@ -18,7 +18,7 @@ fn check(kind: Kind, count: usize, zones: usize) {
         if zones_left >= 3 {
             assert_eq!(plan.zone_conflicts(), 0, "{name}");
         }
-        // Zone and node shares are each rounded once.
+        // The tolerance covers two roundings: of each zone's replica count, and of each node's.
         let partitions_of_lightest = fleet::ideal(&plan.nodes, plan.partitions() as f64)
             .into_iter()
             .fold(f64::MAX, f64::min);

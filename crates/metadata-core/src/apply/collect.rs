@@ -35,9 +35,9 @@ enum Phase {
 #[derive(Default, BorshSerialize, BorshDeserialize)]
 struct Collection {
     phase: Phase,
-    /// The key at which the phase continues.
+    /// The scan cursor of the current phase.
     from: Vec<u8>,
-    /// The chunk row at which the removal of the page at `from` continues.
+    /// The last chunk row processed for the page at `from`, if that page is only partly removed.
     reached: Vec<u8>,
     /// Whether more was pruned after marking began, so that another collection must follow.
     repeat: bool,
@@ -73,7 +73,6 @@ fn reach<T: Tables>(
     Ok(())
 }
 
-/// Schedules garbage collection for a file.
 pub(crate) fn schedule<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -220,7 +219,7 @@ impl<T: Tables> Step<'_, T> {
         self.tables.scan(table, own.max(&self.collection.from), &after_prefix(own), limit)
     }
 
-    /// The inode's next rows in a table. After the last, the phase `then` begins.
+    /// Returns the inode's next batch of rows in `table`. Enters phase `then` after the last batch.
     fn next_rows(&mut self, table: Table, then: Phase) -> Result<Rows, TableError> {
         let rows = self.scan(table, self.rows_left)?;
         match rows.last().filter(|_| rows.len() == self.rows_left) {

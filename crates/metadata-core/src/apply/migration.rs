@@ -1,5 +1,6 @@
 //! Online migration of entries that were removed or replaced before core version 5 into the history tables, in bounded
-//! steps. Only one end of such an entry's interval is known, so that op is used for both.
+//! steps. Only one op is known for such an entry, so it is recorded as both the start and the end of the entry's
+//! lifetime.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::{InodeId, NameTag};

@@ -97,7 +97,6 @@ struct Step<'a, 'c, T> {
 /// The usage limit that applies to an op that charges bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Allowance {
-    /// The home's quota.
     Quota,
     /// Twice the quota, so that a user with a full home can still reorganise it.
     Twice,
@@ -117,7 +116,7 @@ impl Allowance {
             | Op::Move { from: None, .. } => Self::Unbounded,
             // `put_head` withdraws the exemption if the commit includes new content.
             Op::Commit { head, attrs: None } if head.change.leaf.restored > 0 => Self::Unbounded,
-            // `share` lifts the limit if the change revokes access.
+            // `Step::share` removes the quota limit if the change revokes access.
             Op::Rename { .. }
             | Op::SetAttrs { .. }
             | Op::Share { .. }
@@ -167,7 +166,7 @@ fn expect<L>(
 }
 
 impl<T: Tables> Step<'_, '_, T> {
-    /// Returns the location if the access records cited by the bundle give the author the `needed` role there.
+    /// Returns the location if the access records that the bundle references give the author the `needed` role there.
     fn permitted(&self, place: Location, needed: Role) -> Result<Location, OpError> {
         let author = self.context.header.principal;
         let is_cited = |vault: &InodeId| self.context.cited.contains(vault);
@@ -178,7 +177,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if has_role(&lists) {
             return Ok(place);
         }
-        // The role may come from a list that the author did not cite.
+        // If an access list that the bundle does not reference grants the role, the client must retry with that list.
         if is_truncated && has_role(&access::lists(self.tables, author, &place, |_| true)?.lists) {
             return Err(Rejection::AccessChanged.into());
         }
@@ -210,8 +209,8 @@ impl<T: Tables> Step<'_, '_, T> {
         self.permitted(locate_any(self.tables, inode)?, Role::Writer)
     }
 
-    /// The key generation at a location. Fails if a revoked user may know the key. Returns `None` in an unshared home,
-    /// where only the owner writes and any generation is accepted.
+    /// The key generation that writes at this location must use. Fails if a revoked user may know the key. Returns
+    /// `None` in an unshared home, where only the owner writes and any generation is accepted.
     fn key_at(&self, place: &Location) -> Result<Option<u32>, OpError> {
         let Some(vault) = access::shared_vault(self.tables, place.vault())? else {
             return Ok(None);
@@ -223,7 +222,7 @@ impl<T: Tables> Step<'_, '_, T> {
         generation.map(Some).ok_or(OpError::Refused(Rejection::KeysStale))
     }
 
-    /// Claims the ID of a new inode. The inode adopts any partial versions staged for it, which cancels their purge.
+    /// Reserves the ID of a new inode, and cancels the pending purge of any partial uploads staged under that ID.
     fn claim_inode(&mut self, inode: &InodeId) -> Result<(), OpError> {
         if inode_state(self.tables, inode)?.is_some()
             || pending_purge::purge_has_begun(self.tables, inode)?
@@ -234,7 +233,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// The live entry that a change replaces.
+    /// Loads the live entry that `change` replaces, and checks its expected hash.
     fn live_row(&self, change: &Change<EntryKey, EntryLeaf>) -> Result<Row<EntryLeaf>, OpError> {
         let row = history::current_entry(self.tables, &change.key)?;
         expect(Object::Entry(change.key), row.as_ref(), change.expected)?;
@@ -256,7 +255,6 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(row)
     }
 
-    /// Builds the entry row that an op writes.
     fn name_row(
         &self,
         entry: &Change<EntryKey, EntryLeaf>,
@@ -267,7 +265,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(self.row(object, entry.expected, &entry.leaf, Leaf::Entry, name, Vec::new()))
     }
 
-    /// Unlinks an inode from the directory at `place`. `began` is the op that linked it.
+    /// Unlinks an inode from the directory at `location`, and moves it to the trash. `began` is the op that linked it.
     fn unlink(&mut self, inode: &InodeId, place: &Location, began: OpRef) -> Result<(), OpError> {
         self.count_restricted(inode, Some(place), None)?;
         let mut state = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?;

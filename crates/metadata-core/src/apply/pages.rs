@@ -1,4 +1,4 @@
-//! Removes a manifest page together with the chunk rows that it accounts for.
+//! Removes a manifest page together with the rows of the chunks that it references.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +61,7 @@ impl PageRemoval {
         Ok(true)
     }
 
-    /// Rows of the same chunk that belong to other inodes are skipped.
+    /// Removes the inode's rows for `chunk`. Returns `false` if the row budget ran out first.
     fn remove_rows<T: Tables>(
         &mut self,
         tables: &mut Overlay<T>,

@@ -44,8 +44,8 @@ pub(crate) fn take<T: Tables>(
     Ok(true)
 }
 
-/// Dequeues an inode that is kept beyond the retention period, so that it does not block the queue. The leader finds it
-/// again when it scans the homes with rules and the overdue predecessors. Returns whether it was queued.
+/// Removes an inode that is kept beyond the retention period from the time-ordered queue, so that it does not block
+/// later ones. The leader's retention scan finds it again. Returns whether it was queued.
 pub(crate) fn dequeue<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,

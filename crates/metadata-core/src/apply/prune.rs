@@ -12,7 +12,7 @@ use crate::retention::scope::Scope;
 use crate::state::{Event, OpRef, Row, Usage, load, previous_attrs_key, staged_key, version_key};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// Removes those of the records that retention allows. Returns whether any were removed.
+/// Removes the `records` that the retention policy allows to be removed. Returns whether there were any.
 pub(crate) fn step<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -42,7 +42,7 @@ struct Prune<'a, T> {
     scope: Scope,
     /// The total size of the removed payloads; `None` until a record is removed.
     freed: Option<u64>,
-    /// Whether something with a manifest was removed.
+    /// Whether a removed record had a manifest, whose pages and chunks must be garbage collected.
     has_garbage: bool,
 }
 
@@ -89,7 +89,7 @@ impl<T: Tables> Prune<'_, T> {
         Ok(())
     }
 
-    /// Stores the end time in the record that precedes a removed one.
+    /// Stores in `row` when it was superseded, because its successor, which held that time, is being pruned.
     fn store_end<L: borsh::BorshSerialize>(
         &mut self,
         (table, key): (Table, &[u8]),

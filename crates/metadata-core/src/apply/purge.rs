@@ -108,7 +108,7 @@ struct Purge<'a, T> {
     inode: InodeId,
     pending: PendingPurge,
     rows_left: usize,
-    /// Whether the core version is at least 9.
+    /// Whether the core version supports retention rules.
     has_rules: bool,
 }
 
@@ -183,7 +183,7 @@ impl<T: Tables> Purge<'_, T> {
         pending_purge::put(self.tables, &self.inode, &self.pending)
     }
 
-    /// The rows of a table that are prefixed by the inode, within the step's budget, and whether that was all of them.
+    /// The inode's rows in `table`, up to the step's budget, and whether the scan reached the end.
     fn own_rows(&mut self, table: Table) -> Result<(Rows, bool), TableError> {
         let own = self.inode.as_bytes();
         let rows = self.tables.scan(table, own, &after_prefix(own), self.rows_left)?;
@@ -215,7 +215,7 @@ impl<T: Tables> Purge<'_, T> {
         Ok(began)
     }
 
-    /// Removes the row of the name that the inode received at `began`.
+    /// Removes the history row of `name` that the op `began` created for this inode.
     fn remove_name(&mut self, name: &EntryKey, began: OpRef) -> Result<(), TableError> {
         let key = entry_key(name);
         let row: Option<Row<EntryLeaf>> = load(self.tables, Table::Removed, &key)?;
@@ -351,7 +351,6 @@ impl<T: Tables> Purge<'_, T> {
     }
 }
 
-/// The name tag in an entry's key.
 fn tag(key: &[u8]) -> Result<NameTag, TableError> {
     let tag = key.get(16..48).unwrap_or_default();
     NameTag::try_from(tag).map_err(|error| TableError(format!("entry key: {error}")))

@@ -172,7 +172,7 @@ fn next_descriptor<T: Tables>(
     Ok(true)
 }
 
-/// Assigns a lost storage node's partitions, if any, to its replacement. The new node has proven nothing yet, so the
+/// Assigns a lost storage node's partitions, if any, to its replacement. The new node holds no chunks yet, so the
 /// previous layout stays readable. Returns `false` if the layout cannot be changed, for example because too many
 /// previous ones await retirement.
 fn replace_in_layout<T: Tables>(
@@ -188,7 +188,7 @@ fn replace_in_layout<T: Tables>(
         Ok(None) => {}
         Err(_) => return Ok(false),
     }
-    // The lost node's address and proof are obsolete.
+    // Drop the lost node's address and its proof that it held its chunks.
     tables.delete(Table::Nodes, lost.as_bytes());
     tables.delete(Table::Proofs, lost.as_bytes());
     Ok(true)
@@ -263,7 +263,7 @@ fn all_nodes_have_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool
     Ok(true)
 }
 
-/// The core version that introduced a decision.
+/// The core version that introduced this kind of administrative order.
 pub const fn decision_min_core_version(decision: &Decision) -> u32 {
     match decision {
         Decision::Retention { .. } | Decision::Quota { .. } | Decision::Invite { .. } => 0,
@@ -279,7 +279,7 @@ fn order<T: Tables>(
 ) -> Result<bool, TableError> {
     let Some((descriptor, cluster)) = cluster(tables)? else { return Ok(false) };
     let Ok(order) = decode::<Order>("order", bytes) else { return Ok(false) };
-    // Members of the previous release cannot decode it, and skip it in the same way.
+    // Members of the previous release cannot decode this kind of order and ignore it, so all members must.
     if core_version(tables)? < decision_min_core_version(&order.what) {
         return Ok(false);
     }

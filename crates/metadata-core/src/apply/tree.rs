@@ -12,7 +12,7 @@ use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// An inode's location in the tree.
 pub(crate) struct Location {
-    /// The home to which it is charged.
+    /// The home whose quota the inode counts against.
     pub(crate) home: InodeId,
     /// The inode and its ancestors, up to the home's root.
     pub(crate) levels: Vec<Level>,
@@ -20,7 +20,7 @@ pub(crate) struct Location {
     pub(crate) vaults: Vec<InodeId>,
 }
 
-/// One level of a path.
+/// An inode on the path from an item up to its home's root.
 pub(crate) struct Level {
     pub(crate) inode: InodeId,
     /// The current or last name; `None` for a home's root.
@@ -29,7 +29,7 @@ pub(crate) struct Level {
 }
 
 impl Location {
-    /// The nearest vault.
+    /// The innermost vault that contains the inode.
     pub(crate) fn vault(&self) -> &InodeId {
         &self.vaults[0]
     }
@@ -50,7 +50,7 @@ pub(crate) fn locate_live(
     walk_up(tables, inode, avoid, true)
 }
 
-/// Like [`locate_live`], but allows deleted levels. Used for permission checks.
+/// Like [`locate_live`], but allows deleted ancestors. Used for permission checks.
 pub(crate) fn locate_any(tables: &impl Tables, inode: &InodeId) -> Result<Location, OpError> {
     walk_up(tables, inode, None, false)
 }
@@ -103,7 +103,7 @@ pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeSt
     Ok(state)
 }
 
-/// Updates the count of restricted vaults at a location and its ancestors, up to the first unlinked level.
+/// Applies `change` to the count of restricted vaults of an inode and of each ancestor, up to the first unlinked one.
 pub(crate) fn add_restricted<T: Tables>(
     tables: &mut Overlay<T>,
     place: Option<&Location>,

@@ -11,7 +11,7 @@ use coffer_model::descriptor::StorageNode;
 
 use super::shares::{Demand, shares};
 
-/// An assignment in progress. Nodes and zones are indices.
+/// A replica assignment being rebalanced. Nodes and zones are identified by index.
 struct Plan {
     zones: Vec<usize>,
     zone_copies_max: usize,
@@ -39,11 +39,11 @@ type Edge = (usize, i8);
 /// It is updated incrementally, because a cycle of hops only affects the nodes of its partitions.
 struct Hops {
     nodes: usize,
-    /// A matrix of node pairs, in row-major order.
+    /// The cheapest move for each (source, destination) pair of nodes, in row-major order.
     edges: Vec<Option<Edge>>,
     /// The partitions of each node.
     held: Vec<BTreeSet<usize>>,
-    /// Hops that conflicted with others.
+    /// Moves that conflicted with others, and are excluded until the next cycle is applied.
     barred: BTreeSet<Hop>,
     /// Nodes whose edges must be recomputed.
     stale: BTreeSet<usize>,
@@ -161,7 +161,7 @@ impl Plan {
                 let best = (0..nodes)
                     .filter(|node| self.fits(partition, None, *node))
                     .min_by_key(|node| (self.surplus(*node), tie_break(partition, *node)));
-                // Unreachable: there are always enough zones and nodes.
+                // Cannot fail: there are always enough zones and nodes.
                 let Some(best) = best else { break };
                 self.rows[partition].push(best);
                 self.loads[best] += 1;
@@ -221,7 +221,7 @@ impl Plan {
     /// changing any load. A virtual last node closes paths from an overloaded to an underloaded node into cycles.
     fn negative_cycles(&self, hops: &Hops) -> Vec<Vec<Hop>> {
         let nodes = self.zones.len();
-        // Exceeds the cost of any sequence of hops.
+        // The reward for improving the balance, which outweighs the cost of any sequence of moves.
         let balance = 2 * i64::try_from(nodes).unwrap_or(i64::MAX / 4) + 2;
         let mut distances = vec![0; nodes + 1];
         let mut predecessors = vec![None; nodes + 1];
@@ -281,7 +281,7 @@ impl Plan {
             let row = &mut self.rows[partition];
             let most_behind = (0..row.len()).min_by_key(|place| {
                 let node = row[*place];
-                // Relative to the node's load. Ties go to the earliest node.
+                // How often the node is listed first, relative to its load. Ties go to the earliest node.
                 (firsts[node] << 20) / self.loads[node].max(1)
             });
             if let Some(place) = most_behind {
@@ -336,7 +336,6 @@ impl Hops {
         self.stale.extend(barred.iter().map(|hop| hop.old));
     }
 
-    /// Excludes a hop that conflicted.
     fn bar(&mut self, hop: Hop) {
         self.barred.insert(hop);
         self.stale.insert(hop.old);
@@ -350,8 +349,8 @@ impl Hops {
         }
     }
 
-    /// The cheapest edges from a node. A hop costs one move less if it returns a replica to its original node, and one
-    /// less if the replica has already moved. That gives four cases with three costs, searched cheapest first.
+    /// The cheapest move from `old` to every other node. A move costs 1, minus 1 if it returns a replica to its
+    /// original node, and minus 1 if the replica has already moved. The cases are searched cheapest first.
     fn edges_from(&self, plan: &Plan, before: &[Vec<usize>], old: usize) -> Vec<Option<Edge>> {
         let mut edges: Vec<Option<Edge>> = vec![None; self.nodes];
         let fits = |partition: usize, new: usize| {

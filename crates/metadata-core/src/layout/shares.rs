@@ -3,11 +3,10 @@
 //! Targets are proportional to weight, with at most one replica of a partition per node, and each zone capped so that
 //! replicas stay spread. The excess of a capped node or zone is shared among the others by weight.
 
-/// A level is replicas per unit of weight, in fixed point with this many fractional bits, so that one increment adds at
+/// The fractional bits of the fill level, a fixed-point number of replicas per unit of weight. One increment adds at
 /// most one replica to each node.
 const LEVEL_BITS: u32 = 32;
 
-/// The inputs of [`shares`].
 pub(super) struct Demand<'a> {
     pub(super) weights: &'a [u32],
     /// The zone index of each node.
@@ -76,8 +75,8 @@ impl Demand<'_> {
     }
 }
 
-/// Distributes the remainder up to `wanted` one at a time, first to those that hold more than they were given, which
-/// avoids moves.
+/// Raises the `given` counts one at a time until they add up to `wanted`. Nodes or zones that already hold more than
+/// their count go first, which avoids moves.
 fn distribute_remainder(given: &mut [usize], capacity: &[usize], held: &[usize], wanted: usize) {
     let mut rest = wanted.saturating_sub(given.iter().sum());
     let mut order: Vec<usize> = (0..given.len()).collect();

@@ -44,7 +44,6 @@ fn layout_requires_at_least_one_node() {
     assert!(first(&[]).is_err());
 }
 
-// Planning the next layout.
 
 /// A layout with 2^10 partitions, to keep the tests fast.
 fn small(nodes: &[StorageNode]) -> Layout {

@@ -22,7 +22,7 @@ use crate::tables::{Table, TableError, Tables};
 
 /// How far a ticket issuer's clock may be ahead of log time for its tickets still to be invalidated at once.
 const TICKET_CLOCK_SKEW_MS: u64 = 5000;
-/// The most previous keys that come with an entry or vault; [`earlier_keys`] gives the rest.
+/// The most previous keys returned with an entry or vault. [`earlier_keys`] pages through the rest.
 const PREVIOUS_KEYS_MAX: u32 = 1024;
 /// The most previous keys in one page of [`earlier_keys`]: about 1 MiB.
 const EARLIER_KEYS_MAX: u32 = 8192;
@@ -37,13 +37,13 @@ pub struct FoundVault {
     pub record: FoundLeaf,
     /// The encoded list of encrypted member keys.
     keys: Vec<u8>,
-    /// The log entry since which the vault has had its current chain of inherited access lists.
+    /// The log sequence at which the set of access lists that the vault inherits last changed.
     pub since: u64,
     /// Previous root keys, newest first.
     pub former_keys: Vec<FoundKey>,
     /// Whether the root key is unknown to every revoked user.
     pub is_root_key_current: bool,
-    /// The groups on the list.
+    /// The groups on the access list.
     groups: Vec<ListedGroup>,
     /// The key rotation records of listed users, in order for each user.
     pub renewals: Vec<FoundLeaf>,
@@ -52,9 +52,9 @@ pub struct FoundVault {
 /// What a user needs to decrypt a vault and write to it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct FoundKeys {
-    /// The encrypted root key; empty if it was not encrypted for this user.
+    /// The vault's encrypted root key; empty if there is no copy for this user.
     pub sealed: Vec<u8>,
-    /// The group and epoch whose key decrypts it, or `EVERYBODY`. `None` for the user's own key.
+    /// The group, or `EVERYBODY`, and the epoch whose key decrypts the root key. `None` if the user's own key does.
     pub group: Option<(PrincipalId, u32)>,
     /// The home access record of the group that gives the user their highest role. `None` if their direct grant is at
     /// least as high.
@@ -69,7 +69,7 @@ impl FoundVault {
         Ok(())
     }
 
-    /// The keys with which a user can decrypt this vault.
+    /// The encrypted root key that `user` can decrypt, directly, through a group or through a public grant.
     pub fn keys_of(
         &self,
         tables: &impl Tables,
@@ -113,7 +113,6 @@ impl FoundVault {
     }
 }
 
-/// A previous key of an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundKey {
     pub generation: u32,
@@ -127,7 +126,7 @@ pub struct FoundRecord {
     pub vault: InodeId,
     /// The record; its payload is the list of members.
     pub record: FoundLeaf,
-    /// The op that superseded it.
+    /// The op that superseded the record.
     pub replaced: Option<OpRef>,
 }
 
@@ -294,9 +293,9 @@ fn last_loss(tables: &impl Tables, user: &PrincipalId) -> Result<Option<u64>, Ta
     rows.first().map(time).transpose()
 }
 
-/// A user's tickets with `expires` up to this value are invalid, because they were issued before the user lost access
-/// to something. 0 if there is no such loss. Withdrawn public grants are ignored: the data was public until then, and
-/// one user could otherwise disrupt all others.
+/// The expiry time up to which a user's tickets are invalid, because they were issued before the user lost access to
+/// something. 0 if the user lost none. Withdrawn public grants are ignored: the data was public until then, and one
+/// user could otherwise disrupt all others.
 pub fn void_tickets(tables: &impl Tables, user: &PrincipalId) -> Result<u64, TableError> {
     let loss = last_loss(tables, user)?;
     Ok(loss.map_or(0, |time| time.saturating_add(TICKET_MS_MAX + TICKET_CLOCK_SKEW_MS)))
@@ -312,7 +311,7 @@ pub fn has_lost_since(
     Ok(loss.is_some_and(|time| time >= since.unix_ms()))
 }
 
-/// The users and groups in whose homes a principal is on an access list.
+/// The users and groups who have shared something with `principal`.
 pub fn sharers(
     tables: &impl Tables,
     principal: &PrincipalId,
@@ -325,7 +324,7 @@ pub fn sharers(
     Ok(owners)
 }
 
-/// The sorted names of the [`sharers`].
+/// The sorted names of the users and groups who have shared something with `principal`.
 pub fn shared_by(tables: &impl Tables, principal: &PrincipalId) -> Result<Vec<String>, TableError> {
     let mut names = BTreeSet::new();
     for owner in &sharers(tables, principal)? {
@@ -387,7 +386,7 @@ pub(super) fn former_keys(
     keys_before(tables, inode, latest, PREVIOUS_KEYS_MAX)
 }
 
-/// One page of the keys of an inode before a generation, the latest first. They are encrypted under the later ones.
+/// One page of an inode's keys older than generation `before`, newest first. Each is encrypted with a later one.
 pub fn earlier_keys(
     tables: &impl Tables,
     principal: PrincipalId,

@@ -24,7 +24,7 @@ pub fn existed_at(tables: &impl Tables, file: &InodeId, time: LogTime) -> Result
     Ok(first.is_some_and(|first| first.time <= time))
 }
 
-/// The file that this one replaced under its name.
+/// The file that had the same name until `file` replaced it.
 pub fn replaced_by(tables: &impl Tables, file: &InodeId) -> Result<Option<InodeId>, TableError> {
     let state: Option<InodeState> = load(tables, Table::Inodes, file.as_bytes())?;
     let Some(name) = state.and_then(|state| state.parent) else { return Ok(None) };
@@ -37,8 +37,8 @@ pub fn replaced_by(tables: &impl Tables, file: &InodeId) -> Result<Option<InodeI
     })
 }
 
-/// Counts the files below a directory that had their name at a time. Reads at most `rows_max` rows, and returns the count
-/// and the number of rows read.
+/// Counts the files below a directory whose current entries were written at or before `time`. Reads at most `rows_max`
+/// rows, and returns the count and the number of rows read.
 pub fn files_below_since(
     tables: &impl Tables,
     directory: &InodeId,
@@ -99,7 +99,7 @@ pub fn revoked_session(
     let now = log_time(tables)?;
     match load::<Row<SessionLeaf>>(tables, Table::Sessions, session.as_hash().as_bytes())? {
         Some(row) if !is_session_valid(tables, &row, now)? => {
-            // A recovery ends all sessions, and using one of them is no sign of an attack.
+            // Disaster recovery ends all sessions, so using one from before it is not suspicious.
             let is_recovered =
                 crate::recovery::recovered(tables)?.is_some_and(|it| row.at.sequence < it.revision);
             Ok(Some(row.leaf.certificate.certificate)

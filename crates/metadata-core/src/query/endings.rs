@@ -18,8 +18,9 @@ const SCANNED_MAX: usize = 8192;
 /// The most purge requests per response.
 const PURGES_MAX: usize = 256;
 
-/// The applied ops from sequence `from` on that replaced one of these leaves, or requested a purge at or above one of
-/// their directories, and the sequence at which to continue. Knowing a leaf's hash proves that the caller has seen it.
+/// Searches the log from sequence `from` for applied ops that replaced one of the entry leaves in `names`, or requested
+/// a purge at or above one of their directories. Also returns the sequence at which to continue. Needs no access check
+/// per entry: a caller who knows a leaf's hash has seen the leaf.
 pub fn endings(
     tables: &impl Tables,
     principal: PrincipalId,

@@ -95,7 +95,6 @@ fn rows_after(
     Ok((rows, reached))
 }
 
-/// The name tag in an entry's key.
 pub(super) fn entry_tag(key: &[u8]) -> Result<NameTag, TableError> {
     let tag = key.get(16..48).unwrap_or_default();
     NameTag::try_from(tag).map_err(|error| TableError(format!("entry key: {error}")))

@@ -1,5 +1,5 @@
-//! Point-in-time queries. At a given revision, each name points to the last inode that it received before then, unless
-//! it had been unlinked. Rows are keyed by inode, so later directory moves have no effect.
+//! Point-in-time queries. At a given revision, a name resolves to the last inode linked under it before then, unless
+//! that inode had been unlinked. Rows are keyed by inode, so later directory moves have no effect.
 
 use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::log::LogEntry;
@@ -25,13 +25,13 @@ use crate::tables::{Table, TableError, Tables};
 pub struct Holding {
     /// The entry's leaf while it was live.
     pub leaf: EntryLeaf,
-    /// That leaf's hash and payload, and the op that set it.
+    /// The hash and payload of the live entry leaf, and the op that set it.
     pub began: FoundLeaf,
     /// The leaf that first linked the inode, if its key was rewrapped since. The payload is omitted.
     pub first: Option<FoundLeaf>,
     /// The leaf that ended the interval; `None` while it is live. The payload is omitted.
     pub ended: Option<FoundLeaf>,
-    /// The name's version count before this inode.
+    /// The number of versions that earlier inodes had under this name.
     pub before: u64,
 }
 
@@ -115,7 +115,7 @@ pub fn revision_at(tables: &impl Tables, time: LogTime) -> Result<u64, TableErro
     Ok(from)
 }
 
-/// One page of a name's history that began before the op `before`, newest first, and the next cursor.
+/// One page of the inodes that were linked under a name before the op `before`, newest first, and the next cursor.
 pub fn holdings(
     tables: &impl Tables,
     principal: PrincipalId,

@@ -21,11 +21,12 @@ const ADMINS_MAX: usize = 16;
 pub struct FoundPath {
     /// The outermost vault from which the caller can follow the path.
     pub root: InodeId,
-    /// The entries from there, each as it was while live. The inode's own has its attributes and current version.
+    /// The entries along the path from `root` to the inode, each in its last live state. The final one includes the
+    /// attributes and current version.
     pub steps: Vec<FoundEntry>,
-    /// Whether the inode and all its ancestors are linked.
+    /// Whether the inode itself is linked.
     pub is_linked: bool,
-    /// Whether it and all directories above it have one.
+    /// Whether the inode and all its ancestors are linked.
     pub is_live: bool,
 }
 
@@ -68,8 +69,10 @@ pub fn path(
     Ok(FoundPath { root, steps, is_linked, is_live })
 }
 
-/// The shared vaults inside a directory, which may itself be in the trash, outermost first: those that the caller can read. They
-/// are found by their members: a user is on every list in their home, but a group is not on those in its restricted folders.
+/// The shared vaults below a live or deleted directory that the caller can read, outermost first.
+///
+/// Candidates come from the index of access lists by member. A user is on every list in their own home. A group is not
+/// on the lists of its restricted folders, so those are found through the admins.
 pub fn vaults_below(
     tables: &impl Tables,
     principal: PrincipalId,

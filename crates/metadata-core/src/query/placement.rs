@@ -19,7 +19,8 @@ pub fn layouts(tables: &impl Tables) -> Result<Option<Layouts>, TableError> {
     Layouts::load(tables)
 }
 
-/// Each storage node's latest share proof, even if it is for a previous layout.
+/// Each storage node's latest signed statement that it holds all its assigned chunks, even if it is for a previous
+/// layout.
 pub fn proofs(tables: &impl Tables) -> Result<Vec<ShareProof>, TableError> {
     let rows = tables.scan(Table::Proofs, &[], &[u8::MAX; 17], usize::from(u16::MAX))?;
     rows.iter().map(|(_, value)| parse(Table::Proofs, value)).collect()
@@ -65,8 +66,8 @@ pub fn feed_rows(
 }
 
 /// The chunks after `after` that any of the layouts assigns to a node, in ID order, and the next cursor unless the end
-/// was reached. Each chunk appears once, with its first row. That row's length is the user's claim, which only the
-/// chunk itself can confirm. Other partitions are not read.
+/// was reached. Each chunk appears once, with its first row, whose length is client-supplied and unverified. Other
+/// partitions are not read.
 pub fn rows_of(
     tables: &impl Tables,
     layouts: &[Layout],
@@ -134,8 +135,8 @@ pub fn files_of(
     Ok(files)
 }
 
-/// The chunks that a node may delete: those that are unreferenced, and those that no layout assigns to it and that
-/// their current holders have proven to hold.
+/// The chunks that a node may delete: unreferenced ones, and those that no layout assigns to it and that their assigned
+/// nodes have confirmed holding.
 pub fn releasable(
     tables: &impl Tables,
     layouts: &Layouts,
@@ -154,7 +155,8 @@ pub fn releasable(
     Ok(free)
 }
 
-/// Whether every holder in the current layout has a proof that covers all of the chunk's rows.
+/// Whether every node to which the current layout assigns the chunk has confirmed holding its chunks, up to a feed
+/// position that covers all references to this one.
 fn proven(tables: &impl Tables, layouts: &Layouts, chunk: &ChunkId) -> Result<bool, TableError> {
     for holder in layouts.current().nodes_of(chunk) {
         let Some(position) = layouts.proven(tables, holder)? else { return Ok(false) };

@@ -9,23 +9,20 @@ use crate::query::{core_version, log_time};
 use crate::state::{CORE_VERSION_RETENTION, Usage, load, meta, parse};
 use crate::tables::{Table, TableError, Tables};
 
-/// Homes read per scan.
 const HOMES_PER_SCAN: usize = 1000;
 
-/// Cluster-wide settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// The number of the last order; 0 if there is none.
+    /// The number of the last administrative order; 0 if there is none.
     pub order_number: u64,
     /// The retention period, in ms of log time.
     pub retention_ms: u64,
-    /// The quota in bytes of homes without their own; `None` if unlimited.
+    /// The quota in bytes for homes that have no individual one; `None` if unlimited.
     pub default_quota: Option<u64>,
     /// How long a purge request or a changed retention rule waits, in ms of log time.
     pub hold_ms: u64,
 }
 
-/// The current policy.
 pub fn policy(tables: &impl Tables) -> Result<Policy, TableError> {
     Ok(Policy {
         order_number: load(tables, Table::Meta, meta::ORDER_NUMBER)?.unwrap_or(0),

@@ -16,12 +16,10 @@ use crate::tables::{Table, TableError, Tables};
 pub struct Registrant {
     pub name: String,
     pub principal: PrincipalId,
-    /// The root of the home.
     pub home: InodeId,
     pub is_group: bool,
     /// Whether an administrator has suspended the user.
     pub is_suspended: bool,
-    /// The home's usage.
     pub used: Usage,
     /// The home's quota in bytes; `None` if unlimited.
     pub quota: Option<u64>,

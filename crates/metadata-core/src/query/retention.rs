@@ -1,4 +1,4 @@
-//! A home's retention rules and purge requests, and how much of its quota history takes.
+//! Queries for a home's retention rules and purge requests, and for the quota that its history uses.
 
 use coffer_model::hash::Hash;
 use coffer_model::id::{InodeId, PrincipalId};
@@ -18,15 +18,16 @@ use crate::retention::rules::{DirectoryRule, home_key, requests_of, rule_key};
 use crate::state::{Event, Row, Usage, after_prefix, inode_usage_key, load, page_key, parse};
 use crate::tables::{Table, TableError, Tables};
 
-/// Rules on one page.
+/// The most retention rules per page of results.
 const RULES_PAGE: usize = 256;
 /// The most manifest pages read per query, covering about a terabyte. Further files are reported as having no history.
 const PAGES_MAX: usize = 1 << 14;
 
-/// The most previous names counted per item. They are kept as long as the item is.
+/// The most previous names counted per item. Each is charged to the quota for as long as the item exists.
 const LEFT_NAMES_MAX: usize = 256;
 
-/// The ops that made a home's purge requests and, after the directory `after`, its rules; and where to continue.
+/// One page of the ops that set a home's retention rules, starting after the directory `after`, and the next cursor.
+/// The first page also has the ops of pending purge requests.
 pub fn retention_ops(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -56,9 +57,9 @@ pub fn retention_ops(
 /// The quota used by the history of one page of a directory's items.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistorySize {
-    /// Previous versions, predecessors and previous attributes of existing items.
+    /// Bytes used by the previous versions and attributes of existing items, including files replaced by a save.
     pub version_bytes: u64,
-    /// Deleted items.
+    /// Bytes used by deleted items.
     pub trash_bytes: u64,
     /// Existing subdirectories, whose contents are not included.
     pub directories: Vec<InodeId>,
@@ -68,7 +69,7 @@ pub struct HistorySize {
     pub next: Vec<u8>,
 }
 
-/// Measures the items directly in a target, for the owner of the home.
+/// Measures the history of one page of the target's direct children. Only the home's owner may call it.
 pub fn history_size(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -116,7 +117,7 @@ fn has_history(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError
     Ok(false)
 }
 
-/// What an inode would be charged after a purge.
+/// The bytes that an inode would use without its history. `u64::MAX` if `pages_left` runs out.
 fn current_bytes(
     tables: &impl Tables,
     inode: &InodeId,

@@ -15,7 +15,6 @@ use crate::state::{
 };
 use crate::tables::{Table, TableError, Tables};
 
-/// Rows read per scan.
 const ROWS_PER_SCAN: usize = 64;
 
 /// A deleted or replaced item.
@@ -23,11 +22,11 @@ const ROWS_PER_SCAN: usize = 64;
 pub struct Trashed {
     /// The path from the queried directory to the item, outermost first.
     pub steps: Vec<FoundEntry>,
-    /// The leaf that unlinked it, and the op that set that leaf.
+    /// The entry leaf that unlinked the item, and the op that set it.
     pub ended: FoundLeaf,
-    /// When it was unlinked, which starts its retention period.
+    /// When the item was unlinked, which starts its retention period.
     pub since: LogTime,
-    /// Whether its name has been reused.
+    /// Whether the item's name has been reused.
     pub replaced: bool,
 }
 
@@ -40,8 +39,8 @@ pub struct TrashPlace {
     pub inode: InodeId,
 }
 
-/// The items that a purge of the trash below a directory would remove, most recent first. `replaced` adds the predecessors
-/// of existing files. A page may have fewer than `limit`, and still not be the last.
+/// One page of the trash below a directory, most recent first. `replaced` also includes files that a save has replaced.
+/// A page may have fewer than `limit` items and still not be the last.
 pub fn trash(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -156,7 +155,7 @@ pub(crate) fn last_name(
     Ok(row.map(|row| (name, row)))
 }
 
-/// An entry as it was while live.
+/// Builds the query result for an entry in its last live state, even if `row` is a tombstone.
 pub(super) fn while_live(
     tables: &impl Tables,
     key: EntryKey,

@@ -12,11 +12,11 @@ use crate::tables::{Table, Tables};
 /// An inode's current name and ancestors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Whereabouts {
-    /// Its entry; `None` for an unlinked inode or a home's root.
+    /// The inode's entry; `None` for an unlinked inode or a home's root.
     pub name: Option<(EntryKey, FoundLeaf)>,
-    /// Its ancestors, nearest first.
+    /// The inode's ancestors, nearest first.
     pub above: Vec<InodeId>,
-    /// Whether it and all its ancestors are linked.
+    /// Whether the inode and all its ancestors are linked.
     pub is_live: bool,
 }
 

@@ -9,7 +9,7 @@ use crate::query::last_name;
 use crate::state::{ATTRS_TAG, InodeState, Row, after_prefix, entry_key, load, parse};
 use crate::tables::{Table, TableError, Tables};
 
-/// The tables that hold names. A cursor is an index into them, followed by the key to continue at.
+/// The tables that hold directory entries. A cursor is an index into this array, followed by the key to resume at.
 const TABLES: [Table; 3] = [Table::Entries, Table::Removed, Table::Former];
 /// The most rows read per page.
 const PAGE_ROWS: usize = 256;
@@ -21,8 +21,8 @@ pub(crate) struct Children {
     pub(crate) next: Vec<u8>,
 }
 
-/// The items whose current or last name is in the target, from a cursor on. An empty cursor is the first. A target that is
-/// one name includes its predecessors that were deleted as backups.
+/// One page of the items whose current or last name is in `target`. Pass an empty cursor for the first page. If the
+/// target is a single name, the page includes files that an editor renamed from it to a backup name and then deleted.
 pub(crate) fn children(
     tables: &impl Tables,
     target: &PurgeTarget,

@@ -1,8 +1,9 @@
 //! Files that count as previous versions of another file, from core version 11.
 //!
-//! Many programs save by writing a new file. They rename it over the old one, or rename the old one to a backup name and
-//! delete it there. Either way, the old file is a *predecessor*: it stays as long as the file that has its name, and is
-//! trash only once that is. The trash listing, history sizes, purge requests and expiry all classify files here.
+//! Many programs save by writing a new file. They rename it over the old one, or rename the old one to a backup name
+//! and delete it there. Either way, the old file is a *predecessor*, and the new one its *successor*. A predecessor
+//! counts as a version while its successor exists, and as trash once that is deleted. The trash listing, history sizes,
+//! purge requests and expiry all classify files here.
 //!
 //! Nothing is recorded when a file is saved, so this also applies to files that were saved under earlier core versions.
 
@@ -19,31 +20,31 @@ use crate::tables::{Table, TableError, Tables};
 
 /// The longest lifetime of an editor's backup file. A renamed file that is deleted later belongs in the trash.
 const BACKUP_MS_MAX: u64 = 10 * 60 * 1000;
-/// The most previous names read per file. A backup has few.
+/// The most previous names read per file. An editor's backup file has only a few.
 const LEFT_NAMES_MAX: usize = 64;
 /// The most renames followed to find the current file. Beyond that, it is assumed to exist.
 const RENAMES_MAX: usize = 8;
-/// Later than every op.
+/// A log position after every real op.
 const NOW: OpRef = OpRef { sequence: u64::MAX, index: u16::MAX };
 
 /// A file that a save has replaced.
 pub(crate) struct Predecessor {
-    /// The name under which it was a version.
+    /// The name that the file had before it was replaced.
     pub(crate) name: EntryKey,
-    /// The op that gave it that name.
+    /// The op that linked the file under `name`.
     pub(crate) began: OpRef,
-    /// When it was unlinked.
+    /// When the file was unlinked.
     pub(crate) ended: Event,
 }
 
-/// The state of the last file that has succeeded a predecessor.
+/// The state of the latest file to take over a replaced file's name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Successor {
     Exists,
     Deleted(Event),
-    /// It had been deleted at the queried time, and has been restored since.
+    /// The successor had been deleted at the queried time, and has been restored since.
     Restored,
-    /// It was purged, or a file in between was.
+    /// The successor, or an intermediate one, was purged.
     Purged,
 }
 
@@ -52,7 +53,7 @@ pub(crate) fn is_version(tables: &impl Tables, inode: &InodeId) -> Result<bool, 
     predecessor(tables, inode)?.map_or(Ok(false), |it| Ok(it.deleted(tables)?.is_none()))
 }
 
-/// Returns `None` for an inode that is linked, or was deleted rather than replaced.
+/// Describes how a save replaced the inode. `None` if it is linked, or was deleted rather than replaced.
 pub(crate) fn predecessor(
     tables: &impl Tables,
     inode: &InodeId,
@@ -64,7 +65,7 @@ pub(crate) fn predecessor(
 }
 
 impl Predecessor {
-    /// When it became trash; `None` while it is still a version.
+    /// When the replaced file became trash; `None` while it still counts as a version.
     pub(crate) fn deleted(&self, tables: &impl Tables) -> Result<Option<Event>, TableError> {
         Ok(match self.successor(tables, NOW)? {
             Successor::Exists | Successor::Restored => None,
@@ -73,7 +74,7 @@ impl Predecessor {
         })
     }
 
-    /// Its last successor just before an op, followed through renames.
+    /// The state, just before the op `before`, of the latest file to take over this file's name. Follows renames.
     pub(crate) fn successor(
         &self,
         tables: &impl Tables,
@@ -95,7 +96,7 @@ impl Predecessor {
                 NameStatus::Deleted(ended) if ended.at < before => {
                     return Ok(Successor::Deleted(ended));
                 }
-                // The file that replaced it has no row left.
+                // The row of the file that replaced this successor was purged.
                 NameStatus::Saved(saved) if saved.ended.at < before && saved.name == name => {
                     return Ok(Successor::Purged);
                 }
@@ -118,7 +119,7 @@ fn is_named_after(tables: &impl Tables, inode: &InodeId, op: OpRef) -> Result<bo
     last_name(tables, inode, &state)?.map_or(Ok(false), |(_, row)| Ok(op < row.began()?))
 }
 
-/// The row of the last inode that got a name before an op.
+/// The entry row of the last inode that was linked under `name` before the op `before`.
 fn last_holder(
     tables: &impl Tables,
     name: &EntryKey,
@@ -138,12 +139,12 @@ fn last_holder(
     rows.first().map(|(_, value)| parse(Table::Former, value)).transpose()
 }
 
-/// How an inode's last name ended, if it has.
+/// Whether an inode is linked, or else how it was unlinked.
 enum NameStatus {
     Linked,
     Saved(Predecessor),
     Deleted(Event),
-    /// It or its directory was purged.
+    /// The inode or its directory was purged.
     Purged,
 }
 
@@ -185,7 +186,7 @@ fn original_of_backup(
         return Ok(None);
     };
     let (began, name) = left_name(key)?;
-    // The row of a name moves to this table when the name is reused.
+    // An entry's row moves to `Table::Former` when its name is reused.
     let renamed: Option<Row<EntryLeaf>> = load(tables, Table::Former, &former_key(&name, began))?;
     let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, own)?;
     let is_backup = renamed.zip(head).is_some_and(|(renamed, head)| {

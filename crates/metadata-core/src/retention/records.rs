@@ -1,7 +1,7 @@
 //! Previous versions and attributes of an inode, with gaps where some were pruned.
 //!
-//! A record ends where its successor begins. When the successor is pruned, the record keeps that event in its second
-//! payload.
+//! A record is superseded by the op that wrote the next one. If that next record is pruned, the op and its time are
+//! copied to the earlier record's `second_payload`.
 
 use coffer_model::id::InodeId;
 use coffer_model::object::{AttrsLeaf, EntryKey, HeadLeaf};
@@ -12,7 +12,8 @@ use crate::state::{
 };
 use crate::tables::{Table, TableError, Tables};
 
-/// The end of a record whose successor was pruned.
+/// When this version or attribute record was superseded, if that is stored in its row because the next record was
+/// pruned.
 pub(crate) fn stored_end<L>(row: &Row<L>) -> Result<Option<Event>, TableError> {
     let note = Some(&row.second_payload).filter(|note| !note.is_empty());
     note.map(|note| parse(Table::Versions, note)).transpose()
@@ -54,8 +55,8 @@ pub(crate) fn version_before(
     }
 }
 
-/// The highest previous version below `before` that `matches`, which must hold for all lower ones too. Tables can be scanned
-/// only upwards, so this is a binary search.
+/// The highest previous version below `before` for which `matches` is true. It must also be true for all lower
+/// versions: tables have no reverse scan, so this is a binary search.
 pub(crate) fn last_version(
     tables: &impl Tables,
     inode: &InodeId,
@@ -98,7 +99,7 @@ pub(crate) fn attrs_before(
     first.first().map(|(_, value)| parse(Table::Former, value)).transpose()
 }
 
-/// When previous attributes were replaced.
+/// When an earlier set of attributes was replaced.
 pub(crate) fn attrs_end(
     tables: &impl Tables,
     inode: &InodeId,

@@ -22,15 +22,14 @@ const REQUESTS: [u8; 1] = [0];
 const RULES: [u8; 1] = [1];
 const GAPS: [u8; 1] = [2];
 const OVERDUE: [u8; 1] = [3];
-/// The longest pause after a jump of the clock.
+/// The longest time for which retention rules pause after a clock jump.
 const PAUSE_MS_MAX: u64 = 30 * DAY_MS;
 
 /// A purge that was requested and has not finished.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct PurgeRequest {
-    /// The root of the home.
     pub home: InodeId,
-    /// The op that requested it. Only history that ended earlier is removed.
+    /// The op that requested the purge. Only history deleted or replaced before it is removed.
     pub made: Event,
     pub author: PrincipalId,
     /// The directory or name whose history is purged.
@@ -40,7 +39,7 @@ pub struct PurgeRequest {
 }
 
 impl PurgeRequest {
-    /// When it takes effect.
+    /// When the purge takes effect.
     pub const fn due(&self, hold_ms: u64) -> LogTime {
         self.made.time.plus_ms(hold_ms)
     }
@@ -74,7 +73,7 @@ pub(crate) fn overdue_key(inode: &InodeId) -> Vec<u8> {
     [&OVERDUE[..], inode.as_bytes()].concat()
 }
 
-/// The first overdue predecessor after `after`.
+/// The next file, after `after`, that was replaced by a save and has outlasted the retention period.
 pub(crate) fn next_overdue(
     tables: &impl Tables,
     after: Option<&InodeId>,
@@ -84,7 +83,7 @@ pub(crate) fn next_overdue(
     first.map(|(key, _)| parse(Table::Rules, &key[OVERDUE.len()..])).transpose()
 }
 
-/// Records that a directory's listings lack an item between two ops.
+/// Records that point-in-time listings of a directory between two ops are incomplete, because an item was purged.
 pub(crate) fn record_gap<T: Tables>(
     tables: &mut Overlay<T>,
     directory: &InodeId,
@@ -100,7 +99,8 @@ pub(crate) fn record_gap<T: Tables>(
     Ok(())
 }
 
-/// Whether a directory's listing at a revision may lack items that were purged on request. 0 is the present.
+/// Whether a directory's listing at revision `at` may lack items that were purged on request. 0 means the current
+/// revision.
 pub fn has_gap(tables: &impl Tables, directory: &InodeId, at: u64) -> Result<bool, TableError> {
     if at == 0 {
         return Ok(false);
@@ -138,7 +138,7 @@ pub fn pending_requests(tables: &impl Tables) -> Result<Vec<PurgeRequest>, Table
     Ok(requests)
 }
 
-/// The rule for directories that have none.
+/// The retention rule for directories without one of their own.
 pub fn default_rule(tables: &impl Tables) -> Result<Option<RetentionRule>, TableError> {
     Ok(load(tables, Table::Meta, meta::DEFAULT_RULE)?.flatten())
 }
@@ -147,12 +147,12 @@ fn has_default(tables: &impl Tables) -> Result<bool, TableError> {
     Ok(tables.get(Table::Meta, meta::DEFAULT_RULE)?.is_some())
 }
 
-/// Whether a rule has ever applied in a home.
+/// Whether a retention rule has ever applied in a home.
 pub(crate) fn has_rules(tables: &impl Tables, home: &InodeId) -> Result<bool, TableError> {
     Ok(has_default(tables)? || tables.get(Table::Rules, &home_key(home))?.is_some())
 }
 
-/// Whether a rule has ever applied in any home.
+/// Whether a retention rule has ever applied in any home.
 pub fn has_any_rule(tables: &impl Tables) -> Result<bool, TableError> {
     Ok(next_home_with_rules(tables, None)?.is_some())
 }
@@ -170,7 +170,7 @@ pub(crate) fn next_home_with_rules(
     first.map(|(key, _)| parse(table, &key[prefix.len()..])).transpose()
 }
 
-/// Removes a request whose hold has passed. Returns whether there was one.
+/// Removes a purge request whose waiting period has passed. Returns whether there was one.
 pub(crate) fn finish<T: Tables>(
     tables: &mut Overlay<T>,
     home: &InodeId,
@@ -185,7 +185,8 @@ pub(crate) fn finish<T: Tables>(
     Ok(is_due)
 }
 
-/// When log time jumps by more than a day, rules pause for as long again: the clocks may be wrong.
+/// If log time jumps by more than a day, pauses retention rules for the length of the jump, because the clocks may be
+/// wrong.
 pub(crate) fn pause_after_jump<T: Tables>(
     tables: &mut Overlay<T>,
     from: LogTime,
@@ -198,7 +199,7 @@ pub(crate) fn pause_after_jump<T: Tables>(
     Ok(())
 }
 
-/// Keeps all rules from removing anything until at least this time.
+/// Stops all retention rules from removing anything before `until`.
 pub(crate) fn pause<T: Tables>(tables: &mut Overlay<T>, until: LogTime) -> Result<(), TableError> {
     let until = until.max(paused_until(tables)?);
     tables.put(Table::Meta, meta::RULES_PAUSED, encode(&until));

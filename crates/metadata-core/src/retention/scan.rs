@@ -1,4 +1,5 @@
-//! The leader's search for history that may be removed. It only reads, and what it proposes is checked again.
+//! The leader's read-only scan for history that may be removed. Every member rechecks the proposed removals when it
+//! applies them.
 
 use coffer_model::id::InodeId;
 use coffer_model::log::{HistoryRecord, SystemOp};
@@ -34,12 +35,12 @@ enum Task {
 }
 
 impl Scan {
-    /// Applies the retention rules of all homes, and finds the predecessors of files that have expired.
+    /// A scan that applies the retention rules of all homes, and purges expired files that were replaced by a save.
     pub fn of_rules() -> Self {
         Self { stack: vec![Task::Overdue { after: None }, Task::Homes { after: None }] }
     }
 
-    /// Carries out a purge request, and then removes it.
+    /// A scan that carries out a purge request, and then removes the request.
     pub fn of_request(request: &PurgeRequest) -> Self {
         let PurgeRequest { home, made, target, parts, .. } = *request;
         let finish = SystemOp::FinishPurge { home, request: (made.at.sequence, made.at.index) };
@@ -126,7 +127,8 @@ impl Scan {
         Ok(None)
     }
 
-    /// One page of an inode's previous versions, previous attributes or partial versions.
+    /// Scans one page of an inode's previous versions, previous attributes or partial versions, and returns an op that
+    /// prunes the removable ones.
     fn records(
         &mut self,
         tables: &impl Tables,
@@ -166,7 +168,8 @@ impl Scan {
         Ok((!records.is_empty()).then_some(SystemOp::Prune { inode, records }))
     }
 
-    /// One page of partial versions. Those of files that were never created have no name by which the walk finds them.
+    /// Checks the next inode with partial uploads. An upload of a file that was never created has no name, so the tree
+    /// walk misses it.
     fn uploads(&mut self, tables: &impl Tables, from: &[u8]) -> Result<(), TableError> {
         let Some((key, _)) = tables.scan(Table::Staged, from, &after_prefix(&[]), 1)?.pop() else {
             return Ok(());
@@ -187,7 +190,7 @@ pub fn needs_scan(tables: &impl Tables) -> Result<bool, TableError> {
     Ok(has_any_rule(tables)? || next_overdue(tables, None)?.is_some())
 }
 
-/// The next steps of up to `limit` purges that are due or in progress, and of as many collections.
+/// The next steps of up to `limit` purges that are due or in progress, and of up to `limit` garbage collections.
 pub fn unfinished(tables: &impl Tables, limit: usize) -> Result<Vec<SystemOp>, TableError> {
     let mut ops: Vec<SystemOp> =
         purgeable(tables, limit)?.into_iter().map(|inode| SystemOp::Purge { inode }).collect();
@@ -199,7 +202,7 @@ pub fn unfinished(tables: &impl Tables, limit: usize) -> Result<Vec<SystemOp>, T
         };
         let inode: InodeId = parse(Table::Collections, &key[..size_of::<InodeId>()])?;
         from = after_prefix(inode.as_bytes());
-        // Marks without a collection state belong to an inode that is being purged.
+        // Garbage collection marks without a state row belong to an inode that is being purged.
         ops.extend((key == inode.as_bytes()).then_some(SystemOp::Collect { inode }));
     }
     Ok(ops)

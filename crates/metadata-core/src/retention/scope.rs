@@ -21,28 +21,28 @@ pub(crate) struct Scope {
     pub(crate) home: InodeId,
     now: LogTime,
     retention_ms: u64,
-    /// Whether a rule has ever applied in the home.
+    /// Whether a retention rule has ever applied in the home.
     has_rules: bool,
-    /// The nearest rule.
+    /// The retention rule of the inode or of its nearest ancestor that has one.
     rule: Option<RetentionRule>,
-    /// Whether expiry is paused: an ancestor's rule is within its hold or was set by a suspended user, or all rules are
-    /// paused.
+    /// Whether expiry is paused: an ancestor's rule has not taken effect yet or was set by a suspended user, or all
+    /// rules are paused.
     is_paused: bool,
     /// When the inode or an ancestor was last linked or moved.
     moved: LogTime,
-    /// When the inode, its last successor or the nearest deleted directory above it was deleted.
+    /// When the inode, the file that replaced it, or its nearest deleted ancestor was deleted.
     deleted: Option<Event>,
-    /// Set if the inode as a whole is a previous version.
+    /// Set if a save replaced the inode, which makes it a previous version of another file.
     predecessor: Option<Predecessor>,
-    /// The latest purge requests in effect that cover the inode's deletion, and its versions.
+    /// The latest effective purge requests that cover the inode: one for trash, one for previous versions.
     purges_trash: Option<OpRef>,
     purges_versions: Option<OpRef>,
-    /// Whether it was in the trash when `purges_trash` was requested.
+    /// Whether the inode was already in the trash when the `purges_trash` request was made.
     is_purge_requested: bool,
 }
 
 impl Scope {
-    /// Returns `None` if the inode does not exist, or an ancestor's purge has reached it.
+    /// Returns `None` if the inode does not exist, or was detached by the purge of an ancestor.
     pub(crate) fn of(tables: &impl Tables, inode: &InodeId) -> Result<Option<Self>, TableError> {
         let Some(place) = try_locate(tables, inode)? else { return Ok(None) };
         let (home, now, policy) = (place.home, log_time(tables)?, policy(tables)?);
@@ -75,7 +75,7 @@ impl Scope {
             }
             scope.cover(&requests, PurgeTarget { directory: level.inode, tag: None });
             let Some(name) = level.name else { break };
-            // A name that is still being migrated from before core version 5 has no known beginning.
+            // An entry from before core version 5 has no known start until it is migrated.
             let Some(held) = holding(tables, &level.inode)? else { return Ok(None) };
             let began = held.first.as_ref().unwrap_or(&held.began);
             scope.moved = scope.moved.max(began.time);
@@ -83,13 +83,13 @@ impl Scope {
             let saved_as = own.map_or(name, |own| own.name);
             let ended = held.ended.as_ref().filter(|_| own.is_none());
             scope.deleted = scope.deleted.or(ended.map(|end| Event { at: end.at, time: end.time }));
-            // A request does not cover items that were moved here after it.
+            // A purge request does not cover items that were moved here after it was made.
             requests.retain(|request| began.at < request.made.at);
             for EntryKey { directory, tag } in [name, saved_as] {
                 scope.cover(&requests, PurgeTarget { directory, tag: Some(tag) });
             }
         }
-        // The versions of a deleted item belong to the trash.
+        // The versions of a deleted item count as trash, so a request to purge only versions leaves them.
         if scope.deleted.is_some_and(|deleted| Some(deleted.at) < scope.purges_versions) {
             scope.purges_versions = None;
         }
@@ -101,8 +101,9 @@ impl Scope {
         Ok(Some(scope))
     }
 
-    /// A predecessor is purged together with its successor. A request treats it as a version or as trash according to
-    /// how it was listed at the time. If the successor is purged first, either kind of request removes it.
+    /// Decides which purge requests cover a file that a save replaced. It counts as a version if its replacement
+    /// existed when the request was made, and as trash if that was deleted. If the replacement was purged, either kind
+    /// of request removes it.
     fn follow_successor(&mut self, tables: &impl Tables) -> Result<(), TableError> {
         let Some(predecessor) = &self.predecessor else { return Ok(()) };
         if let Some(request) = self.purges_trash.filter(|at| predecessor.ended.at < *at) {
@@ -155,8 +156,8 @@ impl Scope {
             && !self.rule.as_ref().is_some_and(|rule| rule.keeps(began, ended, self.now))
     }
 
-    /// Whether the inode may be purged. Under rules, a directory waits until it is empty, because each item in it may have
-    /// another rule or have been elsewhere at a time that is kept.
+    /// Whether the inode may be purged. Under retention rules, a directory is purged only once it is empty, because
+    /// each item in it may have its own rule, or a retained state at an earlier path.
     pub(crate) fn may_purge(
         &self,
         tables: &impl Tables,
@@ -203,8 +204,8 @@ pub(crate) fn may_purge(tables: &impl Tables, inode: &InodeId) -> Result<bool, T
     Scope::of(tables, inode)?.map_or(Ok(false), |scope| scope.may_purge(tables, inode, &state))
 }
 
-/// If a request is why an inode is purged, the ops between which it had its last name. For a backup, that includes its
-/// original name.
+/// For an inode that is purged on request rather than by expiry: the ops that linked and unlinked it under its last
+/// name. For an editor's backup file, the period starts at its original name.
 pub(crate) fn requested_period(
     tables: &impl Tables,
     inode: &InodeId,
@@ -222,7 +223,7 @@ pub(crate) fn requested_period(
     Ok(holding(tables, inode)?.zip(deleted).map(|(held, deleted)| (held.began_at(), deleted.at)))
 }
 
-/// Whether an inode has waited for the retention period, or its directory was purged.
+/// Whether an inode's retention period has passed, or its directory was purged.
 fn is_due(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
     let Some(pending) = pending_purge::find(tables, inode)? else { return Ok(false) };
     Ok(pending.since == LogTime::ZERO
@@ -244,7 +245,7 @@ pub(super) fn is_purged_upload(tables: &impl Tables, inode: &InodeId) -> Result<
     Ok((1..STEP_ROWS_MAX).contains(&rows.len()) && pending_purge::find(tables, inode)?.is_some())
 }
 
-/// The current or last name of an inode.
+/// The interval during which an inode had its current or last name.
 fn holding(tables: &impl Tables, inode: &InodeId) -> Result<Option<Holding>, TableError> {
     let Some(state) = load(tables, Table::Inodes, inode.as_bytes())? else { return Ok(None) };
     last_name(tables, inode, &state)?.map(|(_, row)| Holding::of(row)).transpose()

@@ -1,5 +1,4 @@
-//! Authorisation (A44, A45): runs every op and query on a home under each role. The roles are written directly into the
-//! tables.
+//! Authorisation: runs every op and query on a home under each role. The roles are written directly into the tables.
 
 use std::collections::BTreeMap;
 
@@ -189,7 +188,7 @@ fn cross_home_ops_are_rejected() {
     }
 }
 
-/// A29, A44: knowing an inode's ID grants no access. Bob tries to link Alice's inode into his own home.
+/// Knowing an inode's ID grants no access. Bob tries to link Alice's inode into his own home.
 #[test]
 fn known_inode_id_grants_no_access() {
     let (mut cluster, alice, mut bob) = fixture(None);

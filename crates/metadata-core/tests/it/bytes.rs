@@ -1,5 +1,5 @@
-//! Encoding and fuzzing (A40): encodings are canonical, and no input, signed or not, panics the state machine or breaks
-//! an invariant.
+//! Encoding and fuzzing: encodings are canonical, and no input, signed or not, panics the state machine or breaks an
+//! invariant.
 
 use std::sync::OnceLock;
 
@@ -60,7 +60,6 @@ fn sign_raw(mut header: Header, ops: Vec<Vec<u8>>, signer: &impl Signer) -> Sign
     SignedBundle { header, signature, ops }
 }
 
-/// A single mutation of a byte string.
 #[derive(Clone, Debug)]
 enum Mutation {
     Set(prop::sample::Index, u8),
@@ -144,7 +143,7 @@ proptest! {
         Checker::new(cluster.id).check(&cluster.tables);
     }
 
-    /// A relay that tampers with unsigned payloads can make ops fail, but cannot change what an applied op does or
+    /// A gateway that tampers with unsigned payloads can make ops fail, but cannot change what an applied op does or
     /// costs.
     #[test]
     fn mutated_payloads_cannot_alter_signed_ops(

@@ -60,7 +60,8 @@ fn settle(cluster: &mut Cluster, user: &mut User) {
             cluster.system(SystemOp::Purge { inode });
         }
     }
-    // A fixed number of further bundles clears the earlier results, and leaves the same number each time.
+    // Each bundle clears a few expired request results. A fixed number of bundles leaves the same number of results
+    // each time.
     for _ in 0..4 {
         let mut draft = Draft::new();
         draft.set_attrs(cluster, user.home, "same");
@@ -90,7 +91,7 @@ fn purged_churn_grows_only_log() {
     for log in [Table::Log, Table::LogOps] {
         assert!(after.remove(&log) > before.remove(&log), "{}", log.name());
     }
-    // The log's frontier holds one hash per set bit of its size.
+    // The log's Merkle frontier holds one hash per set bit of the log size, so `Table::Meta` varies slightly.
     let of_meta = |sizes: &mut BTreeMap<_, _>| sizes.remove(&Table::Meta).unwrap();
     let (meta_before, meta_after): ((usize, usize), _) =
         (of_meta(&mut before), of_meta(&mut after));

@@ -51,7 +51,7 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<(), 
     }
 }
 
-/// The inodes to which a name has pointed, newest first, each with the name's version count before it.
+/// The inodes to which a name has pointed, newest first, each with the number of versions that earlier inodes had.
 fn name_history(cluster: &Cluster, user: &User, at: &EntryKey) -> Vec<(InodeId, u64)> {
     let (mut all, mut before) = (Vec::new(), None);
     loop {

@@ -28,16 +28,15 @@ pub(crate) struct Checker {
     known: BTreeSet<Vec<u8>>,
 }
 
-/// The tables, decoded.
 struct State {
     inodes: BTreeMap<InodeId, InodeState>,
     entries: BTreeMap<EntryKey, Row<EntryLeaf>>,
     trash: BTreeMap<(InodeId, InodeId), Row<EntryLeaf>>,
     removed: BTreeMap<EntryKey, Row<EntryLeaf>>,
-    /// Superseded entries, keyed by name and starting op.
+    /// Superseded entries, keyed by name and linking op.
     previous: BTreeMap<(EntryKey, OpRef), Row<EntryLeaf>>,
     previous_attrs: BTreeMap<(InodeId, OpRef), Row<AttrsLeaf>>,
-    /// Keyed by home, unlink time and inode.
+    /// The trash index, keyed by home, unlink time and inode.
     trash_by_home: BTreeMap<(InodeId, u64, InodeId), OpRef>,
     left: BTreeSet<(InodeId, OpRef, EntryKey)>,
     heads: BTreeMap<InodeId, Row<HeadLeaf>>,
@@ -78,7 +77,7 @@ fn name(key: &[u8]) -> EntryKey {
     EntryKey { directory: inode(&key[..16]), tag: NameTag::try_from(&key[16..]).unwrap() }
 }
 
-/// Parses the starting op from the key of a superseded row.
+/// Parses the linking op from the key of a superseded entry.
 fn began(key: &[u8]) -> OpRef {
     let (sequence, index) = key.split_first_chunk::<8>().unwrap();
     let index = u16::from_be_bytes(index.try_into().unwrap());
@@ -224,7 +223,7 @@ impl Checker {
             let object = Object::Entry(*key);
             self.check_proof(tables, state, &object, row, Leaf::Entry);
             assert_eq!(payload_hash(&row.payload), row.leaf.name);
-            // The op at the interval's other end set the recorded leaf.
+            // The recorded other end of the entry's lifetime must match a logged op.
             let other = row.note().unwrap().other_end.unwrap();
             let proof = op_proof(tables, other.at).unwrap();
             let proven = proof.verify(&self.cluster, |_, _| true).unwrap();
@@ -391,7 +390,7 @@ fn check_history(state: &State, is_retained: bool) {
         .removed
         .iter()
         .map(|(key, row)| (key, row.note().unwrap().other_end.unwrap().at, row));
-    // Every dead entry is its inode's last name or is indexed as a previous name.
+    // Every removed or replaced entry is either its inode's last name or indexed as a previous name.
     let all: Vec<_> = previous.chain(removed).collect();
     for (key, began, row) in &all {
         let id = row.leaf.inode;
@@ -416,7 +415,7 @@ fn check_history(state: &State, is_retained: bool) {
     assert_eq!(state.inodes.iter().filter(lost).count(), state.trash_by_home.len());
 }
 
-/// Returns the pages that versions use.
+/// Checks manifests against chunk rows, and returns the manifest pages that some version references.
 fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     assert_eq!(state.rows, state.feed, "the rows by chunk and by position are the same");
     for row in state.rows.values() {
@@ -557,9 +556,9 @@ fn check_usage(tables: &MemoryTables, state: &State) {
 /// The purge queue holds exactly the unlinked inodes, once each, in time order.
 fn check_purge_queue(tables: &MemoryTables, state: &State) {
     let deleted: BTreeSet<Vec<u8>> = raw(tables, Table::Deleted).into_keys().collect();
-    // Inodes that a rule keeps beyond the retention period leave the queue.
+    // Inodes that a retention rule keeps beyond the retention period leave the purge queue.
     let has_rules = coffer_metadata_core::retention::has_any_rule(tables).unwrap();
-    // So do predecessors of files, which are listed as overdue instead.
+    // Files replaced by a save also leave the queue, and are listed as overdue instead.
     let overdue = raw(tables, Table::Rules).into_keys().filter(|key| key[0] == 3);
     let overdue: BTreeSet<InodeId> = overdue.map(|key| key[1..].try_into().unwrap()).collect();
     assert!(overdue.iter().all(|id| state.pending_purges.contains_key(id)));

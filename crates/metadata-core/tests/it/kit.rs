@@ -35,7 +35,6 @@ use ed25519_dalek::{Signer as _, SigningKey};
 /// Log time after the first tick of every test cluster.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
-/// A signing key.
 #[derive(Clone)]
 pub(crate) struct Key(SigningKey);
 
@@ -69,13 +68,13 @@ pub(crate) fn write(label: &str) -> WriteId {
     WriteId::from_bytes(id16(&format!("write {label}")))
 }
 
-/// The entry key of a name. The tag depends on the directory.
+/// The entry key of `name` in `directory`.
 pub(crate) fn key(directory: InodeId, name: &str) -> EntryKey {
     let tag = *blake3::hash(format!("tag {directory} {name}").as_bytes()).as_bytes();
     EntryKey { directory, tag: NameTag::from_bytes(tag) }
 }
 
-/// A chunk derived from a number.
+/// A fake chunk, derived deterministically from `number`.
 pub(crate) fn chunk(number: u64) -> SlotChunk {
     let id = *blake3::hash(format!("chunk {number}").as_bytes()).as_bytes();
     SlotChunk {
@@ -138,7 +137,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster with its genesis and a first tick applied.
+    /// A bootstrapped cluster whose log time is `START_MS`.
     pub(crate) fn new() -> Self {
         Self::with(&ClusterOptions::standard())
     }
@@ -243,7 +242,7 @@ impl Cluster {
         self.system(SystemOp::Tick { readings });
     }
 
-    /// A tick in which all members report the same time.
+    /// Advances log time to `ms` with a tick in which all members agree.
     pub(crate) fn tick_to(&mut self, ms: u64) {
         let readings = (0..self.members.len()).map(|member| self.reading(member, ms)).collect();
         self.tick(readings);
@@ -279,9 +278,7 @@ impl Cluster {
         SystemOp::NodeReport { report, signature }
     }
 
-    // Cluster changes.
 
-    /// The current descriptor.
     pub(crate) fn descriptor(&self) -> Descriptor {
         let signed = query::descriptor(&self.tables).unwrap().unwrap();
         let signed: SignedDescriptor = decode("descriptor", &signed).unwrap();
@@ -343,7 +340,6 @@ impl Cluster {
         assert_eq!(self.descriptor(), next);
     }
 
-    /// Adds a storage node to the descriptor.
     pub(crate) fn add_node(&mut self) {
         let label = format!("node {}", self.nodes.len() + 1);
         let (id, key) = (NodeId::from_bytes(id16(&label)), Key::of(&label));
@@ -370,7 +366,7 @@ impl Cluster {
         SystemOp::ShareProof { proof, signature }
     }
 
-    /// The next order, signed by the administrator.
+    /// Builds the next administrative order, signed by the administrator.
     pub(crate) fn order(&self, what: Decision) -> SystemOp {
         let number = query::policy(&self.tables).unwrap().order_number + 1;
         let (order, signatures) = Order { number, what }.sign(&self.id, &[&self.admin]);
@@ -388,7 +384,6 @@ impl Cluster {
         query::layouts(&self.tables).unwrap().unwrap()
     }
 
-    // Current rows.
 
     pub(crate) fn entry(&self, key: &EntryKey) -> Option<Row<EntryLeaf>> {
         let key = entry_key(key);
@@ -452,7 +447,6 @@ impl Draft {
         self
     }
 
-    // Builders of ops that are valid in the current state.
 
     /// A new live entry, with its name payload attached.
     pub(crate) fn entry(
@@ -485,7 +479,7 @@ impl Draft {
         Change { key: inode, expected, leaf: AttrsLeaf { payload, generation: 0 } }
     }
 
-    /// A head with exactly these chunks. Does not attach the changed slots.
+    /// Builds a file version with exactly these chunks. Does not attach the changed slots.
     pub(crate) fn head(
         &mut self,
         inode: InodeId,
@@ -525,7 +519,7 @@ impl Draft {
         self.push(Op::Create { entry, attrs, head: None })
     }
 
-    /// A file with a chunk in each of its first slots.
+    /// Adds an op that creates a file with one chunk per number in `chunks`.
     pub(crate) fn create_file(
         &mut self,
         cluster: &Cluster,
@@ -662,7 +656,6 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// An unregistered user.
     pub(crate) fn unregistered(name: &str) -> Self {
         Self {
             name: name.parse().unwrap(),
@@ -682,7 +675,7 @@ impl User {
         Self::unregistered(name).joined(cluster)
     }
 
-    /// Like `join`, with gateway custody.
+    /// Like `join`, for a user whose keys are unlocked on a gateway.
     pub(crate) fn join_at_gateway(cluster: &mut Cluster, name: &str) -> Self {
         Self { custody: Custody::Gateway, ..Self::unregistered(name) }.joined(cluster)
     }
@@ -762,7 +755,7 @@ impl User {
         RequestId::from_bytes(id16(&format!("request {} of {}", self.requests, self.name)))
     }
 
-    /// A session header that is valid for one minute. Signing fills in the op fields.
+    /// A bundle header for the user's session, valid for one minute. Signing fills in the op fields.
     pub(crate) fn header(&mut self, cluster: &Cluster) -> Header {
         Header {
             cluster: cluster.id,

@@ -19,7 +19,7 @@ enum EntryStatus {
     MovedAway,
 }
 
-/// Tags at both ends of the order, and some in between.
+/// Generates name tags, including the lowest and highest possible.
 fn tag() -> impl Strategy<Value = NameTag> {
     let byte = || prop::sample::select(&[0u8, 1, 0x7f, 0xfe, 0xff][..]);
     (byte(), byte(), byte()).prop_map(|(first, middle, last)| {
@@ -174,7 +174,8 @@ fn pagination_survives_concurrent_changes() {
     assert_eq!(seen, [10, 20, 30, 45, 50, 60]);
 }
 
-/// A directory with more tombstones than one step reads is listed in bounded steps. The only live entry comes last.
+/// A directory with more tombstones than one call may read is listed over several calls. The only live entry comes
+/// last.
 #[test]
 fn hidden_rows_count_towards_scan_limit() {
     let mut cluster = Cluster::new();
@@ -242,7 +243,7 @@ fn deleted_directory_can_be_listed() {
     user.act(&mut cluster, &draft);
     let want = Want { attrs: true, head: true, from_slot: 0, to_slot: 9 };
     let tags = [at.tag, crate::kit::key(inode("docs"), "a").tag];
-    // A walk stops at the tombstone. Continue from the inode that it records.
+    // Path resolution stops at the tombstone, so list the deleted directory by its inode.
     let steps = query::walk(&cluster.tables, user.principal, &user.home, &tags, &want).unwrap();
     assert_eq!(steps.iter().map(|step| step.key).collect::<Vec<_>>(), [at]);
     let (below, _) =

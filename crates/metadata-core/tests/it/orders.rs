@@ -98,7 +98,6 @@ fn invalid_order_is_ignored() {
     check_ignored("the same again", &mut cluster, good);
 }
 
-// Quotas.
 
 #[test]
 fn home_quota_is_enforced() {
@@ -128,7 +127,7 @@ fn home_quota_is_enforced() {
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
-/// Over quota, every op that charges bytes is rejected, and every other op succeeds.
+/// Over quota, every op that would use more storage is rejected, and every other op succeeds.
 #[test]
 fn free_ops_succeed_over_quota() {
     let mut cluster = Cluster::new();
@@ -188,7 +187,6 @@ fn free_ops_succeed_over_quota() {
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(256), "version 1 knows no quota");
 }
 
-// Invites.
 
 const SECRET: &[u8] = b"a secret of some length";
 

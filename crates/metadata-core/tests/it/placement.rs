@@ -1,4 +1,5 @@
-//! Layout changes, share proofs, and the chunks that nodes must hold or may delete.
+//! Layout changes, nodes' proofs that they hold their assigned chunks, and the chunks that nodes must hold or may
+//! delete.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +36,6 @@ fn write(cluster: &mut Cluster, user: &mut User, name: &str, chunks: std::ops::R
     user.act(cluster, &draft);
 }
 
-// Layout changes.
 
 #[test]
 fn previous_layout_retires_after_all_proofs() {
@@ -50,7 +50,7 @@ fn previous_layout_retires_after_all_proofs() {
     check_logged(&mut cluster, proof);
     let proof = cluster.proof(1, 2, 8);
     check_logged(&mut cluster, proof);
-    // The new holder's proof does not yet cover the layout's starting position.
+    // The new node's proof stops short of the feed position at which the layout was activated.
     let proof = cluster.proof(3, 2, 4);
     check_logged(&mut cluster, proof);
     assert_eq!(versions(&cluster), [2, 1]);
@@ -178,9 +178,8 @@ fn invalid_share_proof_is_ignored() {
     check_logged(&mut cluster, op);
 }
 
-// Chunks that nodes must hold.
 
-/// All rows of a node, and the number of pages that it took.
+/// All chunk rows assigned to a node, and the number of calls needed to fetch them.
 fn rows_of(
     cluster: &Cluster,
     layouts: &[Layout],
@@ -275,7 +274,6 @@ fn pagination_skips_no_chunk() {
     }
 }
 
-// Chunks that nodes may delete.
 
 #[test]
 fn only_unneeded_chunks_are_releasable() {
@@ -288,14 +286,15 @@ fn only_unneeded_chunks_are_releasable() {
     };
     // Chunk 9 is unreferenced.
     assert_eq!(free(&cluster, 0, &[0, 1, 9]), 1);
-    // The fourth node has no partitions, but no holder has submitted a proof yet.
+    // The fourth node has no partitions, but may not delete referenced chunks until their assigned nodes confirm
+    // holding them.
     assert_eq!(free(&cluster, 3, &[0, 1, 9]), 1);
     for node in 0..3 {
         cluster.system(cluster.proof(node, 1, 2));
     }
     assert_eq!(free(&cluster, 3, &[0, 1, 2, 9]), 3, "no proof covers the third row");
     assert_eq!(free(&cluster, 0, &[0, 1, 2, 9]), 1);
-    // A new reference to a chunk needs a new proof.
+    // A new reference to a chunk is not covered by the nodes' earlier proofs.
     write(&mut cluster, &mut alice, "b", 0..1);
     assert_eq!(free(&cluster, 3, &[0, 1]), 1);
 

@@ -66,7 +66,6 @@ fn check_rejected(what: &str, cluster: &Cluster, user: &User, draft: &Draft, why
     assert_eq!(outcomes.last(), Some(&Err(why.clone())), "{what}");
 }
 
-// When inodes are due.
 
 #[test]
 fn removed_file_is_purged_after_retention() {
@@ -165,7 +164,6 @@ fn version_1_deletions_are_not_purged() {
     assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 1);
 }
 
-// What a purge removes.
 
 #[test]
 fn large_file_is_purged_in_steps() {
@@ -305,7 +303,7 @@ fn tombstone_of_purged_inode_is_hidden() {
     crate::invariants::Checker::new(cluster.id).check(&cluster.tables);
 }
 
-/// Parts staged under an ID that later becomes another user's home must not get that home purged.
+/// A partial upload staged under an inode ID that later becomes another user's home must not get that home purged.
 #[test]
 fn staged_parts_cannot_purge_home() {
     let (mut cluster, mut alice) = setup();
@@ -330,7 +328,6 @@ fn staged_parts_cannot_purge_home() {
     assert_eq!(outcomes, [Err(Rejection::InodeExists)]);
 }
 
-// Partial versions.
 
 fn stage(cluster: &Cluster, user: &User, at: StagedKey, chunks: std::ops::Range<u64>) -> Draft {
     let mut draft = Draft::new();
@@ -355,7 +352,7 @@ fn abandoned_upload_is_purged() {
     alice.act(&mut cluster, &draft);
     assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 0, "the file was never created");
     cluster.tick_by(600);
-    // A new part restarts the retention period.
+    // Staging another part restarts the retention period.
     let mut draft = stage(&cluster, &alice, at, 0..301);
     draft.payloads.slots[0].changes = vec![(300, Slot::Chunk(chunk(300)))];
     alice.act(&mut cluster, &draft);
@@ -384,7 +381,7 @@ fn abandoned_upload_is_purged() {
     check_rejected("too late for a part", &cluster, &alice, &part, &Rejection::NotFound);
     purge_all(&mut cluster, inode("big"));
     assert_eq!(used(&cluster, &alice), before);
-    // Nothing is left, so the ID can be reused.
+    // The purge has removed all rows, so the inode ID can be reused.
     let draft = stage(&cluster, &alice, at, 0..1);
     alice.act(&mut cluster, &draft);
 }

@@ -30,10 +30,9 @@ use crate::kit::{Cluster, Draft, User, chunk, inode, key, manifest_of, submissio
 use crate::system::{check_ignored, check_logged};
 use crate::tree::{Content, OpInput, TreeModel, same};
 
-/// Short, so that purges are frequent.
+/// A short retention period, so that purges are frequent.
 const RETENTION_MS: u64 = 20_000;
 
-// Generated inputs.
 
 /// A random index, resolved against the state when it is used.
 type Pick = u16;
@@ -51,7 +50,7 @@ enum Action {
     Undelete { thing: Pick, directory: Pick, name: u8, own: bool },
 }
 
-/// A change of content.
+/// A random change to a file's content.
 #[derive(Clone, Debug)]
 struct Edit {
     slots: u16,
@@ -101,7 +100,6 @@ enum BundleEvent {
 struct Step {
     user: bool,
     event: BundleEvent,
-    /// The bundle's actions, each with an optional fault.
     actions: Vec<(Action, Fault)>,
 }
 
@@ -181,13 +179,12 @@ fn step() -> impl Strategy<Value = Step> {
     (any::<bool>(), event, actions).prop_map(|(user, event, actions)| Step { user, event, actions })
 }
 
-// Turning actions into ops.
 
 fn choose<T: Copy>(pick: Pick, from: &[T]) -> Option<T> {
     (!from.is_empty()).then(|| from[usize::from(pick) % from.len()])
 }
 
-/// The op's compare-and-swap hashes.
+/// The expected hashes in an op's compare-and-swap checks.
 fn expectations(op: &mut Op) -> Vec<&mut Option<LeafHash>> {
     match op {
         Op::Create { entry, attrs, head } => {
@@ -208,7 +205,6 @@ fn expectations(op: &mut Op) -> Vec<&mut Option<LeafHash>> {
     }
 }
 
-// Running the steps.
 
 struct Run {
     cluster: Cluster,
@@ -405,7 +401,7 @@ impl Run {
         if self.world.history {
             match case.op {
                 Op::Undelete { .. } => return false,
-                // Only a restore that brings no new payload or attributes is exempt.
+                // A restore is exempt from the quota only if it has no new payload or attributes.
                 Op::Commit { head, attrs: None }
                     if self.world.inodes[&head.change.key].versions.iter().any(|it| {
                         (it.leaf.version, it.leaf.payload)
@@ -569,7 +565,7 @@ impl Run {
         let head = entry.head.as_ref().unwrap();
         assert_eq!(payload_hash(&head.payload), current.leaf.payload);
         check_pages(&entry.pages, &current.leaf, &current.content);
-        // The versions, newest first, page by page.
+        // Page through the versions, newest first.
         let tables = &self.cluster.tables;
         let (mut before, mut payloads) = (None, Vec::new());
         loop {
@@ -731,7 +727,7 @@ fn random_bundles_meet_most_refusals() {
             once.step(&step);
         }
         once.check(3);
-        // The same seed twice gives the same bytes.
+        // Two runs with the same seed must produce identical tables.
         if seed == 0 {
             let mut twice = Run::new();
             for step in steps(seed) {

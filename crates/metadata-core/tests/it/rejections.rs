@@ -30,8 +30,8 @@ use crate::kit::{
 };
 use crate::tree::same;
 
-/// A cluster with two users. Alice has `docs/a` (three chunks, two versions), `docs/sub`, `empty`, `file`, and
-/// the deleted `gone`, a directory with a file in it.
+/// A cluster with two users. Alice has the file `docs/a` (two versions), the directories `docs/sub` and `empty`, the
+/// file `file`, and the deleted directory `gone`, which contains a file.
 #[derive(Clone)]
 struct Fixture {
     cluster: Cluster,
@@ -69,7 +69,6 @@ impl Fixture {
         key(self.alice.home, name)
     }
 
-    /// A valid op by Alice.
     fn valid_draft(&self) -> Draft {
         let mut draft = Draft::new();
         draft.create_file(&self.cluster, self.home("new"), inode("new"), &[9]);
@@ -97,7 +96,6 @@ fn objects(tables: &MemoryTables) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-// Bundle rejections.
 
 fn check_bundle(what: &str, expected: &BundleRejection, make: impl Fn(&mut Fixture) -> Vec<u8>) {
     let mut fixture = Fixture::new();
@@ -123,11 +121,8 @@ fn tamper_header(submission: &mut Submission, change: impl Fn(&mut Header)) {
     submission.bundle.header = encode(&header);
 }
 
-// Sessions.
 
-// Idempotent retries.
 
-// Op rejections.
 
 fn check_op(what: &str, expected: &Rejection, fixture: &mut Fixture, draft: &Draft) {
     let before = objects(&fixture.cluster.tables);
@@ -698,7 +693,7 @@ fn path_depth_is_limited() {
     let mut fixture = Fixture::new();
     let mut draft = Draft::new();
     let mut at = fixture.alice.home;
-    // A home's root is one component, so 255 more fit.
+    // The home's root counts as one level, so 255 more directories fit.
     for depth in 1..PATH_DEPTH_MAX {
         let next = inode(&format!("depth {depth}"));
         draft.create_directory(&fixture.cluster, key(at, "d"), next);
@@ -722,7 +717,6 @@ fn path_depth_is_limited() {
     fixture.alice.act(&mut fixture.cluster, &draft);
 }
 
-// Users.
 
 fn register(
     fixture: &mut Fixture,
@@ -778,7 +772,7 @@ fn open(fixture: &mut Fixture, session: Change<CertificateHash, SessionLeaf>) ->
 
 #[test]
 fn fixture_manifest_matches_core() {
-    // The tests above rely on roots that the fixtures compute, so validate those.
+    // The other tests rely on the manifest roots that the fixtures compute.
     let fixture = Fixture::new();
     let row = fixture.cluster.head(inode("a")).unwrap();
     let chunks = [(0, chunk(1)), (1, chunk(5))].into();

@@ -27,7 +27,7 @@ fn setup() -> (Cluster, User) {
 pub(crate) struct Renewal {
     user: Change<UserName, UserLeaf>,
     vault: Change<InodeId, VaultLeaf>,
-    /// The key that signs the consent to the new record.
+    /// The new identity key, which co-signs the new user record.
     by: Key,
 }
 
@@ -63,8 +63,8 @@ impl Renewal {
     }
 }
 
-/// A rotation needs the old identity's signature and the new one's consent, and may change only keys. Each case breaks
-/// one rule.
+/// A key rotation must be signed by both the old and the new identity, and may change only keys. Each case breaks one
+/// rule.
 /// Proves S65 of docs/semantics.md.
 #[test]
 fn rotation_requires_both_identities() {

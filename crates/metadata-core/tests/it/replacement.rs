@@ -40,8 +40,8 @@ fn replaced(cluster: &Cluster, at: usize, new: &(NodeId, Key)) -> Descriptor {
     previous.with_node_replaced(lost, new.0, new.1.public_key()).unwrap()
 }
 
-/// The new node gets the lost node's partitions, and the previous layout is retired only after its proof, which comes
-/// last.
+/// The new node gets the lost node's partitions. The previous layout is retired only once the new node has proven that
+/// it holds their chunks.
 #[test]
 fn replacement_node_must_prove_share() {
     let mut cluster = with_policy();
@@ -146,7 +146,7 @@ fn unauthorised_replacement_is_ignored() {
     check_ignored("no policy", &mut without.clone(), op);
 }
 
-/// Replacements that are lost before their proof cannot accumulate layouts without bound.
+/// Replacement nodes that are themselves lost before they catch up cannot accumulate previous layouts without bound.
 #[test]
 fn replacements_respect_previous_layout_limit() {
     let mut cluster = with_policy();

@@ -72,7 +72,7 @@ impl World {
         self.by_identity(op).unwrap();
     }
 
-    /// Advances time without a clock jump, then runs all due purges.
+    /// Advances log time a day at a time, so that it does not count as a clock jump, then runs all due purges.
     fn pass(&mut self, mut ms: u64) {
         while ms > 0 {
             self.cluster.tick_by(ms.min(DAY_MS));
@@ -91,7 +91,8 @@ impl World {
         due.map(Scan::of_request).chain([Scan::of_rules()]).collect()
     }
 
-    /// Runs one leader round, asserting that its proposals make progress. Returns whether work remains.
+    /// Runs one round of the leader's retention work, asserting that its proposals make progress. Returns whether work
+    /// remains.
     fn round(&mut self, scan: &mut Scan, size: usize) -> bool {
         let ops = scan.advance(&self.cluster.tables, size).unwrap();
         ops.into_iter().for_each(|op| self.cluster.system(op));
@@ -124,7 +125,7 @@ impl World {
         found.map_or(0, |(versions, _)| versions.len())
     }
 
-    /// The numbers of versions of `a` and `b`.
+    /// The number of versions that remain of `a` and of `b`.
     fn kept(&self) -> (usize, usize) {
         (self.versions("a"), self.versions("b"))
     }

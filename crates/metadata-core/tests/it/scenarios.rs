@@ -39,7 +39,6 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<u64,
     }
 }
 
-// Hashes.
 
 /// Compare-and-swap is safe from the ABA problem.
 #[test]
@@ -72,7 +71,6 @@ fn repeated_value_gets_new_leaf_hash() {
     assert_eq!(rejection, Rejection::Conflict { object: Object::Attrs(inode("a")), current });
 }
 
-// Trash.
 
 /// Proves S16 of docs/semantics.md.
 #[test]
@@ -90,7 +88,7 @@ fn displaced_file_stays_in_trash_until_restored() {
     draft.create_file(&cluster, a, inode("new"), &[2]);
     alice.act(&mut cluster, &draft);
     assert_eq!(rows(&cluster, Table::Trash), 1);
-    // Its content stays readable.
+    // The trashed file's content stays readable.
     let found = query::content(&cluster.tables, alice.principal, &inode("old"), 0, 0, 9);
     assert_eq!(found.unwrap().unwrap().chunks, [chunk(1).chunk]);
     let mut draft = Draft::new();
@@ -129,7 +127,7 @@ fn file_restored_elsewhere_is_not_trashed() {
         d.create_file(c, a, inode("new"), &[]);
     });
     assert_eq!(rows(&cluster, Table::Trash), 0, "the old file lives");
-    // Also when the inode itself is renamed over its own tombstone.
+    // The same must hold when an inode is renamed over its own tombstone.
     step(&mut cluster, &mut alice, &|c, d| {
         d.remove(c, a, false);
     });
@@ -146,9 +144,8 @@ fn file_restored_elsewhere_is_not_trashed() {
     assert_eq!(cluster.entry(&b).unwrap().leaf.state, EntryState::Moved { to: a });
 }
 
-// Content.
 
-/// A relay cannot increase a bundle's cost by adding unchanged slots.
+/// A gateway cannot increase a bundle's cost by adding unchanged slots.
 #[test]
 fn unchanged_slots_are_not_charged() {
     let (mut cluster, mut alice) = setup();
@@ -210,11 +207,11 @@ fn partial_version_commits_only_once() {
     let mut draft = Draft::new();
     draft.stage(alice.home, part, &first, 100);
     alice.act(&mut cluster, &draft);
-    // It is not visible as a file.
+    // The staged version is not visible as a file.
     let seen = query::content(&cluster.tables, alice.principal, &inode("a"), 0, 0, 9);
     assert!(matches!(seen, Err(QueryError::NotFound)), "{seen:?}");
     check(&cluster);
-    // Extend it, then create a file with it as the first version.
+    // Stage more slots, then create a file with the staged version as its first.
     let all: BTreeMap<_, _> = (0..150).map(|slot| (slot, chunk(slot))).collect();
     let mut draft = Draft::new();
     draft.stage(alice.home, part, &all, 150);
@@ -235,7 +232,7 @@ fn partial_version_commits_only_once() {
     assert_eq!(rows(&cluster, Table::Feed), 150, "its chunks have their rows already");
     assert_eq!(cluster.staged(&part), None);
     check(&cluster);
-    // It cannot be committed again.
+    // The staged version cannot be committed again.
     let expected = cluster.head(inode("a")).unwrap().hash;
     let mut draft = Draft::new();
     let mut head = draft.head(inode("a"), Some(expected), 2, Base::Staged, (150, &all));
@@ -272,7 +269,6 @@ fn content_query_returns_only_requested_chunks() {
     assert_eq!(missing.unwrap(), None);
 }
 
-// The chunk feed.
 
 #[test]
 fn feed_returns_rows_of_node_partitions() {
@@ -331,7 +327,6 @@ fn parts(number: u64) -> SlotParts {
     SlotParts { chunk: chunk.chunk, length: chunk.length }
 }
 
-// Sessions and logins.
 
 #[test]
 fn session_lookup_requires_key_and_open_session() {
@@ -390,7 +385,6 @@ fn failed_registration_rejects_its_session() {
     assert_eq!(outcomes, [Err(Rejection::NameTaken), Err(Rejection::NotFound)]);
 }
 
-// Quota charges.
 
 #[test]
 fn each_new_name_is_charged() {
@@ -425,7 +419,6 @@ fn large_names_and_attributes_are_not_charged() {
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(256));
 }
 
-// Path depth.
 
 fn chain(cluster: &Cluster, from: InodeId, label: &str, length: usize) -> (Draft, InodeId) {
     let (mut draft, mut at) = (Draft::new(), from);
@@ -461,7 +454,7 @@ fn rename_can_push_subtree_past_depth_limit() {
     let mut draft = Draft::new();
     draft.set_attrs(&cluster, bottom, "deep");
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Err(Rejection::TooDeep));
-    // Moving it back makes it accessible again.
+    // Moving the subtree back up makes it accessible again.
     let mut draft = Draft::new();
     draft.rename(&cluster, key(low, "right"), right);
     alice.act(&mut cluster, &draft);

@@ -42,7 +42,6 @@ fn session_keys_are_stored_until_close() {
     alice.act(&mut cluster, &draft);
     let stored = SealedSession { name: "alice".to_owned(), sealed: vec![1; 4096], ended: false };
     assert_eq!(sealed(&cluster, &session), Some(stored.clone()));
-    // Replace the stored keys.
     let current_hash = leaf_hash(&cluster, &draft);
     let mut draft = Draft::new();
     draft.seal_session(session, Some(current_hash), "anew");

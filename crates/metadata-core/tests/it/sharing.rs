@@ -38,7 +38,7 @@ const ALICE: usize = 0;
 const BOB: usize = 1;
 const CAROL: usize = 2;
 const DAVE: usize = 3;
-/// The index that denotes the group on access lists.
+/// The user index that stands for the group in access lists.
 const TEAM: usize = 4;
 
 /// A cluster at core version 6 with four users and a group.
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// Alice sets the group's other members, each with an admin flag.
+    /// Replaces the group's members with Alice and `others`, given as (user index, is admin).
     fn set_team(&mut self, others: &[(usize, bool)]) {
         let role = |is_admin: bool| if is_admin { Role::Admin } else { Role::Writer };
         let mut members = vec![self.member(ALICE, Role::Admin, None)];
@@ -166,7 +166,7 @@ impl World {
         inode(&format!("made {}", self.inode_counter))
     }
 
-    /// Submits a draft that cites the current access records of these inodes.
+    /// Submits a draft in a bundle that references the current access records above these inodes.
     fn submit(
         &mut self,
         person: usize,
@@ -201,7 +201,6 @@ impl World {
         }
     }
 
-    // Drafts that use the current key generations.
 
     fn wrap(generation: u32) -> Vec<u8> {
         let number = if generation > 1 { generation.to_le_bytes().to_vec() } else { Vec::new() };
@@ -231,7 +230,8 @@ impl World {
         attrs.leaf.generation = self.generation(inode);
     }
 
-    /// An item's new entry, and its previous key if the key is rotated.
+    /// Builds the entry for an item under the name `to`. If `renewed`, rotates its key and also returns the previous
+    /// one.
     fn renamed(
         &self,
         draft: &mut Draft,
@@ -374,7 +374,7 @@ impl World {
         };
         let change = Change { key: vault, expected: Some(state.record), leaf };
         draft.push(Op::Rekey { vault: change });
-        // A rekey is rejected if nobody has lost access, or if the author cannot write there.
+        // `Rekey` is rejected if no user has lost access, or if the author cannot write to the vault.
         let outcome = self.submit(person, &draft, &[vault]);
         let is_expected = matches!(
             outcome,
@@ -416,9 +416,7 @@ impl World {
     }
 }
 
-// The reference model.
 
-// Individual rules.
 
 /// A folder of Alice's that is shared with Bob, with a file in it.
 fn shared_folder(role: Role) -> (World, InodeId, InodeId) {

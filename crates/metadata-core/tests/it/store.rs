@@ -15,7 +15,7 @@ use coffer_model::op::{Base, Op};
 
 use crate::kit::{Cluster, Draft, User, chunk, inode, key, manifest_of, write};
 
-/// Tables whose n-th read fails or returns corrupt bytes.
+/// Tables whose read number `fails_at` fails, or returns corrupt bytes if `garbage` is set.
 struct Failing<'a> {
     below: &'a MemoryTables,
     reads: Cell<usize>,
@@ -74,7 +74,7 @@ fn fixture() -> (Cluster, Command) {
 
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "new"), inode("new"), &[9]);
-    // Only one of three slots changes, so the old page must be read.
+    // Only one of three slots changes, so the old manifest page must be read.
     let head = cluster.head(inode("a")).unwrap();
     let content: BTreeMap<_, _> = [(0, chunk(1)), (1, chunk(20)), (2, chunk(3))].into();
     let change = draft.head(inode("a"), Some(head.hash), 2, Base::Version(1), (3, &content));

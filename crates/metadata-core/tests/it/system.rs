@@ -27,7 +27,6 @@ pub(crate) fn check_logged(cluster: &mut Cluster, op: SystemOp) {
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
-// Genesis.
 
 #[test]
 fn genesis_applies_once() {
@@ -84,7 +83,6 @@ fn genesis_requires_administrator_signatures() {
     }
 }
 
-// Core versions.
 
 #[test]
 fn core_version_rises_one_at_a_time() {
@@ -142,7 +140,6 @@ fn ops_before_genesis_are_ignored() {
     }
 }
 
-// Ticks.
 
 #[test]
 fn log_time_is_lower_median_of_majority() {
@@ -257,7 +254,6 @@ fn invalid_tick_is_ignored() {
     check_ignored("a replay", &mut cluster, SystemOp::Tick { readings: pick(&[0, 2, 4]) });
 }
 
-// Descriptor changes.
 
 #[test]
 fn descriptor_needs_previous_administrators() {
@@ -361,7 +357,6 @@ fn current_descriptor_governs_membership() {
     assert_eq!(outcomes, [Err(coffer_model::op::Rejection::InviteRequired)]);
 }
 
-// Node reports.
 
 #[test]
 fn latest_signed_node_report_wins() {

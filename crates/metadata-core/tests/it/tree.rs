@@ -69,7 +69,7 @@ pub(crate) struct Name {
 pub(crate) struct ModelInode {
     pub(crate) kind: Kind,
     pub(crate) home: InodeId,
-    /// Its current or last name; `None` for a home's root.
+    /// The inode's current or last name; `None` for a home's root.
     pub(crate) place: Option<EntryKey>,
     pub(crate) is_linked: bool,
     pub(crate) names: BTreeMap<NameTag, Name>,
@@ -86,11 +86,10 @@ pub(crate) struct Used {
     pub(crate) rows: u64,
 }
 
-/// The complete state of the model.
 #[derive(Clone)]
 pub(crate) struct TreeModel {
     pub(crate) cluster: ClusterId,
-    /// Whether name history is kept (core version 5).
+    /// Whether name history is kept, as it is from core version 5.
     pub(crate) history: bool,
     pub(crate) owners: BTreeMap<InodeId, PrincipalId>,
     pub(crate) inodes: BTreeMap<InodeId, ModelInode>,
@@ -131,7 +130,7 @@ pub(crate) fn same(reason: &Rejection, given: &Rejection) -> bool {
 }
 
 impl TreeModel {
-    /// Whether an inode exists and is connected to a home through its last name.
+    /// Whether an inode exists and has a path to a home's root, through live or deleted entries.
     pub(crate) fn is_reachable(&self, inode: InodeId) -> bool {
         let mut at = inode;
         while let Some(item) = self.inodes.get(&at) {
@@ -185,7 +184,6 @@ impl TreeModel {
         }
     }
 
-    // Queries.
 
     /// The inode and its ancestors, nearest first.
     fn ancestry(&self, inode: InodeId) -> Vec<(InodeId, &ModelInode)> {
@@ -221,7 +219,6 @@ impl TreeModel {
         self.inodes.get(&key.directory)?.names.get(&key.tag)
     }
 
-    // Validation.
 
     /// Every reason for which the op may be rejected.
     pub(crate) fn violations(&self, case: &OpInput<'_>) -> Reasons {
@@ -501,7 +498,7 @@ impl TreeModel {
         (version.leaf.class == class).then(|| version.content.clone())
     }
 
-    /// The content to which a head's changed slots are applied.
+    /// The content to which a new version's changed slots are applied.
     fn base(&self, head: &HeadChange) -> Option<Content> {
         let (inode, leaf) = (head.change.key, &head.change.leaf);
         match head.base {
@@ -569,7 +566,6 @@ impl TreeModel {
         }
     }
 
-    // Applying ops.
 
     /// Applies an op and returns the bytes charged.
     pub(crate) fn apply(&mut self, case: &OpInput<'_>) -> u64 {
@@ -685,7 +681,6 @@ impl TreeModel {
         self.drop_tombstones(|inode| !all.contains(&inode));
     }
 
-    /// Drops the tombstones of the matching inodes.
     fn drop_tombstones(&mut self, is_gone: impl Fn(InodeId) -> bool) {
         for (directory, item) in &mut self.inodes {
             item.names.retain(|tag, name| {

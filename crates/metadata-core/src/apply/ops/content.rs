@@ -166,7 +166,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             if pending_purge::purge_has_begun(self.tables, &key.inode)? {
                 return Err(Rejection::NotFound.into());
             }
-            // Partial versions that never become a file are eventually purged.
+            // Schedule a purge, in case the upload is abandoned before the file is created.
             if self.context.core_version >= CORE_VERSION_CHANGES {
                 let since = self.context.time;
                 pending_purge::put(self.tables, &key.inode, &PendingPurge { since, purge: None })?;
@@ -286,8 +286,8 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         }
     }
 
-    /// Applies the op's changed slots to a manifest, checks the signed root, and appends the new chunks to the feed.
-    /// From here on, the chunks are referenced.
+    /// Applies the op's changed slots to a manifest, checks the signed root, and appends the new chunks to the feed,
+    /// which protects them from garbage collection.
     fn put_slots(
         &mut self,
         inode: &InodeId,
@@ -366,7 +366,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
 }
 
 /// The chunks that differ from their slots' previous contents. A no-op change does not affect the signed root, so a
-/// relay could have injected it. It therefore creates no row and is not charged.
+/// gateway could have injected it. It therefore creates no row and is not charged.
 fn fresh_chunks(
     pages: &impl Pages,
     from: &BaseManifest,

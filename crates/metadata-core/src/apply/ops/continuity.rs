@@ -16,9 +16,10 @@ use crate::apply::tree::{Location, locate_any};
 use crate::state::{CORE_VERSION_CONTINUITY, Continuity, ListedGroup, Usage, continuity_key, load};
 use crate::tables::{Table, TableError, Tables};
 
-/// The most users whose history one change preserves: the size of a full group. Any others are treated as new.
+/// The most users whose view of an item's history is preserved by one change: the size of a full group. Other users see
+/// history only from the change on.
 const READERS_MAX: usize = 1024;
-/// The most access list entries read for each side of a change.
+/// The most access list entries read for the state before a change, and again for the state after it.
 const ENTRIES_MAX: usize = 8192;
 /// The most list entries that one bundle may read. Further ops that need lists are rejected, and clients retry them. A
 /// move is a small op, so the bundle size does not bound this work.
@@ -80,7 +81,8 @@ impl<T: Tables> Step<'_, '_, T> {
         self.context.core_version >= CORE_VERSION_CONTINUITY
     }
 
-    /// Records the arrival of an inode in the directory at `into`, before its name changes.
+    /// Records that an inode moves into the directory at `into`, which hides its earlier history from new readers. Call
+    /// it before the entry changes.
     pub(super) fn adopt(&mut self, inode: &InodeId, into: &Location) -> Result<(), OpError> {
         if self.keeps_continuity() {
             let mut after = Audience::default();
@@ -93,7 +95,8 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Whether a move within a vault leaves or enters a directory whose visible history differs from the vault's.
+    /// Whether a move leaves or enters a directory that was itself moved in, and so hides earlier history from some
+    /// readers.
     pub(super) fn passes_adopted(&self, from: &Location, into: &Location) -> Result<bool, OpError> {
         let above = |place: &Location| BTreeSet::from_iter(place.levels.iter().map(|it| it.inode));
         for directory in above(from).symmetric_difference(&above(into)) {

@@ -14,7 +14,6 @@ use crate::apply::tree::locate_live;
 use crate::state::{InodeState, Row, Usage, load};
 use crate::tables::{Table, Tables};
 
-/// The epoch of a group's first key.
 const FIRST_EPOCH: u32 = 1;
 
 impl<T: Tables> Step<'_, '_, T> {

@@ -31,14 +31,16 @@ pub(crate) fn current_entry(
     }
 }
 
-/// The number of versions that an inode adds to its name's count. A directory or a purged file counts as one.
+/// The number of versions that an inode contributes to the version history of its path. A directory or a purged file
+/// counts as one.
 pub(crate) fn versions_of(tables: &impl Tables, inode: &InodeId) -> Result<u64, TableError> {
     let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode.as_bytes())?;
     Ok(head.map_or(1, |head| head.leaf.version))
 }
 
-/// Moves the row of a replaced or reused name to [`Table::Former`], and returns the name's version count at the end of
-/// that row. A tombstone from before core version 5 has no recorded start, so its own op is used.
+/// Moves the row of a replaced or reused name to [`Table::Former`]. Returns the total number of versions under that
+/// name, including the row's inode. A tombstone from before core version 5 has no recorded start, so its own op is
+/// used.
 pub(crate) fn archive_entry<T: Tables>(
     tables: &mut Overlay<T>,
     key: &EntryKey,
@@ -75,7 +77,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if self.keeps_history() && row.payload.len() > SEALED_NAME_BYTES_MAX {
             return Err(Rejection::Payload.into());
         }
-        // This tag is reserved for previous attributes.
+        // `ATTRS_TAG` is reserved for the rows that hold an inode's previous attributes.
         if self.keeps_history() && entry.key.tag == ATTRS_TAG {
             return Err(invalid(Rule::NewEntry));
         }
@@ -153,7 +155,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Records a name that the inode had since the op `began` and has now left, so that a purge can find the row.
+    /// Indexes a previous name of an inode, so that a purge can find its row. `began` is the op that created the name.
     pub(super) fn record_left_name(&mut self, inode: &InodeId, key: &EntryKey, began: OpRef) {
         if self.keeps_history() {
             self.tables.put(Table::LeftNames, &left_name_key(inode, began, key), Vec::new());
@@ -186,7 +188,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if let Some(key) = key {
             self.tables.delete(Table::TrashByHome, &key);
         }
-        // Inodes unlinked under core version 1 were never in this table.
+        // Inodes unlinked under core version 1 have no row in `Table::TrashByHome`.
         let began = match began {
             Some(began) => Some(began),
             None => current_entry(self.tables, last)?

@@ -115,8 +115,8 @@ impl<T: Tables> Step<'_, '_, T> {
         }
     }
 
-    /// In core versions 8 to 10, a file that came into a vault inside a directory keeps its earlier history hidden when it
-    /// leaves that directory.
+    /// Core versions 8 to 10: copies the latest [`Table::Adopted`] sequence of an item's ancestors to the item, so that
+    /// its earlier history stays hidden when it moves out of them.
     fn inherit_adoption(
         &mut self,
         inode: &InodeId,
@@ -137,7 +137,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Whether a revoked user may know an entry's key. Any exposed key on the path from the vault exposes it.
+    /// Whether a revoked user may know an entry's key, or any key on the path from the vault's root to it.
     fn is_exposed(
         &self,
         name: &EntryKey,

@@ -13,14 +13,15 @@ use crate::apply::tree::Location;
 use crate::state::{AccessRow, LOSS_RETENTION_MS, access_key, load, loss_key};
 use crate::tables::{Table, Tables};
 
-/// A change that affects more users than this records nothing; their tickets expire normally.
+/// The most users for whom one change records a loss of access. Above that, none is recorded and their tickets expire
+/// normally.
 const PRINCIPALS_MAX: usize = 4096;
 /// Expired records removed for each new one.
 const EXPIRED_PER_INSERT: usize = 4;
 /// Losing access that lasted less than this is not recorded. Otherwise anyone could keep invalidating another user's
 /// tickets by sharing and revoking.
 const ACCESS_MS_MIN: u64 = 10_000;
-/// The most pending expiries of a group that are copied to a new member.
+/// The most future grant expiries of a group that are copied to a new member.
 const EXPIRIES_MAX: usize = 64;
 
 /// The principals who lose access, by the time at which they do.
@@ -62,7 +63,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_group { self.inherit_group_expiries(&record.owner, &joined) } else { Ok(()) }
     }
 
-    /// Copies a group's pending expiries to its new members.
+    /// Copies the future expiries of a group's grants to its new members, whose tickets must then be invalidated too.
     fn inherit_group_expiries(
         &mut self,
         group: &PrincipalId,
@@ -79,8 +80,8 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Records a loss for the members of these vaults, up to the first restricted one, because an item stops inheriting
-    /// their lists.
+    /// Records a loss of access for the members of `vaults`, up to the first restricted one, when an item stops
+    /// inheriting their access lists.
     pub(super) fn record_lost_inheritance(&mut self, vaults: &[InodeId]) -> Result<(), OpError> {
         let (now, mut principals) = (self.context.time, BTreeSet::new());
         for vault in vaults {
@@ -100,7 +101,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.record_losses([(now, principals)].into())
     }
 
-    /// Records a loss for the members of the vaults that an item is moved out of.
+    /// Records a loss of access for the members of the vaults that an item is moved out of.
     pub(super) fn record_move_out(&mut self, source_place: &Location) -> Result<(), OpError> {
         self.record_lost_inheritance(&source_place.vaults)
     }
@@ -128,7 +129,8 @@ impl<T: Tables> Step<'_, '_, T> {
             for (key, _) in self.tables.scan(Table::Losses, &old, &end, EXPIRED_PER_INSERT)? {
                 self.tables.delete(Table::Losses, &key);
             }
-            // A ticket may have been issued since the first loss at this log time.
+            // If access was already lost at this log time, a ticket may have been issued since. Record this loss 1 ms
+            // later.
             if self.tables.get(Table::Losses, &loss_key(&affected, from))?.is_some() {
                 from = from.plus_ms(1);
             }

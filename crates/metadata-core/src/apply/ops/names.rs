@@ -77,7 +77,6 @@ impl<T: Tables> Step<'_, '_, T> {
         self.charge(&home, &inode, Usage { bytes: ENTRY_BYTES, inodes: 0, rows: 0 })
     }
 
-    /// Checks that a rename may replace `target`.
     fn check_replaceable(&self, target: &EntryLeaf, by_directory: bool) -> Result<(), OpError> {
         match (target.kind == Kind::Directory, by_directory) {
             (true, false) => Err(Rejection::IsADirectory.into()),

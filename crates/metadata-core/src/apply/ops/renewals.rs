@@ -105,7 +105,6 @@ impl<T: Tables> Step<'_, '_, T> {
         self.put_vault(vault)
     }
 
-    /// The number of the user's next key rotation.
     fn count_renewals(&self, principal: &PrincipalId) -> Result<u32, OpError> {
         let (from, to) = (principal.as_bytes(), after_prefix(principal.as_bytes()));
         let known = self.tables.scan(Table::Renewals, from, &to, usize::MAX)?.len();

@@ -73,7 +73,7 @@ impl<T: Tables> Step<'_, '_, T> {
     /// The home of a directory, if the author owns it.
     fn own_home(&self, inode: &InodeId) -> Result<InodeId, OpError> {
         let (home, author) = (locate_any(self.tables, inode)?.home, self.context.header.principal);
-        // A suspension ends sessions, but the identity key still signs.
+        // Suspending a user ends their sessions, but they could still sign this op with their identity key.
         if is_suspended(self.tables, &author)? || !access::owns(self.tables, author, &home)? {
             return Err(Rejection::Denied.into());
         }

@@ -25,7 +25,8 @@ impl<T: Tables> Step<'_, '_, T> {
         if !may_revoke || group(self.tables, &state.owner)?.is_none() {
             return Err(Rejection::Denied.into());
         }
-        // Clients verify the op against these two records.
+        // The bundle must reference the access records of the vault and of the home, because clients verify the op
+        // against both.
         if !self.context.cited.contains(inode) || !self.context.cited.contains(&place.home) {
             return Err(Rejection::AccessChanged.into());
         }

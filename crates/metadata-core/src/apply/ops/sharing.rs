@@ -49,7 +49,6 @@ pub(super) struct Former {
 }
 
 impl Former {
-    /// The empty state that precedes a vault's first record.
     pub(super) const fn empty(epoch: u32) -> Self {
         Self {
             hash: None,
@@ -141,7 +140,7 @@ impl<T: Tables> Step<'_, '_, T> {
             || new.restricted && !previous.restricted
             || has_new_parent && !is_first;
         self.check_epoch(new, &previous, must_rotate)?;
-        // Only if the list shrinks. Otherwise, repeatedly swapping members would bypass the quota.
+        // Waive the quota only if the list shrinks. Otherwise, repeatedly swapping members would bypass it.
         if revokes_member && members.len() < previous.members.len() {
             self.allowance = Allowance::Unbounded;
         }
@@ -165,20 +164,21 @@ impl<T: Tables> Step<'_, '_, T> {
         preserved.map_or(Ok(()), |usage| self.charge(&place.home, inode, usage))
     }
 
-    /// Whether a new parent vault leaves history visible. Moves are tracked in [`Table::Adopted`], and each list
-    /// records when a member joined.
+    /// Whether history stays visible when a vault gets a new parent vault. From core version 8 it does, because
+    /// [`Table::Adopted`] tracks moves and each access list records when a member joined.
     fn keeps_visible_history(&self) -> bool {
         self.context.core_version >= CORE_VERSION_REVOKE
     }
 
-    /// The users who join a list and already have access through another, with the log entry from which they see its history.
+    /// For each new member who already had access through another list, the log sequence from which they can see the
+    /// item's history.
     fn visible_history(
         &self,
         place: &Location,
         before: &[Member],
         members: &[Member],
     ) -> Result<Vec<(PrincipalId, u64)>, OpError> {
-        // The group that owns the home sees everything, but its members do not.
+        // Skip the owner: an owning group sees all history, which its members must not inherit.
         let (mut visible, owner) = (Vec::new(), owner(self.tables, &place.home)?);
         for Member { principal, .. } in members.iter().filter(|_| self.keeps_visible_history()) {
             let listed = before.binary_search_by_key(principal, |old| old.principal);
@@ -253,7 +253,6 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(Former::empty(row.leaf.key_generation()))
     }
 
-    /// Loads a vault's state before the change.
     pub(super) fn previous(&self, vault: &InodeId, place: &Location) -> Result<Former, OpError> {
         if let Some(row) = unshared_home(self.tables, vault)? {
             return Ok(Former { hash: Some(row.hash), ..Former::empty(row.leaf.epoch) });
@@ -325,7 +324,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(Lists { members, groups, keys: sealed.to_vec(), next_until })
     }
 
-    /// The groups on a list, which are the members whose key has an epoch.
+    /// The groups on an access list: the members whose key has a non-zero epoch.
     fn groups_among(
         &self,
         members: &[Member],
@@ -348,7 +347,8 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(groups)
     }
 
-    /// Checks the invariants that every access record at this location must keep.
+    /// Checks that an access record has the right home and owner, a permanent admin, and fields within their size
+    /// limits.
     fn check_invariants(
         &self,
         new: &AccessLeaf,
@@ -549,7 +549,7 @@ impl<T: Tables> Step<'_, '_, T> {
             old_rows.extend(row.filter(|_| !had_expired).map(|row| (member.principal, row)));
             self.tables.delete(Table::Access, &key);
         }
-        // Membership of a group is looked up without its expiry, so a revoked member has no row.
+        // Group membership checks ignore expiry times, so a revoked member must have no row at all.
         let drops_revoked = self.context.core_version >= CORE_VERSION_REVOKE
             && inode_state(self.tables, vault)?.is_some_and(|state| state.home == *vault);
         let listed = members.iter().filter(|member| !(drops_revoked && member.is_revoked()));

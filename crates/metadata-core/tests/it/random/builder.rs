@@ -17,7 +17,7 @@ impl OpBuilder<'_> {
         self.world.owners[&self.world.inodes[id].home] == self.me
     }
 
-    /// Usually one of the user's live directories; sometimes another user's, a deleted one or a file.
+    /// Picks a target directory: usually a live one of the user's, sometimes another user's, a deleted one or a file.
     pub(super) fn directory(&self, pick: Pick) -> InodeId {
         let things = || self.world.inodes.iter().map(|(id, item)| (*id, item));
         let directory = |kind| kind == Kind::Directory;
@@ -40,7 +40,7 @@ impl OpBuilder<'_> {
         choose(pick / 16, &wanted).or_else(|| choose(pick / 16, &usual)).expect("a home's root")
     }
 
-    /// Usually one of the user's live files.
+    /// Picks a target file, usually a live one of the user's.
     pub(super) fn file(&self, pick: Pick) -> Option<InodeId> {
         let all: Vec<InodeId> = self.world.inodes.keys().copied().collect();
         let usual: Vec<InodeId> = all
@@ -69,7 +69,7 @@ impl OpBuilder<'_> {
             .collect()
     }
 
-    /// Usually one of the user's live entries.
+    /// Picks a target entry, usually a live one of the user's.
     pub(super) fn live_name(&self, pick: Pick) -> Option<EntryKey> {
         let usual = self.names(|key, leaf| {
             leaf.state == EntryState::Live

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A47: of concurrent registrations, the first in the log gets the name permanently.
+/// Of two concurrent registrations of a name, the first in the log wins permanently.
 #[test]
 fn first_registration_wins_name() {
     let mut fixture = Fixture::new();
@@ -21,7 +21,7 @@ fn first_registration_wins_name() {
     check_rejected("second", &Rejection::NameTaken, &reply, 0);
     let name = both[0].name.clone();
     assert_eq!(fixture.cluster.user(&name).unwrap().leaf.home, inode("one"));
-    // Whichever comes first, exactly one wins.
+    // In the opposite order, the other registration wins.
     fixture.cluster = before;
     assert_eq!(applied(&register(&mut fixture, &mut both[1], |_, _| {})), 1);
     let reply = register(&mut fixture, &mut both[0], |_, _| {});
@@ -97,7 +97,7 @@ fn invalid_registrations_are_rejected() {
         let mut carol = User::unregistered("carol");
         let reply = register(&mut fixture, &mut carol, |op, draft| corrupt(op, draft, &untouched));
         check_rejected(what, &expected, &reply, 0);
-        // Nothing is logged either, since anyone could fill the log this way.
+        // A rejected registration is not logged, since anyone could otherwise fill the log.
         assert_eq!(fixture.cluster.tables, before, "{what}: left a trace");
     }
 }

@@ -266,7 +266,7 @@ fn retry_returns_original_result() {
     assert_eq!(outcomes, [Err(Rejection::Denied)]);
 }
 
-/// A29: a request whose result was cleared cannot be replayed, because it has expired.
+/// A request whose stored result was cleared cannot be replayed, because it has expired.
 #[test]
 fn expired_request_cannot_be_replayed() {
     let mut fixture = Fixture::new();
@@ -341,7 +341,7 @@ fn retry_with_foreign_key_is_rejected() {
     }
 }
 
-/// Each set of changed slots must belong to exactly one op.
+/// Each list of changed slots in the payloads must belong to exactly one op.
 #[test]
 fn orphaned_or_duplicate_slots_are_rejected() {
     let rows: &[fn(&mut Vec<coffer_model::bundle::OpSlots>)] = &[

@@ -30,8 +30,8 @@ impl Random {
         choices[self.below(choices.len() as u64) as usize]
     }
 
-    /// One of a few contents per file, so that garbage pages and chunks are referenced again. The largest take several
-    /// steps to collect.
+    /// Picks one of a few possible contents for the file, so that unreferenced pages and chunks are referenced again.
+    /// The largest take several steps to garbage collect.
     fn chunks(&mut self, file: InodeId) -> Vec<u64> {
         let first = u64::from(u32::from_le_bytes(*file.as_bytes().first_chunk().unwrap())) << 16;
         let (length, variants) = (self.pick(&[0, 1, 2, 70, 200]), [self.below(2), self.below(2)]);
@@ -102,7 +102,8 @@ impl World {
         self.cluster.submit(&self.alice.sign(&self.cluster, &draft));
     }
 
-    /// Every visible past state is accurate, and retained times after the last purge request are complete.
+    /// Checks that every visible past state matches its snapshot, and that the retained revisions after the last purge
+    /// request are complete.
     fn check_past(&self, past: &BTreeMap<u64, Tree>, purged: u64) {
         let now = self.cluster.time().unix_ms();
         let kept = (now - 99_000..now)
@@ -174,7 +175,7 @@ fn pruning_keeps_retained_states_and_frees_rest() {
     assert!(pruned > 20, "the rule removed only {pruned} versions");
 }
 
-/// After each step of a collection, commits a version that references the garbage again.
+/// After each step of garbage collection, commits a version that references the unreachable chunks again.
 #[test]
 fn commit_during_collection_keeps_its_chunks() {
     let content = |variant: u64| (0..400).map(|slot| 1000 + slot * 2 + variant).collect::<Vec<_>>();

@@ -1,5 +1,5 @@
-//! A document's history does not depend on how an editor saves it. Core version 10 treats earlier files under its name
-//! as trash.
+//! A document's history must not depend on how an editor saves it. Core version 10 still treats the files that a save
+//! replaces as trash.
 
 use coffer_metadata_core::query::Want;
 use coffer_metadata_core::retention::{has_gap, needs_scan};
@@ -20,11 +20,11 @@ enum Editor {
     KeepsBackup,
 }
 
-/// The editors whose earlier files become versions of the file itself, not of its backup.
+/// The save strategies under which old files become versions of the document itself, not of its backup file.
 const EDITORS: [Editor; 2] = [Editor::Renames, Editor::DeletesBackup];
 
 impl World {
-    /// `/docs/f` was saved three times, an hour apart. Its files are `f0` to `f3`.
+    /// A cluster in which `/docs/f` was saved three times, an hour apart. Its successive inodes are `f0` to `f3`.
     fn with_saves(version: u32, editor: Editor) -> Self {
         let mut world = Self::of_version(version);
         let home = world.home;
@@ -64,7 +64,7 @@ impl World {
         self.act(|draft, it| draft.remove(it, key(inode("docs"), name), false));
     }
 
-    /// How many of the two oldest files are left.
+    /// The number of versions that remain of `f0` and `f1`, the document's two oldest inodes.
     fn saves(&self) -> usize {
         self.versions("f0") + self.versions("f1")
     }
@@ -77,7 +77,7 @@ impl World {
             .len()
     }
 
-    /// The bytes of versions and of trash.
+    /// The bytes used by previous versions, and by trash.
     fn measure(&self, target: &PurgeTarget) -> (u64, u64) {
         let size = query::history_size(&self.cluster.tables, self.alice.principal, target, &[]);
         size.map(|size| (size.version_bytes, size.trash_bytes)).unwrap()
@@ -188,14 +188,14 @@ fn deleted_file_stays_trash_after_name_reuse() {
             world.remove("f");
             world.create("f", 1);
         },
-        // A copy that was kept for a while.
+        // The renamed file is deleted too late to count as an editor's backup.
         |world| {
             world.rename("f", "old");
             world.create("f", 1);
             world.pass(HOUR_MS);
             world.remove("old");
         },
-        // A copy that was edited.
+        // The renamed file was edited, so it is not an editor's backup.
         |world| {
             world.rename("f", "old");
             world.create("f", 1);
@@ -253,7 +253,7 @@ fn purge_finds_versions_of_purged_successors() {
         assert_eq!(world.trash_rows(true), 0, "{from} to {to}");
     }
 
-    // More backups than one page of the scan holds.
+    // Create more backup files than fit in one page of the purge scan.
     let mut world = World::with_saves(11, Editor::DeletesBackup);
     for number in 4..270 {
         world.rename("f", "f~");

@@ -1,9 +1,9 @@
-//! Key rotation on demand, and the history that stays visible when lists change or items move. Most tests compare core
-//! versions, since members replay the log entries of earlier ones.
+//! Key rotation on demand, and the history that stays visible when access lists change or items move. Most tests
+//! compare core versions, because members must replay old log entries with the old behaviour.
 
 use super::*;
 
-/// A folder with a file of three versions. Bob joined the folder's list after the second was written.
+/// A folder with a file of three versions. Bob joined the folder's access list after the second was written.
 fn history(version: u32) -> (World, InodeId, InodeId) {
     let mut world = World::of_version(version);
     let folder = world.make(world.home(), "folder", Kind::Directory);
@@ -34,7 +34,7 @@ fn current_key_can_be_rotated() {
 fn joining_list_leaves_visible_history_unchanged() {
     for (version, expected) in [(7, [1, 1]), (8, [2, 1])] {
         let (mut world, _, file) = history(version);
-        // The second record must not reset it.
+        // Setting the same access list a second time must not change the visible history.
         for _ in 0..2 {
             world.set_list(file, &[BOB, CAROL], true);
             assert_eq!([BOB, CAROL].map(|it| world.visible_versions(it, file)), expected);
@@ -96,7 +96,7 @@ fn zero_expiry_removes_home_access_row() {
 
 #[test]
 fn leaving_adopted_directory_reveals_no_history() {
-    // Version 7 reveals it, and must keep doing so: members replay its log entries.
+    // Core version 7 reveals the earlier history, and must keep doing so, because members replay its log entries.
     for (version, expected) in [(7, 2), (8, 1), (11, 1)] {
         let (mut world, folder, _) = history(version);
         let private = world.make(world.home(), "private", Kind::Directory);
@@ -128,7 +128,8 @@ fn move_preserves_history_for_continuing_readers() {
         let other = world.make(world.home(), "other", Kind::Directory);
         world.set_list(other, &[BOB, CAROL], true);
         world.relocate(ALICE, file, other);
-        // Bob does not depend on the previous list, and Dave's access through it was interrupted.
+        // Bob keeps his history after leaving the old folder's list. Dave gains none: he had no access at the time of
+        // the move.
         world.set_list(folder, &[DAVE], false);
         world.set_list(other, &[BOB, CAROL, DAVE], true);
         assert_eq!([BOB, CAROL, DAVE].map(|it| world.visible_versions(it, file)), expected);
@@ -158,7 +159,8 @@ fn interrupted_access_ends_preserved_history() {
     }
 }
 
-/// Bob has seen `older` for longer than the share that it moves into, and `file` is in that share.
+/// Bob gained access to `older` before he gained access to `second`. Moving items into and out of `older` must not
+/// change what he or Carol can see.
 #[test]
 fn moves_through_adopted_directory_preserve_history() {
     let mut world = World::of_version(11);

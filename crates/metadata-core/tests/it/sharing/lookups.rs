@@ -3,7 +3,7 @@
 use super::revoke::restricted_folder;
 use super::*;
 
-/// `outer/middle/inner/file` in Alice's home. Bob is on the list of `outer`, and Carol on that of `inner`.
+/// Creates `outer/middle/inner/file` in Alice's home, with `outer` shared with Bob and `inner` with Carol.
 fn nested() -> (World, [InodeId; 4]) {
     let mut world = World::of_version(8);
     let outer = world.make(world.home(), "outer", Kind::Directory);

@@ -330,8 +330,8 @@ impl Scenario {
     fn check_key_is_secret(&self, node: usize) {
         let (inode, now) = (self.model.nodes[node].inode, self.world.cluster.time());
         let vaults = self.world.vaults(inode);
-        // A user revoked from an enclosing vault knows its key, and thus the nested vaults' keys, until the next write
-        // there. A member of only a nested vault cannot rotate it.
+        // A user revoked from an enclosing vault can decrypt the nested vaults' keys until the next write to that
+        // vault, because members of only a nested vault cannot rotate its key.
         let above = vaults.iter().take_while(|(_, state)| !state.restricted).count();
         let is_pending = (1..=above).any(|at| {
             let next = vaults.get(at + 1).map(|(above, next)| (*above, next.epoch));

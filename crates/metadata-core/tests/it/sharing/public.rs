@@ -20,7 +20,7 @@ fn published(version: u32) -> (World, InodeId, InodeId) {
     (world, public, file)
 }
 
-/// Adds a public grant to a directory's list, applying `change` to the record first.
+/// Adds a public grant to a directory's access list, applying `change` to the access record first.
 fn publish(
     world: &mut World,
     inode: InodeId,
@@ -83,7 +83,7 @@ fn public_grant_must_be_restricted_read_only() {
         publish(&mut world, public, Member::everybody(), |it| it.restricted = false),
         rejected
     );
-    // With another identity, the entry denotes a user who does not exist.
+    // With any other identity key, the `EVERYBODY` ID is treated as an ordinary user, who does not exist.
     let user = Member { identity: PublicKey::from_bytes([1; 32]), ..Member::everybody() };
     assert_eq!(publish(&mut world, public, user, |_| ()), Err(Rejection::NotFound));
 }

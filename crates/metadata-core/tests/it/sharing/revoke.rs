@@ -6,8 +6,8 @@ use super::*;
 
 const MALFORMED: Result<(), Rejection> = Err(Rejection::Invalid(Rule::AccessRecord));
 
-/// A restricted folder with a file, in the group's home. Bob administers it, Carol writes, and Alice, the group's admin, is
-/// not on its list. Dave is not in the group.
+/// A restricted folder with a file, in the group's home. Bob is its admin and Carol a writer. Alice, the group's admin,
+/// is not on its access list. Dave is not in the group.
 pub(super) fn restricted_folder(version: u32) -> (World, InodeId, InodeId) {
     let mut world = World::of_version(version);
     world.set_team(&[(BOB, false), (CAROL, false)]);

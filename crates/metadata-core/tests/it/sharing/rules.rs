@@ -105,7 +105,7 @@ fn moved_in_item_hides_its_history() {
     };
     assert_eq!((seen(&world, ALICE), seen(&world, BOB)), ((3, true), (1, false)));
 
-    // Restrict it to Alice, write, and lift the restriction. Bob sees only the current version.
+    // Restrict the folder to Alice, write, and lift the restriction. Bob sees only the current version.
     for restricted in [true, false] {
         let mut draft = Draft::new();
         world.share(&mut draft, private, &[], restricted);
@@ -121,7 +121,7 @@ fn moved_in_item_hides_its_history() {
     assert_eq!((seen(&world, ALICE).0, seen(&world, BOB).0), (5, 1));
 }
 
-/// An expiry in the past requires a key rotation, as removing the member does.
+/// Setting a member's expiry to a past time requires a key rotation, as removing the member does.
 #[test]
 fn past_expiry_requires_key_rotation() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
@@ -145,7 +145,7 @@ fn writer_cannot_change_access_list() {
     draft.push(Op::Rekey { vault });
     let rejected = world.submit(BOB, &draft, &[folder]);
     assert_eq!(rejected, Err(Rejection::Invalid(Rule::NothingToRenew)));
-    // An expiry justifies a new key, but not a new list.
+    // An expired grant lets a writer rotate the key, but not change the access list.
     let mut draft = Draft::new();
     let until = world.cluster.time().plus_ms(1000);
     world.share(
@@ -168,7 +168,7 @@ fn writer_cannot_change_access_list() {
     assert_eq!(world.submit(BOB, &draft, &[folder]), Err(Rejection::Invalid(Rule::AccessRecord)));
 }
 
-/// The owner stays a permanent admin, and every member is listed with their own identity.
+/// The owner must stay a permanent admin, and each member must be listed with their real identity key.
 #[test]
 fn list_requires_owner_and_valid_identities() {
     let (mut world, folder, _) = shared_folder(Role::Admin);
@@ -229,8 +229,8 @@ fn suspension_ends_sessions() {
     world.write_as(BOB, file);
 }
 
-/// A group's members are users without expiry, at least one of them an admin. A list that includes the group must use
-/// its current key.
+/// A group's members must be users without expiry, at least one of them an admin. An access list that includes the
+/// group must use the group's current key.
 /// Proves S63 of docs/semantics.md.
 #[test]
 fn invalid_groups_are_rejected() {
@@ -254,12 +254,12 @@ fn invalid_groups_are_rejected() {
         assert_eq!(world.submit(ALICE, &draft, &[]), rejected, "{members:?}");
     }
 
-    // The list was built before the group's key was rotated.
+    // Reject an access list that was built before the group's key was rotated.
     let mut late = Draft::new();
     world.share(&mut late, folder, &[(TEAM, Role::Writer, None)], false);
     world.set_team(&[]);
     assert_eq!(world.submit(ALICE, &late, &[folder]), Err(Rejection::AccessChanged));
-    // A group that is listed as if it were a user.
+    // Reject a group that is listed as if it were a user.
     let mut draft = Draft::new();
     world.share(&mut draft, folder, &[(TEAM, Role::Writer, None)], false);
     let Some(Op::Share { vault, .. }) = draft.ops.last_mut() else { panic!() };
@@ -357,19 +357,19 @@ fn losing_access_invalidates_tickets() {
     );
     world.cluster.tick_by(20_000);
     assert_eq!(invalidated(&mut world), [BOB], "Bob's access has expired");
-    // The record expires once all affected tickets have.
+    // The record of the lost access is ignored once all affected tickets have expired.
     world.cluster.tick_by(1_000_000);
     let void = query::void_tickets(&world.cluster.tables, &world.principal_of(BOB)).unwrap();
     assert_eq!(void, 0);
 }
 
-/// After a key rotation, a user stays on lists under their previous identity, and those lists can still be changed.
-/// Removing a user with gateway custody forces a check of every member.
+/// After a key rotation, a user stays on access lists under their previous identity, and those lists can still be
+/// changed, even when disallowing gateway custody forces a check of every member.
 /// Proves S65 of docs/semantics.md.
 #[test]
 fn lists_accept_previous_identities() {
     let (mut world, folder, file) = shared_folder(Role::Writer);
-    // A filler user takes the index that `TEAM` reserves.
+    // Add an unused user at index `TEAM`, which is reserved for the group.
     let filler = User::join(&mut world.cluster, "erin");
     let gina = User::join_at_gateway(&mut world.cluster, "gina");
     world.users.extend([filler, gina]);
@@ -398,7 +398,7 @@ fn lists_accept_previous_identities() {
     world.submit(ALICE, &alone, &[folder]).unwrap();
 }
 
-/// A group's expiry also applies to members who joined after the grant.
+/// The expiry of a group's grant also applies to members who joined the group later.
 /// Proves S60, S63 of docs/semantics.md.
 #[test]
 fn late_member_inherits_group_expiry() {

@@ -35,7 +35,7 @@ impl World {
         self.step(ALICE, &[inode], |world, draft| world.share(draft, inode, &others, restricted));
     }
 
-    /// Sets a list in the group's home, where Alice need not be on it.
+    /// Sets an access list in the group's home. Unlike `set_list`, does not add Alice.
     pub(super) fn set_group_list(
         &mut self,
         author: usize,
