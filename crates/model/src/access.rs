@@ -21,7 +21,7 @@ pub struct AccessLeaf {
     pub home: InodeId,
     /// The owner of that home.
     pub owner: PrincipalId,
-    /// The generation of the root key.
+    /// The generation of the vault's root key.
     pub epoch: u32,
     /// Commitment to the root key, which prevents key substitution.
     pub key_commitment: Hash,
@@ -64,9 +64,8 @@ impl AccessLeaf {
 /// A vault's root key, encrypted to the parent vault's public key.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ParentKey {
-    /// The parent vault.
     pub vault: InodeId,
-    /// The generation of its root key.
+    /// The generation of the parent vault's root key.
     pub epoch: u32,
     pub sealed: Vec<u8>,
 }
@@ -89,12 +88,10 @@ impl Member {
         self.until.is_none_or(|until| until > now)
     }
 
-    /// Whether a `Revoke` op has ended the member's access.
     pub fn is_revoked(&self) -> bool {
         self.until == Some(LogTime::ZERO)
     }
 
-    /// Whether the member is an administrator without an expiry.
     pub fn is_permanent_admin(&self) -> bool {
         self.role == Role::Admin && self.until.is_none()
     }
@@ -105,7 +102,6 @@ impl Member {
         Self { principal: EVERYBODY, identity, role: Role::Reader, until: None }
     }
 
-    /// Whether this is the entry for all users.
     pub fn is_everybody(&self) -> bool {
         (self.principal, self.identity) == (EVERYBODY, Self::everybody().identity)
     }
@@ -142,7 +138,8 @@ pub enum Revocation {
 }
 
 impl Revocation {
-    /// The difference between two records with their members, if a `Revoke` op may make it.
+    /// Classifies the change from one access record and member list to the next. `None` if a `Revoke` op may not make
+    /// it.
     pub fn between(
         (previous, before): (&AccessLeaf, &[Member]),
         (next, after): (&AccessLeaf, &[Member]),

@@ -15,14 +15,14 @@ use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer};
 /// bytes change.
 pub const ANSWER_FORMAT: u32 = 1;
 
-/// A state of the log.
+/// Identifies a state of the operation log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct LogHead {
     /// The number of the latest recovery descriptor; 0 if there is none.
     pub timeline: u64,
     /// The number of entries, which is the revision.
     pub size: u64,
-    /// The root of their Merkle tree.
+    /// The Merkle root of the entries.
     pub root: TreeHash,
 }
 
@@ -82,13 +82,11 @@ pub struct Request {
 }
 
 impl Request {
-    /// The hash that a statement contains.
     pub fn hash(&self) -> Hash {
         Hash::of("coffer/v1/request", &encode(self))
     }
 }
 
-/// The hash of a request message.
 pub fn message_hash(message: &[u8]) -> Hash {
     Hash::of("coffer/v1/request-message", message)
 }
@@ -112,9 +110,9 @@ pub struct Refusal {
 /// The log entry of a submission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Logged {
-    /// The log size after that entry.
+    /// The size of the log, up to and including the entry.
     pub size: u64,
-    /// The hash of its author, request ID and outcomes.
+    /// The hash of the entry's author, request ID and outcomes.
     pub digest: Hash,
 }
 
@@ -130,40 +128,37 @@ impl Logged {
 pub struct Statement {
     /// The member that answered.
     pub member: MemberId,
-    /// The number of the latest descriptor that it knows.
+    /// The number of the latest descriptor that the member knows.
     pub descriptor: u64,
-    /// Its [`ANSWER_FORMAT`].
+    /// The member's [`ANSWER_FORMAT`].
     pub format: u32,
-    /// The member whose snapshot it has installed and not yet compared with a third member.
+    /// Set if the signer installed a snapshot from this member and has not yet compared its state with a third
+    /// member's.
     pub unchecked_from: Option<MemberId>,
-    /// The state that it answered from.
+    /// The log state that the answer was computed from.
     pub head: LogHead,
-    /// [`Request::hash`]
+    /// The [`Request::hash`] of the request.
     pub request: Hash,
-    /// [`answer_hash`]
+    /// The [`answer_hash`] of the response.
     pub answer: Hash,
     /// The log entry, if the request was a submission.
     pub logged: Option<Logged>,
 }
 
 impl Statement {
-    /// Signs it with the member's key.
     pub fn sign(self, cluster: &ClusterId, key: &impl Signer) -> SignedStatement {
         let signature = key.sign(Domain::Answer, cluster, &encode(&self));
         SignedStatement { statement: self, signature }
     }
 }
 
-/// A statement with its member's signature.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedStatement {
     pub statement: Statement,
-    /// The signature over its encoding.
     pub signature: Signature,
 }
 
 impl SignedStatement {
-    /// Checks the signature with the member's key.
     pub fn verify(&self, cluster: &ClusterId, key: &PublicKey) -> Result<(), BadSignature> {
         key.verify(Domain::Answer, cluster, &encode(&self.statement), &self.signature)
     }

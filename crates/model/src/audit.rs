@@ -9,7 +9,7 @@ use crate::signing::{Domain, PublicKey, Signature, Signer};
 
 /// Maximum validity of a signed query.
 pub const EVENT_QUERY_MS_MAX: u64 = 2 * 60 * 1000;
-/// The hash domain of audit seals.
+/// The hash domain of audit seals. A seal is a hash of all earlier lines of the audit log.
 const SEAL: &str = "coffer/v1/audit-seal";
 
 /// The signed fields of a `ListEventsRequest`.
@@ -31,9 +31,8 @@ pub struct EventQuery {
     pub actions: Vec<String>,
     /// Return only rejected calls.
     pub refused: bool,
-    /// The series number; 0 for both.
+    /// The number of the audit log series to read; 0 for both.
     pub series: u32,
-    /// Pagination cursor.
     pub page_token: String,
     /// Maximum number of lines.
     pub page_size: u32,
@@ -72,20 +71,17 @@ pub struct AlertRequest {
 /// The requests about findings and decoys that only administrators may make.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum AlertAction {
-    /// `ListFindings`
     ListFindings,
-    /// `ExpectFinding`
+    /// Marks a finding as expected for a period.
     ExpectFinding {
-        /// The finding.
+        /// The finding's ID.
         id: String,
         /// End of the period, in ms since the Unix epoch.
         until_ms: u64,
         /// Whether findings from other networks are expected too.
         any_network: bool,
     },
-    /// `ListWatchedFiles`
     ListWatchedFiles,
-    /// `UnwatchFile`
     UnwatchFile(InodeId),
 }
 
@@ -135,7 +131,6 @@ impl SealChain {
         self.lines += 1;
     }
 
-    /// The hash of the previous seal.
     pub const fn previous(&self) -> Hash {
         self.previous
     }

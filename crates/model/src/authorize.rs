@@ -42,7 +42,6 @@ pub fn required_role(op: &Op) -> Option<Role> {
 pub struct AccessEntry {
     pub principal: PrincipalId,
     pub role: Role,
-    /// When access expires.
     pub until: Option<LogTime>,
 }
 
@@ -106,7 +105,6 @@ pub fn access(principal: PrincipalId, lists: &[AccessList], now: LogTime) -> Vec
     grants
 }
 
-/// The effective role under these grants.
 pub fn highest_role(grants: &[Grant]) -> Option<Role> {
     grants.iter().map(|grant| grant.role).max()
 }

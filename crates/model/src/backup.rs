@@ -1,4 +1,5 @@
-//! What members, storage nodes and a backup process exchange. See `docs/formats/backup.md`.
+//! Backup points and backup grants, which members, storage nodes and the backup process exchange. See
+//! `docs/formats/backup.md`.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -12,15 +13,14 @@ use crate::time::LogTime;
 /// The state of the metadata after one Raft entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct BackupPoint {
-    /// The term of that entry, and the ID of its leader.
+    /// The Raft entry's term and leader ID.
     pub leader: (u64, u64),
-    /// The index of that entry.
+    /// The Raft entry's index.
     pub index: u64,
     /// The size of the operation log.
     pub revision: u64,
     /// The root of the operation log.
     pub root: TreeHash,
-    /// Log time.
     pub time: LogTime,
     /// The last feed position assigned.
     pub feed: u64,
@@ -50,7 +50,7 @@ impl BackupGrant {
         Self { member, expires_ms, signature }
     }
 
-    /// Whether a current member issued it to `process` and it has not expired.
+    /// Whether a current member issued this grant to `process` and it has not expired.
     pub fn admits(
         &self,
         cluster: &ClusterId,

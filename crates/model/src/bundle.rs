@@ -41,9 +41,8 @@ pub enum Author {
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Header {
     pub cluster: ClusterId,
-    /// The cipher suite.
     pub suite: u16,
-    /// The author.
+    /// The user who signed the bundle.
     pub principal: PrincipalId,
     /// Which of the author's keys signed.
     pub author: Author,
@@ -55,7 +54,6 @@ pub struct Header {
     pub request: RequestId,
     /// Expiry. The bundle is rejected after this log time, or while it is more than [`NOT_AFTER_MS_MAX`] ahead.
     pub not_after: LogTime,
-    /// The number of ops.
     pub ops: u16,
     /// The Merkle root over the op bytes.
     pub ops_root: TreeHash,
@@ -86,7 +84,7 @@ pub struct Payloads {
 pub struct OpSlots {
     /// Index of the op in the bundle.
     pub op: u16,
-    /// Strictly ascending, at most [`crate::manifest::CHANGES_MAX`].
+    /// Pairs of slot index and new content, strictly ascending; at most [`crate::manifest::CHANGES_MAX`].
     pub changes: Vec<(u64, Slot)>,
 }
 
@@ -97,7 +95,6 @@ pub struct Submission {
     pub payloads: Payloads,
 }
 
-/// A decoded bundle.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bundle {
     pub header: Header,
@@ -180,11 +177,9 @@ impl SignedBundle {
 pub struct OpProof {
     /// The bundle's header bytes.
     pub header: Vec<u8>,
-    /// The bundle's signature.
     pub signature: Signature,
     /// Index of the op in the bundle.
     pub index: u16,
-    /// The op bytes.
     pub op: Vec<u8>,
     /// The Merkle path from the op to the header's root.
     pub path: Vec<TreeHash>,
@@ -193,7 +188,7 @@ pub struct OpProof {
 /// An op with a verified signature. Authorisation is checked separately.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProvenOp {
-    /// The header it was signed under.
+    /// The header of the op's bundle.
     pub header: Header,
     pub op: Op,
 }

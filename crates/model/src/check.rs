@@ -1,5 +1,5 @@
-//! Cross-checks: a client shows members what one of them has signed, and each reports what it has at the same log size.
-//! See `docs/formats/answers.md`.
+//! Cross-checks: a client sends one member's signed statements to the members, and each reports its own state at the
+//! same log size. See `docs/formats/answers.md`.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -8,11 +8,11 @@ use crate::hash::Hash;
 use crate::merkle::TreeHash;
 use crate::signing::Signature;
 
-/// The most writes in one check; each costs a member one lookup.
+/// Maximum number of write claims in one check; each costs a member one lookup.
 pub const WRITES_PER_CHECK: usize = 1024;
-/// The most other claims in one check; each may cost as much as a full read.
+/// Maximum number of head and read claims in one check; each may cost as much as a full read.
 pub const READS_PER_CHECK: usize = 16;
-/// Allows for clocks that run at slightly different rates.
+/// Margin for clock drift before an answer is considered stale.
 const STALE_MARGIN_MS: u64 = 2000;
 
 /// The message of a `Check` request. Its answer is one [`Verdict`] per claim.
@@ -21,22 +21,21 @@ pub struct Check {
     pub claims: Vec<Claim>,
 }
 
-/// One part of a signed statement.
+/// A signed statement, and the part of it that other members are asked to confirm.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Claim {
     pub signed: SignedStatement,
-    /// The part of the statement to check.
     pub subject: Subject,
 }
 
 /// The part of a statement that a claim covers.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Subject {
-    /// Its log head.
+    /// The statement's log head.
     Head,
     /// The log entry of a submission.
     Write,
-    /// Its log head and answer. The member repeats the request.
+    /// The statement's log head and answer. The checking member repeats the request.
     Read {
         /// The request that was answered.
         request: Request,
@@ -60,24 +59,24 @@ impl Claim {
 pub enum Verdict {
     /// The member cannot verify the claim, for example because it is behind.
     Unknown,
-    /// The log is shorter, although the member has everything that was committed before the check.
+    /// The member's log is shorter than claimed, although it has everything that was committed before the check.
     Absent,
     /// For [`Subject::Head`].
     Head {
         /// The member's root at that size.
         root: TreeHash,
-        /// Its signature on the checkpoint of that root.
+        /// The member's signature on the checkpoint of that root.
         cosignature: Signature,
     },
-    /// For [`Subject::Write`]: the entry; none if it is not a bundle.
+    /// For [`Subject::Write`]: the member's log entry at that size; `None` if it is not a bundle.
     Write(Option<Logged>),
     /// For [`Subject::Read`].
     Read {
         /// The member's root at that size.
         root: TreeHash,
-        /// For at least this long, the member has had a longer log.
+        /// A lower bound on how long ago the member's log grew beyond the claimed size.
         superseded_ms: u64,
-        /// The hash of its own answer; none if it has not retained that state.
+        /// The hash of the member's own answer; `None` if it has not retained that state.
         answer: Option<Hash>,
     },
 }
@@ -85,20 +84,20 @@ pub enum Verdict {
 /// How a member contradicts a claim.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Contradiction {
-    /// Its log has other entries.
+    /// The member's log has different entries.
     Fork,
-    /// Its log ends earlier.
+    /// The member's log is shorter than claimed.
     Shorter,
-    /// Its log lacks an acknowledged write.
+    /// The member's log lacks an acknowledged write.
     LostWrite,
-    /// It gives another answer from the same log.
+    /// The member computes a different answer from the same log.
     Answer,
-    /// It had a longer log before the request was sent. Only the client can know that.
+    /// The member already had a longer log when the request was sent. Only the client knows that time.
     Stale,
 }
 
 impl Contradiction {
-    /// The name in JSON.
+    /// The name used in JSON output.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Fork => "fork",
@@ -121,7 +120,7 @@ impl Contradiction {
     }
 }
 
-/// What a verdict means for a claim.
+/// The result of comparing a member's verdict with a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Opinion {
     /// An independent member agrees.
@@ -132,8 +131,8 @@ pub enum Opinion {
     Contradicts(Contradiction),
 }
 
-/// Judges the verdict that came with the statement `by`. `sent_ms_ago` is the time since the claim's request was sent, if
-/// its answer had to be current.
+/// Compares a claim with the verdict that a member returned with `verifier_statement`. `sent_ms_ago` is the time since
+/// the claim's request was sent, if its answer had to be current.
 pub fn judge(
     claim: &Claim,
     by: &Statement,
@@ -168,7 +167,7 @@ pub fn judge(
         }
         _ => return Opinion::Abstains,
     };
-    // A member cannot confirm itself, or a state that it has supplied.
+    // A member cannot confirm its own claim, or one based on a snapshot that it supplied.
     let is_independent = by.member != claimed.member && Some(by.member) != claimed.unchecked_from;
     match contradiction {
         Some(contradiction) => Opinion::Contradicts(contradiction),

@@ -12,7 +12,6 @@ use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer, signed_
 /// The signature type of Ed25519 in a signed note.
 const ED25519: u8 = 1;
 
-/// A log head of one cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Checkpoint {
     pub cluster: ClusterId,
@@ -41,7 +40,7 @@ impl Checkpoint {
         key.verify(Domain::Checkpoint, &self.cluster, self.rest().as_bytes(), signature)
     }
 
-    /// The signed note.
+    /// Formats the checkpoint and its signatures as a signed note.
     pub fn note(&self, signatures: &[(PublicKey, Signature)]) -> String {
         let text = signed_bytes(Domain::Checkpoint, &self.cluster, self.rest().as_bytes());
         let lines = signatures.iter().map(|(key, signature)| {

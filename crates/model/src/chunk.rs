@@ -9,7 +9,7 @@ use crate::id::ChunkId;
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 pub enum ChunkClass {
-    /// 64 KiB: files written at random.
+    /// 64 KiB, for files with random writes.
     Small = 0,
     /// 1 MiB: the default.
     Large = 1,
@@ -99,7 +99,6 @@ pub enum Redundancy {
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, BorshSerialize, BorshDeserialize,
 )]
 pub struct ShardKey {
-    /// The chunk the shard belongs to.
     pub chunk: ChunkId,
     pub scheme: Redundancy,
     /// The shard's index within the scheme.
@@ -107,7 +106,6 @@ pub struct ShardKey {
 }
 
 impl ShardKey {
-    /// The key of a whole replica.
     pub const fn replica(chunk: ChunkId) -> Self {
         Self { chunk, scheme: Redundancy::Replicas, shard: 0 }
     }

@@ -13,25 +13,23 @@ use crate::layout::{Layout, LayoutError};
 use crate::recovery::Recovery;
 use crate::signing::{Domain, PublicKey, Signature, Signer};
 
-/// A metadata member.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Member {
     pub id: MemberId,
-    /// Its signing key.
+    /// The member's signing key.
     pub key: PublicKey,
-    /// `host:port` of its cluster-internal endpoint.
+    /// `host:port` of the member's cluster-internal endpoint.
     pub address: String,
 }
 
-/// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct StorageNode {
     pub id: NodeId,
-    /// Its signing key.
+    /// The node's signing key.
     pub key: PublicKey,
-    /// Its failure domain; empty if zones are not used.
+    /// The node's failure domain; empty if zones are not used.
     pub zone: String,
-    /// Its relative share of the data.
+    /// The node's relative share of the data.
     pub weight: u32,
 }
 
@@ -52,9 +50,7 @@ pub fn join_token_hash(key: &PublicKey) -> Hash {
 /// A lost server and its replacement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replaced {
-    /// A metadata member.
     Member { lost: MemberId, new: MemberId },
-    /// A storage node.
     Node { lost: NodeId, new: NodeId },
 }
 
@@ -70,7 +66,7 @@ pub enum Link {
 /// The cluster's servers, administrators and policies.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Descriptor {
-    /// The suite of its signatures.
+    /// The cipher suite of the descriptor's signatures.
     pub suite: u16,
     /// The position in the chain, starting at 0.
     pub number: u64,
@@ -84,9 +80,7 @@ pub struct Descriptor {
     pub administrators: Vec<PublicKey>,
     /// The number of administrator signatures required.
     pub quorum: u8,
-    /// The metadata members.
     pub members: Vec<Member>,
-    /// The storage nodes.
     pub nodes: Vec<StorageNode>,
     /// The keys that cosign checkpoints.
     pub cosigners: Vec<PublicKey>,
@@ -96,7 +90,6 @@ pub struct Descriptor {
     pub open_registration: bool,
 }
 
-/// Why a descriptor was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DescriptorError {
     #[error(transparent)]
@@ -105,7 +98,6 @@ pub enum DescriptorError {
     Signature,
     #[error("this is cluster {found}, not the pinned cluster {pinned}")]
     OtherCluster {
-        /// The cluster the caller has pinned.
         pinned: ClusterId,
         /// The cluster that answered.
         found: ClusterId,
@@ -247,7 +239,7 @@ impl Descriptor {
         Some(next)
     }
 
-    /// An otherwise unchanged successor.
+    /// A copy of this descriptor with the next number, linked to this one by its hash.
     fn successor(&self) -> Option<Self> {
         let number = self.number.checked_add(1)?;
         Some(Self { number, previous: Some(self.hash()), ..self.clone() })
@@ -298,7 +290,6 @@ impl Descriptor {
             || self.is_join_token(key)
     }
 
-    /// Whether this is the join token of the policy.
     pub fn is_join_token(&self, key: &PublicKey) -> bool {
         self.replacement.as_ref().is_some_and(|policy| policy.join_token == join_token_hash(key))
     }
@@ -407,12 +398,10 @@ impl Descriptor {
         Ok(())
     }
 
-    /// The key of a member.
     pub fn member_key(&self, id: MemberId) -> Option<PublicKey> {
         self.members.iter().find(|member| member.id == id).map(|member| member.key)
     }
 
-    /// The key of a storage node.
     pub fn node_key(&self, id: NodeId) -> Option<PublicKey> {
         self.nodes.iter().find(|node| node.id == id).map(|node| node.key)
     }
@@ -422,7 +411,6 @@ impl Descriptor {
 /// it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DescriptorChain {
-    /// The latest descriptor.
     pub descriptor: Descriptor,
     /// Pairs of lost and replacement storage nodes, oldest first.
     replaced: Vec<(NodeId, NodeId)>,

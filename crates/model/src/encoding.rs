@@ -5,7 +5,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-/// Bytes that are not the canonical encoding of the type asked for.
+/// Bytes that are not the canonical encoding of the expected type.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {what}: {reason}")]
 pub struct Malformed {
@@ -15,7 +15,6 @@ pub struct Malformed {
     pub reason: String,
 }
 
-/// The canonical bytes of `value`.
 pub fn encode<T: BorshSerialize>(value: &T) -> Vec<u8> {
     borsh::to_vec(value).expect("writing to a Vec cannot fail")
 }

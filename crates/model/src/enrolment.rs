@@ -1,12 +1,11 @@
-//! Enrolment statements, with which a server requests a certificate from the authority and a place in a cluster being
-//! bootstrapped. See `docs/formats/enrolment.md`.
+//! Enrolment statements, with which a server requests a certificate from the authority and asks to join a cluster
+//! during bootstrap. See `docs/formats/enrolment.md`.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::id::ClusterId;
 use crate::signing::PublicKey;
 
-/// The version of [`Statement`].
 pub const STATEMENT_VERSION: u16 = 1;
 /// The cluster ID under which statements are signed, since the cluster may not exist yet.
 pub const NO_CLUSTER: ClusterId = ClusterId::from_bytes([0; 32]);
@@ -18,11 +17,8 @@ pub const NAMES_MAX: usize = 64;
 /// The role of the server that enrols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 pub enum Applicant {
-    /// A metadata member.
     Member,
-    /// A storage node.
     Node,
-    /// A gateway.
     Gateway,
 }
 
@@ -40,7 +36,7 @@ impl Applicant {
 /// An enrolment request, signed by the server's own key and by the join token.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Statement {
-    /// [`STATEMENT_VERSION`].
+    /// Always [`STATEMENT_VERSION`].
     pub version: u16,
     pub applicant: Applicant,
     /// The random ID of the server's volume.
@@ -67,7 +63,7 @@ mod tests {
     use super::*;
     use crate::encoding::{decode, encode};
 
-    /// The vector of docs/formats/enrolment.md.
+    /// Checks the test vector in docs/formats/enrolment.md.
     #[test]
     fn encoding_matches_vector() {
         let statement = Statement {

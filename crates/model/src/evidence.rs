@@ -13,26 +13,25 @@ use crate::signing::PublicKey;
 
 const MAGIC: &[u8] = b"coffer evidence 1\n";
 
-/// A check, and the members' signed answers to it.
+/// A cross-check request, and the members' signed replies to it.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Evidence {
     /// The cluster's first descriptor.
     pub descriptor: SignedDescriptor,
-    /// The encoded descriptors after it.
+    /// The encoded descriptors that follow the first.
     pub successors: Vec<Vec<u8>>,
     pub check: Check,
     /// The index of the contradicted claim.
     pub claim: u32,
-    /// One per member that answered.
+    /// One reply per member that answered.
     pub replies: Vec<CheckReply>,
 }
 
 /// One member's answer to a check.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct CheckReply {
-    /// The request that it answers.
     pub request: Request,
-    /// One per claim.
+    /// One verdict per claim.
     pub verdicts: Vec<Verdict>,
     /// The member's statement, which binds the request to the verdicts.
     pub signed: SignedStatement,
@@ -44,9 +43,9 @@ pub struct Dispute {
     pub cluster: ClusterId,
     /// The contradicted claim.
     pub claim: Claim,
-    /// The members that confirm it.
+    /// The members that confirm the claim.
     pub confirming: BTreeSet<MemberId>,
-    /// The members that contradict it.
+    /// The members that contradict the claim.
     pub contradicting: BTreeMap<MemberId, Contradiction>,
 }
 
@@ -66,12 +65,10 @@ pub enum EvidenceError {
 }
 
 impl Evidence {
-    /// The content of an evidence file.
     pub fn to_file(&self) -> Vec<u8> {
         [MAGIC, &encode(self)].concat()
     }
 
-    /// Reads an evidence file.
     pub fn from_file(bytes: &[u8]) -> Result<Self, EvidenceError> {
         Ok(decode("evidence", bytes.strip_prefix(MAGIC).ok_or(EvidenceError::NotEvidence)?)?)
     }
@@ -130,7 +127,8 @@ impl Dispute {
         let signer = [claimed.member].into_iter().chain(claimed.unchecked_from);
         let dissenters = self.contradicting.keys().copied();
         let all = |kind| self.contradicting.values().all(|it| *it == kind);
-        // A leader can give honest followers different logs, so being outvoted on a head proves nothing.
+        // A faulty leader can give honest followers different logs, so disagreeing with the majority about a log head
+        // does not prove a member faulty.
         let is_signer_at_fault = all(Contradiction::Answer) || all(Contradiction::LostWrite);
         if is_signer_at_fault && self.contradicting.len() > 1 && self.confirming.is_empty() {
             signer.collect()

@@ -17,7 +17,7 @@ impl Hash {
         &self.0
     }
 
-    /// BLAKE3 in key-derivation mode: `domain` separates this use from every other.
+    /// BLAKE3 in key-derivation mode, with `domain` for domain separation.
     pub fn of(domain: &'static str, bytes: &[u8]) -> Self {
         Self(blake3::derive_key(domain, bytes))
     }

@@ -41,7 +41,7 @@ impl Partition {
     }
 }
 
-/// The table partition → ordered storage nodes.
+/// Maps each partition to an ordered list of storage nodes.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Layout {
     version: u64,
@@ -52,7 +52,6 @@ pub struct Layout {
     table: Vec<u16>,
 }
 
-/// Why a layout is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
     #[error(transparent)]
@@ -147,7 +146,6 @@ impl Layout {
         Ok(())
     }
 
-    /// The version; a later layout has a higher one.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -157,7 +155,6 @@ impl Layout {
         self.partition_bits
     }
 
-    /// All nodes of the layout.
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
@@ -188,13 +185,11 @@ impl Layout {
             .collect()
     }
 
-    /// All partitions, in order.
     pub fn partitions(&self) -> impl Iterator<Item = Partition> + use<> {
         (0..1u32 << self.partition_bits)
             .map(|number| Partition(u16::try_from(number).expect("there are at most 2^16")))
     }
 
-    /// Whether `node` is a holder of `partition`.
     pub fn holds(&self, node: NodeId, partition: Partition) -> bool {
         self.holders(partition).any(|holder| holder == node)
     }

@@ -52,14 +52,12 @@ pub enum SystemOp {
     },
     /// Advances log time to the lower median of the readings. It never moves backwards.
     Tick {
-        /// One reading each from a majority of the members.
+        /// One clock reading from each of a majority of the members.
         readings: Vec<ClockReading>,
     },
     /// A storage node's address and capacity: a signed [`crate::log::NodeReport`].
     NodeReport {
-        /// The encoding of the report.
         report: Vec<u8>,
-        /// The node's signature over it.
         signature: Signature,
     },
     /// Activates a state machine version that all members support. The variants below have no effect before version 2
@@ -68,55 +66,48 @@ pub enum SystemOp {
         /// The active version plus one.
         version: u32,
     },
-    /// The next descriptor of the cluster.
     NextDescriptor {
         /// Encoding of a [`crate::descriptor::SignedDescriptor`].
         descriptor: Vec<u8>,
     },
-    /// The next layout. Earlier layouts stay readable until every node of this one has proven that it holds its share.
+    /// The next layout. Earlier layouts stay readable until every node of this one has proven that it holds its
+    /// assigned chunks.
     NextLayout {
         /// A signed layout.
         layout: Vec<u8>,
     },
-    /// A storage node holds its share: the signed bytes of a [`crate::share::ShareProof`].
+    /// A storage node's signed [`crate::share::ShareProof`] that it holds all its assigned chunks.
     ShareProof {
-        /// The encoding of the proof.
         proof: Vec<u8>,
-        /// The node's signature over it.
         signature: Signature,
     },
     /// An administrator's order: the signed bytes of an [`crate::order::Order`].
     Order {
-        /// The encoding of the order.
         order: Vec<u8>,
-        /// The administrators' signatures over it.
         signatures: Vec<(crate::signing::PublicKey, Signature)>,
     },
     /// One step of permanently removing an inode whose retention period has expired.
     Purge {
-        /// The inode.
         inode: crate::id::InodeId,
     },
     /// One step of the migration that adds names removed before core version 5 to the history.
     TakeOver,
-    /// Removes parts of an inode's history, as far as a rule or a purge request allows. Since core version 9, like all that
-    /// follow.
+    /// Removes parts of an inode's history, as far as a retention rule or a purge request allows. This variant and all
+    /// later ones require core version 9.
     Prune {
-        /// The inode.
         inode: crate::id::InodeId,
-        /// The parts; at most 256.
+        /// The history records to remove; at most 256.
         records: Vec<HistoryRecord>,
     },
     /// One step of removing the manifest pages and chunk rows that only pruned versions used.
     Collect {
-        /// The file.
         inode: crate::id::InodeId,
     },
     /// Removes a purge request whose hold has passed.
     FinishPurge {
         /// The root of the home.
         home: crate::id::InodeId,
-        /// The log sequence and the number of the op that made the request.
+        /// The log sequence and op index of the op that made the request.
         request: (u64, u16),
     },
 }
@@ -126,9 +117,9 @@ pub enum SystemOp {
 pub enum HistoryRecord {
     /// A previous version, by its number.
     Version(u64),
-    /// Previous attributes, by the log sequence and the number of the op that set them.
+    /// Previous attributes, by the log sequence and op index of the op that set them.
     Attrs(u64, u16),
-    /// A partial version.
+    /// An uncommitted partial version, by its write ID.
     Staged(crate::id::WriteId),
 }
 
@@ -138,7 +129,7 @@ pub struct NodeReport {
     pub node: crate::id::NodeId,
     /// Increases with every report, to prevent replay.
     pub number: u64,
-    /// `host:port` of its endpoint.
+    /// `host:port` of the node's endpoint.
     pub address: String,
     pub capacity_bytes: u64,
 }
@@ -148,23 +139,18 @@ pub struct NodeReport {
 pub enum LogBody {
     /// A bundle's header, which holds the Merkle root of its ops, with its signature and the outcome of each op.
     Bundle {
-        /// The header bytes.
         header: Vec<u8>,
-        /// The author's signature.
         signature: Signature,
-        /// The outcomes, in order.
         outcomes: Outcomes,
     },
-    /// A system op.
     System(SystemOp),
 }
 
-/// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct LogEntry {
-    /// Its position, from 0.
+    /// The entry's position in the log, starting at 0.
     pub sequence: u64,
-    /// Log time when it was applied.
+    /// Log time when the entry was applied.
     pub time: LogTime,
     pub body: LogBody,
 }

@@ -29,28 +29,25 @@ pub struct SlotChunk {
     pub chunk: ChunkId,
     /// The ciphertext length in bytes.
     pub length: u32,
-    /// The write that encrypted it; part of the encryption context.
+    /// The write that encrypted the chunk; part of the encryption context.
     pub write: WriteId,
-    /// The generation of the file key that encrypted it.
+    /// The generation of the file key that encrypted the chunk.
     pub generation: u32,
     pub scheme: Redundancy,
 }
 
-/// One slot of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Slot {
     /// Zeros; nothing is stored.
     Hole,
-    /// An encrypted chunk.
     Chunk(SlotChunk),
 }
 
-/// A page of the tree.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Page {
-    /// Up to 64 slots, the last not a hole.
+    /// Up to 64 slots. The last is never a hole.
     Leaf(Vec<Slot>),
-    /// Up to 64 children, the last present. `None` is a subtree of holes.
+    /// Up to 64 child pages. `None` is a subtree of holes, and is never last.
     Interior(Vec<Option<Hash>>),
 }
 
@@ -102,7 +99,6 @@ impl Page {
 
 /// A source of manifest pages.
 pub trait Pages {
-    /// Looks up a page by its hash.
     fn page(&self, hash: &Hash) -> Result<Option<Page>, ManifestError>;
 }
 
@@ -123,7 +119,7 @@ pub fn height(slots: u64) -> u32 {
     levels
 }
 
-/// Slots below one page of the given level (leaf pages are level 1).
+/// The number of slots that one page of the given level covers (leaf pages are level 1).
 fn span(level: u32) -> u64 {
     FANOUT.pow(level)
 }
@@ -131,7 +127,6 @@ fn span(level: u32) -> u64 {
 /// A manifest after a change: its root and the pages that are new.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ManifestUpdate {
-    /// The new root.
     pub root: Root,
     /// The pages along the changed paths, by hash.
     pub pages: Vec<(Hash, Vec<u8>)>,

@@ -174,7 +174,7 @@ pub fn verify_consistency(
     }
 }
 
-/// A tree that is too large for memory, read by its complete subtrees.
+/// A Merkle tree that is too large for memory, accessed through the roots of its complete subtrees.
 pub trait Subtrees {
     type Error;
 
@@ -241,17 +241,15 @@ pub struct Frontier {
 }
 
 impl Frontier {
-    /// How many leaves the tree has.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Appends one leaf.
     pub fn append(&mut self, leaf: TreeHash) {
         self.append_with(leaf, |_, _, _| {});
     }
 
-    /// Appends one leaf, and passes the height, index and root of each subtree that it completes.
+    /// Appends one leaf, and calls `completed` with the height, index and root of each subtree that it completes.
     pub fn append_with(&mut self, leaf: TreeHash, mut completed: impl FnMut(u32, u64, &TreeHash)) {
         let (mut hash, mut height) = (leaf, 0);
         let mut carry = self.size;
@@ -265,7 +263,6 @@ impl Frontier {
         self.size += 1;
     }
 
-    /// The root of the tree so far.
     pub fn root(&self) -> TreeHash {
         let mut peaks = self.peaks.iter().rev();
         let Some(last) = peaks.next() else { return root(&[]) };

@@ -13,7 +13,6 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// The deepest path, in components below `/`. It bounds every walk to the root.
 pub const PATH_DEPTH_MAX: usize = 256;
 
-/// Why a name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     #[error("a name cannot be empty")]
@@ -152,7 +151,7 @@ pub struct RemotePath {
 }
 
 impl RemotePath {
-    /// The home of a user or group.
+    /// The path of a user's or group's home.
     pub const fn of_home(owner: UserName) -> Self {
         Self { home: Some(owner), names: Vec::new() }
     }

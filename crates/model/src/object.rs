@@ -32,13 +32,10 @@ pub enum Object {
     Head(InodeId),
     /// Mode, times and extended attributes.
     Attrs(InodeId),
-    /// A subtree with one access list, by its root.
+    /// A share or home: a subtree with one access list, identified by its root inode.
     Vault(InodeId),
-    /// A user.
     User(UserName),
-    /// A group.
     Group(UserName),
-    /// A session.
     Session(CertificateHash),
     /// A partial version that is not yet committed.
     Staged(StagedKey),
@@ -46,7 +43,6 @@ pub enum Object {
     SealedSession(CertificateHash),
 }
 
-/// The key of a directory entry.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
@@ -56,7 +52,6 @@ pub struct EntryKey {
     pub tag: NameTag,
 }
 
-/// The key of a partial version.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
@@ -71,9 +66,7 @@ pub struct StagedKey {
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 pub enum Kind {
-    /// A directory.
     Directory = 0,
-    /// A regular file.
     File = 1,
     /// A symbolic link; its target is the content.
     Symlink = 2,
@@ -97,7 +90,6 @@ pub enum EntryState {
     },
 }
 
-/// A directory entry.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct EntryLeaf {
     /// The inode that the entry points to. Retained in tombstones.
@@ -110,17 +102,17 @@ pub struct EntryLeaf {
     pub wrap: Vec<u8>,
     /// The generation of the directory key that made the wrap.
     pub generation: u32,
-    /// For a moved subtree, the log sequence up to which its mover endorsed its contents; 0 if it was created here.
+    /// For a moved subtree, the log sequence up to which the user who moved it vouches for its contents; 0 if it was
+    /// never moved.
     pub adopted_at: u64,
 }
 
 /// The placeholder wrap in the entry of a vault root, whose key is in its access record.
 pub const VAULT_ROOT_WRAP: [u8; 1] = [0];
-/// Size of the generation prefix, which wraps have from generation 2 on.
+/// Size of the generation prefix in a wrapped key. Generation 1 has no prefix.
 const KEY_NUMBER_BYTES: usize = 4;
 
 impl EntryLeaf {
-    /// Whether it points at the root of a vault.
     pub fn is_vault_root(&self) -> bool {
         self.wrap == VAULT_ROOT_WRAP
     }
@@ -145,13 +137,12 @@ pub fn key_in_wrap(wrap: &[u8]) -> (u32, &[u8]) {
 pub struct HeadLeaf {
     /// The version number, starting at 1.
     pub version: u64,
-    /// The write that created it; part of the encryption context of its payload and chunks.
+    /// The write that created the version; part of the encryption context of its payload and chunks.
     pub write: WriteId,
-    /// The generation of the file key of the payload.
+    /// The generation of the file key that encrypts the payload.
     pub generation: u32,
     /// The slot size.
     pub class: ChunkClass,
-    /// The number of slots.
     pub slots: u64,
     /// The manifest's root.
     pub root: Root,
@@ -166,7 +157,7 @@ pub struct HeadLeaf {
 pub struct AttrsLeaf {
     /// Payload hash of the encrypted attributes.
     pub payload: Hash,
-    /// The generation of the key that encrypts them.
+    /// The generation of the key that encrypts the attributes.
     pub generation: u32,
 }
 
@@ -177,15 +168,14 @@ pub struct AttrsLeaf {
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 pub enum Role {
-    /// Read.
+    /// May read content.
     Reader = 0,
-    /// Read and change content.
+    /// May read and change content.
     Writer = 1,
-    /// Also change the access list.
+    /// May read and change content, and change the access list.
     Admin = 2,
 }
 
-/// One member of a vault.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct VaultMember {
     pub principal: PrincipalId,
@@ -214,7 +204,6 @@ pub struct VaultLeaf {
 }
 
 impl VaultLeaf {
-    /// The role of a principal in this vault.
     pub fn role_of(&self, principal: PrincipalId) -> Option<Role> {
         let at = self.members.binary_search_by_key(&principal, |member| member.principal).ok()?;
         self.members.get(at).map(|member| member.role)
@@ -226,20 +215,19 @@ impl VaultLeaf {
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 pub enum Custody {
-    /// Only on the user's own machines.
+    /// Keys are unlocked only on the user's own machines.
     Local = 0,
-    /// At a gateway, while logged in.
+    /// Keys are unlocked on a gateway while the user is logged in.
     Gateway = 1,
 }
 
-/// A user.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct UserLeaf {
     /// The user's random ID.
     pub principal: PrincipalId,
-    /// Signs sessions.
+    /// The key that signs the user's session certificates.
     pub identity: PublicKey,
-    /// Receives vault keys (X25519).
+    /// The X25519 key to which vault keys are encrypted.
     pub hpke: [u8; 32],
     /// The root of the user's home.
     pub home: InodeId,
@@ -264,9 +252,8 @@ pub struct GroupLeaf {
     pub home: InodeId,
     /// The user who created the group and signed its first member list.
     pub founder: PrincipalId,
-    /// The founder's identity key.
     pub founder_identity: PublicKey,
-    /// The invite used to claim its name; `None` under open registration.
+    /// The invite used to claim the group's name; `None` under open registration.
     pub invite: Option<Hash>,
 }
 
@@ -303,25 +290,16 @@ pub struct SealedSessionLeaf {
 /// The value of a metadata object.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Leaf {
-    /// The value of an [`Object::Entry`].
     Entry(EntryLeaf),
-    /// The value of an [`Object::Head`].
     Head(HeadLeaf),
-    /// The value of an [`Object::Attrs`].
     Attrs(AttrsLeaf),
-    /// The value of an [`Object::Vault`].
     Vault(VaultLeaf),
-    /// The value of an [`Object::User`].
     User(UserLeaf),
-    /// The value of an [`Object::Session`].
     Session(SessionLeaf),
-    /// The value of an [`Object::Staged`].
     Staged(StagedLeaf),
-    /// The value of an [`Object::SealedSession`].
     SealedSession(SealedSessionLeaf),
     /// The value of an [`Object::Vault`] once it is shared.
     Access(AccessLeaf),
-    /// The value of an [`Object::Group`].
     Group(GroupLeaf),
 }
 
@@ -351,7 +329,6 @@ impl LeafHash {
     }
 }
 
-/// A leaf together with its hash.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AnyObjectLeaf {
     pub leaf: Leaf,

@@ -22,7 +22,6 @@ pub struct Change<K, L> {
     pub key: K,
     /// The expected hash of the current leaf; `None` if the object must not exist.
     pub expected: Option<LeafHash>,
-    /// The new leaf.
     pub leaf: L,
 }
 
@@ -32,12 +31,10 @@ pub struct AnyChange {
     pub object: Object,
     /// The expected hash of the current leaf.
     pub expected: Option<LeafHash>,
-    /// The new leaf.
     pub leaf: Leaf,
 }
 
 impl AnyChange {
-    /// The hash of the new leaf.
     pub fn leaf_hash(&self, cluster: &ClusterId) -> LeafHash {
         LeafHash::of(cluster, &self.object, self.expected, &self.leaf)
     }
@@ -85,7 +82,6 @@ pub enum Op {
     /// trash.
     Create {
         entry: Change<EntryKey, EntryLeaf>,
-        /// Mode, times and attributes.
         attrs: Change<InodeId, AttrsLeaf>,
         /// The first version; none for a directory.
         head: Option<HeadChange>,
@@ -94,7 +90,6 @@ pub enum Op {
     Commit { head: HeadChange, attrs: Option<Change<InodeId, AttrsLeaf>> },
     /// Stages part of a large change until a version of the same write commits it.
     Stage {
-        /// The partial version.
         staged: Change<StagedKey, StagedLeaf>,
         /// The manifest to which the changed slots are applied: empty or a version for the first part, then the partial
         /// version itself.
@@ -128,14 +123,14 @@ pub enum Op {
     /// version 5.
     Require {
         inode: InodeId,
-        /// The expected hash of its head.
+        /// The expected hash of the file's head.
         head: LeafHash,
     },
-    /// Creates or replaces the access list of a file or directory. Since core version 6, like all that follow.
+    /// Creates or replaces the access list of a file or directory. This variant and all later ones require core version
+    /// 6 or later.
     Share {
-        /// The access record.
         vault: Change<InodeId, AccessLeaf>,
-        /// When first shared: its entry, with the wrapped key removed.
+        /// When the item is first shared: its directory entry, with the wrapped key removed.
         entry: Option<Change<EntryKey, EntryLeaf>>,
     },
     /// Rotates a vault's root key after a user who knows it has lost access.
@@ -145,7 +140,7 @@ pub enum Op {
     },
     /// Rotates the key of a file or directory inside a vault.
     Renew {
-        /// Its entry, with the new wrap.
+        /// The item's directory entry, with the new wrapped key.
         entry: Change<EntryKey, EntryLeaf>,
         /// The previous key, encrypted with the new one.
         previous: FormerKey,
@@ -181,7 +176,6 @@ pub enum Op {
     },
     /// Records a download of a published item, once per user. Since core version 7.
     CountDownload {
-        /// The file or directory.
         inode: InodeId,
     },
     /// Revokes one member without the vault's key: a member leaves a group, or a group's administrator revokes access to a
@@ -190,21 +184,20 @@ pub enum Op {
         /// The access record. Only the list of members changes ([`crate::access::Revocation`]).
         vault: Change<InodeId, AccessLeaf>,
     },
-    /// Sets the retention rule of a directory. Signed by the identity. Since core version 9, like all that follow.
+    /// Sets the retention rule of a directory. Signed by the identity. This variant and all later ones require core
+    /// version 9.
     SetRetention {
         directory: InodeId,
-        /// None: the rule of the enclosing directory applies.
+        /// `None` inherits the rule of the enclosing directory.
         rule: Option<RetentionRule>,
     },
-    /// Schedules the removal of the history that exists now, for when the hold has passed. Signed by the identity.
+    /// Schedules the existing history for removal once the purge hold has passed. Signed by the identity.
     RequestPurge {
-        /// The item whose history is purged.
         target: PurgeTarget,
         parts: PurgeParts,
     },
     /// Cancels all purge requests for a target.
     CancelPurge {
-        /// The target of the requests.
         target: PurgeTarget,
     },
 }
@@ -271,7 +264,7 @@ impl Op {
         }
     }
 
-    /// Whether the user's identity signs it; every other op is signed by a session.
+    /// Whether the user's identity key must sign this op; every other op is signed by a session.
     pub const fn is_signed_by_identity(&self) -> bool {
         match self {
             Self::Register { .. }
@@ -548,7 +541,7 @@ pub enum Rejection {
     #[error("{object:?} changed in the meantime")]
     Conflict {
         object: Object,
-        /// The hash of its current leaf.
+        /// The hash of the object's current leaf.
         current: Option<LeafHash>,
     },
     #[error("the file or directory does not exist")]

@@ -13,7 +13,7 @@ use crate::time::LogTime;
 /// A numbered administrative change.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Order {
-    /// Consecutive, starting at 1.
+    /// The order's sequence number, starting at 1.
     pub number: u64,
     pub what: Decision,
 }
@@ -56,21 +56,19 @@ pub enum Decision {
     },
     /// Suspends or reinstates a user, and ends all their sessions. Since core version 6.
     Suspend { principal: PrincipalId, suspended: bool },
-    /// How long a purge request or a changed retention rule waits before it takes effect. Since core version 9.
+    /// Sets how long a purge request or a changed retention rule waits before it takes effect. Since core version 9.
     PurgeHold {
         /// Milliseconds of log time.
         ms: u64,
     },
     /// The retention rule for directories that have none. Since core version 9.
     DefaultRule {
-        /// None: versions stay as long as their file does.
+        /// `None` keeps versions for as long as their file exists.
         rule: Option<RetentionRule>,
     },
 }
 
-/// The shortest secret of an invite.
 pub const INVITE_SECRET_BYTES_MIN: usize = 16;
-/// The longest secret of an invite.
 pub const INVITE_SECRET_BYTES_MAX: usize = 64;
 /// The default retention period: 30 days.
 pub const RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;

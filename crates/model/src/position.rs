@@ -15,22 +15,18 @@ use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer};
 /// A member's signed statement that the log has reached a revision.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Position {
-    /// The signer.
     pub member: MemberId,
     /// The log sequence.
     pub revision: u64,
-    /// The member's signature.
     pub signature: Signature,
 }
 
 impl Position {
-    /// Signs a revision.
     pub fn sign(cluster: &ClusterId, member: MemberId, revision: u64, key: &impl Signer) -> Self {
         let signature = key.sign(Domain::Position, cluster, &encode(&(member, revision)));
         Self { member, revision, signature }
     }
 
-    /// Checks the signature with the member's key.
     pub fn verify(&self, cluster: &ClusterId, key: &PublicKey) -> Result<(), BadSignature> {
         let bytes = encode(&(self.member, self.revision));
         key.verify(Domain::Position, cluster, &bytes, &self.signature)

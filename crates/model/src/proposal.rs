@@ -50,7 +50,7 @@ impl Record {
     }
 }
 
-/// A change that administrators sign one after the other.
+/// A proposed change and the administrator signatures collected so far.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Proposal {
     cluster: ClusterId,
@@ -63,7 +63,6 @@ pub struct Proposal {
 /// What a proposal would change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Proposed {
-    /// The next descriptor.
     Descriptor(Box<Descriptor>),
     /// The next order, and the unverified name of the user it refers to.
     Order { order: Order, user: Option<UserName> },
@@ -81,13 +80,12 @@ pub struct ClusterState<'a> {
 /// The result of validating a proposal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Review {
-    /// The proposed change.
     pub proposed: Proposed,
-    /// The administrators who have signed it.
+    /// The administrators who have signed the proposal.
     pub signed_by: Vec<PublicKey>,
     /// Signers who are not current administrators. Their signatures are ignored.
     pub not_counted: Vec<PublicKey>,
-    /// How many administrators have to sign it.
+    /// The number of administrator signatures required.
     pub quorum: u8,
 }
 
@@ -146,7 +144,6 @@ pub enum ProposalError {
 }
 
 impl Proposal {
-    /// Proposes a descriptor.
     pub fn of_descriptor(cluster: ClusterId, next: &Descriptor) -> Self {
         let record = Record::Descriptor(encode(next));
         Self { cluster, record, user: None, signatures: Vec::new() }
@@ -158,7 +155,6 @@ impl Proposal {
         Self { cluster, record: Record::Order(encode(order)), user, signatures: Vec::new() }
     }
 
-    /// Encodes the proposal file.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend_from_slice(&VERSION.to_le_bytes());
@@ -292,13 +288,10 @@ impl Proposal {
 /// A record with a quorum of signatures, ready to submit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Signed {
-    /// The next descriptor.
     Descriptor(SignedDescriptor),
-    /// The next order.
     Order {
         /// The encoding of an [`Order`].
         bytes: Vec<u8>,
-        /// Administrators and their signatures.
         signatures: Vec<(PublicKey, Signature)>,
     },
 }

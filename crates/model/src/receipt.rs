@@ -13,7 +13,7 @@ use crate::time::LogTime;
 /// Maximum number of shards under one signature.
 pub const RECEIPT_LEAVES_MAX: usize = 4096;
 
-/// One shard in a flush.
+/// A shard that a node has stored in a flush, and how long the node promises to keep it.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Held {
     pub shard: ShardKey,
@@ -38,17 +38,15 @@ pub struct Flush {
 pub struct Receipt {
     /// The shard and its expiry.
     pub held: Held,
-    /// The index of its leaf in the flush.
+    /// The index of the shard's leaf in the flush's Merkle tree.
     pub index: u64,
     /// The path from the leaf to the root.
     pub path: Vec<TreeHash>,
-    /// The signed flush.
     pub flush: Flush,
     /// The node's signature over the flush.
     pub signature: Signature,
 }
 
-/// Why a receipt is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiptError {
     #[error(transparent)]

@@ -21,7 +21,7 @@ pub const RETENTION_SUSPENDED_MS: u64 = 365_000 * 24 * 60 * 60 * 1000;
 /// The restored state that a recovery descriptor accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, borsh::BorshSerialize, borsh::BorshDeserialize)]
 pub struct Recovery {
-    /// Chosen by the restore.
+    /// Random bytes that distinguish two restores of the same state.
     pub salt: [u8; 2],
     /// How many log entries the new timeline shares with the previous one.
     pub common: u64,
@@ -30,7 +30,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// The nonce of its descriptor.
+    /// Encodes the recovery as a descriptor nonce.
     pub fn nonce(&self) -> [u8; 16] {
         let mut nonce = [0; 16];
         nonce[..4].copy_from_slice(MAGIC);
@@ -40,7 +40,7 @@ impl Recovery {
         nonce
     }
 
-    /// The recovery that a nonce describes.
+    /// Decodes a descriptor nonce; `None` if it is not a recovery's.
     pub fn of_nonce(nonce: &[u8; 16]) -> Option<Self> {
         let number =
             |bytes: &[u8]| bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
@@ -56,7 +56,6 @@ impl Recovery {
         Self::of_nonce(&later.nonce).filter(|_| later.nonce != earlier.nonce)
     }
 
-    /// The time in milliseconds.
     pub const fn time_ms(&self) -> u64 {
         self.time_s.saturating_mul(1000)
     }

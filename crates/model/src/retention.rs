@@ -9,11 +9,9 @@ use crate::id::{InodeId, NameTag};
 use crate::time::LogTime;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// One day, in milliseconds.
 pub const DAY_MS: u64 = 24 * HOUR_MS;
-/// How long a purge request or a changed rule waits, unless administrators order otherwise.
+/// The default delay before a purge request or a changed retention rule takes effect.
 pub const HOLD_MS: u64 = DAY_MS;
-/// The most steps in a rule.
 pub const STEPS_MAX: usize = 8;
 /// The most purge requests that one home can have pending.
 pub const PURGES_MAX: usize = 256;
@@ -23,7 +21,7 @@ const UNITS: [(&str, u64); 7] = [
     ("w", 7 * DAY_MS),
     ("d", DAY_MS),
     ("h", HOUR_MS),
-    // A plain `m` could be meant as months.
+    // Not `m`, which could be read as months.
     ("min", 60_000),
     ("s", 1000),
     ("ms", 1),
@@ -51,7 +49,7 @@ pub struct KeepStep {
 }
 
 impl RetentionRule {
-    /// Whether a point in time that is kept at `now` lies in `began..ended`.
+    /// Whether the rule, evaluated at `now`, retains any point in time in `began..ended`.
     pub fn keeps(&self, began: LogTime, ended: LogTime, now: LogTime) -> bool {
         let (began, ended) = (began.unix_ms(), ended.unix_ms());
         self.steps.iter().any(|step| {
@@ -126,7 +124,6 @@ impl fmt::Display for RetentionRule {
 /// The item whose history a purge removes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct PurgeTarget {
-    /// A directory.
     pub directory: InodeId,
     /// Limits the purge to current and deleted items with this name. `None` selects the whole directory.
     pub tag: Option<NameTag>,

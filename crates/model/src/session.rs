@@ -30,14 +30,11 @@ pub enum Scope {
 /// Certifies a session key for a user. Certificates are recorded in the log.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Certificate {
-    /// The suite of the signature over it.
+    /// The cipher suite of the certificate's signature.
     pub suite: u16,
     pub cluster: ClusterId,
-    /// The session's user.
     pub principal: PrincipalId,
-    /// The session's public key.
     pub key: PublicKey,
-    /// What the session may do.
     pub scope: Scope,
     /// The start of validity.
     pub issued: LogTime,
@@ -45,7 +42,6 @@ pub struct Certificate {
     pub expires: LogTime,
 }
 
-/// A [`Certificate`] with the signature of the user's identity.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedCertificate {
     pub certificate: Certificate,

@@ -1,5 +1,5 @@
-//! Signed statements about a storage node's share of the data: the node's proof that it holds its assigned chunks, and
-//! a member's release of chunks for garbage collection.
+//! Signed statements about the chunks assigned to a storage node: the node's proof that it holds them all, and a
+//! member's release of chunks for garbage collection.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -9,8 +9,8 @@ use crate::time::LogTime;
 /// Maximum number of chunks in one release.
 pub const RELEASE_CHUNKS_MAX: usize = 4096;
 
-/// States that a node has reconciled all its partitions with the chunk rows, and has read back every chunk that it had
-/// to fetch.
+/// A node's statement that it holds all its assigned chunks: it has reconciled all its partitions with the chunk rows,
+/// and has read back every chunk that it had to fetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ShareProof {
     pub node: NodeId,
@@ -25,7 +25,7 @@ pub struct ShareProof {
 /// rows.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Release {
-    /// The signer.
+    /// The member that signs the release.
     pub member: MemberId,
     /// The node that may delete the chunks.
     pub node: NodeId,

@@ -33,7 +33,7 @@ pub enum Domain {
     NodeReport,
     /// An administrator's order: quota, retention, invite.
     Order,
-    /// A storage node's statement that it holds its share of a layout.
+    /// A storage node's statement that it holds all chunks that a layout assigns to it.
     ShareProof,
     /// A member's permission for a node to delete chunks.
     Release,
@@ -94,7 +94,8 @@ impl Domain {
 pub fn signed_bytes(domain: Domain, cluster: &ClusterId, bytes: &[u8]) -> Vec<u8> {
     let text = domain.text().as_bytes();
     if domain == Domain::Checkpoint {
-        // No other domain continues with a hexadecimal digit.
+        // The checkpoint prefix `coffer/` is followed by a hexadecimal digit, so it cannot collide with the
+        // `coffer/v1/` domains.
         return [text, format!("{cluster}/").as_bytes(), bytes].concat();
     }
     let mut message = Vec::with_capacity(text.len() + 33 + bytes.len());
@@ -139,7 +140,7 @@ impl PublicKey {
         self.verify_message(&signed_bytes(domain, cluster, bytes), signature)
     }
 
-    /// The one place where a signature is checked.
+    /// All signature verification goes through this function.
     fn verify_message(&self, message: &[u8], signature: &Signature) -> Result<(), BadSignature> {
         let key = VerifyingKey::from_bytes(&self.0).map_err(|_| BadSignature)?;
         let signature = DalekSignature::from_bytes(&signature.0);

@@ -30,13 +30,12 @@ pub enum Grant {
     },
 }
 
-/// The content of a ticket.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Ticket {
     pub cluster: ClusterId,
-    /// The member that signed it.
+    /// The member that signed the ticket.
     pub member: MemberId,
-    /// The user it was issued to.
+    /// The user that the ticket was issued to.
     pub principal: PrincipalId,
     /// The session key that the caller must prove to hold.
     pub session: PublicKey,
@@ -45,7 +44,6 @@ pub struct Ticket {
     pub expires_unix_ms: u64,
 }
 
-/// Why a ticket was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TicketError {
     #[error(transparent)]
@@ -99,7 +97,6 @@ impl Ticket {
         Ok(ticket)
     }
 
-    /// Whether the ticket allows reading `chunk`.
     pub fn allows_read(&self, chunk: &ChunkId) -> Result<(), TicketError> {
         match &self.grant {
             Grant::Read { chunks } if chunks.binary_search(chunk).is_ok() => Ok(()),

@@ -23,12 +23,10 @@ impl LogTime {
     /// The time before the first tick.
     pub const ZERO: Self = Self(0);
 
-    /// Milliseconds since the Unix epoch.
     pub const fn from_unix_ms(ms: u64) -> Self {
         Self(ms)
     }
 
-    /// Milliseconds since the Unix epoch.
     pub const fn unix_ms(self) -> u64 {
         self.0
     }

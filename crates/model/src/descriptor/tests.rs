@@ -261,7 +261,7 @@ fn layout_accepts_only_authorised_replacements() {
     let result = Layout::verify_replaced(&second, &CLUSTER, &outsider, &[pair]);
     assert_eq!(result, Err(LayoutError::Signature));
 
-    // The replacement is itself replaced.
+    // The replacement node is replaced in turn.
     let other = NodeId::from_bytes([0x78; 16]);
     let third = Layout::with_replaced(&second, NEW_NODE, other).unwrap().unwrap();
     let known = [pair, (NEW_NODE, other)];

@@ -144,7 +144,7 @@ fn missing_or_misplaced_page_is_reported() {
     assert_eq!(change(&pages, Some(root), 200, 200, &one), Err(ManifestError::MissingPage(root)));
     assert_eq!(read(&pages, Some(root), 200, 0, 1), Err(ManifestError::MissingPage(root)));
     assert_eq!(change(&pages, None, SLOTS_MAX, SLOTS_MAX + 1, &[]), Err(ManifestError::TooLong));
-    // A tree of maximum height.
+    // A manifest of maximum height.
     let last = [(SLOTS_MAX - 1, chunk(1))];
     let high = change(&BTreeMap::new(), None, 0, SLOTS_MAX, &last).unwrap();
     assert_eq!(high.pages.len(), 7);

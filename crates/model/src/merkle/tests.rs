@@ -57,7 +57,7 @@ fn proof(value: &serde_json::Value) -> Result<Vec<TreeHash>, BadProof> {
     value.as_array().unwrap().iter().map(hash).collect()
 }
 
-/// `refuse` is what the vectors call `wantErr`.
+/// Runs `verify` on every vector. The `refuse` field is `wantErr` in the upstream vectors.
 fn check_vectors(text: &str, verify: impl Fn(&serde_json::Value) -> Result<(), BadProof>) {
     let rows: Vec<serde_json::Value> = serde_json::from_str(text).unwrap();
     assert_eq!(rows.len(), 98);

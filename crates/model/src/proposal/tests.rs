@@ -128,7 +128,7 @@ fn signing_errors_report_cause() {
         proposal.review(cluster_state(&current)),
         Err(ProposalError::SignatureMismatch { key })
     );
-    // The signature is for another purpose.
+    // A descriptor signature is not valid for an order.
     proposal = Proposal { record: Record::Order(encode(&order(5))), ..signed_by_a.clone() };
     assert_eq!(
         proposal.review(cluster_state(&current)),

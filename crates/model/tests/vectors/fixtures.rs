@@ -174,7 +174,7 @@ pub(super) fn vault_leaf() -> VaultLeaf {
     }
 }
 
-/// A directory that is shared with another user.
+/// The inode of a directory that is shared with another user.
 pub(super) fn shared() -> InodeId {
     InodeId::from_bytes([0xb2; 16])
 }
@@ -197,7 +197,7 @@ pub(super) fn member_keys(is_expired: bool) -> Vec<MemberKey> {
     vec![key(&[0x5e; 112]), key(if is_expired { &[] } else { &[0x5f; 112] })]
 }
 
-/// The first access record of a directory, which keeps its key.
+/// The access record of a newly shared directory, whose key has not been rotated.
 pub(super) fn access_leaf() -> AccessLeaf {
     AccessLeaf {
         home: home(),
@@ -489,7 +489,7 @@ pub(super) fn group_leaf() -> GroupLeaf {
     }
 }
 
-/// The signature is a placeholder: only its position in the encoding matters.
+/// A `RenewUser` op with a placeholder signature: only its position in the encoding matters.
 pub(super) fn renew_user() -> Op {
     let (user, vault) = (user_leaf(), vault_leaf());
     let user_hash = leaf_hash_of(&Object::User(user_name()), None, Leaf::User(user.clone()));
@@ -647,7 +647,7 @@ pub(super) fn bundle() -> SignedBundle {
     header(author, &session()).sign(&ops, &session())
 }
 
-/// A registration and the first session, under the identity.
+/// A registration and the first session, signed by the identity key.
 pub(super) fn first_bundle() -> SignedBundle {
     let header = Header { vaults: Vec::new(), ..header(Author::Identity, &identity()) };
     header.sign(&[op("register"), op("open_session")], &identity())

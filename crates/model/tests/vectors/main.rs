@@ -60,9 +60,7 @@ use coffer_model::users::UserQuery;
 use ed25519_dalek::{Signer as _, SigningKey};
 use serde_json::{Value, json};
 
-// Fixtures
 
-// Building the vector file
 
 /// The vectors, each tagged with the page that specifies it.
 #[derive(Default)]
@@ -146,7 +144,6 @@ fn is_canonical(text: &str) -> bool {
     })
 }
 
-// Tests
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
