@@ -100,7 +100,8 @@ impl Vfs {
         }
     }
 
-    /// An entry that the kernel may cache for `valid`. Lookups do not refresh an open file's attributes, so `getattr` has to.
+    /// Builds a lookup result that the kernel may cache for `valid`. An open file's attributes expire sooner, because
+    /// only `getattr` refreshes them.
     pub(crate) fn entry(&self, inode: &Inode, valid: Duration) -> Entry {
         let attr_valid = if inode.state().is_open { remaining(inode).min(valid) } else { valid };
         Entry { attr_valid, name_valid: valid, attr: self.attr(inode) }
@@ -108,7 +109,7 @@ impl Vfs {
 
     pub(crate) async fn getattr(&self, number: u64) -> Result<(Duration, FileAttr)> {
         let inode = self.inodes.get(number)?;
-        // The root never fails, so that it can always be examined and unmounted.
+        // `getattr` on the root never fails, so that the mount can always be examined and unmounted.
         let is_fixed = inode.state().link.is_none() || inode.state().is_removed;
         if is_fixed {
             return Ok((CACHE_TIME, self.attr(&inode)));
@@ -157,7 +158,7 @@ impl Vfs {
         Ok((remaining(&inode), self.attr(&inode)))
     }
 
-    /// Records the spelling of a new name that is not in NFC. The name exists even if this fails.
+    /// Records the original spelling of a new name that is not in Unicode NFC. The name exists even if this fails.
     pub(crate) async fn keep_spelling(&self, inode: &Arc<Inode>, name: &[u8]) {
         if FileName::from_bytes(name).is_ok_and(|normal| normal.as_str().as_bytes() != name)
             && let Err(error) = Box::pin(self.change(inode, None, AttrChange::spelling(name))).await

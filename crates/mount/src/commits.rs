@@ -31,8 +31,8 @@ impl Vfs {
         join_all(self.files.dirty_numbers().into_iter().map(commit)).await.into_iter().collect()
     }
 
-    /// With `--write-back`, tries to store the closed files before a change at `path`. Failures are recorded per home,
-    /// and failed files in other homes are not retried early.
+    /// With `--write-back`, tries to commit the queued files before a change at `path`. Files that failed earlier are
+    /// retried only if they are in the same home.
     pub(crate) async fn drain_queue(&self, path: &RemotePath) {
         if self.options.write_back {
             let is_wanted = |file: &OpenFile| {
@@ -42,15 +42,15 @@ impl Vfs {
         }
     }
 
-    /// Stores the closed files in a directory's home. Fails if one cannot be stored, and reports losses in the
-    /// directory once.
+    /// Commits the closed files in a directory's home. Fails if one cannot be stored, or once if changes in the
+    /// directory were discarded.
     pub(crate) async fn sync_directory(&self, number: u64) -> Result<()> {
         let inode = self.inodes.get(number)?;
         let (Ok(()), Ok(path)) = (self.check_writable(&inode), self.path(&inode)) else {
             return Ok(());
         };
         let scope = Some(&path).filter(|_| number != ROOT);
-        // The kernel releases a file some time after its `close` has failed.
+        // A file whose `close` has failed may still have writers, because the kernel releases it later.
         let is_wanted = |file: &OpenFile| {
             (file.is_queued || file.writers == 0 || file.failed_at.is_some())
                 && scope.is_none_or(|path| file.is_in_home_of(path))

@@ -23,7 +23,7 @@ pub enum MountError {
     Fuse(#[source] io::Error),
     #[error("changes to these files were not stored: {}", files.join(", "))]
     Unstored {
-        /// Their remote paths.
+        /// The remote paths of the files.
         files: Vec<String>,
     },
 }
@@ -78,7 +78,7 @@ pub(crate) fn errno_of(error: &ClientError) -> Errno {
         ClientError::IntoItself { .. } => Errno::EINVAL,
         ClientError::TooDeep { .. } => Errno::ENAMETOOLONG,
         ClientError::QuotaExceeded { .. } => Errno::EDQUOT,
-        // The only such argument is a set of extended attributes that is too large.
+        // The only invalid argument that a mount can pass is an oversized set of extended attributes.
         ClientError::InvalidArgument { .. } => Errno::E2BIG,
         ClientError::Local { why, .. } if why.kind() == io::ErrorKind::StorageFull => Errno::ENOSPC,
         error if error.is_out_of_space() => Errno::ENOSPC,

@@ -24,7 +24,7 @@ impl Vfs {
         to_read: bool,
     ) -> Result<Lookup> {
         self.check_reachable()?;
-        // The kernel may still know a removed inode under another spelling of its name.
+        // The kernel may still reference a removed inode under another Unicode spelling of its name.
         let path = self.path(inode).map_err(|_| Errno::ESTALE)?;
         let lookup = self.session_of(inode).lookup(&path, to_read).await?;
         let (cached, is_root) = (inode.info(), inode.state().link.is_none());
@@ -55,7 +55,7 @@ impl Vfs {
         Ok(())
     }
 
-    /// The file's draft, unless further changes to it could not be stored.
+    /// The file's draft, or an error if further changes to it could not be stored.
     pub(crate) fn accepting_draft<'a>(&self, file: &'a mut FileGuard<'_>) -> Result<&'a mut Draft> {
         if let Some(errno) = file.rejection {
             return Err(errno.into());
@@ -133,12 +133,12 @@ impl Vfs {
         self.check_quota(draft).await?;
         draft.write(offset, bytes).await?;
         file.mark_written();
-        // A small write can change a large slot, so its cost is known only now.
+        // A small write can rewrite a whole slot, so check the quota again with its real cost.
         self.check_quota(file.draft()?).await?;
         Ok(count)
     }
 
-    /// Called for each `close`, which returns this result.
+    /// Called for each `close` system call, which returns this result.
     pub(crate) async fn flush(&self, number: u64, handle: u64) -> Result<()> {
         let mut file = self.lock_file(&self.inodes.get(number)?).await;
         if handle == READER {

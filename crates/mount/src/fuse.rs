@@ -1,7 +1,7 @@
-//! Translates the kernel's requests into calls of [`Vfs`].
+//! Translates the kernel's FUSE requests into calls of [`Vfs`].
 //!
-//! A request starts on the thread that read it, because most need no network and a handover would double their cost. One that has
-//! to wait continues as a task, so it holds up no other. The kernel bounds their number.
+//! A request starts on the thread that read it, because most need no network and switching threads would double their
+//! cost. A request that has to wait continues as a task, so it blocks no other. The kernel bounds their number.
 
 use std::ffi::OsStr;
 use std::io;
@@ -33,9 +33,9 @@ const PERMISSION_BITS: u32 = 0o7777;
 
 pub(crate) struct Adapter(pub(crate) Arc<Vfs>, pub(crate) Handle);
 
-/// Runs `$operation`, in which `?` fails the request, and then `$answer` with its value. `by_path` keeps paths from changing
-/// meanwhile. `reading` does that too, and lets a signal abandon the operation. This is a macro because fuser's reply types share
-/// no trait.
+/// Runs `$operation`, in which `?` fails the request, and replies with `$answer`. The `by_path` form blocks directory
+/// renames meanwhile. The `reading` form does that too, and lets a signal interrupt the operation. This is a macro
+/// because fuser's reply types share no trait.
 macro_rules! serve {
     (reading $request:ident, $adapter:ident, $reply:ident, |$vfs:ident| $operation:expr, $($answer:tt)+) => {{
         let caller = ($request.request_id(), $request.pid());
@@ -288,7 +288,7 @@ impl Filesystem for Adapter {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let pid = request.pid();
-        // A truncation may commit the file first.
+        // Truncating may commit the file first, so it must not be interrupted.
         if flags.0 & O_TRUNC != 0 {
             return serve!(by_path self, reply, |vfs| vfs.open(ino.0, flags, pid).await,
                 |(handle, flags)| reply.opened(FileHandle(handle), flags));
@@ -327,7 +327,7 @@ impl Filesystem for Adapter {
             reply,
             |vfs| {
                 let read = vfs.read(ino.0, offset, size);
-                // Reading a changed file may commit it.
+                // Reading a dirty file may commit it, so the read must not be interrupted.
                 if vfs.files.is_dirty(ino.0) {
                     return read.await;
                 }

@@ -1,6 +1,7 @@
-//! Per-home write state: the quota, closed files whose commit is being retried, and discarded changes. Many programs
-//! ignore the result of `close`, so a write that is known to be futile fails at once, and every discard is kept for
-//! `sync DIR` and the exit status. One home's state never affects writes in another.
+//! Per-home write state: the quota, closed files whose commit is being retried, and discarded changes.
+//!
+//! Many programs ignore the result of `close`, so a write that cannot be stored fails at once, and discarded changes
+//! are reported by `sync DIR` and the exit status. One home's state never affects writes in another.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -17,11 +18,11 @@ use crate::error::Result;
 use crate::inode::{CACHE_TIME, Inode};
 use crate::vfs::Vfs;
 
-/// How long a home counts as full after a rejection, if the user may not see its usage.
+/// How long a home counts as full after a quota rejection, if the user may not read its usage.
 const FULL_TTL: Duration = Duration::from_secs(5);
 /// How long `open` relies on the cached usage.
 const USAGE_TTL: Duration = Duration::from_secs(5);
-/// `df` lists every mount, and must not hang on this one.
+/// The timeout of a usage query: `df` lists every mount, and must not hang on this one.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most lost paths recorded per home. Further losses are recorded under the home's root.
 const LOST_MAX: usize = 1024;
@@ -48,7 +49,7 @@ struct Stuck {
 }
 
 struct Loss {
-    /// When it was discarded, if its `close` had succeeded.
+    /// When the changes were discarded, if the file's `close` had already succeeded.
     queued: Option<Instant>,
     is_reported: bool,
 }
@@ -120,7 +121,7 @@ impl Homes {
         has_loss
     }
 
-    /// All lost paths, reported or not.
+    /// The paths of all files whose changes were discarded, reported or not.
     pub(crate) fn lost(&self) -> Vec<RemotePath> {
         self.0.lock().values().flat_map(|home| home.lost.keys().cloned()).collect()
     }
@@ -131,9 +132,9 @@ impl Homes {
         free >= BLOCK_BYTES.into() && !draft.exceeds(free)
     }
 
-    /// Finds a closed but unstored file that a change at `path` may depend on. In the same home, any file that is being
-    /// retried qualifies, unless the change removes such a file. Otherwise, the file must be a possible copy of
-    /// `removed`.
+    /// Finds a closed but unstored file that a change at `path` may depend on:
+    /// - Any file in the same home that is being retried, unless the change removes such a file.
+    /// - Any file that failed after `removed` was opened for reading, and so may be its only copy.
     pub(crate) fn unstored_before(
         &self,
         path: &RemotePath,

@@ -21,7 +21,7 @@ pub(crate) const ROOT: u64 = 1;
 /// The directory `.coffer-at`.
 pub(crate) const HISTORY: u64 = 2;
 
-/// The mounted directory at a past revision.
+/// A read-only view of the mounted directory at a past revision.
 pub(crate) struct Past {
     pub(crate) session: Session,
     pub(crate) root: RemotePath,
@@ -29,18 +29,18 @@ pub(crate) struct Past {
 
 pub(crate) struct Inode {
     pub(crate) number: u64,
-    /// The past revision that it belongs to, below `.coffer-at`.
+    /// For an inode below `.coffer-at`, the past revision that it belongs to.
     pub(crate) past: Option<Arc<Past>>,
     state: Mutex<State>,
 }
 
 pub(crate) struct State {
-    /// Its parent and name; `None` for the mount's root, current or past.
+    /// The inode's parent and name; `None` for the root of the mount or of a past revision.
     pub(crate) link: Option<(Arc<Inode>, FileName)>,
     pub(crate) info: InodeInfo,
     /// When the request for `info` began, or when this machine last changed the inode. Older responses are ignored.
     pub(crate) verified: Instant,
-    /// Local only, like the next two times: the cluster does not store them.
+    /// Kept in memory only, like `ctime_ns` and `entries_changed_ns`: the cluster does not store them.
     pub(crate) atime_ns: i64,
     pub(crate) ctime_ns: i64,
     /// When a directory's entries last changed; 0 to show its stored time.
@@ -53,9 +53,9 @@ pub(crate) struct State {
     pub(crate) is_open: bool,
     /// Whether `info` has changes that are not committed yet.
     pub(crate) has_queued_attributes: bool,
-    /// Whether its latest changes were discarded after `close` had succeeded, and no `fsync` has reported that yet.
+    /// Whether changes were discarded after `close` had succeeded, and no `fsync` has reported that yet.
     pub(crate) has_lost_changes: bool,
-    /// When it was last opened for reading. A file that was closed later may be its copy.
+    /// When the file was last opened for reading. A file that was closed later may be a copy of it.
     pub(crate) read: Option<tokio::time::Instant>,
 }
 
@@ -109,7 +109,7 @@ impl Inode {
         self.state().info
     }
 
-    /// Its remote path, given that of the mounted directory.
+    /// The inode's remote path. `root` is the path of the mounted directory.
     pub(crate) fn path(self: &Arc<Self>, root: RemotePath) -> Result<RemotePath> {
         let (mut names, mut at) = (Vec::new(), Arc::clone(self));
         while names.len() <= PATH_DEPTH_MAX {
@@ -158,7 +158,7 @@ impl State {
         if info.mtime_ns != self.info.mtime_ns {
             self.entries_changed_ns = 0;
         }
-        // A commit changes only the tag, and must not look like another change.
+        // A commit changes only `version_tag`, which must not update the ctime.
         if (InodeInfo { version_tag: self.info.version_tag, ..info }) != self.info {
             self.ctime_ns = now_ns();
         }
@@ -171,7 +171,7 @@ pub(crate) struct Inodes(Mutex<Table>);
 
 struct Table {
     inodes: HashMap<u64, Arc<Inode>>,
-    /// Files whose ID changed between their creation and their first commit.
+    /// Inode numbers by ID, for files whose ID changed between their creation and their first commit.
     aliases: HashMap<InodeId, u64>,
 }
 
@@ -210,7 +210,7 @@ impl Inodes {
         inode
     }
 
-    /// The mounted directory at a past revision.
+    /// Finds or creates the inode of the mounted directory at a past revision.
     pub(crate) fn past_root(&self, past: Arc<Past>, info: InodeInfo) -> Arc<Inode> {
         let key = hash_of((HISTORY, past.session.revision()));
         self.intern(key, Some(past), info, Instant::now(), true).0

@@ -16,7 +16,8 @@ use crate::error::Result;
 
 /// How long a request waits before it can be interrupted. A reachable cluster responds sooner.
 const WAIT_MIN: Duration = Duration::from_secs(1);
-/// The kernel adds `SIGKILL` to any signal that ends the program.
+/// The signals that interrupt a request. The kernel adds a pending `SIGKILL` for any signal that is fatal to the
+/// program.
 const STOP_SIGNALS: [i32; 5] = [SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM];
 
 /// The read-only requests that are waiting and may be interrupted.
@@ -26,7 +27,7 @@ pub(crate) struct Interrupts(Mutex<HashMap<RequestId, Waiting>>);
 struct Waiting {
     thread: u32,
     since: Instant,
-    /// Dropping it abandons the request.
+    /// Dropping this sender interrupts the request.
     _keep: oneshot::Sender<()>,
 }
 
@@ -45,7 +46,7 @@ impl Interrupts {
         (request, thread): (RequestId, u32),
         operation: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        // This starts only if the operation has to wait.
+        // Polled only if the operation has to wait, so fast requests are never registered.
         let abandoned = async {
             let (_keep, dropped) = oneshot::channel();
             self.0.lock().insert(request, Waiting { thread, since: Instant::now(), _keep });
@@ -59,11 +60,12 @@ impl Interrupts {
         }
     }
 
-    /// Handles the kernel's only report of a signal. `EAGAIN` makes fuser repeat it, so that a later signal is noticed too.
+    /// Handles a FUSE interrupt, which the kernel sends only once per request. `EAGAIN` makes fuser repeat it, so that
+    /// a later signal is noticed too.
     pub(crate) fn interrupt(&self, request: RequestId) -> std::result::Result<(), Errno> {
         let waiting = self.0.lock().get(&request).map(|it| (it.thread, it.since));
         let Some((thread, since)) = waiting else { return Ok(()) };
-        // The signals of a thread in another container are unknown.
+        // If the thread's pending signals cannot be read, as in another container, assume a stop signal.
         if since.elapsed() < WAIT_MIN || has_stop_signal(thread) == Some(false) {
             return Err(Errno::EAGAIN);
         }

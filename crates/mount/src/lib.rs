@@ -44,14 +44,14 @@ use crate::vfs::Vfs;
 
 /// The source and subtype of the mount in `/proc/mounts`.
 const NAME: &str = "coffer";
-/// How often open files are checked for changes that are due.
+/// How often open files are checked for changes that are due to be committed.
 const TICK: Duration = Duration::from_secs(1);
-/// The threads that read requests. The kernel wakes them in turn, so more of them only evict each other's caches.
+/// The number of threads that read FUSE requests. The kernel wakes them in turn, so more would only evict each other's
+/// CPU caches.
 const THREADS: usize = 2;
-/// Slightly longer than the transport waits for an unreachable cluster.
+/// The time limit for the final commits, slightly longer than the transport's timeout for an unreachable cluster.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(35);
 
-/// How a directory is mounted.
 pub struct MountOptions {
     /// The remote directory.
     pub root: RemotePath,
@@ -69,7 +69,6 @@ pub struct MountOptions {
     pub notify: fn(&str),
 }
 
-/// A mounted directory.
 pub struct Mount {
     vfs: Arc<Vfs>,
     unmounter: SessionUnmounter,
@@ -120,7 +119,7 @@ impl Mount {
         })
     }
 
-    /// A handle that sets what `df` shows.
+    /// Returns a handle for setting the free space that `df` shows.
     pub fn free_space(&self) -> FreeSpace {
         FreeSpace(Arc::clone(&self.vfs))
     }

@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::inode::{CACHE_TIME, HISTORY, Inode, hash_of, now_ns};
 use crate::vfs::Vfs;
 
-/// Lower offsets are for `.`, `..` and uncommitted files.
+/// The lowest directory offset of a stored entry. Lower ones are for `.`, `..` and uncommitted files.
 const STORED_OFFSET_MIN: u64 = 1 << 32;
 
 enum Entry {
@@ -24,17 +24,17 @@ enum Entry {
 }
 
 pub(crate) struct OpenDirectory {
-    /// None at the end of the listing.
+    /// `None` at the end of the listing.
     reader: Option<DirectoryReader>,
     entries: VecDeque<(u64, Entry)>,
-    /// Entries up to this offset have been dropped; none if the listing must start again.
+    /// The offset up to which entries have been dropped from `entries`; `None` if the listing must restart.
     dropped: Option<u64>,
     began: Instant,
     /// When the current page arrived.
     fetched: Instant,
     ctime_ns: i64,
     uncommitted: HashSet<String>,
-    /// A hash of the stored names so far.
+    /// A hash of the stored entries read so far, to detect remote changes.
     tag: u64,
 }
 
@@ -82,7 +82,7 @@ impl Vfs {
         })
     }
 
-    /// Adds the entries after `offset`, with their attributes.
+    /// Adds the entries after `offset` to the reply, with their attributes.
     pub(crate) async fn read_directory(
         &self,
         (number, handle): (u64, u64),
@@ -146,7 +146,7 @@ impl Vfs {
 impl OpenDirectory {
     async fn next_page(&mut self, inode: &Inode) -> Result<()> {
         let Some(reader) = &mut self.reader else { return Ok(()) };
-        // A reader that has failed may have skipped names.
+        // A failed read may skip names, so leave `dropped` unset on failure to restart the listing.
         let dropped = self.dropped.take();
         let page = reader.next_page().await?;
         (self.dropped, self.fetched) = (dropped, Instant::now());

@@ -18,7 +18,7 @@ pub(crate) fn prepare(dir: &Path, notify: fn(&str)) -> Result<PathBuf, MountErro
     let unmount = |flags: &str| format!("run `fusermount3 {flags} {}`", dir.display());
     let resolved = resolve(dir).map_err(|error| fail(error.to_string()))?;
     if mounted_source(&resolved).is_some_and(|source| source == NAME.as_bytes()) {
-        // Unlike `stat`, this is never answered from the kernel's cache.
+        // Unlike `stat`, `statfs` is never answered from the kernel's cache, so it detects a dead mount.
         if nix::sys::statfs::statfs(&resolved).err() != Some(nix::errno::Errno::ENOTCONN) {
             return Err(fail(format!(
                 "Coffer is already mounted there; to unmount it, {}",

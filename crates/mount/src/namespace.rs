@@ -13,10 +13,9 @@ use crate::error::Result;
 use crate::inode::{HISTORY, Inode, Past, ROOT, hash_of, now_ns};
 use crate::vfs::Vfs;
 
-/// The unlisted directory in the root whose entries are past states of the mount.
+/// The name of the hidden directory in the mount's root that gives access to past states.
 const HISTORY_NAME: &str = ".coffer-at";
 
-/// The kind of file to create.
 pub(crate) enum NewFile<'a> {
     /// A regular file that is being opened.
     Open {
@@ -78,7 +77,7 @@ impl Vfs {
         Ok(Box::pin(self.remote_lookup(parent, name, true)).await?.0)
     }
 
-    /// Looks a name up in the cluster, and caches the vacancy if it is unused.
+    /// Looks a name up in the cluster. If it is unused, caches that result for a following create.
     pub(crate) async fn remote_lookup(
         &self,
         parent: &Arc<Inode>,
@@ -168,7 +167,8 @@ impl Vfs {
             ..AttrChange::default()
         })?;
         self.check_storable(&draft).await?;
-        // Programs use exclusive names as locks. Other machines are not expected in a directory that `--write-back` has just created.
+        // Programs use `O_EXCL` files as locks, so claim the name in the cluster now. Skip that in a directory that
+        // this mount has just created with `--write-back`, where no other client is expected.
         let is_open = matches!(new, NewFile::Open { .. });
         if exclusive && self.own_directories.get(&parent.number).is_none() {
             if is_open { draft.reserve().await? } else { draft.commit().await? }

@@ -19,7 +19,7 @@ use crate::vfs::Vfs;
 
 /// With more dirty files than this, `--write-back` commits on `close`.
 const QUEUED_MAX: usize = 1024;
-/// The user is warned about a file that gets this many versions within the period.
+/// The user is warned about a file that gets this many versions within `VERSIONS_PERIOD`.
 const VERSIONS_MAX: u32 = 1000;
 const VERSIONS_PERIOD: Duration = Duration::from_secs(3600);
 
@@ -60,15 +60,15 @@ pub(crate) struct OpenFile {
     pub(crate) draft: Option<Draft>,
     pub(crate) handles: u32,
     pub(crate) writers: u32,
-    /// When it was first written to since its last commit. Opening with `O_CREAT` or `O_TRUNC` does not count: a shell closes a
-    /// duplicate of the descriptor before the command writes, and that must not store an empty version.
+    /// When the file was first written to since its last commit. Opening with `O_CREAT` or `O_TRUNC` does not count: a
+    /// shell closes a duplicate of the descriptor before the command writes, and that must not store an empty version.
     pub(crate) written: Option<Instant>,
-    /// With `--write-back`: it was closed, and is waiting for its commit.
+    /// With `--write-back`: whether the file was closed and is waiting for its commit.
     pub(crate) is_queued: bool,
-    /// Its key in `Vfs::uncommitted`, while the file is new.
+    /// The file's key in `Vfs::uncommitted`, until its first commit.
     pub(crate) new_name: Option<(u64, String)>,
     pub(crate) failed_at: Option<Instant>,
-    /// Why its last commit failed, if retrying is unlikely to help. Writes then fail too.
+    /// Why the last commit failed, if retrying is unlikely to help. Further writes fail with the same error.
     pub(crate) rejection: Option<Errno>,
     versions: (Instant, u32),
 }
@@ -163,7 +163,7 @@ impl FileGuard<'_> {
         if draft.is_dirty() {
             return result;
         }
-        // A failure after this point has left the content in a conflict copy.
+        // The draft is clean, so even if `result` is an error, the content is stored in a conflict copy.
         if file.failed_at.take().is_some() {
             vfs.homes.clear_stuck(file.inode.number);
         }
@@ -200,7 +200,6 @@ impl FileGuard<'_> {
         can_queue
     }
 
-    /// Drops the draft with its changes.
     fn discard(&mut self) {
         self.file.draft = None;
         let mut state = self.file.inode.state();
@@ -255,7 +254,7 @@ impl Drop for FileGuard<'_> {
             file.inode.state().is_open = false;
             vfs.inodes.forget(number, 0);
             let mut files = vfs.files.files.lock();
-            // Any reference besides the table's and this one belongs to a waiter.
+            // Remove the file from the table unless another task is waiting for its lock and holds a third reference.
             if Arc::strong_count(OwnedMutexGuard::mutex(&self.file)) == 2 {
                 files.remove(&number);
             }

@@ -19,7 +19,7 @@ const QUEUED_MAX: usize = 1024;
 
 #[derive(Default)]
 pub(crate) struct QueuedAttributes {
-    /// A change stays here until it is stored.
+    /// The pending change of each directory, by inode number, kept until it is stored.
     changes: Mutex<HashMap<u64, (Arc<Inode>, AttrChange)>>,
     /// Held while changes are in flight, so that they are stored in order.
     storing: tokio::sync::Mutex<()>,
@@ -56,7 +56,7 @@ impl Vfs {
         let _storing = self.queued_attributes.storing.lock().await;
         let queued: Vec<_> = self.queued_attributes.changes.lock().values().cloned().collect();
         let commit = async |(directory, change): (Arc<Inode>, AttrChange)| {
-            // It has no path if it was removed.
+            // A removed directory has no path, so its change is dropped.
             if let Ok(path) = self.path(&directory)
                 && let Err(error) = self.session.change_attributes(&path, &change).await
             {

@@ -53,7 +53,7 @@ impl Vfs {
                 ));
                 false
             }
-            // The caller reports its own failure.
+            // Ignore lookup errors: the caller reports its original failure.
             Ok(Some(_)) | Err(_) => false,
         }
     }

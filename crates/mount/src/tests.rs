@@ -170,7 +170,7 @@ impl Machine {
         .await
     }
 
-    /// `sync DIR`
+    /// Simulates `sync DIR`.
     async fn sync(&self, at: &str) -> Result<(), Errno> {
         self.call(async |vfs| vfs.sync_directory(self.resolve(at).await?).await).await
     }
@@ -182,7 +182,7 @@ impl Machine {
         self.0.commit_due().await;
     }
 
-    /// Returns the paths that the exit status would report.
+    /// Unmounts, and returns the paths whose changes were not stored.
     async fn unmount(&self) -> Vec<String> {
         self.0.shut_down(true).await;
         self.0.unstored()
@@ -212,7 +212,7 @@ impl World {
         self.other.mkdir(&path(at), true).await.unwrap();
     }
 
-    /// Makes Bob a writer.
+    /// Gives Bob write access to a path.
     async fn share(&self, at: &str) {
         let give =
             AccessChange::Grant { user: self.bob.name().clone(), role: Role::Writer, until: None };
@@ -228,7 +228,7 @@ impl World {
         self.other.change_access(&path(at), &AccessChange::Restrict(true)).await.unwrap();
     }
 
-    /// Creates `/team` with both as members.
+    /// Creates the group `team` with Ada and Bob as members.
     async fn team(&self) {
         let team = "team".parse().unwrap();
         self.other.create_group(&team, None).await.unwrap();

@@ -39,7 +39,7 @@ impl Vfs {
                         .info
                         .is_some_and(|it| it.id == draft.info().id)
             }
-            // It has been committed meanwhile, perhaps under a conflict name.
+            // The new file has been committed meanwhile, perhaps as a conflict copy under another name.
             _ if was_new => return Err(Errno::ESTALE.into()),
             _ => true,
         };
@@ -136,7 +136,7 @@ impl Vfs {
         Ok(source)
     }
 
-    /// The stored inode under a name. Fails if removing it would affect an access list.
+    /// Looks up the stored inode under a name. Fails if removing it would affect an access list.
     async fn removable(&self, (parent, name): Name<'_>) -> Result<Arc<Inode>> {
         let (inode, lookup) = Box::pin(self.remote_lookup(parent, name, false)).await?;
         if let Some(risk) = self.session.removal_risk(&lookup) {
@@ -170,7 +170,7 @@ impl Vfs {
         Ok((source, target))
     }
 
-    /// Fails if an unstored file may be the replacement of what is being removed. With `--write-back`, `close` succeeds
+    /// Fails if an unstored file may be the only copy of the item being removed. With `--write-back`, `close` succeeds
     /// before a file is stored, and a program may then remove the original.
     fn check_replacement_stored(&self, path: &RemotePath, removed: Option<&Inode>) -> Result<()> {
         let unstored = self.homes.unstored_before(path, removed);

@@ -23,13 +23,13 @@ use crate::open_files::OpenFiles;
 use crate::queued_attributes::QueuedAttributes;
 use crate::root::Root;
 
-/// The capacity of each cache below.
+/// The capacity of each `BoundedCache` in [`Vfs`].
 const CACHED_MAX: usize = 4096;
 /// How long `--write-back` assumes that no other client adds entries to a directory that this mount created.
 const OWN_DIRECTORY_TIME: Duration = Duration::from_secs(60);
-/// A relative time such as `3h` keeps its revision until it has been unused for this long.
+/// A relative time in `.coffer-at`, such as `3h`, resolves to the same revision until it has been unused for this long.
 const MOMENT_IDLE_TIME: Duration = Duration::from_secs(60);
-/// A message is not repeated within this time.
+/// The same notification is not repeated within this time.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Vfs {
@@ -48,15 +48,16 @@ pub(crate) struct Vfs {
     pub(crate) next_handle: AtomicU64,
     /// New files that are not committed yet, by directory and name.
     pub(crate) uncommitted: Mutex<BTreeMap<(u64, String), Arc<Inode>>>,
-    /// The latest lookup of an unused name in each directory, which creates reuse.
+    /// The latest negative lookup in each directory, cached so that creating a file needs no further lookup.
     pub(crate) vacancies: BoundedCache<u64, Arc<Vacancy>>,
     /// With `--write-back`: hashes of all names ever used in the directories that this mount created.
     pub(crate) own_directories: BoundedCache<u64, Arc<Mutex<HashSet<u64>>>>,
     /// The sessions of the `.coffer-at` entries in use.
     pub(crate) moments: BoundedCache<FileName, Session>,
-    /// Threads whose `open` was answered with `ESTALE`, which the kernel retries only once.
+    /// Threads whose `open` failed with `ESTALE`. The kernel retries only once, so the retry must not fail that way
+    /// again.
     pub(crate) retrying: BoundedCache<u32, ()>,
-    /// Shared by operations that use a path, and exclusive while a directory is renamed.
+    /// Locked for reading by operations that use a path, and for writing while a directory is renamed.
     pub(crate) paths: RwLock<()>,
     /// When the cluster was last unreachable.
     pub(crate) outage: Mutex<Option<Instant>>,
@@ -138,7 +139,8 @@ impl Vfs {
             }
             Error::Client(error) => self.handle_client_error(&error).await,
         };
-        // A guest has no access to the previous path of a share. `ESTALE` makes the kernel repeat the call.
+        // If the mounted share has moved, a guest gets `EACCES` at its old path. Follow the move, and return `ESTALE`
+        // so that the kernel retries.
         let has_moved = [Errno::ESTALE, Errno::EACCES].contains(&errno) && self.follow_root().await;
         if has_moved { Errno::ESTALE } else { errno }
     }

@@ -21,9 +21,9 @@ const DIRECTORIES: [&str; 3] = ["ada/p", "ada/p/d", "bob"];
 struct Pending {
     token: String,
     at: String,
-    /// The step that opened its descriptor, until that is closed.
+    /// Identifies the write's file descriptor by the step that opened it; `None` once it is closed.
     descriptor: Option<usize>,
-    /// Whether a `sync DIR` has failed since it was written.
+    /// Whether a `sync DIR` has failed since this write.
     is_reported: bool,
 }
 
@@ -44,7 +44,7 @@ struct Run {
     audited: BTreeSet<(u64, RemotePath)>,
     /// The seed and every step so far.
     log: Vec<String>,
-    /// How many writes were seen in the cluster.
+    /// The number of writes found in the cluster.
     stored: usize,
 }
 
@@ -105,7 +105,7 @@ impl Run {
         result.is_ok()
     }
 
-    /// Failures in Ada's home must not affect Bob's.
+    /// Asserts that failures in Ada's home do not affect Bob's.
     fn check_independent(&self, at: &str, result: Result<(), Errno>) {
         let is_expected = matches!(result, Ok(()) | Err(Errno::EEXIST | Errno::EIO));
         assert!(is_expected || !at.starts_with("bob"), "{}", self.log.join("\n"));
@@ -123,7 +123,7 @@ impl Run {
     async fn append(&mut self, user_index: usize, index: usize, step: usize) {
         let user = &mut self.users[user_index];
         let (descriptor, at, file) = &user.open[index];
-        // The longer ones need chunks.
+        // Pad some writes, so that the file needs chunks instead of inline storage.
         let (token, padding) = (format!("<{step}>"), [0, 0, 0, 5000][self.rng.usize(..4)]);
         let result = user.machine.append(file, (".".repeat(padding) + &token).as_bytes()).await;
         let (at, descriptor) = (at.clone(), Some(*descriptor));
@@ -171,7 +171,7 @@ impl Run {
         if self.record(format!("rename to {at}"), result) {
             self.users[user_index].pending.retain(|write| write.at != at);
             let token = format!("<{step}>");
-            // After a failed `close`, an editor would not have renamed it.
+            // Check only if no call failed: after a failed `close`, an editor would not have renamed the file.
             if self.log.last().unwrap().matches("Err").count() == 0 {
                 self.expect_stored(user_index, |write| write.token == token).await;
             }
@@ -181,7 +181,7 @@ impl Run {
     async fn sync(&mut self, user_index: usize) {
         let result = self.users[user_index].machine.sync("").await;
         if self.record("sync".to_owned(), result) {
-            // The writers of a file share its changes.
+            // Skip files that are still open: all handles share one draft, which `sync DIR` need not commit.
             let open: Vec<_> =
                 self.users[user_index].open.iter().map(|(_, at, _)| at.clone()).collect();
             self.expect_stored(user_index, |write| !write.is_reported && !open.contains(&write.at))
@@ -208,7 +208,7 @@ impl Run {
                 format!("{free_bytes} bytes of quota left")
             }
             _ => {
-                // Lift the quota, because these changes need space themselves.
+                // Lift the quota, because the tree changes below need space themselves.
                 self.world.cluster.set_quota(&self.world.ada, None);
                 format!("no quota, {}", self.change_tree(kind).await)
             }
@@ -250,7 +250,8 @@ impl Run {
         assert!(missing.is_none(), "{}\nnot stored: {missing:?}", self.log.join("\n"));
     }
 
-    /// Reads the new versions wherever a write is pending, including conflict copies.
+    /// Reads the new versions of every file with pending writes, including conflict copies, and marks the writes found
+    /// as stored.
     async fn audit(&mut self) {
         let outage = self.world.cluster.set_outage(None);
         let pending = self.users.iter().flat_map(|user| &user.pending);

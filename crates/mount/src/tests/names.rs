@@ -9,7 +9,7 @@ async fn exclusive_create_has_one_winner() {
     for mode in MODES {
         let a = Machine::mount(&world.ada, "/ada/p", mode).await;
         let b = Machine::mount(&world.bob, "/ada/p", mode).await;
-        // Both kernels have found the name free.
+        // Both mounts look the name up before either creates it.
         let name: FileName = "ref.lock".parse().unwrap();
         assert!(b.0.lookup(ROOT, &name).await.is_err());
         let lock = a.open("ref.lock", EXCLUSIVE).await.unwrap();
@@ -54,7 +54,7 @@ async fn name_reservation_costs_one_unlisted_op() {
 
     let queued = Machine::mount(&world.ada, "/ada", Mode::WriteBack).await;
     queued.mkdir("new").await.unwrap();
-    // Keys expire by the real clock, which adds a lookup on a busy machine.
+    // Take the minimum of five runs: cached keys expire by the real clock, which can add a lookup on a busy machine.
     for (machine, directory, expected) in [(&m, "", 3), (&queued, "new/", 1)] {
         let mut costs = Vec::new();
         for number in 0..5 {
