@@ -32,7 +32,6 @@ pub async fn announce_gateway(session: Session, shutdown: Shutdown) {
     }
 }
 
-/// Announces on the current network until the future is dropped.
 async fn announce_on_current_network(session: &Session) {
     while !matches!(timeout(RESPONSE_TIMEOUT, session.status()).await, Ok(Ok(_))) {
         sleep(RESPONSE_TIMEOUT).await;

@@ -44,7 +44,6 @@ impl Clock {
     }
 }
 
-/// The state from which heartbeats are built.
 pub(crate) struct Heartbeat {
     pub(crate) session: Session,
     pub(crate) options: PeerOptions,

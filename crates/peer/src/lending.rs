@@ -21,7 +21,6 @@ const RESTORE_EVERY: Duration = Duration::from_secs(24 * 3600);
 /// Retry delay for that check after a temporary error. Each attempt reads all local replicas.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
-/// The lending task's configuration.
 pub(crate) struct Lending {
     share: Option<Share>,
     download_bytes_per_second: u64,
@@ -67,7 +66,6 @@ impl Lending {
         Ok(Self { share: Some(share), download_bytes_per_second })
     }
 
-    /// The cache of lent chunks, if lending is enabled.
     pub(crate) fn cache(&self) -> Option<Arc<ChunkCache>> {
         self.share.as_ref().map(|share| Arc::clone(&share.cache))
     }

@@ -53,16 +53,15 @@ const SESSION_CONFIRMATION_TTL: Duration = Duration::from_secs(2);
 /// Interval between cache scans and evictions.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A peer's configuration.
 #[derive(Clone, Debug)]
 pub struct PeerOptions {
     /// The machine's display name.
     pub device: String,
     /// Listen address; port 0 picks a free one.
     pub listen: SocketAddr,
-    /// Whether all logged-in users can see it.
+    /// Whether all logged-in users can see this peer.
     pub visible: bool,
-    /// Whether only its own user can see and use it.
+    /// Whether only the peer's own user can see and use it.
     pub hidden: bool,
     /// Size limit of the chunk cache.
     pub cache_bytes: u64,
@@ -103,7 +102,6 @@ pub enum PeerError {
 /// Passed to the caller once the peer is listening.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ready {
-    /// The bound address.
     pub address: SocketAddr,
 }
 

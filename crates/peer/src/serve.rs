@@ -22,7 +22,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Retry hint for an overloaded caller.
 const OVERLOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Serves chunks from the local caches.
 pub(crate) struct PeerChunks {
     pub(crate) authorizer: Authorizer,
     pub(crate) caches: Vec<Arc<ChunkCache>>,
