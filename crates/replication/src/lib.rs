@@ -53,7 +53,7 @@ pub enum Failure {
 /// Who verifies the hashes of fetched chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// This crate does, and tries the next holder after a mismatch.
+    /// The replicator verifies each chunk, and tries the next holder after a mismatch.
     Here,
     /// The caller verifies each chunk against its ID before use.
     ByCaller,
@@ -268,7 +268,6 @@ impl Replicator<'_> {
         Ok(pb::RenewReceiptsResponse { unknown: unknown.collect(), stored: stored(ids, collector) })
     }
 
-    /// An empty receipt collector for these chunks.
     fn gathered<'a>(&self, ids: impl IntoIterator<Item = &'a ChunkId>) -> ReceiptCollector {
         let places = ids.into_iter().map(|id| self.view.places(id).count());
         ReceiptCollector::new(places, REPLICAS_DURABLE)
@@ -342,7 +341,7 @@ fn is_caller_error(failure: &Status) -> bool {
 }
 
 /// Chooses the error to report when there is no quorum, preferring permanent errors to transient ones. An expired proof
-/// is blamed on the node's clock, unless every node reports it and none has `answered`.
+/// is blamed on the node's clock, unless every node reports it and none responded successfully.
 fn select_failure(failures: Vec<Status>, answered: bool) -> Failure {
     let is_proof_expired =
         |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);

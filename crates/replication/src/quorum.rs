@@ -30,7 +30,7 @@ impl Tally {
         Self { places, have: 0, lack: 0 }
     }
 
-    /// Whether `enough` nodes have the chunk.
+    /// Whether at least `quorum` nodes have the chunk.
     pub(crate) const fn presence(self, enough: usize) -> Presence {
         if self.have >= enough {
             Presence::Here
@@ -49,7 +49,7 @@ pub(crate) struct ReceiptCollector {
 }
 
 impl ReceiptCollector {
-    /// `places` is the number of possible holders of each chunk. A chunk is durable with `enough` receipts.
+    /// `holder_counts` is the number of possible holders of each chunk. A chunk is durable with `quorum` receipts.
     pub(crate) fn new(places: impl IntoIterator<Item = usize>, enough: usize) -> Self {
         let nothing = |places| (Tally::empty(places), Vec::new());
         Self { enough, chunks: places.into_iter().map(nothing).collect() }
@@ -70,7 +70,6 @@ impl ReceiptCollector {
         }
     }
 
-    /// Whether every chunk is durable.
     pub(crate) fn all_durable(&self) -> bool {
         self.presences().all(|presence| presence == Presence::Here)
     }

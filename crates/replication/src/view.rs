@@ -74,7 +74,6 @@ impl Node {
 /// The last known layouts and storage nodes.
 #[derive(Debug)]
 pub struct View {
-    /// The current layout.
     layout: Layout,
     /// Previous layouts that may still locate a chunk, newest first.
     previous: Vec<Layout>,
