@@ -68,7 +68,6 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
         self.lock().get(key, now, self.generation_max)
     }
 
-    /// Inserts or replaces a value.
     pub fn insert(&self, key: K, value: V) {
         let expires = self.ttl.and_then(|ttl| Instant::now().checked_add(ttl));
         self.lock().insert(key, Entry { value, expires }, self.generation_max);
@@ -133,7 +132,6 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Generations<K, V>> {
-        // Poisoning is harmless: a panic cannot leave the maps inconsistent.
         self.generations.lock()
     }
 }
@@ -186,7 +184,7 @@ mod tests {
                 Some(7),
                 "used after every insertion, so never evicted"
             );
-            // Since then, 15 new and 14 older entries were used: less than half the capacity.
+            // Since `key - 14` was inserted, 15 new and 14 older entries were used: less than half the capacity.
             let oldest = key.saturating_sub(14);
             assert_eq!(cache.get(&oldest), Some(oldest));
         }

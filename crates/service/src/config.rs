@@ -37,7 +37,6 @@ use toml::{Table, Value};
 pub mod units;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Maximum number of items in a list.
 const LIST_MAX: usize = 1024;
 /// Longer values are truncated in error messages.
 const DISPLAY_CHARS_MAX: usize = 60;
@@ -67,7 +66,6 @@ pub enum ConfigError {
 pub struct ConfigFaults(Vec<Fault>);
 
 impl ConfigFaults {
-    /// The faults, in the order found.
     pub fn faults(&self) -> &[Fault] {
         &self.0
     }
@@ -87,7 +85,6 @@ impl fmt::Display for ConfigFaults {
 
 impl std::error::Error for ConfigFaults {}
 
-/// One validation error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     /// The full key, such as `tls.key` or `disks[1].path`.
@@ -99,19 +96,16 @@ pub struct Fault {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FaultKind {
-    /// The key is required and absent.
     Missing {
         /// A description of the valid values.
         expected: String,
     },
-    /// The value is invalid.
     Wrong {
         /// The value as written.
         value: String,
         /// A description of the valid values.
         expected: String,
     },
-    /// The key is not recognised.
     Unknown {
         /// The most similar known key.
         suggestion: Option<String>,
@@ -181,7 +175,7 @@ fn parse_in<T>(
     })?;
     let mut context = ReadContext { folder: folder.map(Path::to_owned), ..ReadContext::default() };
     let prefix = format!("{env_prefix}{LEVEL_SEPARATOR}");
-    // Sorted, so that the same faults are always reported in the same order.
+    // Sorted, so that errors are always reported in the same order.
     let variables: BTreeMap<_, _> =
         variables.into_iter().filter(|(name, _)| name.starts_with(&prefix)).collect();
     for (name, value) in variables {
@@ -449,7 +443,7 @@ impl<'t> Reader<'t> {
         self.table.contains_key(key)
     }
 
-    /// Records a fault found by the caller, such as two mutually exclusive values.
+    /// Records a validation error found by the caller, such as two mutually exclusive values.
     pub fn fault(&self, key: &str, expected: &str) {
         self.read_keys.borrow_mut().insert(key.to_owned());
         let expected = expected.to_owned();
@@ -537,7 +531,8 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// The keys to report for an unknown entry: those set by variables below it, or else its own.
+    /// The keys to report for an unknown entry: its nested keys that environment variables set, or else the entry's own
+    /// key.
     fn unknown_keys(&self, key: &str, value: &Value) -> Vec<String> {
         let full = self.full_key(key);
         let child = format!("{full}.");

@@ -22,7 +22,7 @@ pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     let temp = temp_path(path)?;
     let written = write_new(&temp, bytes, mode).and_then(|()| fs::rename(&temp, path));
     if let Err(error) = written {
-        // Best effort: report the original error.
+        // Ignore a failed cleanup, so that the original error is reported.
         let _ = fs::remove_file(&temp);
         return Err(error);
     }

@@ -29,7 +29,7 @@ use zeroize::Zeroizing;
 /// How often the files are checked for changes.
 pub const RELOAD_EVERY: Duration = Duration::from_secs(10);
 
-/// How often a mismatched certificate and key are read before that is an error.
+/// Attempts to load a certificate and key that do not match, before that is an error.
 const PAIR_TRIES: u32 = 5;
 const PAIR_DELAY: Duration = Duration::from_millis(50);
 
@@ -194,7 +194,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// `None` if the certificate cannot be parsed.
+    /// Reads a certificate's validity period; `None` if it cannot be parsed.
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
         let ms = |seconds: i64| u64::try_from(seconds).ok()?.checked_mul(1000);
@@ -235,12 +235,10 @@ impl LiveTls {
         Ok(Arc::new(Self { files, auth, current: Mutex::new(loaded) }))
     }
 
-    /// The current server configuration.
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.lock().server)
     }
 
-    /// The current client configuration.
     pub fn client(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.lock().client)
     }
@@ -308,7 +306,6 @@ impl LiveTls {
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, Loaded> {
-        // Poisoning is harmless: the value is only ever replaced whole.
         self.current.lock()
     }
 }
@@ -411,7 +408,8 @@ fn finish_client_config(mut config: ClientConfig) -> ClientConfig {
     config
 }
 
-/// Chosen explicitly, because the default depends on the features of all crates in the build.
+/// The crypto provider. It is chosen explicitly, because the default depends on the features of all crates in the
+/// build.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }

@@ -118,7 +118,7 @@ fn variables_override_file() {
     assert_eq!((config.timeout, config.key), (Duration::from_millis(250), "/other.pem".into()));
     assert_eq!((config.tags, config.seeds), (vec!["a".into(), "b".into(), "c".into()], vec![]));
     assert_eq!(config.extra.as_deref(), Some("5"));
-    // Without a file at all.
+    // Environment variables alone are a valid configuration.
     check("", &[("T__LISTEN", "0.0.0.0:1"), ("T__TLS__KEY", "k")]).unwrap();
 }
 

@@ -50,7 +50,7 @@ pub fn duration(text: &str) -> Result<Duration, UnitError> {
         let (number, after) = Number::split(rest).ok_or_else(syntax)?;
         let (unit, after) = split_while(after, u8::is_ascii_alphabetic);
         let unit_ms = match unit.to_ascii_lowercase().as_str() {
-            // Often meant as months. A retention of one minute instead would purge the trash.
+            // `M` is often meant as months. Reading it as minutes could set a retention period that purges the trash.
             _ if unit == "M" => return Err(error("use m for minutes, or 30d for a month")),
             "ms" | "msec" | "msecs" | "milli" | "millis" | "millisecond" | "milliseconds" => 1,
             "s" | "sec" | "secs" | "second" | "seconds" => 1000,
@@ -87,7 +87,7 @@ impl<'a> Number<'a> {
         (!whole.is_empty()).then_some((Self { whole, fraction }, rest.trim_start()))
     }
 
-    /// The product, rounded down; `None` on overflow.
+    /// Multiplies the number by `scale`, rounding down; `None` on overflow.
     fn times(&self, scale: u64) -> Option<u64> {
         let (numerator, denominator) = self
             .fraction
@@ -107,7 +107,7 @@ fn split_while(text: &str, is_ascii_match: fn(&u8) -> bool) -> (&str, &str) {
     text.split_at(text.bytes().take_while(is_ascii_match).count())
 }
 
-/// A number of bytes, rounded for reading.
+/// Formats a byte count in KiB, MiB or GiB.
 pub fn size_text(bytes: u64) -> String {
     match bytes {
         0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),

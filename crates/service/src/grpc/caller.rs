@@ -34,11 +34,11 @@ tokio::task_local! {
 /// The original caller of a request, and its trace.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// The original address; `None` if the connection is unknown.
+    /// The original client's address; `None` if the connection is unknown.
     pub(crate) address: Option<IpAddr>,
     /// Whether `address` is the remote end of the connection.
     pub(crate) is_direct: bool,
-    /// The user agent.
+    /// The client's user agent.
     pub(crate) program: Option<Arc<str>>,
     pub(crate) trace: TraceId,
     /// The call's audit log annotations.
@@ -100,7 +100,6 @@ pub fn network_of(address: IpAddr) -> IpAddr {
 pub struct CapturedCaller(Option<Caller>);
 
 impl CapturedCaller {
-    /// Captures the caller of the current task.
     pub fn current() -> Self {
         Self(CALLER.try_with(Caller::clone).ok())
     }

@@ -26,7 +26,6 @@ use crate::tcp;
 use crate::tls::LiveTls;
 use crate::tls::process_id::{ProcessId, process_of_certificate};
 
-/// The user agent.
 const USER_AGENT: &str = concat!("coffer/", env!("CARGO_PKG_VERSION"));
 /// Timeout for the TCP connection and TLS handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -67,9 +66,8 @@ impl Service<Request<Body>> for Channel {
 /// A client's TLS configuration.
 #[derive(Clone, Debug)]
 pub enum ClientTls {
-    /// A static configuration.
     Fixed(Arc<ClientConfig>),
-    /// Reloaded from files; each connection uses the latest.
+    /// A configuration that is reloaded from files; each new connection uses the latest.
     Live(Arc<LiveTls>),
 }
 
@@ -110,12 +108,12 @@ pub struct ChannelOptions {
     /// The identity required in the server's certificate. If `None`, any certificate from the CA for the host name is
     /// accepted.
     pub expected_process: Option<ProcessId>,
-    /// Makes a channel for a [slow link](slow), whose traffic is reported here.
+    /// If set, the channel is tuned for a [slow link](slow) and reports its traffic to this tracker.
     pub slow: Option<Progress>,
 }
 
 impl ChannelOptions {
-    /// Three seconds to connect, no limit to requests, any peer.
+    /// Defaults: a three-second connect timeout, no request timeout and no expected server identity.
     pub const fn standard() -> Self {
         Self {
             connect_timeout: CONNECT_TIMEOUT,
@@ -262,7 +260,7 @@ fn endpoint_of(addr: &str) -> Result<Endpoint, ChannelError> {
 /// The servers that a channel connects to.
 struct Target {
     servers: Vec<(String, ServerName<'static>)>,
-    /// The server that is tried next.
+    /// Index of the server to try next.
     next: AtomicUsize,
     tls: ClientTls,
     expected_process: Option<ProcessId>,
@@ -330,7 +328,7 @@ impl ChannelPool {
         self.get_or_connect(addr, server_name, self.options.expected_process.clone())
     }
 
-    /// The channel to `addr` that accepts only `peer` there.
+    /// Like [`Self::channel`], but requires the server to have the identity `peer`.
     pub fn channel_to(
         &self,
         addr: &str,

@@ -24,7 +24,7 @@ pub(crate) const LEAD: Duration = Duration::from_millis(2);
 #[derive(Clone, Debug)]
 pub(crate) struct DeadlineService<S> {
     inner: S,
-    /// The server's own limit.
+    /// The server-side request timeout, which applies even if the client sets none.
     limit: Option<Duration>,
 }
 

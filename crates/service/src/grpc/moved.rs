@@ -22,7 +22,6 @@ impl FromStr for Move {
     }
 }
 
-/// The configured address overrides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Moved(Vec<Move>);
 

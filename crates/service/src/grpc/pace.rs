@@ -48,13 +48,13 @@ const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
 /// The result of checking a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionHealth {
-    /// It is making progress.
+    /// The connection is making progress.
     Active,
-    /// It is unused and can be closed.
+    /// The connection is unused and can be closed.
     Idle,
     /// The client is not reading its responses.
     Stalled,
-    /// It sends frames that advance no request.
+    /// The client sends frames that advance no request.
     Flooding,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct Traffic {
 
 #[derive(Debug)]
 struct State {
-    /// The number of the next request.
+    /// The sequence number to assign to the next request.
     next: u64,
     in_flight: usize,
     /// When the last request ended.
@@ -183,7 +183,6 @@ impl Traffic {
         self.server_unfinished.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// No code panics while holding this lock.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
@@ -251,7 +250,7 @@ struct Pauses(Arc<OnceLock<Duration>>);
 /// the first one.
 pub fn allow_pauses<T>(request: &tonic::Request<T>, pause_max: Duration) {
     if let Some(Pauses(pauses)) = request.extensions().get() {
-        // Only the first call has an effect.
+        // Only the first call to `allow_pauses` has an effect.
         let _ = pauses.set(pause_max);
     }
 }

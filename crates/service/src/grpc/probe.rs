@@ -127,7 +127,6 @@ mod tests {
         address
     }
 
-    /// Each cause has its own remedy, so each needs its own error.
     #[tokio::test]
     async fn certificate_errors_are_distinguished() {
         let (ca, other) = (authority(), authority());

@@ -16,7 +16,6 @@ macro_rules! reasons {
             /// The others are callers' mistakes or part of normal operation, and are counted together.
             pub const COUNTED: &[&str] = &[$($counted_name,)*];
 
-            /// The wire name.
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$counted => $counted_name,)*
@@ -24,7 +23,7 @@ macro_rules! reasons {
                 }
             }
 
-            /// `None` for an unknown wire name.
+            /// Parses a wire name; `None` if this release does not know it.
             pub fn parse(name: &str) -> Option<Self> {
                 match name {
                     $($counted_name => Some(Self::$counted),)*

@@ -11,7 +11,6 @@ use crate::grpc::status::{is_retryable, retry_delay};
 pub struct Backoff {
     /// The maximum delay after the first failure. It doubles after each further one.
     pub first: Duration,
-    /// The cap on the delay.
     pub max: Duration,
     /// The total number of attempts, including the first.
     pub attempts: u32,
@@ -43,7 +42,7 @@ impl Jitter {
 
     /// Seeds from the operating system.
     pub fn random() -> Self {
-        // A fixed seed is harmless: it only synchronises the delays.
+        // Falling back to a fixed seed is harmless: at worst, clients retry in step.
         Self::seeded(getrandom::u64().unwrap_or(0))
     }
 

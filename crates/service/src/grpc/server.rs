@@ -143,7 +143,6 @@ pub fn is_remote<T>(request: &tonic::Request<T>) -> bool {
     request.extensions().get::<ConnectionInfo>().is_some()
 }
 
-/// A gRPC server over TLS.
 #[derive(Debug)]
 pub struct GrpcServer {
     tls: Arc<LiveTls>,
@@ -273,13 +272,14 @@ fn tonic_server(limits: &ServerLimits) -> Server {
         )
         .trace_fn(|request| tracing::info_span!("rpc", path = logged_path(request)));
     match limits.connection_age_max {
-        // Without a grace period, tonic closes gracefully at this age. With one, it only aborts the connection later.
+        // No grace period is set: without one, tonic closes gracefully at this age; with one, it only aborts the
+        // connection later.
         Some(age) => server.max_connection_age(age),
         None => server,
     }
 }
 
-/// The path of a download link is a secret.
+/// The request path for logs. Download links are redacted, because their path is a secret.
 fn logged_path<B>(request: &Request<B>) -> &str {
     Some(request.uri().path()).filter(|path| !path.starts_with("/content/")).unwrap_or("/content")
 }

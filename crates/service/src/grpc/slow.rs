@@ -22,7 +22,7 @@ use tonic::body::Body;
 pub(super) const FRAME_BYTES: u32 = 16 << 10;
 /// The most data that a server's ping can queue behind: four seconds at 256 kbit/s.
 pub(super) const WINDOW_BYTES: u32 = 128 << 10;
-/// Each byte transferred extends the deadline by this much, so less than 4 kB/s is no progress.
+/// Each byte transferred extends the deadline by this much, so a transfer slower than 4 kB/s times out.
 const TIME_PER_BYTE: Duration = Duration::from_micros(250);
 /// The most that sent bytes can extend the deadline. Buffers and proxies accept bytes long before delivering them.
 const BUFFERED_MAX: Duration = Duration::from_secs(60);
@@ -60,7 +60,7 @@ impl Progress {
             if let Ok(output) = timeout_at(deadline, &mut call).await {
                 return Some(output);
             }
-            // A trickle keeps the deadline just ahead of the clock, so require a margin.
+            // Require a margin: otherwise a few bytes per second would keep the deadline just ahead of the clock.
             let until = *self.0.lock();
             if until < Instant::now() + Duration::from_secs(1) || start.elapsed() > CALL_MAX {
                 return None;
@@ -127,7 +127,7 @@ impl AsyncWrite for Metered {
     }
 }
 
-/// The same request body, in frames of at most [`FRAME_BYTES`].
+/// Splits a request body into frames of at most [`FRAME_BYTES`].
 pub(super) fn in_small_frames(body: Body) -> Body {
     Body::new(Sliced { body, rest: Bytes::new() })
 }

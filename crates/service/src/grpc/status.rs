@@ -26,7 +26,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The reason code of a failure, with its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErrorInfo {
-    /// In UPPER_SNAKE case. Never changes between releases.
+    /// The reason code, in UPPER_SNAKE case. Never changes between releases.
     pub code: String,
     pub metadata: BTreeMap<String, String>,
 }
@@ -107,7 +107,7 @@ pub fn is_retryable(status: &Status) -> bool {
     }
 }
 
-/// Only a status created from a local transport error has a source.
+/// Whether a status comes from a local transport error; only those have a source.
 fn is_local(status: &Status) -> bool {
     status.source().is_some()
 }
@@ -162,8 +162,8 @@ fn build(
     status
 }
 
-/// The pushback for gRPC's built-in retries: a delay in milliseconds, or -1 for never. They see only codes, and would
-/// otherwise retry a permanent `ResourceExhausted`.
+/// The pushback header for gRPC's built-in retries: a delay in milliseconds, or -1 for never. Those retries see only
+/// status codes, and would otherwise retry a permanent `ResourceExhausted`.
 fn pushback(code: Code, retry_after: Option<Duration>) -> Option<AsciiMetadataValue> {
     match (code, retry_after) {
         (_, Some(after)) => {

@@ -39,7 +39,7 @@ const OTHER: &str = "other";
 /// The reason recorded when another server denied an op of the call.
 const DENIED: &str = "DENIED";
 
-/// Names the method that an `Ask` call wraps. Its handler must check that with [`wraps`].
+/// The header that names the method wrapped by an `Ask` call. The handler must verify it with [`wraps`].
 const METHOD_HEADER: &str = "coffer-method";
 
 /// Attributes an `Ask` call to the method that it wraps, in metrics, traces and the audit log.
@@ -47,14 +47,13 @@ pub fn set_wrapped_method<T>(request: &mut tonic::Request<T>, method: &'static s
     request.metadata_mut().insert(METHOD_HEADER, AsciiMetadataValue::from_static(method));
 }
 
-/// Whether an `Ask` call names this method, or none.
+/// Whether an `Ask` call's method header is absent or equals `method`.
 pub fn wraps<T>(request: &tonic::Request<T>, method: &str) -> bool {
     request.metadata().get(METHOD_HEADER).is_none_or(|named| named == method)
 }
 
 /// Settings of the observability layer. Start from [`ObserverOptions::new`].
 pub struct ObserverOptions<'a> {
-    /// The server's role.
     pub role: &'static str,
     /// The served method paths, each with its [`Method::kind`].
     pub methods: Vec<(String, &'static str)>,
@@ -68,7 +67,7 @@ pub struct ObserverOptions<'a> {
     pub proxies: Vec<Network>,
     /// Which events are sent to the cluster's audit log.
     pub collect: Collect,
-    /// Enriches events with the role's knowledge of their objects.
+    /// A callback that adds role-specific details about an event's objects.
     pub complete: Option<Enricher>,
 }
 
@@ -244,7 +243,7 @@ pub(crate) struct Call {
     began: Instant,
     /// The time until the response started.
     response_started: Option<Duration>,
-    /// The client's timeout.
+    /// The timeout that the client requested.
     limit: Option<Duration>,
     is_streaming: bool,
     /// The call's audit event, taken when it ends.

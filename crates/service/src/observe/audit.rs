@@ -48,11 +48,11 @@ impl Decision {
 /// One line of the audit log. Empty fields are omitted.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
-    /// When it was decided, in milliseconds since the Unix epoch, by this machine's clock.
+    /// When the outcome was decided, in milliseconds since the Unix epoch, by this machine's clock.
     pub time_ms: u64,
     /// The role of the server that logs the event.
     pub role: &'static str,
-    /// The method that was called.
+    /// The gRPC method that was called.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "optional_text")]
     pub method: Option<Arc<str>>,
     /// The original caller's address, with its port if the connection was direct.
@@ -85,7 +85,7 @@ pub struct Event {
     /// The number of identical events that this line represents, if more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
-    /// Another server makes the decision and logs its own event.
+    /// Set if this server only forwarded the call: another server decides it and logs its own event.
     #[serde(skip_serializing_if = "is_default")]
     pub part: bool,
     /// A routine internal call. Sent to the cluster's log only if it was denied.
@@ -99,7 +99,7 @@ pub struct Subject {
     /// The session, by its certificate's hash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
-    /// The user.
+    /// The authenticated user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
     /// The user whose account a login attempt or a revoked session is for.
@@ -116,7 +116,7 @@ pub struct Subject {
 /// Objects that share one action and outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct Objects {
-    /// The home that contains them.
+    /// The home that contains the objects.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "optional_id")]
     pub home: Option<[u8; 16]>,
     /// The containing object, if the call names it.
@@ -128,7 +128,6 @@ pub struct Objects {
     pub within: Option<[u8; 16]>,
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "ids")]
     pub ids: Vec<[u8; 16]>,
-    /// The kind of the objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub what: Option<&'static str>,
     /// The users and groups with access after the action.
@@ -140,7 +139,7 @@ pub struct Objects {
     /// Users and groups whose access was revoked.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "ids")]
     pub revoked: Vec<[u8; 16]>,
-    /// The user operation that the action is part of, if that has another name.
+    /// The name of the user operation that the action is part of, if it differs from the action's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub operation: Option<&'static str>,
     /// The number of old files that were overwritten, replaced or removed.
@@ -162,7 +161,6 @@ pub struct Objects {
 pub struct Grant {
     /// The ID of the user or group.
     pub principal: String,
-    /// The name of the role.
     pub role: &'static str,
     /// The expiry, in ms since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -216,16 +214,17 @@ pub(crate) struct NoteState {
     pub(crate) is_decided_elsewhere: bool,
     /// The call succeeded, but its response carries this rejection.
     pub(crate) refusal: Option<tonic::Status>,
-    /// The call belongs in the log only if it fails.
+    /// The call is logged only if it fails.
     pub(crate) is_routine: bool,
-    /// The handler's work continues even if the caller leaves.
+    /// Whether [`Note::hold`] was called: the handler's work continues even if the caller disconnects.
     is_held: bool,
-    /// The pending event of a call that was cancelled during a hold, and its log.
+    /// The event of a call that was cancelled while held, and the log to write it to on release.
     abandoned: Option<(Event, AuditLog)>,
 }
 
 impl Note {
-    /// Names the user that a call is about. Pass only existing users: people type passwords as names.
+    /// Records the user that a call is about. Pass only existing users: people sometimes type a password as the user
+    /// name.
     pub fn user(&self, name: &str) {
         self.add(|subject| subject.object = Some(format!("user {name}")));
     }
@@ -263,12 +262,13 @@ impl Note {
         self.0.lock().refusal.take()
     }
 
-    /// Delays the call's events until [`Self::release`] if the caller leaves. Cancelling a call must not hide what it did.
+    /// If the caller disconnects, defers the call's events until [`Self::release`], so that cancelling a call cannot
+    /// hide its effects.
     pub fn hold(&self) {
         self.with(|state| state.is_held = true);
     }
 
-    /// Ends a hold. `is_decided` says whether the acts have their outcomes.
+    /// Ends a [`Self::hold`] and writes any deferred events. Unless `is_decided`, the actions are logged as failed.
     pub fn release(&self, is_decided: bool) {
         self.with(|state| {
             state.is_held = false;
@@ -282,7 +282,7 @@ impl Note {
         });
     }
 
-    /// Keeps the event of a call that has ended, if the note is held.
+    /// Defers the event of an ended call if [`Self::hold`] is in effect. Returns whether it did.
     pub(crate) fn keep_if_held(&self, event: impl FnOnce() -> (Event, AuditLog)) -> bool {
         let mut state = self.0.lock();
         state.abandoned = state.is_held.then(event);
@@ -294,7 +294,7 @@ impl Note {
     }
 }
 
-/// The request's note, for handlers that give up the request before they know the outcome.
+/// The request's audit [`Note`], for handlers that consume the request before they know the outcome.
 pub fn note_of<T>(request: &tonic::Request<T>) -> Note {
     request.extensions().get::<Note>().cloned().unwrap_or_default()
 }
@@ -306,8 +306,8 @@ pub fn note<T>(request: &tonic::Request<T>, add: impl FnOnce(&mut Subject)) {
     }
 }
 
-/// Records that another server decided a forwarded submission, and whether it denied any op. Returns true if so. The
-/// call itself succeeds, with one outcome per op.
+/// Records that another server decided a forwarded submission. Returns whether that server denied any op; the call
+/// itself succeeds, with one outcome per op.
 pub fn note_outcomes(note: &Note, outcomes: &[u8]) -> bool {
     let outcomes: Result<Vec<Result<Outcome, Rejection>>, _> = decode("outcomes", outcomes);
     let is_denial = |outcome: &Result<Outcome, Rejection>| {

@@ -224,12 +224,10 @@ impl Metrics {
         self.limits.add(name, usage);
     }
 
-    /// Registers an existing counter.
     pub(crate) fn register_counter(&self, counter: &IntCounter) -> Result<(), prometheus::Error> {
         self.add(Box::new(counter.clone()))
     }
 
-    /// Registers a collector.
     pub(crate) fn add(&self, collector: Box<dyn Collector>) -> Result<(), prometheus::Error> {
         self.registry.register(collector)
     }

@@ -146,7 +146,7 @@ const SNI_WARNING_FILTER: &str = "rustls::msgs::handshake=error";
 /// logging.
 fn normalise_filter(filter: &str) -> Result<String, TelemetryError> {
     let part = |part: &str| {
-        // Accept `warning` as an alias.
+        // Accept `warning` as an alias of `warn`.
         let word = part.trim().replace("=warning", "=warn");
         let word = word.as_str();
         let is_module_directive =
@@ -187,7 +187,6 @@ fn subscriber<W>(
 where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
-    // Use colours only on a terminal.
     let lines = fmt::layer().with_writer(writer).with_ansi(colours);
     let lines = match format {
         LogFormat::Text => lines.boxed(),

@@ -32,7 +32,7 @@ static COMMAND: OnceLock<SpanContext> = OnceLock::new();
 #[derive(Debug)]
 pub struct CommandSpan {
     context: SpanContext,
-    /// Present if spans are exported.
+    /// The span's OpenTelemetry context, if spans are exported.
     exported: Option<Context>,
 }
 
@@ -53,7 +53,7 @@ impl CommandSpan {
             None if parent.has_active_span() => parent.span().span_context().clone(),
             None => remote(new_id()),
         };
-        // The first command span wins.
+        // If a command span is already set, keep it.
         let _ = COMMAND.set(context.clone());
         Self { context, exported }
     }
@@ -73,7 +73,6 @@ impl CommandSpan {
     }
 }
 
-/// A random trace ID.
 pub(crate) fn new_id() -> TraceId {
     let mut bytes = [0; 16];
     // Without randomness the ID is all zeros, and events can only be correlated by time.

@@ -19,7 +19,7 @@ impl Background {
     /// Starts the runtime. Its threads inherit the caller's log subscriber.
     pub fn start(name: &str) -> io::Result<Self> {
         let logger = ScopedLogger::current();
-        // Compute the value once: a thread inherits niceness from its parent, which may be one of these threads.
+        // Compute the niceness once: a thread inherits it from its parent, which may itself be a background thread.
         let nice = getpriority_process(None).unwrap_or(0).saturating_add(NICE_INCREMENT);
         let runtime = Builder::new_multi_thread()
             .thread_name(name)

@@ -106,7 +106,7 @@ impl Health {
     /// A process that is alive and not yet ready.
     pub async fn new() -> Self {
         let reporter = HealthReporter::new();
-        // tonic defaults to "serving".
+        // Set readiness explicitly, because tonic defaults to "serving".
         reporter.set_service_status(READY, ServingStatus::NotServing).await;
         reporter.set_service_status(ALIVE, ServingStatus::Serving).await;
         Self { reporter, services: &[], metrics: None }
@@ -124,12 +124,10 @@ impl Health {
         health
     }
 
-    /// Marks the process as ready.
     pub async fn set_serving(&self) {
         self.set_ready(true).await;
     }
 
-    /// Marks the process as not ready.
     pub async fn set_not_serving(&self) {
         self.set_ready(false).await;
     }
@@ -141,7 +139,6 @@ impl Health {
         }
     }
 
-    /// Sets the status of one named service.
     pub async fn set_named_status(&self, name: &str, serving: bool) {
         let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
         self.reporter.set_service_status(name, status).await;

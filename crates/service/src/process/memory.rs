@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The memory limit, in bytes, from which caches have their full size.
+/// Caches have their full size if the cgroup memory limit is at least this large.
 const FULL_CACHE_LIMIT_BYTES: u64 = 1 << 30;
 /// A cache never shrinks below its full size divided by this.
 const SHRINK_FACTOR_MAX: u64 = 8;
@@ -68,7 +68,7 @@ pub fn resident_bytes() -> io::Result<u64> {
     })
 }
 
-/// Uses `status` instead of `statm`, which would require the page size.
+/// Parses `VmRSS` from `/proc/self/status`. `statm` is not used, because it would require the page size.
 fn parse_resident(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;

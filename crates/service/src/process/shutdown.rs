@@ -19,7 +19,7 @@ use crate::grpc::caller::with_current_caller;
 pub enum Cause {
     /// SIGTERM or SIGINT.
     Signal,
-    /// A component requested it.
+    /// A component requested the shutdown, for the given reason.
     Requested(&'static str),
     /// A task panicked, so its in-memory state is unreliable.
     Panicked(&'static str),
@@ -49,7 +49,7 @@ pub struct Shutdown {
     token: CancellationToken,
     /// The trackers of this scope and its ancestors, outermost first.
     trackers: Vec<TaskTracker>,
-    /// The token of the whole process.
+    /// The cancellation token of the whole process.
     root: CancellationToken,
     cause: Arc<OnceLock<Cause>>,
 }

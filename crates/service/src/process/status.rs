@@ -18,14 +18,14 @@ use crate::tls::LiveTls;
 /// A server's self-reported status. Unknown values are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProcessStatus {
-    /// The start of its certificate's validity, in ms since the Unix epoch.
+    /// The start of the server certificate's validity, in ms since the Unix epoch.
     pub certificate_start_ms: u64,
-    /// Its certificate's expiry, in ms since the Unix epoch.
+    /// The server certificate's expiry, in ms since the Unix epoch.
     pub certificate_expiry_ms: u64,
-    /// Size of the volume that it writes to.
+    /// Size of the server's data volume.
     pub volume_size_bytes: u64,
     pub volume_free_bytes: u64,
-    /// Its clock, ms since the Unix epoch.
+    /// The server's clock, in ms since the Unix epoch.
     pub clock_ms: u64,
 }
 

@@ -123,13 +123,13 @@ impl BuiltinCa {
         &self.pem
     }
 
-    /// The CA's expiry, which also ends all its certificates.
+    /// The CA certificate's expiry. No certificate that the CA issues outlives it.
     pub fn end(&self) -> Option<SystemTime> {
         let certificate = self.authorities().into_iter().next()?;
         UNIX_EPOCH.checked_add(Duration::from_millis(Validity::of(&certificate)?.end_ms))
     }
 
-    /// All certificates in the CA file: its own, then other trusted ones.
+    /// All certificates in the CA file: this CA's, then those of other trusted CAs.
     fn authorities(&self) -> Vec<CertificateDer<'static>> {
         // The file was parsed successfully on load.
         CertificateDer::pem_slice_iter(self.pem.as_bytes()).filter_map(Result::ok).collect()
@@ -190,7 +190,8 @@ impl BuiltinCa {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        // The default derives from the key, which a renewal may keep. RFC 5280 requires a new, positive number.
+        // Use a random serial number: the default derives from the key, which a renewal may keep, and RFC 5280 requires
+        // a unique, positive one.
         let mut serial = [0; 16];
         getrandom::fill(&mut serial).map_err(CaError::Random)?;
         params.serial_number = Some([&[1][..], &serial].concat().into());

@@ -26,7 +26,7 @@ pub fn peer_certificate_into(dir: &Path, session: &CertificateHash) -> Result<Tl
     self_signed_into(dir, &[PEER_SERVER_NAME.to_owned(), session_name(session)])
 }
 
-/// Whether a certificate, DER, names this session.
+/// Whether a DER certificate lists this session's DNS name.
 pub fn names_session(certificate: &[u8], session: &CertificateHash) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };

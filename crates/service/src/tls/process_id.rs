@@ -11,7 +11,6 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
 const SCHEME: &str = "coffer://";
-/// The longest name of a role.
 pub const ROLE_BYTES_MAX: usize = 32;
 
 /// A role and the id of the process that has it. Cloning is cheap.
@@ -21,13 +20,12 @@ pub struct ProcessId {
     id: [u8; 16],
 }
 
-/// The text is not a valid [`ProcessId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid peer ID: expected coffer://<role>/<32 lower-case hexadecimal digits>")]
 pub struct InvalidProcessId;
 
 impl ProcessId {
-    /// A role is 1 to 32 lower-case letters, digits and `-`.
+    /// Fails unless `role` is 1 to 32 lower-case letters, digits and `-`.
     pub fn new(role: &str, id: [u8; 16]) -> Result<Self, InvalidProcessId> {
         let is_allowed =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
@@ -71,7 +69,7 @@ impl FromStr for ProcessId {
             .strip_prefix(SCHEME)
             .and_then(|rest| rest.split_once('/'))
             .ok_or(InvalidProcessId)?;
-        // The digits have the same form as any 16-byte id.
+        // Reuse the parser of `NodeId`, which is also 16 bytes in hexadecimal.
         let id: coffer_model::id::NodeId = digits.parse().map_err(|_| InvalidProcessId)?;
         Self::new(role, *id.as_bytes())
     }

@@ -18,7 +18,7 @@ const CONNECTIONS: usize = 10_000;
 /// Connections per batch. Connecting faster than the server accepts would only test the listen backlog.
 const BATCH_SIZE: usize = 100;
 
-/// The number of connections for which client and server, both in this process, have file descriptors to spare.
+/// `CONNECTIONS`, capped so that client and server, both in this process, have enough file descriptors.
 fn connection_count() -> usize {
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let descriptors = descriptors.map_or(usize::MAX, |it| usize::try_from(it).unwrap());

@@ -5,10 +5,10 @@ use tokio::time::timeout;
 use super::raw::*;
 use super::*;
 
-/// A repeated frame, and the expected way of closing.
+/// A kind of frame flood, and how the server is expected to close the connection.
 struct Flood {
     name: &'static str,
-    /// Sent once, before the flood.
+    /// Frames sent once, before the flood.
     first: Vec<u8>,
     /// Builds the nth frame. Client stream IDs are odd.
     nth_frame: fn(u32) -> Vec<u8>,
@@ -135,7 +135,7 @@ async fn flood_closes_only_its_connection() {
         assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING, "{name}");
     }
     assert!(!server.task.is_finished());
-    // The floods that the HTTP/2 library alone would have tolerated indefinitely.
+    // At least four floods are stopped by our progress check; the HTTP/2 library alone would tolerate them.
     assert!(server.stats.connections_stuck.load(Ordering::Relaxed) >= 4);
 }
 

@@ -70,7 +70,6 @@ fn peer(role: &str) -> ProcessId {
 /// Per request: the peer from `ConnectionInfo`, and the number of certificates from tonic's accessor.
 type ObservedPeers = mpsc::UnboundedReceiver<(Option<ProcessId>, usize)>;
 
-/// A test server with the health service.
 struct TestServer {
     addr: SocketAddr,
     health: Health,

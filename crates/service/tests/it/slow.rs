@@ -26,7 +26,7 @@ use super::*;
 const SHORT: Duration = Duration::from_secs(1);
 const LARGE_BYTES: usize = 1 << 20;
 
-/// How long the server keeps a connection that sends only `send`.
+/// How long the server keeps a connection open that sends only the bytes `send`.
 async fn connection_lifetime(
     server: &TestServer,
     tls: &Arc<ClientConfig>,
@@ -55,7 +55,7 @@ async fn stalled_handshakes_do_not_block_others() {
         let mut hello = Vec::new();
         let mut session = rustls::ClientConnection::new(Arc::clone(&tls), name.clone()).unwrap();
         session.write_tls(&mut hello).unwrap();
-        // Two of them send a complete ClientHello, which takes a permit.
+        // The first two rounds also send a complete ClientHello, which takes a permit.
         let cuts = if round < 2 { vec![0, 3, 40, hello.len()] } else { vec![0, 3, 40] };
         for cut in cuts {
             let mut stream = TcpStream::connect(server.addr).await.unwrap();
@@ -284,7 +284,7 @@ async fn stalled_message_returns_too_slow() {
     assert_eq!(call_path(&mut client.requests, "/unheard-of").await.unwrap().status(), 200);
 }
 
-/// The pause allowed between messages to `/collect`: far longer than within one.
+/// The pause allowed between messages to `/collect`, far longer than the stall timeout within a message.
 const PAUSE_MAX: Duration = Duration::from_secs(6);
 
 /// Consumes a stream that allows pauses. Returns the byte count or the error.

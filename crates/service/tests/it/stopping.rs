@@ -28,7 +28,7 @@ async fn idle_server_stops_and_releases_port() {
     TcpListener::bind(server.addr).await.unwrap();
 }
 
-/// An open watch is cut off after the drain timeout, with a retryable error.
+/// A health `Watch` stream is aborted after the drain timeout, with a retryable error.
 #[tokio::test]
 async fn drain_timeout_aborts_endless_stream() {
     let (server, channel) = start(Duration::from_millis(50)).await;

@@ -31,7 +31,6 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// The delay after `accept` fails, typically for lack of file descriptors, to avoid spinning.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The number of connections per address.
 #[derive(Default)]
 pub(super) struct AddressCounts(pub(super) Mutex<HashMap<IpAddr, usize>>);
 
@@ -144,7 +143,7 @@ impl ConnectionAcceptor {
                     // The send fails if tonic has already stopped.
                     let _ = ready.send(Ok(served)).await;
                 }
-                // Any remote host can cause this, so log it only at debug level.
+                // Any remote host can cause a failed handshake, so log it only at debug level.
                 Err(error) => {
                     stats.handshakes_failed.fetch_add(1, Ordering::Relaxed);
                     tracing::debug!(%error, "a handshake failed");

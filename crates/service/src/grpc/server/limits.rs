@@ -17,7 +17,6 @@ pub struct ServerLimits {
     pub handshakes_max: usize,
     /// Timeout for the TLS handshake and the HTTP/2 preface together.
     pub handshake_timeout: Duration,
-    /// The keepalive ping interval.
     pub keepalive_interval: Duration,
     /// Timeout for a ping's acknowledgement.
     pub keepalive_timeout: Duration,

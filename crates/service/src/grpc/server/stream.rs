@@ -29,13 +29,12 @@ pub(super) struct ServedStream {
     pub(super) closing: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Bytes of the HTTP/2 preface still to arrive.
     preface_left: usize,
-    /// The deadline for the preface.
     preface_deadline: Instant,
     /// The timer of the next progress check.
     next_check: Pin<Box<Sleep>>,
-    /// Closed as idle: reads return end of file.
+    /// Whether the connection was closed as idle, after which reads return end of file.
     ended: bool,
-    /// Why it failed, if it did.
+    /// The reason that the connection failed, if it did.
     failed: Option<&'static str>,
     pub(super) stats: Arc<ServerStats>,
     _permit: ConnectionPermit,

@@ -21,7 +21,6 @@ const EXPOSED_HEADERS: [HeaderName; 4] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin(HeaderValue);
 
-/// The text is not a valid [`Origin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid origin: expected scheme://host[:port], without a path or a default port")]
 pub struct InvalidOrigin;
@@ -45,7 +44,6 @@ impl FromStr for Origin {
     }
 }
 
-/// The CORS layer for these origins.
 pub(super) fn cors_layer(origins: &[Origin]) -> CorsLayer {
     CorsLayer::new()
         .allow_origin(origins.iter().map(|origin| origin.0.clone()).collect::<Vec<_>>())

@@ -15,7 +15,7 @@ use prometheus::IntCounter;
 pub(super) const FILE_BYTES_MAX: u64 = 64 << 20;
 /// The number of rotated files to keep.
 const FILES_KEPT: u32 = 8;
-/// Selects standard output, which is never rotated.
+/// The path that selects standard output, which is never rotated.
 const STDOUT: &str = "/dev/stdout";
 
 /// Appends lines to a file. Write errors are counted and never fatal.
@@ -132,7 +132,7 @@ impl Writer {
             }
         }
         match std::fs::rename(&self.path, rotated_path(1)) {
-            // Not found: another program has just moved it.
+            // Ignore `NotFound`: another program has just moved the file.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use super::{Decision, Event};
 
-/// The deduplication window.
 pub(super) const WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of distinct events tracked. Further allowed events are logged individually.
 const GROUPS_MAX: usize = 10_000;
@@ -25,7 +24,7 @@ pub(super) struct Deduplicator {
     total_rejections: u64,
 }
 
-/// The latest event of a group, and the number not yet logged.
+/// The latest event of a group, and the number of its events not yet logged.
 struct Group {
     latest: Option<Event>,
     count: u64,
@@ -47,7 +46,7 @@ impl Deduplicator {
                 None
             }
             None => {
-                // Rejection groups are already bounded by the coarser keys.
+                // Rejections are exempt from `GROUPS_MAX`: the rejection limits already bound their number of groups.
                 if self.groups.len() < GROUPS_MAX || event.decision != Decision::Allowed {
                     self.groups.insert(key, Group { latest: None, count: 0 });
                 }

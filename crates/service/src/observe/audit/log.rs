@@ -19,7 +19,6 @@ use super::{Decision, Event, Objects, Subject};
 use crate::observe::metrics::code_name;
 use crate::observe::telemetry::spawn_thread;
 
-/// The capacity of the event queue.
 const QUEUE_CAPACITY: usize = 16 * 1024;
 /// The longest interval between file flushes.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,15 +28,15 @@ const IDS_MAX: usize = 1000;
 /// Which of a server's events are sent to the cluster's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Collect {
-    /// None: the process belongs to no cluster yet.
+    /// No events: the process belongs to no cluster yet.
     Nothing,
-    /// Only the calls that it rejects itself. The server that carries out a call logs it.
+    /// Only the calls that this server rejects itself. The server that executes a call logs it.
     Refusals,
-    /// Every call that it decides.
+    /// Every call whose outcome this server decides.
     All,
 }
 
-/// Enriches an event with the role's knowledge of its objects, and may split it. Runs on the audit thread.
+/// Adds role-specific details about an event's objects, and may split the event. Runs on the audit thread.
 pub type Enricher = Box<dyn FnMut(Event) -> Vec<Event> + Send>;
 
 /// The destinations of events.
@@ -123,7 +122,7 @@ impl AuditLog {
 }
 
 impl Event {
-    /// An event that originates in the process instead of a call.
+    /// Creates an event that the process itself raises, outside any call.
     pub fn of_process(role: &'static str, action: &str) -> Self {
         Self {
             time_ms: crate::clock::now_ms(),
@@ -146,7 +145,7 @@ impl Event {
         }
     }
 
-    /// Evidence that this process has against another server.
+    /// Creates an event that reports misbehaviour by another server.
     pub fn against_server(role: &'static str, action: &str, server: &[u8; 16]) -> Self {
         let object = Some(format!("server {}", hex::encode(server)));
         let subject = Subject { object, ..Subject::default() };

@@ -16,19 +16,18 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Maximum bytes per batch.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The delivery interval.
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// When idle, an empty request is sent after this many intervals, to measure the clock offset.
 const IDLE_INTERVALS_MAX: u32 = 15;
 /// Timeout for the final delivery at shutdown.
 const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A stream of audit lines with its own storage, seals and expiry, so that many reads cannot displace changes.
+/// An audit log stream with its own storage, hash chain and expiry, so that many reads cannot displace changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, BorshSerialize, BorshDeserialize)]
 pub enum Series {
     /// Reads and listings.
     Reads,
-    /// Everything else.
+    /// All actions other than reads and listings.
     Changes,
 }
 
@@ -121,7 +120,6 @@ impl Outbox {
         self.queue(Series::Changes).lost += count;
     }
 
-    /// The number of buffered bytes.
     pub(crate) fn bytes(&self) -> usize {
         Series::ALL.iter().map(|series| self.queue(*series).bytes).sum()
     }
@@ -142,7 +140,7 @@ impl Outbox {
         }
     }
 
-    /// The next batches to send. They stay queued until [acknowledged](Self::sent).
+    /// The next batches to send. They stay queued until [`Self::acknowledge`] is called.
     fn next(&self) -> Vec<Batch> {
         let batch = |series: Series| {
             let queue = self.queue(series);

@@ -11,13 +11,13 @@ use prometheus::{CounterVec, GaugeVec, Opts};
 /// A metric value with its label values.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// In the order of the labels' names.
+    /// The label values, in the order of the label names.
     pub labels: Vec<String>,
     pub value: f64,
 }
 
 impl Sample {
-    /// The one value of a metric without labels.
+    /// The samples of a metric that has no labels: a single value.
     pub fn single(value: f64) -> Vec<Self> {
         vec![Self { labels: Vec::new(), value }]
     }

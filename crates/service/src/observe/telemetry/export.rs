@@ -149,7 +149,6 @@ impl Export {
         })
     }
 
-    /// The layer to add to the subscriber.
     pub(super) fn layer(&self) -> ExportLayer {
         let traces =
             Traces { tracer: self.spans.tracer("coffer"), undelivered: self.undelivered.clone() };
@@ -159,7 +158,7 @@ impl Export {
     pub(super) async fn stop(self) {
         // The exporters need the runtime, so do not block its threads on them.
         let stopped = tokio::task::spawn_blocking(move || {
-            // Failures have already been counted.
+            // Ignore shutdown errors: failed exports have already been counted.
             let _ = self.spans.shutdown_with_timeout(FLUSH_MAX);
             let _ = self.lines.shutdown_with_timeout(FLUSH_MAX);
         });

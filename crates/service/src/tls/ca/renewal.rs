@@ -88,8 +88,8 @@ impl CurrentCertificate {
 }
 
 impl BuiltinCa {
-    /// Reissues a certificate with the same key and names, plus any added hosts. Rejects one that no CA in this CA's
-    /// file issued.
+    /// Reissues a certificate with the same key and names, plus any added hosts. Rejects a certificate whose issuer is
+    /// not in the CA file.
     pub fn renew(
         &self,
         current: &CurrentCertificate,
