@@ -22,7 +22,7 @@ const CACHE_CAPACITY: usize = 16_384;
 /// Retry hint when the session table is full.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(5);
 
-/// The audience that proofs and tickets must name.
+/// The audiences that session proofs and tickets must be addressed to.
 #[derive(Clone, Copy, Debug)]
 pub struct Audience {
     /// The cluster whose members issue the tickets.
@@ -168,7 +168,6 @@ impl Authorizer {
 }
 
 impl Admitted {
-    /// The ticket's owner.
     pub fn principal(&self) -> PrincipalId {
         self.ticket.principal
     }

@@ -28,7 +28,7 @@ const FIRST_WAIT: Duration = Duration::from_millis(500);
 /// The revocation state of recently served sessions.
 #[derive(Default)]
 pub struct Sessions {
-    /// How long a member's confirmation is valid. `None`: until the next one.
+    /// How long a member's confirmation of a session is valid; `None` if it never expires.
     valid_for: Option<Duration>,
     state: Mutex<State>,
     /// Signalled when a call waits for a new session to be checked.
@@ -54,16 +54,16 @@ struct SessionState {
     has_ended: bool,
     /// Tickets that expire at or before this time are revoked.
     void_until_ms: u64,
-    /// When the last answered query was sent, or when the first wait timed out.
+    /// When the last answered query about this session was sent, or when its first call stopped waiting for one.
     checked: Option<Instant>,
 }
 
-/// Why a session is not served.
+/// Why a session's call is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The session was closed or has expired.
     Ended,
-    /// The user has lost access to something since the ticket was issued.
+    /// The ticket is revoked: the user has lost some access since it was issued.
     Void,
     /// No member has confirmed that the session is open.
     Unknown,
@@ -184,7 +184,8 @@ impl Sessions {
         let in_turn = state.known.range((from, Bound::Unbounded)).filter(open);
         let in_turn = in_turn.filter(|(_, known)| known.checked.is_some()).map(named);
         asked.extend(in_turn.take(SESSIONS_PER_FEED - asked.len()));
-        // A partial batch has reached the end, so the next one starts over.
+        // A partial batch means that the round-robin cursor reached the end, so the next batch starts from the
+        // beginning.
         let has_more = asked.len() == SESSIONS_PER_FEED;
         state.asked = has_more.then(|| asked.last().map(|it| it.0)).flatten();
         (SessionQuery { sessions: asked, asked: now }, has_more)
