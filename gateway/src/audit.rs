@@ -17,7 +17,6 @@ use tonic::{Code, Request, Response, Status};
 use crate::members::Members;
 use crate::peers::has_token;
 
-/// The audit service of a gateway.
 pub(crate) struct AuditCalls {
     pub(crate) members: Arc<Members>,
     pub(crate) files: Arc<Files>,
@@ -87,7 +86,8 @@ impl AuditService for AuditCalls {
     }
 }
 
-/// Rejects fields that members do not understand. A path must not reach them either.
+/// Rejects a request that has no bearer token but sets fields that only the files API handles. Plaintext paths must not
+/// reach the members.
 fn needs_token(has_such_field: bool) -> Result<(), Status> {
     if !has_such_field {
         return Ok(());

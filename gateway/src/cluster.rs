@@ -22,7 +22,7 @@ use crate::members::{Members, descriptor_from, peer};
 use crate::readiness::Readiness;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
-/// Refresh interval until there is a layout, which a new cluster gets soon.
+/// The refresh interval until the first layout arrives. It is short because a new cluster gets one soon.
 const FIRST_REFRESH_EVERY: Duration = Duration::from_millis(200);
 /// Timeout of a call to a storage node, including its disk I/O.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -28,7 +28,7 @@ pub(crate) fn engine(
     members: Arc<Members>,
     chunks: Arc<Chunks>,
 ) -> Engine {
-    // There is no connection, and so no server to authenticate.
+    // The server fields are empty: an in-process transport has no server to authenticate.
     let pinned = Pinned {
         cluster,
         server: String::new(),
@@ -114,7 +114,7 @@ macro_rules! call_handler {
     };
 }
 
-/// Peer calls for users in gateway custody, who can see peers but run none.
+/// Peer calls for users in gateway custody, who can list peers but cannot run one.
 impl PeersTransport for InProcess {
     fn is_on_loopback(&self) -> bool {
         false

@@ -37,7 +37,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long before an unresponsive leader is preferred again.
 const PREFER_AGAIN_AFTER: Duration = Duration::from_secs(30);
-/// A leader that failed faster than this is cheap to retry.
+/// If the leader failed faster than this, retrying it costs little, so it may be preferred again at once.
 const QUICK_FAILURE: Duration = Duration::from_millis(100);
 
 /// Channels to all metadata members.
@@ -69,7 +69,7 @@ impl PreferredMember {
         self.at.store(at, Ordering::Relaxed);
     }
 
-    /// Records a failover to member `at`. The failed attempts took `lost`.
+    /// Records a failover to the member at `index`, after `time_lost` spent on failed attempts.
     fn failed_over(&self, at: usize, lost: Duration) {
         self.answered(at);
         if lost < QUICK_FAILURE {
@@ -77,8 +77,8 @@ impl PreferredMember {
         }
     }
 
-    /// Records the leader. The same leader is not preferred again at once: if only this gateway cannot reach it, every
-    /// refresh would cause another timeout.
+    /// Records the leader. After a failover, waits `PREFER_AGAIN_AFTER` before trying the same leader first again: if
+    /// only this gateway cannot reach it, every refresh would cause another timeout.
     fn set_leader(&self, at: usize, address: &str, now: Instant) {
         let mut leader = self.leader.lock();
         let is_preferred = leader.as_ref().is_some_and(|(previous, since)| {
@@ -157,7 +157,7 @@ impl Members {
         self.ask_with_failover(None, |connection| &connection.streams, call).await
     }
 
-    /// Starts with the member `preferred`, if there is one.
+    /// Tries each member in turn, starting with `preferred` if it is set.
     async fn ask_with_failover<T, F>(
         &self,
         preferred: Option<MemberId>,
@@ -205,7 +205,8 @@ impl Members {
         Err(last)
     }
 
-    /// The request to forward: the same message, with only the session proof of its headers. `object` is for the audit log.
+    /// Builds the request to forward: the same message, with no headers except the session proof. `object` is recorded
+    /// in the audit log.
     pub(crate) fn forward<M>(
         &self,
         request: Request<M>,
@@ -261,7 +262,7 @@ impl<M: Clone> Forwarded<M> {
     }
 }
 
-/// Prefers the later error, unless only the earlier one came from a member (such as "no leader"). Callers retry sooner
+/// Returns the later error, unless only the earlier one came from a member (such as "no leader"). Callers retry sooner
 /// after an election than after a connection failure.
 fn more_informative(previous: Status, later: Status) -> Status {
     let is_from_member = |failure: &Status| {

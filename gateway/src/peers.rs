@@ -24,7 +24,6 @@ type PeerEvents = BoxStream<'static, Result<pb::WatchPeersResponse, Status>>;
 const WATCHERS_MAX: usize = 1000;
 const WATCHERS_RETRY: Duration = Duration::from_secs(10);
 
-/// The peers service of a gateway.
 pub(crate) struct PeerCalls {
     watchers: Arc<Semaphore>,
     members: Arc<Members>,

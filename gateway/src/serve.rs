@@ -58,7 +58,6 @@ const PROCESS_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long calls in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fatal gateway errors.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot read the cluster descriptor {}", path.display())]
@@ -104,7 +103,7 @@ const SERVICES: &[&str] = &[
     TransferServiceServer::<Files>::NAME,
 ];
 
-/// Periodic keep-alive calls from peers.
+/// Periodic keep-alive calls from peers, which are audited as routine and not traced.
 const QUIET: [&str; 2] =
     ["/coffer.v1.PeersService/CheckSessions", "/coffer.v1.PeersService/Heartbeat"];
 
@@ -196,7 +195,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     shutdown.spawn("say whether it is ready", readiness.follow(health.clone(), shutdown.clone()));
     shutdown
         .spawn("reload certificates", Arc::clone(&tls).watch(TLS_RELOAD_EVERY, shutdown.token()));
-    // The audit log is all that a gateway writes.
+    // The audit log is the only file that a gateway writes, so monitor its volume.
     let volume = config.audit_log.as_deref().map(folder_of);
     let process = StatusMonitor::new(&metrics, Arc::clone(&tls), volume);
     let process = Arc::new(process.map_err(ObserverError::Metrics)?);

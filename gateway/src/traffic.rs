@@ -37,7 +37,7 @@ impl Traffic {
     }
 }
 
-/// Prometheus samples are floats, which are exact up to nine petabytes.
+/// Prometheus samples are floats, which represent byte counts exactly up to nine petabytes.
 #[allow(clippy::cast_precision_loss)]
 fn as_f64(bytes: u64) -> f64 {
     bytes as f64

@@ -48,7 +48,7 @@ pub(crate) fn peers(channel: Channel) -> PeersServiceClient<Channel> {
     PeersServiceClient::new(channel)
 }
 
-/// Asks a member for the descriptor, and tells it that this gateway relays `Ask`.
+/// Requests the descriptor from a member, with the header that shows this gateway supports relaying `Ask`.
 pub(crate) async fn descriptor_from(
     channel: Channel,
     message: pb::GetDescriptorRequest,
@@ -68,7 +68,7 @@ macro_rules! send {
     };
 }
 
-/// The object of a request in the audit log.
+/// Describes the target of a request, for the audit log's `object` field.
 #[rustfmt::skip]
 macro_rules! audit_object {
     (read, $request:expr) => { Some(format!("{} queries", $request.queries.len())) };
@@ -86,7 +86,7 @@ macro_rules! audit_object {
     ($other:ident, $request:expr) => { None };
 }
 
-/// Adds what a successful response establishes to the audit log, such as that a name belongs to a user.
+/// Records facts from a successful response in the audit event, such as that a user name exists.
 #[rustfmt::skip]
 macro_rules! audit_response {
     (submit, $note:ident, $request:expr, $response:expr) => {
@@ -120,7 +120,7 @@ macro_rules! relay {
     };
 }
 
-/// The same as an inherent method, for services of which the gateway relays only a part.
+/// Like `relay!`, but defines an inherent method, for services that the gateway relays only in part.
 macro_rules! relay_inherent {
     ($($declaration:tt)*) => {
         relay!($($declaration)*, pub(crate));

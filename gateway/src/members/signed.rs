@@ -1,4 +1,4 @@
-//! Relays `Ask` with its bytes unchanged, and logs it as the call that it wraps.
+//! Relays `Ask`, the envelope for signed responses, unchanged, and audits it as the call that it wraps.
 
 use bytes::Bytes;
 use coffer_model::answer::Method;
@@ -51,7 +51,8 @@ impl Members {
                     }
                     None => None,
                 };
-                // A member that is down has its own alert, and fails no user's call.
+                // Return an empty response if the member is down: that has its own alert, and must not fail the user's
+                // call.
                 reply.unwrap_or_else(|| Response::new(pb::AskResponse::default()))
             }
             None => self.ask_with_failover(member, |connection| &connection.channel, &call).await?,
@@ -61,7 +62,7 @@ impl Members {
     }
 }
 
-/// The audit log's object for a read; `None` for methods that need no session.
+/// The audit log's `object` field for a read; `None` for methods that need no session.
 fn object_of(method: Method, message: Bytes) -> Option<String> {
     let object = match method {
         Method::Read => decode_message(message)
