@@ -31,7 +31,6 @@ use self::files::SeriesWriter;
 /// Subdirectory of the data directory.
 pub(crate) const FOLDER: &str = "audit";
 
-/// The audit events stored on this member.
 pub(crate) struct Events {
     pub(crate) instance: String,
     lost: IntCounter,

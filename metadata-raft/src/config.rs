@@ -13,7 +13,6 @@ const ENV_PREFIX: &str = "COFFER_METADATA";
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Configuration of a metadata member.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `listen`: Accepts connections from other servers (mutual TLS).
@@ -77,7 +76,6 @@ pub struct DetectionConfig {
 }
 
 impl DetectionConfig {
-    /// The defaults.
     pub const STANDARD: Self = Self {
         enabled: true,
         mass_read_files: 10_000,
@@ -117,7 +115,6 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// The defaults.
     pub const STANDARD: Self = Self {
         heartbeat: Duration::from_millis(150),
         election_min: Duration::from_millis(400),
@@ -189,7 +186,6 @@ impl Config {
         self.data_dir.join("restored")
     }
 
-    /// The RocksDB directory.
     pub(crate) fn store_dir(&self) -> PathBuf {
         store_dir(&self.data_dir)
     }

@@ -47,7 +47,6 @@ const DEADLINE_HEADER: &str = "grpc-timeout";
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Capacity of the cache of verified session proofs.
 const PROOFS_MAX: usize = 16_384;
-/// Generous bound on the size of a session proof.
 const PROOF_BYTES_MAX: usize = 512;
 
 /// State shared by a member's services and tasks. Cheap to clone.
@@ -60,7 +59,6 @@ pub(crate) struct MemberContext {
     /// Which members' logs match this one's.
     pub(crate) histories: Arc<LogComparisons>,
     pub(crate) voting: Arc<Voting>,
-    /// Whether the members have enough free disk space.
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) integrity: Arc<Integrity>,
     pub(crate) old_gateways: Arc<OldGateways>,
@@ -71,7 +69,6 @@ pub(crate) struct MemberContext {
 /// Which member handles a call.
 pub(crate) enum Route {
     Here,
-    /// Forward to this member.
     At(MemberId),
 }
 

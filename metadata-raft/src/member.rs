@@ -99,7 +99,7 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
     // Holds the volume lock until the member has joined.
     let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, None)?;
     if identity.cluster().is_some() || records.check_listed(&identity).is_ok() {
-        // A current or previous member: startup reports any problem.
+        // This volume is or was a member. Normal startup reports any problem.
         return Ok(true);
     }
     let token = token.map(|file| JoinToken::read(file)).transpose()?;
@@ -139,7 +139,6 @@ async fn listen(address: SocketAddr) -> Result<TcpListener, MemberError> {
     TcpListener::bind(address).await.map_err(|source| listen_failed(address, source))
 }
 
-/// The member's server socket.
 pub(crate) enum ListenSocket {
     /// Bound but not listening: connections are refused until the store is open.
     Reserved(TcpSocket),
@@ -161,10 +160,8 @@ fn listen_failed(address: SocketAddr, source: std::io::Error) -> MemberError {
     MemberError::Listen { address, source }
 }
 
-/// The gRPC server task.
 type Server = JoinHandle<Result<(), tonic::transport::Error>>;
 
-/// A running member.
 pub(crate) struct Running {
     raft: Raft,
     store: Arc<Store>,

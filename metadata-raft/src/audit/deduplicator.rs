@@ -23,16 +23,16 @@ pub(super) struct Deduplicator {
 struct Run {
     next: u64,
     tick: u64,
-    /// The Raft term of its last batch, and when the first batch of that term arrived.
+    /// The Raft term of the run's last batch, and when the first batch of that term arrived.
     term: u64,
     since_ms: u64,
 }
 
-/// How a batch continues the earlier ones.
+/// How a batch's event numbers relate to those already received.
 pub(super) struct Continuation {
     /// Number of leading lines that are duplicates.
     pub(super) repeated: usize,
-    /// Whether lines before it are missing although this member was the leader throughout.
+    /// Whether lines before this batch are missing although this member was the leader throughout.
     pub(super) has_gap: bool,
 }
 

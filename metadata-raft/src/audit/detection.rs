@@ -19,15 +19,14 @@ use crate::config::DetectionConfig;
 const FOLDER: &str = "detection";
 /// The action of the event that announces a finding.
 pub(crate) const FINDING: &str = "finding";
-/// Records that are encoded at a time. Together they stay below the size limit of a message.
+/// Records encoded per page, so that a page fits in one message.
 pub(crate) const RECORDS_PER_PAGE: usize = 500;
-/// An event counts as at most this old, whatever its sender claims.
+/// Event timestamps are clamped to this maximum age.
 const AGE_MS_MAX: u64 = 60 * 60 * 1000;
 
-/// The detector with its files and counters.
 pub(crate) struct Detection {
     pub(crate) config: DetectionConfig,
-    /// Random per process start, because change positions restart with it.
+    /// Identifies this process run, because change sequence numbers reset at each start.
     pub(crate) run: u64,
     detector: Mutex<Detector>,
     counts: Mutex<Counts>,
@@ -59,7 +58,7 @@ impl Detection {
             }
         }
         let saved = Mutex::new(Scope::ALL.map(|scope| detector.sequence(scope)));
-        // A repeated number only delays a full exchange until the next start.
+        // If the run ID repeats, the full exchange of records is only delayed until the next start.
         let run = getrandom::u64().unwrap_or(1);
         Self {
             config,
@@ -126,7 +125,6 @@ impl Detection {
         position
     }
 
-    /// Merges records of another member.
     pub(crate) fn import(&self, lines: &[u8]) {
         merge(&mut self.detector(), lines).expect("reading from memory cannot fail");
     }

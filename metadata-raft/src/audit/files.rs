@@ -26,7 +26,6 @@ const COMPRESSED: &str = "jsonl.zst";
 /// Fast, and compresses about 6:1.
 const COMPRESSION_LEVEL: i32 = 3;
 
-/// Writer for the files of one series.
 pub(crate) struct SeriesWriter {
     folder: PathBuf,
     series: Series,
@@ -45,7 +44,6 @@ struct Current {
     bytes: u64,
 }
 
-/// A log file on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LogFile {
     pub(crate) path: PathBuf,
@@ -135,7 +133,6 @@ impl SeriesWriter {
         is_own.then(|| Hash::from_bytes(hash))
     }
 
-    /// Adds the seal of another member.
     pub(crate) fn append_seal(&mut self, line: &[u8], now_ms: u64) -> io::Result<()> {
         let needs_seal = self.needs_seal;
         let appended = self.append(line, now_ms);
@@ -238,7 +235,7 @@ impl SeriesWriter {
         let sizes = sizes.collect::<io::Result<Vec<u64>>>()?;
         let mut bytes: u64 = sizes.iter().sum();
         for at in 0..closed {
-            // All its lines are older than the first one of the next file.
+            // Every line in a file is older than the first line of the next file.
             let ended_ms = all.get(at + 1).map_or(now_ms, |next| next.first_ms);
             if bytes <= bytes_max && ended_ms.saturating_add(keep_ms) > now_ms {
                 break;

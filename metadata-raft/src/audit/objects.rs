@@ -17,7 +17,8 @@ use crate::storage::store::{Store, View};
 const CACHE_ENTRIES_MAX: usize = 16 * 1024;
 /// Maximum rows read to count the files in a removed directory.
 const TREE_ROWS_MAX: usize = 1000;
-/// After this many such rows in a second, each directory gets only a few, so that removals cannot stall the audit log.
+/// Above this many rows per second, counting is limited to `TREE_ROWS_MIN` rows per directory, so that removals cannot
+/// stall the audit log.
 const TREE_ROWS_PER_SECOND: usize = 50_000;
 const TREE_ROWS_MIN: usize = 16;
 
@@ -80,7 +81,7 @@ impl ObjectResolver {
         {
             event.objects.operation = Some(operation);
         }
-        // One line has only objects of one home and kind that are either all old or all new.
+        // Split the event so that the objects in each line share a home, a kind and an age class.
         let mut groups: Vec<Objects> = Vec::new();
         for id in ids {
             let inode = InodeId::from_bytes(id);

@@ -111,7 +111,6 @@ pub(crate) struct Page {
     pub(crate) next: Option<String>,
 }
 
-/// The continuation token is malformed.
 #[derive(Debug)]
 pub(crate) struct InvalidToken;
 

@@ -201,7 +201,7 @@ fn gap_is_reported_only_under_stable_leader() {
     }
 }
 
-/// More records than fit a page survive a restart, even beside a damaged line.
+/// Covers several pages of records and a corrupt line.
 #[test]
 fn detection_records_survive_restart() {
     use coffer_detect::{Id, Scope};

@@ -42,7 +42,7 @@ pub(crate) enum Viewer {
     },
 }
 
-/// The user by whom a query filters.
+/// The user filter of a query.
 pub(crate) struct Person {
     pub(crate) principal: String,
     pub(crate) objects: [String; 2],

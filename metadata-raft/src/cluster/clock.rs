@@ -32,7 +32,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 const COMPARE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether the local clock was stepped.
 const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Generous: no caller waits, and a few seconds are negligible compared with `CORRECTION_THRESHOLD_MS`.
+/// Timeout of a clock comparison. No caller waits for it, and it is small relative to `CORRECTION_THRESHOLD_MS`.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Offset at which a clock is corrected: half the skew allowed to callers, so that a timestamp that is right by one
 /// member's clock is not rejected by another.
@@ -56,7 +56,7 @@ impl Clock {
         }
     }
 
-    /// The time, in milliseconds since the Unix epoch.
+    /// The corrected time, in milliseconds since the Unix epoch.
     pub(crate) fn unix_ms(&self) -> u64 {
         self.uncorrected_unix_ms().saturating_add_signed(self.correction_ms.load(Ordering::Relaxed))
     }
@@ -110,8 +110,8 @@ impl Clock {
     }
 }
 
-/// Sleeps for `pause`, but returns early if the clock, which has just read `own`, is stepped: that invalidates the
-/// correction.
+/// Sleeps for `pause`, but returns early if the clock is stepped, which invalidates the correction. `own_ms` is the
+/// clock's current reading.
 async fn sleep_unless_stepped(clock: impl Fn() -> u64, own: u64, pause: Duration) {
     let start = Instant::now();
     while let Some(left) = pause.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {

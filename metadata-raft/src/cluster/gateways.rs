@@ -6,7 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Gateways poll a member every two seconds, and try the next one after five.
+/// An old gateway counts as gone after this long without a call. Gateways poll a member every two seconds, and fail
+/// over after five.
 const GONE_AFTER: Duration = Duration::from_secs(8);
 
 /// When an old gateway last called.

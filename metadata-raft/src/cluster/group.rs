@@ -29,7 +29,6 @@ pub(crate) const GATEWAY_ROLE: &str = "gateway";
 /// Maximum size of a descriptor or layout file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Failure to load or verify the descriptor or layout.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
     #[error("cannot read {}", path.display())]
@@ -115,7 +114,7 @@ impl Records {
 }
 
 impl Records {
-    /// Whether the group has once had a single member: at its creation, or at a recovery.
+    /// Whether the group ever had a single member: at bootstrap, or after a recovery.
     pub(crate) fn was_alone(&self) -> bool {
         self.first.members.len() == 1 || Recovery::between(&self.first, &self.descriptor).is_some()
     }
@@ -149,7 +148,7 @@ pub(crate) fn latest_descriptor(tables: &impl Tables) -> Result<Option<Descripto
     let Some(signed) = query::descriptor(tables)? else { return Ok(None) };
     let damaged = |error: Malformed| TableError(error.to_string());
     let signed: SignedDescriptor = decode("signed descriptor", &signed).map_err(damaged)?;
-    // Verified before it was stored.
+    // The signatures were verified before the descriptor was stored.
     decode("descriptor", &signed.bytes).map(Some).map_err(damaged)
 }
 

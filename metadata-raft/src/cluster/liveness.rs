@@ -17,7 +17,6 @@ use crate::cluster::clock::unix_ms;
 /// A gap this long between refreshes means that this member was paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(6);
 
-/// Identifies a metadata member or storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum ServerId {
     Member(MemberId),
@@ -174,7 +173,7 @@ mod tests {
         let at = |secs| start + Duration::from_secs(secs);
         run(&liveness, start, 0, 60);
         assert_eq!(liveness.unreachable_for(NODE, at(60)).as_secs(), 60);
-        // Before and after the next refresh.
+        // The timer restarts, whether or not a refresh has run since the pause.
         assert_eq!(liveness.unreachable_for(NODE, at(600)).as_secs(), 0);
         run(&liveness, start, 600, 610);
         assert_eq!(liveness.unreachable_for(NODE, at(610)).as_secs(), 10);

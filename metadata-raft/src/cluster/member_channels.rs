@@ -62,7 +62,6 @@ struct MemberChannel {
     last_probe: Mutex<LastProbe>,
 }
 
-/// The last response to a probe.
 #[derive(Clone, Copy, Debug)]
 struct LastProbe {
     at: Instant,
@@ -147,7 +146,6 @@ impl MemberChannels {
         self.all.read().get(&member).cloned()
     }
 
-    /// The channel for Raft messages.
     pub(crate) fn raft(&self, member: MemberId) -> Option<MemberServiceClient<Channel>> {
         let channel = self.get(member)?.raft.clone();
         Some(
@@ -179,7 +177,6 @@ impl MemberChannels {
         self.answered_within(member, RESPONSE_AGE_MAX)
     }
 
-    /// Whether a member has answered a Raft message within the given time.
     pub(crate) fn answered_within(&self, member: MemberId, within: Duration) -> bool {
         self.get(member).is_some_and(|peer| {
             let answered_at = *peer.answered_at.lock();
@@ -212,7 +209,7 @@ impl MemberChannels {
         Some(*peer.last_probe.lock())
     }
 
-    /// Whether a member reported that it votes.
+    /// Whether the member reported in its last probe response that it is a voter.
     pub(crate) fn votes(&self, member: MemberId) -> bool {
         self.last_probe(member).is_some_and(|last_probe| last_probe.votes)
     }

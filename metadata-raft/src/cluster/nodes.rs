@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
 /// A host name of up to 253 bytes, a colon and a five-digit port.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 259;
-/// Lost chunks remembered, so that each is audited only once.
+/// Capacity of the set of known lost chunks, which ensures that each is audited only once.
 const LOST_KNOWN_MAX: usize = 16 * 1024;
 /// Maximum length of a fault description.
 pub(crate) const FAULT_BYTES_MAX: usize = 256;
@@ -56,7 +56,7 @@ struct LastReport {
     at: Instant,
 }
 
-/// The report is older than the newest known one, whose number this holds.
+/// The report is out of date. Holds the newest known report number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stale(pub(crate) u64);
 

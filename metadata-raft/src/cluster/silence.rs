@@ -27,7 +27,7 @@ struct State {
 }
 
 impl RaftMute {
-    /// Evaluates a leader's probe responses. Returns whether it is now muted, for `length`.
+    /// Evaluates a round of the leader's probe responses. Returns whether the leader has been muted for `duration`.
     pub(crate) fn record_probes(
         &self,
         answers: &[Option<pb::GreetResponse>],

@@ -14,7 +14,7 @@ use crate::cluster::group::{STORAGE_ROLE, member_of_process};
 
 /// Three times the longest pause between two announcements.
 const ENTRY_TTL: Duration = Duration::from_secs(45);
-/// A holder of the join token can announce any number of nodes.
+/// Bounds each list, because a holder of the join token can announce any number of servers.
 const ENTRIES_MAX: usize = 128;
 
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Announcement {
         Some(Self { id, server, is_member })
     }
 
-    /// Whether it describes the holder of this certificate.
+    /// Whether the announced server is the holder of this certificate.
     pub(crate) fn is_of(&self, peer: &ProcessId) -> bool {
         if self.is_member {
             member_of_process(peer) == Some(MemberId::of_volume(self.id.as_bytes()))
@@ -54,7 +54,7 @@ impl Announcement {
 }
 
 impl Waiting {
-    /// Returns false if the list is full.
+    /// Records an announcement. Returns `false` if the list is full.
     pub(crate) fn note(
         &self,
         Announcement { id, server, is_member }: Announcement,

@@ -117,7 +117,7 @@ pub(super) struct Consensus {
 }
 
 impl Consensus {
-    /// Also returns the state machine's cache of validated bundles.
+    /// Starts Raft. Also returns the state machine's cache of validated bundles.
     pub(super) async fn start(
         config: &Config,
         opened: &Opened,
@@ -190,7 +190,7 @@ impl Consensus {
     }
 }
 
-/// What the RPC services and the background tasks share.
+/// State shared by the RPC services and background tasks.
 pub(super) struct Components {
     pub(super) consensus: Consensus,
     pub(super) observer: Observer,
@@ -327,7 +327,7 @@ impl Components {
         self.observer.layer(services)
     }
 
-    /// Garbage collection, indexing, integrity checks and the expiry of login state.
+    /// Spawns garbage collection, indexing, integrity checks and the expiry of login state.
     pub(super) fn spawn_maintenance(&self, tasks: &Shutdown) {
         let Consensus { context, store, recent, .. } = &self.consensus;
         tasks.spawn("garbage collection", collect_garbage(Arc::clone(store), tasks.token()));
@@ -349,7 +349,8 @@ impl Components {
         tasks.spawn("login throttle", async move { throttle.follow(context, stop).await });
     }
 
-    /// The audit log, attack detection and the check for a restored cluster's previous members. These need a real network.
+    /// Spawns the tasks that need a real network: the audit log, attack detection and probing a restored cluster's
+    /// previous members.
     pub(super) fn spawn_audit(&self, config: &Config, tls: &Arc<LiveTls>, tasks: &Shutdown) {
         let Consensus { context, reads, .. } = &self.consensus;
         let (events, detection) = (|| Arc::clone(&self.events), || Arc::clone(&self.detection));
@@ -363,7 +364,7 @@ impl Components {
         tasks.spawn("seals", seal_each_minute(events(), context.clone(), tasks.token()));
     }
 
-    /// Clock comparison, membership changes, probes, elections and bootstrap.
+    /// Spawns clock comparison, membership changes, probes, elections and bootstrap.
     pub(super) fn spawn_group(
         &self,
         config: &Config,
@@ -392,7 +393,7 @@ impl Components {
         }
     }
 
-    /// What runs while this member leads, and the metrics of Raft.
+    /// Spawns the leader's tasks and registers the Raft metrics.
     pub(super) fn spawn_leader_tasks(
         &self,
         log: &LogStore,

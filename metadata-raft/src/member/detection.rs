@@ -12,7 +12,7 @@ use crate::cluster::clock::unix_ms;
 const LABELS: &[&str] = &["rule", "severity"];
 
 pub(super) fn show(metrics: &Metrics, detection: &Arc<Detection>) -> Result<(), MetricsError> {
-    // The detector holds the audit log, which must close when the member stops.
+    // A weak reference, because the detector holds the audit log, which must close when the member stops.
     let collector = |read: fn(&Detection) -> Vec<Sample>| {
         let detection = Arc::downgrade(detection);
         move || detection.upgrade().map_or_else(Vec::new, |detection| read(&detection))
@@ -64,7 +64,7 @@ fn by_rule(count: impl Fn(Rule, Severity) -> u64) -> Vec<Sample> {
     pairs.map(sample).collect()
 }
 
-/// There are no samples before the first assessment.
+/// Samples from the last assessment, or none before the first.
 fn assessed(detection: &Detection, read: fn(&Assessment) -> Vec<Sample>) -> Vec<Sample> {
     detection.detector().alerts.assessment().map_or_else(Vec::new, read)
 }

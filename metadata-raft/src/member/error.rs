@@ -17,7 +17,6 @@ use crate::cluster::group::GroupError;
 use crate::recovery::restore::RestoreError;
 use crate::storage::store::StoreError;
 
-/// Why a member failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
     #[error(transparent)]

@@ -19,7 +19,6 @@ use crate::threads::blocking;
 /// Readiness poll interval in the absence of Raft events.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The task that tracks leadership and readiness.
 pub(super) struct LeadershipWatcher {
     pub(super) context: MemberContext,
     pub(super) reads: Reads,
@@ -37,7 +36,7 @@ impl LeadershipWatcher {
         let (mut metrics, mut role) = (raft.metrics(), raft.server_metrics());
         let (mut formed, mut ready, mut last) = (false, false, None);
         loop {
-            // Raft publishes the role first.
+            // openraft updates the server metrics before the full metrics, which may therefore lag.
             let announced = role.borrow_and_update().current_leader;
             let is_current = metrics.borrow_and_update().current_leader == announced;
             let leader = self.context.leadership.leader();
@@ -75,7 +74,7 @@ impl LeadershipWatcher {
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = role.changed() => if changed.is_err() { return },
-                // The full metrics change with every message.
+                // Watch the full metrics only when necessary, because they change with every message.
                 changed = metrics.changed(), if !(ready && is_current) => if changed.is_err() { return },
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }

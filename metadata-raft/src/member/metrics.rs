@@ -115,7 +115,6 @@ pub(crate) fn register_queues(metrics: &Metrics, reads: &Reads, proposer: &Propo
     metrics.limit("changes", queue);
 }
 
-/// Registers the counter of leader changes.
 pub(crate) fn leader_changes(metrics: &Metrics) -> Result<IntCounter, MetricsError> {
     let help = "Leader changes seen by this member";
     metrics.counter("coffer_raft_leader_changes_total", help)
@@ -135,7 +134,6 @@ pub(crate) struct LeaderMetrics {
     audit: AuditLog,
 }
 
-/// One sample of the leader's gauges.
 #[derive(Default)]
 struct LeaderSample {
     nodes_unreachable: u64,
@@ -256,7 +254,7 @@ type Conditions = BTreeMap<NodeId, (bool, Condition)>;
 
 fn take_sample(view: &View, conditions: &Conditions) -> Result<LeaderSample, TableError> {
     let layouts = query::layouts(view)?;
-    // Counts the partitions with fewer than `needed` reachable nodes that satisfy `passes`.
+    // Counts the partitions with fewer than `needed` reachable nodes that satisfy the predicate.
     let lacking = |needed: usize, passes: fn(&Condition) -> bool| {
         let is_usable =
             |node: &NodeId| conditions.get(node).is_some_and(|(is_up, it)| *is_up && passes(it));
@@ -287,7 +285,7 @@ fn flag(value: bool) -> f64 {
     f64::from(u8::from(value))
 }
 
-/// Prometheus values are `f64`, which is exact up to nine petabytes.
+/// Converts to a Prometheus value. `f64` is exact up to nine petabytes.
 #[allow(clippy::cast_precision_loss)]
 pub(super) fn number(value: u64) -> f64 {
     value as f64

@@ -72,7 +72,7 @@ impl Opened {
         let integrity = Arc::new(Integrity::open(&config.data_dir, records.was_alone()));
         let group = Group::new(records, latest, identity)?;
         let log = LogStore::new(Arc::clone(&store))?;
-        // Bind last, so that a bound volume without a store is known to have lost it.
+        // Bind the volume to the cluster last, so that a bound volume without a store is known to have lost its store.
         group.identity.bind(&cluster)?;
         opaque.check_fingerprint(&config.opaque_setup, &config.data_dir)?;
         Ok(Self {

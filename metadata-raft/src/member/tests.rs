@@ -62,7 +62,6 @@ fn rejection(status: &Status) -> BundleRejection {
     decode("rejection", &hex::decode(&reason.metadata["rejection"]).unwrap()).unwrap()
 }
 
-/// A follower of `leader`.
 fn follower_of(leader: usize) -> usize {
     (leader + 1) % 3
 }
@@ -92,7 +91,7 @@ async fn every_member_serves_writes_and_reads() {
         assert_eq!(read.revision, again.1);
         let Some(pb::answer::Answer::Walk(walk)) = &read.answers[0].answer else { panic!() };
         let [entry] = walk.steps.as_slice() else { panic!() };
-        // One op wrote all three leaves; its proof and header appear once.
+        // One op wrote the entry, attributes and head, so its proof and header appear only once.
         let proofs = read.proofs.as_ref().unwrap();
         assert_eq!((proofs.headers.len(), proofs.ops.len()), (1, 1));
         let (header, op) = (&proofs.headers[0], &proofs.ops[0]);
@@ -135,7 +134,7 @@ async fn every_member_serves_writes_and_reads() {
     let denied = directory(&at_leader).read(bob.request(mixed)).await.unwrap_err();
     assert_eq!((denied.code(), reason(&denied).as_str()), (Code::PermissionDenied, "DENIED"));
 
-    // Reads never go back before `min_revision`.
+    // A member that has not reached `min_revision` rejects the read.
     let behind = alice.request(alice.walk_request("a", u64::MAX));
     let behind = directory(&at_follower).read(behind).await.unwrap_err();
     assert_eq!((behind.code(), reason(&behind).as_str()), (Code::Unavailable, "BEHIND"));
@@ -432,7 +431,7 @@ async fn invalid_proofs_and_bundles_are_rejected() {
     let error = submit(&alice, vec![7; 5 << 20]).await;
     assert!(matches!(rejection(&error), BundleRejection::Malformed(_)));
     assert_eq!(error.code(), Code::FailedPrecondition);
-    // Another user's proof.
+    // A bundle submitted with another user's session proof is rejected.
     let error = submit(&mallory, alice.submission(draft())).await;
     assert_eq!(rejection(&error), BundleRejection::Session);
     assert_eq!(error.code(), Code::Unauthenticated);
@@ -692,7 +691,7 @@ async fn channels_verify_member_identity() {
         let routes = tonic::service::Routes::new(Health::new().await.service());
         let serving = tokio::spawn(server.serve(listener, routes, stop.clone()));
         let call = channels.raft(own).unwrap().read_clock(internal_pb::ReadClockRequest {}).await;
-        // The right identity receives the call, but does not implement the service.
+        // Only a server with the expected identity receives the call, and answers `Unimplemented`.
         let expected = if is_accepted { Code::Unimplemented } else { Code::Unavailable };
         assert_eq!(call.unwrap_err().code(), expected, "{peer}");
         stop.cancel();
@@ -728,7 +727,7 @@ async fn startup_rejects_locked_or_foreign_volume() {
     let error = startup_error(foreign).await;
     assert!(matches!(error, MemberError::Identity(IdentityError::ForeignVolume { .. })), "{error}");
 
-    // A new volume with another's certificate, then one that is not in the descriptor.
+    // Rejects a new volume with another member's certificate, then a volume that is not in the descriptor.
     let stranger = Config { data_dir: group.dir.path().join("new"), ..group.configs[0].clone() };
     let error = startup_error(stranger).await;
     assert!(matches!(error, MemberError::Certificate { .. }), "{error}");
@@ -740,7 +739,7 @@ async fn startup_rejects_locked_or_foreign_volume() {
     let error = startup_error(stranger).await;
     assert!(matches!(error, MemberError::Group(GroupError::NotAMember { .. })), "{error}");
 
-    // Another member's store under this member's identity.
+    // Rejects a missing store, then another member's store under this member's identity.
     let mixed = group.dir.path().join("mixed");
     copy_dir(&group.configs[0].data_dir, &mixed);
     std::fs::remove_dir_all(mixed.join("raft")).unwrap();

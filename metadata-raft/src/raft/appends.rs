@@ -125,7 +125,7 @@ mod tests {
         }
     }
 
-    /// The link takes six heartbeats, the leader waits for one, and more entries arrive meanwhile.
+    /// An append takes six heartbeat intervals, openraft waits for only one, and more entries arrive meanwhile.
     #[tokio::test(start_paused = true)]
     async fn slow_append_survives_raft_timeouts() {
         let heartbeat = Duration::from_millis(150);

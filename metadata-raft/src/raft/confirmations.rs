@@ -18,7 +18,6 @@ const HEDGE_DELAY: Duration = Duration::from_millis(3);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Confirmations(Arc<Mutex<Option<Arc<Round>>>>);
 
-/// One round of leadership confirmation.
 #[derive(Debug)]
 pub(crate) struct Round {
     /// The followers to contact immediately; all if empty.

@@ -24,7 +24,7 @@ pub(crate) enum Comparison {
     Same,
     /// This log has diverged.
     Other,
-    /// This log is too short to tell.
+    /// This log is too short to contain the marked entry.
     Beyond,
 }
 
@@ -57,7 +57,6 @@ impl LogComparisons {
         self.0.lock().insert(member, is_same) != Some(is_same)
     }
 
-    /// Discards an outdated result.
     pub(crate) fn forget(&self, member: MemberId) {
         self.0.lock().remove(&member);
     }
@@ -67,7 +66,7 @@ impl LogComparisons {
         self.0.lock().get(&member).copied()
     }
 
-    /// Whether a majority of all members, meaning `others` and this one, has a different log.
+    /// Whether the members whose log differs from this one's form a majority. `others` excludes this member.
     pub(crate) fn is_outnumbered(&self, others: &[MemberId]) -> bool {
         let known = self.0.lock();
         let different = others.iter().filter(|member| known.get(member) == Some(&false)).count();
@@ -93,6 +92,6 @@ mod tests {
         histories.note(ids[2], false);
         assert!(outnumbered(&ids), "three of five");
         histories.note(ids[2], true);
-        assert!(!outnumbered(&ids), "its volume was put right");
+        assert!(!outnumbered(&ids), "one log matches again");
     }
 }

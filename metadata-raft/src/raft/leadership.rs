@@ -21,7 +21,6 @@ pub(crate) struct Leadership {
     /// A leader without a quorum response for this long no longer counts as one. openraft would still report it after
     /// the others have elected a successor.
     pub(crate) leader_timeout: Duration,
-    /// The heartbeat interval.
     pub(crate) heartbeat: Duration,
     /// A member grants no vote for this long after a message from the leader.
     pub(crate) lease: Duration,

@@ -113,7 +113,6 @@ pub(crate) struct Network {
     pub(crate) confirmations: Confirmations,
 }
 
-/// The connection to one member.
 #[derive(Debug)]
 pub(crate) struct Connection {
     group: Arc<Group>,
@@ -123,7 +122,7 @@ pub(crate) struct Connection {
     silence: RaftMute,
     target: MemberId,
     appends: Appends,
-    /// The confirmation round that this connection was probably created for.
+    /// The leadership confirmation round that was in progress when this connection was created, if any.
     round: Option<Arc<Round>>,
 }
 

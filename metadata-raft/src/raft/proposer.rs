@@ -43,7 +43,6 @@ pub(crate) enum ProposeError {
     Busy,
     /// This member is not the leader; holds the leader if known.
     NotLeader(Option<MemberId>),
-    /// The member is stopping.
     Stopped,
 }
 
@@ -136,7 +135,7 @@ impl Proposer {
         let mut nudged = self.nudged.lock();
         if nudged.is_none_or(|last| last.elapsed() >= IDLE_TICK_INTERVAL) {
             *nudged = Some(Instant::now());
-            // With a full queue, log time advances anyway.
+            // If the queue is full, the queued commands advance log time anyway.
             let _ = self.enqueue(None, 0);
         }
     }
@@ -171,7 +170,6 @@ impl Proposer {
     }
 }
 
-/// Whether the batch contains the genesis op.
 fn has_genesis(batch: &[QueuedCommand]) -> bool {
     let is_genesis =
         |command: &Command| matches!(command, Command::System(SystemOp::Genesis { .. }));
@@ -199,7 +197,7 @@ impl Batcher {
                 fail_all(batch, error);
                 continue;
             }
-            // Ticks before the genesis op have no effect, so it always needs a new one.
+            // Ticks before the genesis op have no effect, so its batch always needs a fresh tick.
             let due = last_tick.is_none_or(|last| last.elapsed() >= self.tick_every);
             let tick = if due || has_genesis(&batch) {
                 readings(&self.group, &self.channels).await
@@ -317,7 +315,7 @@ fn gather(
 
 fn fail_all(batch: Vec<QueuedCommand>, error: ProposeError) {
     for waiting in batch {
-        // The caller may have gone.
+        // The caller may have disconnected.
         let _ = waiting.answer.send(Err(error));
     }
 }
@@ -347,7 +345,8 @@ fn deliver_replies(
 mod tests {
     use super::*;
 
-    /// A wait that would never end is released by the snapshot; a result within the grace period is kept.
+    /// A snapshot install ends a wait that would never complete, but a result within the grace period is still
+    /// returned.
     #[tokio::test(start_paused = true)]
     async fn snapshot_install_releases_pending_proposal() {
         let (installed, receiver) = watch::channel(0);

@@ -36,7 +36,6 @@ pub(crate) enum ReadError {
     NotLeader(Option<MemberId>),
     /// No majority confirmed that this member leads.
     Unconfirmed,
-    /// The member is stopping.
     Stopped,
 }
 
@@ -127,7 +126,6 @@ impl Reads {
         confirmed.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    /// The semaphore that limits concurrent reads.
     pub(crate) fn permits(&self) -> Arc<Semaphore> {
         Arc::clone(&self.permits)
     }
@@ -182,7 +180,7 @@ impl Confirmer {
             );
             let result = result.unwrap_or(Err(ReadError::Unconfirmed));
             for request in waiting.drain(..) {
-                // The caller may have gone.
+                // The caller may have disconnected.
                 let _ = request.answer.send(result);
             }
         }

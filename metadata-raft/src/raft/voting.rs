@@ -60,7 +60,6 @@ impl Voting {
         Err(status(Code::Unavailable, Reason::CatchingUp, text, &[]))
     }
 
-    /// Waits until this member may vote.
     pub(crate) async fn wait_until_voter(&self) {
         loop {
             let changed = self.changed.notified();

@@ -130,7 +130,8 @@ impl PreviousMembers {
     }
 }
 
-/// The descriptor before the latest recovery, and the signed descriptors around that.
+/// The descriptor that precedes the latest recovery, and the signed descriptors to send to its members. `None` once
+/// purging has resumed.
 fn old_group(
     view: &View,
     first: Descriptor,

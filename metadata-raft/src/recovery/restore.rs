@@ -90,10 +90,9 @@ pub(super) struct Restored {
     pub(super) address: String,
 }
 
-/// Summary of a restored state.
 #[derive(Clone, Copy, Debug)]
 pub struct Summary {
-    /// Its position in the log.
+    /// The log position of the restored state.
     pub point: BackupPoint,
     /// Files and directories, including deleted ones.
     pub inodes: u64,
@@ -185,7 +184,7 @@ impl Replay {
         Ok(replay(&self.store, &self.cluster, entries)?)
     }
 
-    /// Checks that the records so far have led to `point`.
+    /// Checks that the records replayed so far end at `point`.
     pub fn expect(&self, point: &BackupPoint) -> Result<(), RestoreError> {
         if self.is_stopped || self.summary()?.point == *point {
             return Ok(());
@@ -292,7 +291,7 @@ impl Restore {
             }
         }
         write(&config.restored_file(), &[])?;
-        // The commit point.
+        // This rename is the commit point of the restore.
         let renamed = fs::rename(&scratch.0, config.store_dir())
             .and_then(|()| sync_directory(&config.data_dir));
         renamed.map_err(|source| RestoreError::Write { path: config.store_dir(), source })?;
@@ -371,7 +370,8 @@ pub(super) fn apply_log(
     }
 }
 
-/// Indexes the log and durably marks the store as awaiting acceptance. An existing mark keeps its recovery.
+/// Indexes the log and durably marks the store as awaiting acceptance. If it is already marked, the existing `Recovery`
+/// is reused.
 fn mark_restored(
     store: &Arc<Store>,
     cluster: &ClusterId,

@@ -58,7 +58,6 @@ pub(crate) struct Waiter {
     _identity: ProcessIdentity,
 }
 
-/// Failure to open a restored volume.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
     #[error(transparent)]
@@ -72,7 +71,7 @@ impl Waiter {
     pub(crate) fn open(config: Config) -> Result<Option<Self>, OpenError> {
         let Some((records, identity, store, Restored { recovery, address })) = open_store(&config)?
         else {
-            // The next start removes it if this fails.
+            // If removing the marker file fails, the next start retries.
             let _ = std::fs::remove_file(config.restored_file());
             return Ok(None);
         };
@@ -162,7 +161,7 @@ impl Waiter {
         next.nonce == recovery.nonce() && next.members == [self.me.clone()]
     }
 
-    /// A member that still runs may have newer data, or be part of a majority.
+    /// Fails if another member is still running, because it may have newer data or be part of a majority.
     async fn ensure_others_stopped(&self, descriptor: &Descriptor) -> Result<(), Status> {
         let others =
             descriptor.members.iter().map(|it| &it.address).filter(|it| **it != self.me.address);
@@ -182,7 +181,8 @@ impl Waiter {
         Err(status(Code::FailedPrecondition, Reason::MemberRunning, &text, &[]))
     }
 
-    /// Applies the next descriptor. Only with `may_accept` can it end the wait. Blocks.
+    /// Applies the next descriptor. This member's own recovery descriptor is accepted only if `may_accept` is set.
+    /// Blocks.
     fn apply(&self, signed: &[u8], may_accept: bool) -> Result<(), Status> {
         let mut recovery = self.recovery.lock();
         let current = self.descriptor()?;

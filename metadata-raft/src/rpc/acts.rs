@@ -1,4 +1,4 @@
-//! Describes ops and queries as audit acts: the action, its objects and its outcome.
+//! Maps ops and queries to audited actions, each with its objects and outcome.
 
 use std::collections::BTreeMap;
 
@@ -37,21 +37,20 @@ pub(crate) fn actions() -> impl Iterator<Item = &'static str> {
     Op::VERBS.into_iter().chain(ADMINISTRATION).chain([READ, LIST, LOGIN_UNFINISHED, LOSE_CHUNK])
 }
 
-/// One act per op, before the outcomes are known.
+/// One audited action per op, before the outcomes are known.
 pub(crate) fn of_ops(ops: &[Op], payloads: &Payloads) -> Vec<AuditedAction> {
     ops.iter().map(|op| act(op, payloads)).collect()
 }
 
 /// An op that replaces an access list.
 pub(crate) struct ListChange {
-    /// Its position in the submission.
+    /// The index of the op in the submission.
     pub(crate) op: usize,
     previous: Option<LeafHash>,
     owner: PrincipalId,
     members: Vec<Member>,
 }
 
-/// The ops of a submission that replace an access list.
 pub(crate) fn list_changes(ops: &[Op], payloads: &Payloads) -> Vec<ListChange> {
     let change = |(at, op): (usize, &Op)| {
         let (Op::Share { vault, .. } | Op::Revoke { vault }) = op else { return None };
@@ -61,7 +60,7 @@ pub(crate) fn list_changes(ops: &[Op], payloads: &Payloads) -> Vec<ListChange> {
     ops.iter().enumerate().filter_map(change).collect()
 }
 
-/// Adds to each act the principals that gain or lose access.
+/// Adds the principals that gain or lose access to each audited action.
 pub(crate) fn add_list_changes(
     tables: &impl Tables,
     changes: Vec<ListChange>,
@@ -107,7 +106,7 @@ fn access_list(list: &Hash, payloads: &Payloads) -> Vec<Member> {
     list.and_then(|list| decode("members", list).ok()).unwrap_or_default()
 }
 
-/// Adds each op's outcome and groups the acts.
+/// Adds each op's outcome and merges similar actions.
 pub(crate) fn with_outcomes(
     mut acts: Vec<AuditedAction>,
     outcomes: &Outcomes,
@@ -196,7 +195,7 @@ const fn decision_and_reason(rejection: &Rejection) -> (Decision, &'static str) 
     (Decision::Failed, reason.as_str())
 }
 
-/// The act for a query: a read or a listing, and its object.
+/// The audited action for a query: a read or a listing, and its object.
 pub(crate) fn of_query(query: &ParsedQuery) -> AuditedAction {
     let (action, id) = match query {
         ParsedQuery::Walk { directory, want, .. } if want.to_slot > 0 => (READ, Some(directory)),
@@ -250,7 +249,7 @@ pub(crate) fn list(directory: &InodeId, files: &[[u8; 16]]) -> AuditedAction {
     act
 }
 
-/// Merges acts that differ only in their object IDs, preserving order.
+/// Merges actions that differ only in their object IDs, preserving order.
 pub(crate) fn grouped(acts: Vec<AuditedAction>) -> Vec<AuditedAction> {
     let mut groups: Vec<AuditedAction> = Vec::with_capacity(1);
     for act in acts {

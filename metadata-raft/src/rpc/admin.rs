@@ -35,7 +35,6 @@ use crate::raft::read_index::Reads;
 use crate::rpc::placement::layouts;
 use crate::storage::store::View;
 
-/// Generous bound on the size of an order.
 const ORDER_BYTES_MAX: usize = 4 << 10;
 const USERS_PER_PAGE: u32 = 500;
 /// Maximum signatures per order.
@@ -52,7 +51,6 @@ fn client(channel: Channel) -> AdminServiceClient<Channel> {
     AdminServiceClient::new(channel)
 }
 
-/// The result of validating a change.
 enum Validated {
     /// A valid successor of the current record.
     Next,
@@ -214,7 +212,8 @@ impl AdminService for Admin {
                     *ms < policy.retention_ms && policy.retention_ms != RETENTION_SUSPENDED_MS
                 }
                 Decision::PurgeHold { ms } => *ms < policy.hold_ms,
-                // Without a rule, versions are kept indefinitely; with one, deleted items may be kept longer.
+                // Any change of the default rule can shorten retention: without a rule versions are kept indefinitely,
+                // and with one deleted items may be kept longer.
                 Decision::DefaultRule { .. } => true,
                 Decision::Quota { .. } | Decision::Invite { .. } | Decision::Suspend { .. } => {
                     false
@@ -405,8 +404,8 @@ fn current(view: &View) -> Result<Descriptor, Status> {
     latest_descriptor(view).map_err(store_failed)?.ok_or_else(no_cluster)
 }
 
-/// A new member follows only a leader that half of the others follow, so two that are added to a group of one would wait for
-/// each other indefinitely.
+/// Rejects adding members while too few vote. A new member follows only a leader that half of the others follow, so two
+/// added to a group of one would wait for each other indefinitely.
 fn check_enough_voters(
     voters: &[u64],
     previous: &Descriptor,

@@ -31,7 +31,7 @@ pub(crate) struct Audit {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
     pub(crate) throttle: Arc<LoginThrottle>,
-    /// The directory of the log.
+    /// The audit log directory.
     pub(crate) folder: PathBuf,
     pub(crate) log: AuditLog,
     pub(crate) detection: Arc<Detection>,

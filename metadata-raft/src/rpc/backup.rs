@@ -29,7 +29,7 @@ use crate::storage::types::{LogId, Vote};
 const STREAMS_MAX: usize = 4;
 /// Maximum clock skew of the caller, and so the validity of its proof.
 const CALLER_SKEW_MS_MAX: u64 = 2 * 60 * 1000;
-/// Validity of a grant: enough to copy one page of chunks, or else it is requested again.
+/// Validity of a backup grant: enough to copy one page of chunks. The caller renews it otherwise.
 const GRANT_MS: u64 = 60 * 60 * 1000;
 const CHUNKS_PER_LIST: usize = 4096;
 
@@ -202,7 +202,7 @@ fn read_error(error: StoreError) -> Status {
     store_failed(coffer_metadata_core::TableError(error.to_string()))
 }
 
-/// Whether the operation log has passed through this point.
+/// Whether `point` is part of this member's operation log.
 fn contains(view: &View, point: &BackupPoint) -> Result<bool, Status> {
     Ok(view
         .head_at(point.revision)

@@ -243,7 +243,8 @@ impl Directory {
         Err(failure)
     }
 
-    /// Adds who gained or lost access. A rejected op adds nothing: it could name a record that its author may not read.
+    /// Adds the principals that gained or lost access. Rejected ops are skipped, because they could reference an access
+    /// record that their author may not read.
     async fn with_list_changes(
         &self,
         acts: Vec<AuditedAction>,
@@ -263,7 +264,7 @@ impl Directory {
     }
 
     /// Rejects submissions that can never apply before they are proposed, and caches valid ones as prepared. Returns
-    /// their audit acts and access list changes.
+    /// their audited actions and access list changes.
     async fn check(
         &self,
         submission: &[u8],

@@ -41,7 +41,6 @@ use crate::raft::read_index::Reads;
 use crate::rpc::placement::layouts;
 use crate::storage::store::View;
 
-/// Generous bound on the size of a descriptor.
 const DESCRIPTOR_BYTES_MAX: usize = 1 << 20;
 /// Minimum interval between identical calls from one process.
 const CALL_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -92,7 +91,6 @@ impl ReplacementRequest {
     }
 }
 
-/// A replacement that has passed validation.
 struct ValidReplacement {
     replaced: Replaced,
     previous: Descriptor,
@@ -189,7 +187,7 @@ enum Call {
 }
 
 enum Caller {
-    /// A server with a certificate that is not a member.
+    /// A server with a valid certificate that is not a listed member.
     Newcomer(ProcessId),
     /// A member that forwards a new server's call.
     Member,
@@ -380,7 +378,7 @@ impl Join {
                         signatures.push((key, signature));
                     }
                 }
-                // A member that has reached the lost server gives a more useful error than an unreachable member.
+                // Prefer this error, which means that a member can still reach the lost server, to the generic one.
                 Ok(Err(status)) if known_reason(&status) == Some(Reason::NotSilent) => {
                     let details = status.details().to_vec().into();
                     error = Status::with_details(status.code(), status.message(), details);

@@ -58,7 +58,6 @@ pub(crate) struct Login {
     pub(crate) counters: LoginCounters,
 }
 
-/// Login counters by outcome.
 #[derive(Clone)]
 pub(crate) struct LoginCounters {
     finished: IntCounter,
@@ -140,8 +139,8 @@ impl LoginService for Login {
         }
         let (name, caller) = (user_name(&request.get_ref().name)?, caller_of(&request));
         let note = note_of(&request);
-        // The keyring opens only with the recovery code or the password. Counting this as an attempt stops unlimited
-        // fetching.
+        // The keyring can be decrypted only with the recovery code or the password. Count the fetch as a login attempt
+        // to rate limit it.
         self.count(&name, caller, &note)?;
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
@@ -262,7 +261,7 @@ impl LoginService for Login {
         };
         self.throttle.refund(&name, from);
         self.counters.finished.inc();
-        // The client next opens a session relative to log time.
+        // Advance log time, because the client next signs a session certificate relative to it.
         if self.tick().await.is_err() {
             return Err(attempt_gone());
         }
@@ -287,7 +286,7 @@ impl LoginService for Login {
 }
 
 impl Login {
-    /// Applies the rate limit to a first step.
+    /// Counts the first step of a login against the rate limit.
     fn count(&self, name: &UserName, from: Option<IpAddr>, note: &Note) -> Result<(), Status> {
         // Audit the hashed name until the user is known to exist.
         note.add(|subject| subject.object = Some(self.throttle.hidden(name)));
@@ -328,7 +327,7 @@ impl Login {
     }
 }
 
-/// Audits the plain name only if the user exists.
+/// Adds the plain user name to the audit event, but only if the user exists.
 fn note_user(note: &Note, name: &UserName, user: Option<&LoginUser>) {
     if let Some(user) = user {
         note.add(|subject| {
@@ -375,7 +374,7 @@ impl AttemptId {
     }
 }
 
-/// A login after its first step.
+/// State kept between the two steps of a login.
 pub(crate) struct PendingLogin {
     name: UserName,
     /// The client's address.

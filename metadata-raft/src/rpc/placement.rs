@@ -24,7 +24,6 @@ const ROWS_MAX: u32 = 10_000;
 /// Maximum sessions checked per request.
 const SESSIONS_MAX: usize = coffer_proto::SESSIONS_PER_FEED;
 
-/// The active layouts.
 pub(crate) fn layouts(view: &View) -> Result<Layouts, Status> {
     query::layouts(view).map_err(store_failed)?.ok_or_else(|| {
         status(Code::Unavailable, Reason::NoCluster, "the cluster is not bootstrapped yet", &[])

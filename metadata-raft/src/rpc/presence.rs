@@ -1,7 +1,8 @@
 //! Tracks which peers are online and which files they hold. These are only hints, kept in the leader's memory; peers
 //! resend them after a change of leader.
 //!
-//! [`Presence`] is the table, with the time passed in. [`serve`] implements the RPCs and access control.
+//! [`Presence`] is the table, and takes the current time as an argument. [`serve`] implements the RPCs and access
+//! control.
 
 mod serve;
 
@@ -45,18 +46,17 @@ const COMPLETE_SOURCES_SCANNED: usize = 64;
 /// Notifications buffered before a slow watcher lags.
 const NOTIFICATION_BUFFER: usize = 256;
 
-/// One version of a file.
+/// An inode ID and a version number.
 pub(crate) type FileVersion = (InodeId, u64);
 
-/// A peer's self-description.
+/// The details that a peer reports in its heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PeerInfo {
-    /// The user's name.
     pub(crate) name: String,
     /// The public key of its session.
     pub(crate) session_key: [u8; 32],
     pub(crate) device: String,
-    /// DER.
+    /// The peer's DER-encoded TLS certificate.
     pub(crate) certificate: Vec<u8>,
     pub(crate) addresses: Vec<String>,
     pub(crate) visible: bool,
@@ -64,7 +64,6 @@ pub(crate) struct PeerInfo {
     pub(crate) free_bytes: u64,
 }
 
-/// An online peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
     pub(crate) session: CertificateHash,
@@ -72,7 +71,7 @@ pub(crate) struct Peer {
     pub(crate) since_ms: u64,
     pub(crate) info: PeerInfo,
     last_heartbeat: Instant,
-    /// Whether it has sent its file list.
+    /// Whether the peer has sent its file list.
     knows_files: bool,
 }
 
@@ -97,7 +96,6 @@ pub(crate) struct Sources {
     pub(crate) fetching: Vec<Peer>,
 }
 
-/// The peer limit is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TooManyPeers;
 
@@ -237,7 +235,6 @@ impl Presence {
         Ok((knows_files, next))
     }
 
-    /// Removes a session's peer.
     pub(crate) fn leave(&self, at: Moment, session: &CertificateHash) {
         if self.state(at).remove(session) {
             self.changed();
@@ -252,7 +249,6 @@ impl Presence {
         (state.peers.values().cloned().collect(), is_new)
     }
 
-    /// A session's peer.
     pub(crate) fn of(&self, at: Moment, session: &CertificateHash) -> Option<Peer> {
         self.state(at).peers.get(session).cloned()
     }
@@ -294,7 +290,6 @@ impl Presence {
         *count <= NOTIFICATIONS_MAX
     }
 
-    /// Notifies watchers of a message.
     pub(crate) fn tell(&self, from: PrincipalId, to: PrincipalId) {
         // There may be no watchers.
         let _ = self.messages.send((from, to));

@@ -110,7 +110,7 @@ impl Internal {
         }
     }
 
-    /// Identifies the calling member, which must be admitted to exchange Raft messages.
+    /// Identifies the calling member, and rejects it if its log has diverged from this one.
     async fn raft_peer<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         let member = self.context.member(request)?;
         self.candidacy.prober.admit(member).await?;
@@ -247,10 +247,10 @@ impl MemberService for Internal {
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let (mark, known) = (message.mark.clone(), message.descriptor_number);
-        // Only a confirmed view can show that an entry is absent.
+        // Compare against a confirmed view, because a stale one could lack the marked entry.
         let (logged, other_log) = reading(move || {
             let view = &confirmed.view;
-            // A node drops its mark when it learns of a recovery.
+            // Ignore the log mark of a node that has not learnt of the latest recovery: it will discard the mark.
             let is_of_timeline = known >= recovery::timeline(view).map_err(store_failed)?;
             let other_log = match &mark.filter(|_| is_of_timeline) {
                 Some(mark) => compare(view, mark).map_err(tree_failed)? != Comparison::Same,

@@ -233,7 +233,7 @@ pub(crate) fn decode_generation(bytes: &[u8]) -> Result<u64, Malformed> {
     parse("generation", bytes)
 }
 
-/// The value of a key whose presence is the flag.
+/// Encodes the empty value of a flag key, whose presence alone is significant.
 pub(crate) fn encode_flag() -> Vec<u8> {
     versioned(&())
 }
@@ -367,7 +367,7 @@ mod tests {
             "0100000000000000",
             "0700000000000000",
             "0200000000000000",
-            "01", // head
+            "01", // entry header
             "01",
             "01000000",
             "01",

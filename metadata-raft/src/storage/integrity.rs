@@ -1,5 +1,5 @@
-//! What a member knows about the integrity of its state. After it installs a snapshot, it has only the sender's word for
-//! that state, and is **unchecked** until the state matches that of a third member.
+//! Tracks whether this member's state is verified. After installing a snapshot, the member is **unchecked** until its
+//! state hash matches that of a member other than the sender.
 //!
 //! ```text
 //! unchecked = the sender's member ID in hexadecimal; the file exists while the member is unchecked
@@ -45,7 +45,7 @@ pub(crate) struct Integrity {
     /// Whether the cluster was created or recovered with one member, so that no third member can confirm its first
     /// snapshots.
     began_alone: bool,
-    /// The number of snapshots installed. Held while the state and its mark change.
+    /// The number of snapshots installed. Locked while the state or the `unchecked` file changes.
     installs: Mutex<u64>,
     state: Mutex<IntegrityState>,
 }
@@ -65,7 +65,7 @@ fn read<T: FromStr>(path: &Path) -> Option<T> {
 impl Integrity {
     pub(crate) fn open(dir: &Path, began_alone: bool) -> Self {
         let mark = dir.join(UNCHECKED_FILE);
-        // A damaged mark still counts.
+        // An unreadable `unchecked` file still marks the member as unchecked.
         let sender = mark.exists().then(|| read(&mark).unwrap_or(MemberId::from_u64(0)));
         let state = IntegrityState {
             unchecked: sender.map(|sender| (sender, Instant::now())),
@@ -93,7 +93,8 @@ impl Integrity {
         Ok(install())
     }
 
-    /// Identifies the state for [`Self::note_comparison`], and notices [`trust_state`]. Blocks.
+    /// Returns the snapshot install count to pass to [`Self::note_comparison`]. Also clears the unchecked state if
+    /// [`trust_state`] has removed its file. Blocks.
     pub(crate) fn begin_comparison(&self) -> u64 {
         let installs = self.installs.lock();
         if !self.dir.join(UNCHECKED_FILE).exists() {
@@ -138,7 +139,6 @@ impl Integrity {
         }
     }
 
-    /// Records the state status reported by another member.
     pub(crate) fn note_status_of(&self, member: MemberId, status: StateStatus) {
         self.state.lock().reported_by_others.insert(member, status);
     }

@@ -67,7 +67,6 @@ impl TailCache {
         }
     }
 
-    /// Drops entries from `from` onwards.
     fn truncate(&mut self, from: u64) {
         while self.entries.back().is_some_and(|(last, _)| last.log_id.index >= from) {
             self.bytes -= self.entries.pop_back().map_or(0, |(_, bytes)| bytes);
@@ -272,7 +271,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        // Only a hint that speeds up restarts, so it needs neither a sync nor its own write.
+        // The commit index is only a hint that speeds up restarts, so it needs neither a sync nor its own write.
         *self.committed.lock() = committed;
         Ok(())
     }

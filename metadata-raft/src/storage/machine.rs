@@ -89,7 +89,6 @@ impl PreparedCache {
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, CacheState> {
-        // Lock poisoning is harmless: the cache may lose entries.
         self.0.lock()
     }
 }
@@ -193,7 +192,7 @@ fn apply_entries(
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => match proposal.commands() {
                 Ok(more) => commands.extend(more),
-                // Every replica sees the same bytes, which this software did not write.
+                // This software never proposes such an entry, and every replica fails on it alike.
                 Err(error) => {
                     return Err(StorageIOError::apply(log_id, AnyError::new(&error)).into());
                 }

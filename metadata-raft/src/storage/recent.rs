@@ -1,5 +1,5 @@
-//! Views of the last minute's revisions, so that this member can repeat another member's answer from exactly the same state.
-//! Every member keeps one per Raft entry, and no view falls inside an entry.
+//! Retains views of the last minute's revisions, so that a cross-check can re-execute another member's read against the
+//! same state. Every member keeps one view per Raft entry, taken at the entry boundary.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::storage::store::{Store, View};
 
 /// Clients check an answer within seconds. Each view pins data against compaction until it expires.
 const VIEW_TTL: Duration = Duration::from_secs(60);
-/// About 20 MiB, and more than ten seconds of the busiest log.
+/// Costs about 20 MiB, and covers more than ten seconds at the highest write rate.
 const VIEWS_MAX: usize = 1 << 15;
 
 /// The recent views, oldest first.
@@ -46,7 +46,7 @@ impl Recent {
         let expired = views.partition_point(|it| it.since.elapsed() > VIEW_TTL).saturating_sub(1);
         let count = expired.max(views.len().saturating_sub(VIEWS_MAX));
         let dropped: Vec<RetainedView> = views.drain(..count).collect();
-        // Releasing a view takes the database's lock.
+        // Unlock before dropping the views, because releasing one takes the database's lock.
         drop(views);
         drop(dropped);
     }

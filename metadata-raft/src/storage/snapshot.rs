@@ -38,7 +38,6 @@ pub(crate) enum SnapshotData {
     Received(Received),
 }
 
-/// Why a snapshot is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
     #[error("unsupported snapshot version {0}")]
@@ -62,7 +61,6 @@ pub(crate) enum SnapshotError {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
     pub(crate) cluster: ClusterId,
-    /// The sender's vote.
     pub(crate) vote: Vote,
     /// The last log entry that the snapshot covers.
     pub(crate) last: LogId,

@@ -21,7 +21,8 @@ const STEP_BYTES: usize = 1 << 20;
 const PAUSE_FACTOR: u32 = 3;
 /// Maximum running or finished jobs; each member requests one at a time.
 const HASHES_MAX: usize = 16;
-/// Long enough for the caller to collect it. A later comparison of the same revision must read the disk again.
+/// How long a finished hash is kept for its caller. Short, so that a later comparison of the same revision rereads the
+/// disk.
 const RESULT_TTL: Duration = Duration::from_secs(30);
 
 /// Running and recently finished hash jobs, by revision.
@@ -34,7 +35,6 @@ struct Job {
     task: AbortOnDropHandle<()>,
 }
 
-/// The progress of a hash job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Hashing {
     Running,
@@ -42,7 +42,8 @@ pub(crate) enum Hashing {
 }
 
 impl StateHashes {
-    /// The progress for a revision. Hashing starts if needed, provided that `view` still has that state.
+    /// Returns the status of the hash job for a revision, starting one if needed. `None` if `view` no longer has that
+    /// state or too many jobs exist.
     pub(crate) fn of(
         &self,
         revision: u64,
@@ -72,7 +73,7 @@ impl StateHashes {
     }
 }
 
-/// None if the store has failed.
+/// Hashes all tables with throttling. `None` if the store has failed.
 async fn hash_slowly(view: Arc<View>) -> Option<Hash> {
     let mut cursor =
         Cursor { hasher: blake3::Hasher::new_derive_key(DOMAIN), table: 0, from: Vec::new() };

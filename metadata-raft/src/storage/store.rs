@@ -59,14 +59,13 @@ const FORMAT_VERSION: u16 = 2;
 /// The oldest readable version. It had no generations and never purged entries, so upgrading it only takes updating the
 /// version number.
 const FORMAT_VERSION_MIN: u16 = 1;
-/// A column family's blob files are rewritten once their garbage exceeds the inverse of this.
+/// A column family's blob files are rewritten once more than `1 / BLOB_GARBAGE_DIVISOR` of their bytes are garbage.
 const BLOB_GARBAGE_DIVISOR: u64 = 2;
 /// Smaller blob files are not worth collecting.
 const BLOB_FILES_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// How long to wait for an index to be applied. Raft purges right after handing over a snapshot, whose installation is
 /// one write, so anything longer is a hang.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(30);
-/// The file of the durability mark.
 const MARK_FILE: &str = "durable";
 /// The column family of log entries: index (big-endian) → entry.
 const LOG: &str = "raft.log";
@@ -127,14 +126,12 @@ type Db = DBWithThreadMode<MultiThreaded>;
 
 type Column<'a> = Arc<BoundColumnFamily<'a>>;
 
-/// The member's database.
 pub(crate) struct Store {
     db: Db,
     mark: DurableMark,
     cache: Cache,
     /// The current generation. Held during column family lookups, so that it cannot be dropped meanwhile.
     columns: RwLock<Columns>,
-    /// The last applied log index.
     applied: watch::Sender<Option<u64>>,
     /// The number of snapshots installed.
     installed: watch::Sender<u64>,
@@ -143,7 +140,8 @@ pub(crate) struct Store {
     /// Sync latency histogram, once registered.
     syncs: OnceLock<Histogram>,
     poison: Poison,
-    /// Why this binary is too old to apply the log. Raft may report only that its state machine has stopped.
+    /// Set to the error message if this binary is too old to apply the log. Raft may report only that its state machine
+    /// has stopped.
     pub(crate) outdated: OnceLock<String>,
     /// Injects write failures in tests.
     #[cfg(test)]
@@ -201,7 +199,7 @@ pub(crate) struct LogExtent {
     pub(crate) bytes: u64,
 }
 
-/// How a write fails in a test.
+/// An injected write failure.
 #[cfg(test)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WriteFault {
@@ -356,7 +354,6 @@ impl Store {
         *self.applied.borrow()
     }
 
-    /// Reads and decodes a Raft metadata value.
     pub(crate) fn meta<T>(
         &self,
         meta: Meta,
@@ -366,12 +363,10 @@ impl Store {
         read(&bytes).map(Some).map_err(|error| damaged("a Raft value", error))
     }
 
-    /// Adds a Raft metadata value to a batch.
     pub(crate) fn put_meta(&self, batch: &mut WriteBatch, meta: Meta, value: &[u8]) {
         batch.put_cf(&self.family(META), meta.key(), value);
     }
 
-    /// Adds a log entry to a batch.
     pub(crate) fn put_entry(&self, batch: &mut WriteBatch, index: u64, entry: &[u8]) {
         batch.put_cf(&self.family(LOG), index.to_be_bytes(), entry);
     }
@@ -437,7 +432,6 @@ impl Store {
         self.db.cancel_all_background_work(false);
     }
 
-    /// Adds the changes of the state machine to a batch.
     pub(crate) fn put_changes(&self, batch: &mut WriteBatch, changes: Changes) {
         for ((table, key), value) in changes {
             match value {
@@ -478,7 +472,6 @@ impl Store {
         Ok(entries)
     }
 
-    /// The entry with the highest index.
     pub(crate) fn last_entry(&self) -> Result<Option<Vec<u8>>, StoreError> {
         let last = self.db.iterator_cf(&self.family(LOG), IteratorMode::End).next();
         last.transpose()
@@ -786,12 +779,10 @@ self_cell::self_cell!(
 pub(crate) struct View(PinnedStore);
 
 impl View {
-    /// Takes a view of the current state.
     pub(crate) fn of(store: &Arc<Store>) -> Self {
         Self(PinnedStore::new(Arc::clone(store), |store| Pinned::of(store)))
     }
 
-    /// Reads a Raft metadata value in this view.
     pub(crate) fn meta<T>(
         &self,
         meta: Meta,

@@ -191,7 +191,7 @@ impl SentSnapshots {
         SnapshotSendGuard { sent: self.clone(), to }
     }
 
-    /// The lowest last index of those snapshots.
+    /// The lowest last index among the snapshots in flight or recently sent.
     fn first(&self) -> Option<u64> {
         let mut all = self.lock();
         all.retain(|_, sending| sending.ended.is_none_or(|ended| ended.elapsed() < CATCH_UP_GRACE));
@@ -298,7 +298,7 @@ mod tests {
         for (last, applied, expected) in [
             (999, 999, None),
             (1000, 1000, Some(700)),
-            // Only applied entries count, or are purged.
+            // Unapplied entries neither count towards the limit nor are purged.
             (5000, 999, None),
             (5000, 2000, Some(1700)),
         ] {
@@ -341,7 +341,7 @@ mod tests {
             // The snapshot's last entry is the log's first.
             (1200, 0, Some(0)),
             (3999, 100, Some(100)),
-            // Beyond four times the limit, the snapshot is not waited for.
+            // Beyond four times the limit, the log is purged despite the snapshot in flight.
             (4000, 100, Some(3700)),
         ] {
             assert_eq!(

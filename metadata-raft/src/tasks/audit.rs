@@ -19,7 +19,6 @@ use crate::threads::blocking;
 const SEAL_INTERVAL: Duration = Duration::from_secs(60);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The events were not stored.
 pub(crate) struct NotDelivered;
 
 /// Delivers this member's audit events to the leader until cancelled.
@@ -53,7 +52,7 @@ pub(crate) async fn deliver(
                 timeout(APPEND_TIMEOUT, catch_decode_panic(client.append_events(request))).await;
             match answer {
                 Ok(Ok(answer)) => Ok(answer.get_ref().clock_ms),
-                // Includes a leader of an older release, which lacks this RPC.
+                // Any failure counts, including a leader of an older release that lacks this RPC.
                 _ => Err(NotDelivered),
             }
         }

@@ -26,10 +26,10 @@ const COMPARE_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the first comparison, and after one without responses.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// After a difference, the pause is at least this long, and ten times as long as the comparison took.
+/// Minimum pause after a mismatch. The pause is also at least ten times the duration of the comparison.
 const REPEAT_AFTER_MIN: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A member that takes longer than this, and ten times as long as this one, counts as not answering.
+/// Minimum wait for another member's hash. The wait is also at least ten times as long as hashing took here.
 const WAIT_MIN: Duration = Duration::from_secs(60);
 
 pub(crate) struct Comparisons {
@@ -84,7 +84,8 @@ impl Comparisons {
             return Some(BTreeSet::new());
         }
         if let Some(sender) = self.context.integrity.unchecked_from().filter(|_| others.len() > 1) {
-            // An unchecked sender may only have passed on the state of its own sender.
+            // Exclude the snapshot's sender and, if that is unchecked too, the member from which it received its own
+            // snapshot.
             let origin =
                 self.request_hash(sender, 0).await.and_then(|answer| answer.unchecked_from);
             others.retain(|member| *member != sender && Some(member.as_u64()) != origin);

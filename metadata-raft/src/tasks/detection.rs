@@ -133,11 +133,11 @@ async fn assess_once(detection: &Detection, context: &MemberContext, now_ms: u64
         "coffer/v1/member/assessment",
         &[context.cluster().as_bytes().as_slice(), &week].concat(),
     );
-    // Seeds fit the integers of every JSON parser.
+    // Use 48 bits, so that the seed is an exact integer in every JSON parser.
     let [a, b, c, d, e, f, ..] = *hash.as_bytes();
     let plan = Plan::standard(u64::from_le_bytes([a, b, c, d, e, f, 0, 0]));
     let (thresholds, (done, result)) = (detection.config.thresholds(), oneshot::channel());
-    // A thread of its own, because shutdown must not wait for it.
+    // A detached thread, because shutdown must not wait for the assessment.
     let spawned = std::thread::Builder::new().name("assessment".to_owned()).spawn(move || {
         let _ = done.send(assess(plan, thresholds, now_ms));
     });

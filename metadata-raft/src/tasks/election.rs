@@ -39,7 +39,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a starting member waits for a leader or a majority before it enables elections anyway.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The outcome of a leadership transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HandOver {
     /// Another member is the leader.
@@ -152,7 +151,7 @@ enum LeaderSurvey {
 impl LeaderSurvey {
     /// Each answer is `None` if the member did not respond, and otherwise the leader that it knows of, if any.
     fn of(me: MemberId, answers: &[Option<Option<u64>>]) -> Self {
-        // A report that names this member predates its restart.
+        // Ignore reports that this member is the leader: they predate its restart.
         let leads =
             |answer: &Option<Option<u64>>| answer.flatten().is_some_and(|id| id != me.as_u64());
         let answered = answers.iter().flatten().count();
@@ -200,8 +199,8 @@ async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) 
         !vote.is_committed() && vote.leader_id().node_id == member.as_u64()
     };
     let (before, last_heartbeat) = (vote(), leadership.heartbeats.last());
-    // If the candidate wins without our vote, its heartbeat arrives soon. If only the candidate has lost contact, the
-    // old leader's heartbeat does.
+    // Wait for a heartbeat: from the candidate, if it wins without this vote, or from the old leader, if only the
+    // candidate has lost contact.
     let soon = Instant::now() + leadership.heartbeat;
     sleep_until(
         last_heartbeat.map_or(soon, |last_heartbeat| soon.max(last_heartbeat + leadership.lease)),

@@ -22,7 +22,7 @@ use crate::threads::blocking;
 
 /// How often the leader checks for work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Faster interval until the latest core version is active, so that users of a new cluster do not meet an older one.
+/// Shorter check interval until the latest core version is active, so that a new cluster upgrades before its first use.
 const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Limit on fast checks: a member of an older release may stay for days.
 const FAST_CHECKS_MAX: u32 = 100;
@@ -94,7 +94,7 @@ impl LeaderTasks {
         version == CORE_VERSION_MAX && history_since.is_some()
     }
 
-    /// Migrates names that predate history, pausing after each step for as long as it took.
+    /// Migrates names that were removed before history was recorded, pausing after each step for as long as it took.
     async fn migrate_names(&self) {
         let began = Instant::now();
         while began.elapsed() < MIGRATION_SLICE {

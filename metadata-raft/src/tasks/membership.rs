@@ -34,7 +34,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a removed member waits to see its removal from the Raft group. One that was down at the time never sees it.
 const REMOVAL_GRACE: Duration = Duration::from_secs(8);
 
-/// The task that keeps membership in line with the descriptor.
 pub(crate) struct MembershipReconciler {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
@@ -177,10 +176,8 @@ impl MembershipReconciler {
     }
 }
 
-/// The next Raft membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Step {
-    /// Add these members as learners.
     AddLearners(BTreeSet<u64>),
     /// Replace the voters with exactly this set.
     SetVoters(BTreeSet<u64>),

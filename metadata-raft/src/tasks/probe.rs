@@ -78,7 +78,7 @@ impl Prober {
     /// Mutes this leader if the others cannot reach it, so that they elect another.
     fn mute_if_unreachable(&self, answers: &[Option<pb::GreetResponse>]) {
         let leadership = &self.context.leadership;
-        // Twice the time needed to detect that there is no leader.
+        // Mute for twice the time that followers need to detect the loss of the leader.
         if leadership.is_mine()
             && leadership.silence.record_probes(answers, leadership.leader_timeout * 2)
         {
@@ -123,7 +123,7 @@ impl Prober {
                 sleep(ALL_VOTE_POLL_INTERVAL).await;
             }
         };
-        // A late member must catch up from the log first.
+        // On timeout, a late member has to catch up from the log before it votes.
         let _ = timeout(ALL_VOTE_TIMEOUT, waiting).await;
     }
 
@@ -200,7 +200,6 @@ impl Prober {
         }
     }
 
-    /// Answers another member's probe.
     pub(crate) async fn answer(
         &self,
         member: MemberId,
@@ -288,7 +287,7 @@ impl Prober {
         let view = self.reads.local();
         let compared = blocking(move || compare(&view, &mark)).await;
         match compared.map_err(|_| stopping())? {
-            // This member has just received the log, and must keep replicating while it indexes it.
+            // Assume a match: this member has just received the log, and must keep replicating while it indexes it.
             Err(TreeError::NotIndexed) => Ok(Comparison::Same),
             compared => compared.map_err(tree_failed),
         }

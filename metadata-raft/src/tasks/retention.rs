@@ -24,11 +24,11 @@ use crate::threads::blocking;
 const ROUND_OPS: usize = 64;
 /// Time slice for each kind of work.
 const TIME_SLICE: Duration = Duration::from_secs(10);
-/// The pause after a scan of the rules, as a multiple of its duration, and its bounds.
+/// The pause after a retention rule scan is this multiple of its duration, within the bounds below.
 const SCAN_PAUSE_FACTOR: u32 = 100;
 const SCAN_PAUSE_MIN: Duration = Duration::from_secs(5);
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// How far log time may lag in an idle cluster with rules. A lag of a day would look like a jump of the clock.
+/// Maximum lag of log time in an idle cluster with retention rules. A lag of a day would look like a clock jump.
 const LAG_MS_MAX: u64 = 60 * 60 * 1000;
 
 pub(super) struct Retention {
@@ -134,7 +134,8 @@ impl Retention {
             (ops, progress.scan) =
                 self.read(move |view| Ok((scan.advance(view, ROUND_OPS)?, scan))).await?;
             if matches!(ops[..], [SystemOp::FinishPurge { .. }]) {
-                // Users expect the space to be free when their request finishes.
+                // Finish pending removals first, because users expect the space to be free when their purge request
+                // completes.
                 self.continue_removals().await?;
             }
             self.propose(ops).await?;

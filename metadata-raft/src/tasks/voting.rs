@@ -24,7 +24,6 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl MemberContext {
-    /// This member's catch-up stage.
     pub(crate) fn stage(&self) -> MemberStage {
         // The first entry only lists the members, and is the same in every bootstrap.
         let has_entries =
@@ -144,7 +143,8 @@ impl Candidacy {
         &self.context.voting.store
     }
 
-    /// Fails if this member may not vote yet. Rechecks immediately, for the first candidate of a new group.
+    /// Fails if this member may not vote yet. Checks immediately whether all members are new, so that a new group's
+    /// first candidate is not rejected.
     pub(crate) async fn check(&self) -> Result<(), Status> {
         let is_voter = self.context.voting.is_voter();
         if is_voter || self.is_all_new().await && self.begin("all members are new").await {

@@ -10,7 +10,6 @@ use super::*;
 
 type Answer = Result<u64, Status>;
 
-/// A one-member group and an admin service client.
 struct AdminFixture {
     group: TestGroup,
     client: AdminServiceClient<coffer_service::grpc::channel::Channel>,
@@ -175,7 +174,7 @@ async fn home_usage_is_visible_only_to_owner() {
 
     let home = alice.home.as_bytes().to_vec().into();
     let principal = alice.principal.as_bytes().to_vec().into();
-    // The custody is public, so that a gateway's login page can warn before a password is entered.
+    // The key custody mode is public, so that a gateway's login page can warn before a password is entered.
     let public_fields =
         pb::FindHomeResponse { home, principal, local_custody: true, ..Default::default() };
     for stranger in [Request::new(of_alice()), bob.request(of_alice())] {

@@ -27,7 +27,7 @@ async fn lagging_member_catches_up_by_snapshot() {
     let generation = |store: &Store| {
         store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap()
     };
-    assert!(generation(&group.running_member(lagging).store).is_some(), "it came by snapshot");
+    assert!(generation(&group.running_member(lagging).store).is_some(), "expected a snapshot install");
     for name in ["before", "while away 0", "during"] {
         group.assert_has(&alice, lagging, name).await;
     }
@@ -76,7 +76,7 @@ async fn empty_member_catches_up() {
         group.crash(2).await;
         volumes::replace_volume(&group, 2, &initial_volume);
         let leader = group.leader().await;
-        // Log time starts without the missing member's clock.
+        // Wait for log time to start, which must not need the stopped member's clock.
         while group.log_time().await == 0 {}
         let alice = User::registered(&group, leader, "alice").await;
         if policy == SHORT_LOG {
@@ -121,7 +121,7 @@ async fn briefly_absent_member_catches_up_from_log() {
     let begin = group.first_log_index(leader);
     let raft = group.running_member(lagging).raft.clone();
     let reached = last();
-    until("it has all", || raft.metrics().borrow().last_log_index >= Some(reached)).await;
+    until("the follower has the whole log", || raft.metrics().borrow().last_log_index >= Some(reached)).await;
     drop(raft);
     group.crash(lagging).await;
     group.fill_until_truncated(&alice, leader, begin, "away").await;
@@ -154,7 +154,7 @@ async fn log_is_truncated_by_size() {
         number += 1;
         assert!(number < 200, "the log was not truncated");
     }
-    assert!(number >= 30, "two megabytes had to be there: {number}");
+    assert!(number >= 30, "truncated before the log reached 2 MiB: {number}");
     // Only the log shrank; the state is intact.
     let store = &group.running_member(0).store;
     let kept: usize = store.entries(0, u64::MAX, usize::MAX).unwrap().iter().map(Vec::len).sum();

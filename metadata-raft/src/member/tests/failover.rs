@@ -46,7 +46,7 @@ async fn lost_member_is_replaced() {
             let membership = metrics.membership_config.membership();
             membership.get_joint_config() == std::slice::from_ref(&wanted)
         },
-        "the group is the descriptor's",
+        "the Raft membership matches the descriptor",
     );
     made.await.unwrap();
     // With a second original member down, the quorum needs the new one.

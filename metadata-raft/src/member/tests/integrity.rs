@@ -41,7 +41,7 @@ async fn other_members_detect_altered_tables() {
     group.stop_all().await;
     tamper_with_store(&group, 2);
     for number in 0..3 {
-        // This makes the daily comparison due.
+        // Resetting the time of the last state comparison makes the next one due.
         fs::write(group.configs[number].data_dir.join("compared"), "0").unwrap();
         group.start(number).await.unwrap();
     }
@@ -67,7 +67,7 @@ async fn unconfirmed_snapshot_leaves_member_unchecked() {
     group.fill_until_truncated(&alice, leader, last + 10, "one").await;
     group.fill_until_truncated(&alice, third, last + 10, "three").await;
     group.stop_all().await;
-    // Whichever of the two leads next, the other one has a different state.
+    // Tamper with one of the two up-to-date members, so that their states differ whichever leads next.
     tamper_with_store(&group, leader);
     for number in [leader, third, lagging] {
         group.start(number).await.unwrap();

@@ -10,7 +10,7 @@ use coffer_service::grpc::channel::Channel;
 use super::*;
 use crate::member::tests::kit::{Key, TestGroup, eventually, member_client, node_id};
 
-/// A required downtime that no test reaches.
+/// A minimum downtime before replacement that no test reaches.
 const LONG_DOWNTIME_MS: u64 = 3_600_000;
 
 struct JoinFixture {
@@ -396,7 +396,7 @@ async fn member_with_new_volume_replaces_old_one() {
 
     let config = config.clone();
     assert!(join_if_new(&config, &Shutdown::new()).await.unwrap());
-    // A second start before it has received any log entries.
+    // Simulates a restart before the member has received any log entries.
     assert!(join_if_new(&config, &Shutdown::new()).await.unwrap());
     fixture.group.start(0).await.unwrap();
     let channel: Channel = fixture.group.channel(1);
@@ -419,7 +419,6 @@ async fn member_with_new_volume_replaces_old_one() {
 }
 
 impl JoinFixture {
-    /// Asserts that shutdown interrupts waiting to join.
     async fn assert_join_is_cancellable(&self, config: &Config) {
         let shutdown = Shutdown::new();
         let waiting = join_if_new(config, &shutdown);

@@ -383,7 +383,6 @@ impl CipherSuite for Suite {
     type Ksf = opaque_ke::ksf::Identity;
 }
 
-/// A user with a session.
 pub(crate) struct User {
     pub(crate) name: UserName,
     pub(crate) principal: PrincipalId,
@@ -636,7 +635,6 @@ impl User {
         revision
     }
 
-    /// Ends the session.
     pub(crate) async fn close(&self, channel: &Channel) {
         let (key, certificate) =
             (self.certificate.hash(), self.certificate.clone().sign(&self.identity));

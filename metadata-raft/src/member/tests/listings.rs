@@ -79,7 +79,7 @@ async fn invalid_page_tokens_are_rejected() {
     assert_eq!((error.code(), reason(&error).as_str()), (Code::InvalidArgument, "PAGE_TOKEN"));
     let error = list(&bob, bob.list_request(1, &good)).await.unwrap_err();
     assert_eq!(reason(&error), "PAGE_TOKEN");
-    // A different request.
+    // The token is rejected for a request with different fields.
     let more = pb::ListRequest { want: Some(pb::Want::default()), ..alice.list_request(1, &good) };
     assert_eq!(reason(&list(&alice, more).await.unwrap_err()), "PAGE_TOKEN");
 

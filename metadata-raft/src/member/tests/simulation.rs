@@ -100,12 +100,10 @@ fn present() -> Option<Arc<Simulation>> {
     CURRENT.with_borrow(Clone::clone)
 }
 
-/// Whether a simulation runs on this thread.
 pub(crate) fn is_on() -> bool {
     present().is_some()
 }
 
-/// Whether this flaw is injected.
 pub(crate) fn has_flaw(flaw: Flaw) -> bool {
     present().is_some_and(|simulation| simulation.flaw == Some(flaw))
 }
@@ -178,7 +176,7 @@ pub(crate) struct Origin {
     alive: CancellationToken,
 }
 
-/// The simulated member that is being started, if one is.
+/// The simulated member that is being started, if any.
 pub(crate) fn starting() -> Option<Origin> {
     let simulation = present()?;
     let (host, alive) = group::starting()?;

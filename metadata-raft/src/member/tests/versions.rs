@@ -47,8 +47,8 @@ fn version_at(group: &TestGroup, number: usize) -> u32 {
     query::core_version(&View::of(&group.running_member(number).store)).unwrap()
 }
 
-/// Waits until the latest core version is active and history has started. After that, members append only ticks by
-/// themselves.
+/// Waits until the latest core version is active and history recording has started. After that, an idle group appends
+/// only ticks.
 pub(super) async fn settled(group: &TestGroup, number: usize) {
     let keeps_history = || {
         let view = View::of(&group.running_member(number).store);
@@ -153,7 +153,7 @@ async fn member_stops_at_unsupported_core_version() {
     drop(proposer);
     let path = group.configs[0].store_dir();
     for _ in 0..2 {
-        // After a restart, it may already fail during startup.
+        // After a restart, the member may fail during startup instead of later.
         let started = match group.members[0] {
             Some(_) => Ok(()),
             None => group.start(0).await,

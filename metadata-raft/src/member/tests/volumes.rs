@@ -69,7 +69,7 @@ async fn reset_member_cannot_elect_stale_leader() {
         term_of(&group, 2) > began + 3 || has_leader(&group, 2)
     })
     .await;
-    assert!(!has_leader(&group, 2), "the empty member has given its vote to one that lacks a file");
+    assert!(!has_leader(&group, 2), "the empty member voted for a stale candidate");
 
     // Once the member with the file returns, the group continues and the empty member catches up.
     group.start(1).await.unwrap();
@@ -132,7 +132,8 @@ async fn reset_bootstrap_member_rejoins_grown_group() {
     for number in 1..3 {
         until("the new one votes", || group.running_member(number).context.voting.is_voter()).await;
         let raft = group.running_member(number).raft.clone();
-        // A joint configuration would also need a majority of the previous two members, including the emptied one.
+        // Wait for the joint configuration to end. It would also need a majority of the previous two members, including
+        // the one to be emptied.
         let is_complete = || {
             let metrics = raft.metrics().borrow().clone();
             let groups = metrics.membership_config.membership().get_joint_config();
@@ -217,5 +218,5 @@ async fn diverged_member_exits_without_changes() {
     assert!(!has_file(&alice, &group.channel(2), "in the first history").await);
     group.stop_all().await;
     let kept = compare(&View::of(&open_store(&group, 0)), &newest_of_first).unwrap();
-    assert_eq!(kept, Comparison::Same, "the volume has lost what only it had");
+    assert_eq!(kept, Comparison::Same, "the diverged entries were lost");
 }

@@ -95,7 +95,7 @@ impl Audit {
                 None => None,
                 Some(name) => {
                     let found = query::home_of(view, &name).map_err(store_failed)?;
-                    // An unregistered name matches the attempts to use it.
+                    // For an unregistered name, match the events of attempts to use that name.
                     let principal = found.map(|(principal, _)| principal.to_string());
                     let objects = objects(&name, &throttle);
                     let principal = principal.unwrap_or_else(|| objects[0].clone());

@@ -1,4 +1,4 @@
-//! RPCs for findings, expectations, decoys and client reports.
+//! RPCs for findings, alert suppressions (expectations), decoy files and client reports.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::storage::store::View;
 use crate::tasks::detection::push;
 
 const FINDINGS_PER_PAGE: usize = 100;
-/// An expectation must be renewed at least once a year.
+/// Maximum duration of an alert suppression.
 const EXPECT_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
 
 impl Audit {
@@ -187,7 +187,7 @@ impl Audit {
         Ok(pb::UnwatchFileResponse {})
     }
 
-    /// The report is only an audit event, from which the detector makes the finding.
+    /// Records a client's report as an audit event, from which the detector raises a finding.
     pub(super) async fn report(
         &self,
         request: Request<pb::ReportFindingRequest>,
@@ -212,7 +212,7 @@ impl Audit {
         .await
     }
 
-    /// Changes a setting, and returns once a majority of the members has saved it.
+    /// Changes an alert setting, and returns once a majority of the members has saved it.
     async fn change(
         &self,
         change: impl FnOnce(&mut Alerts) -> Result<(), AlertsError>,
@@ -257,7 +257,7 @@ impl Reader {
             // A guest who opens a decoy must not learn that it is one.
             return (is_in_home || finding.rule != Rule::Watched).then(|| finding.clone());
         }
-        // The count of a mass operation includes other homes.
+        // Hide the count of a mass read or change, because it includes files in other homes.
         let count = if finding.rule == Rule::Watched { finding.count } else { 0 };
         (is_in_home && is_about_files).then(|| Finding {
             count,
@@ -268,7 +268,7 @@ impl Reader {
     }
 }
 
-/// The order of a listing: newest first.
+/// The sort key of a finding: newest first.
 fn position(finding: &Finding) -> (Reverse<u64>, String) {
     (Reverse(finding.detected_ms), finding.id.clone())
 }

@@ -25,7 +25,7 @@ use crate::storage::store::View;
 struct Checker {
     directory: Directory,
     present: Arc<View>,
-    /// Whether `present` has everything that was committed before the check arrived.
+    /// Whether `present` includes everything that was committed before the check arrived.
     is_confirmed: bool,
     proof: Option<SessionProof>,
 }
@@ -86,7 +86,7 @@ impl Checker {
             let cosignature = Checkpoint { cluster: group.cluster(), head }.sign(&*group.identity);
             return Ok(Verdict::Head { root: head.root, cosignature });
         };
-        // Otherwise a client could obtain evidence against an honest member.
+        // The request must match the signed hash, or a client could fabricate evidence against an honest member.
         if (request.hash(), request.message) != (claim.signed.request, message_hash(&message)) {
             return Ok(Verdict::Unknown);
         }
@@ -94,7 +94,8 @@ impl Checker {
         let superseded_ms = recent.superseded_for(size).as_millis().try_into().unwrap_or(u64::MAX);
         let past_view =
             if size == current { Some(Arc::clone(&self.present)) } else { recent.at(size) };
-        // Repeating a read is not audited, so require a signed original that was, or else a session that is still open.
+        // Re-executing a read is not audited. So require a signed original answer, which was audited, or else an open
+        // session.
         let key = group.descriptor().member_key(claim.signed.member);
         let is_signed = key.is_some_and(|key| claim.signed.verify(&group.cluster(), &key).is_ok());
         let is_open = |proof| authorised(&*self.present, proof, &Note::default()).is_ok();
@@ -104,7 +105,7 @@ impl Checker {
         Ok(Verdict::Read { root: head.root, superseded_ms, answer })
     }
 
-    /// The hash of the answer that this member would have given.
+    /// Re-executes a read and returns the hash of the answer.
     fn repeat(&self, view: Arc<View>, request: &Request, message: Vec<u8>) -> Option<Hash> {
         let proof =
             self.proof.clone().filter(|proof| Some(proof.certificate) == request.session)?;

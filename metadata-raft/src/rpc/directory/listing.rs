@@ -32,7 +32,7 @@ pub(crate) struct Listing {
     pub(crate) directory: InodeId,
     pub(crate) want: Want,
     pub(crate) deleted: bool,
-    /// The revision to read; 0 means the view's.
+    /// The revision to read; 0 means the latest in `view`.
     pub(crate) at: u64,
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct Listings {
 #[derive(Debug)]
 struct State {
     next: u64,
-    /// The least recently used first.
+    /// Ordered from least to most recently used.
     cached: VecDeque<CachedListing>,
 }
 
@@ -117,7 +117,6 @@ impl Listings {
         Token { member: self.me, listing: id, after }
     }
 
-    /// The listing a token continues.
     pub(crate) fn find(&self, token: &Token) -> Result<Arc<Listing>, Status> {
         self.find_at(token, Instant::now())
     }
@@ -196,10 +195,10 @@ mod tests {
         listings.keep_at(listing(&store, 32), after, at(1));
         assert_eq!(listings.find_at(&tokens[0], at(1)).unwrap_err().code(), Code::Aborted);
         assert_eq!(listings.find_at(&tokens[1], at(1)).unwrap().revision, 2);
-        // Idle for a minute.
+        // A listing expires after a minute without use.
         listings.find_at(&first, at(50)).unwrap();
         assert_eq!(listings.find_at(&tokens[1], at(61)).unwrap_err().code(), Code::Aborted);
-        // Busy, but too old.
+        // A listing in use still expires at its maximum age.
         for secs in (100..600).step_by(50) {
             listings.find_at(&first, at(secs)).unwrap();
         }

@@ -1,5 +1,5 @@
-//! Answers `Read`, `List` and `ListVersions` from one view. Apart from tickets and the location of a listing, an answer
-//! depends only on the request and that state, so other members can repeat it: see `ANSWER_FORMAT`.
+//! Answers `Read`, `List` and `ListVersions` from one view. Apart from tickets and the member-specific part of a page
+//! token, an answer depends only on the request and that state, so other members can reproduce it: see `ANSWER_FORMAT`.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub(super) struct Lookup {
     pub(super) view: Arc<View>,
     pub(super) proof: SessionProof,
     pub(super) note: Note,
-    /// The current state, if the call repeats another member's answer from `view`.
+    /// Set to the current state when a cross-check re-executes another member's read against the older `view`.
     pub(super) repeats_in: Option<Arc<View>>,
 }
 
@@ -94,7 +94,8 @@ impl Lookup {
             ),
         };
         let principal = match (&self.repeats_in, token) {
-            // A later page's session may be newer than the listing. If it has since ended, nothing can be compared.
+            // When re-executing a later page, check the session against the current state, because it may be newer than
+            // the listing. If it has ended, the answers cannot be compared.
             (Some(present), Some(_)) => {
                 authorised(&**present, &self.proof, note).map_err(|_| snapshot_gone())?
             }
@@ -247,7 +248,7 @@ fn check_min_revision(
     Err(status_with_retry(Code::Unavailable, Reason::Behind, text, &facts, retry))
 }
 
-/// The current state, kept if the caller has lost access to anything since the listing began.
+/// Rechecks access against the current state. Used only if the caller has lost some access since the listing began.
 struct RevocationCheck {
     present: Arc<View>,
     principal: PrincipalId,

@@ -39,8 +39,8 @@ pub(crate) struct TicketIssuer {
 type VoidUntil = OnceCell<u64>;
 
 impl TicketIssuer {
-    /// Signs a ticket. Storage nodes reject tickets issued before their user last lost access, by expiry time, so this
-    /// one expires after those.
+    /// Signs a ticket. Storage nodes reject a user's tickets that expire at or before their revocation time, so the
+    /// expiry is set after it.
     pub(crate) fn issue(
         &self,
         tables: &impl Tables,
@@ -67,7 +67,6 @@ impl TicketIssuer {
     }
 }
 
-/// Builder for one response.
 pub(crate) struct ResponseBuilder<'a, T> {
     tables: &'a T,
     issuer: &'a TicketIssuer,
@@ -106,7 +105,7 @@ impl<'a, T: Tables> ResponseBuilder<'a, T> {
         self.read = Some(acts::read_in(&file.key.directory, vec![*file.inode.as_bytes()]));
     }
 
-    /// Takes the act recorded by [`Self::read`].
+    /// Takes the audited action recorded by [`Self::read`].
     pub(crate) fn take_read(&mut self) -> Option<AuditedAction> {
         self.read.take()
     }

@@ -23,13 +23,11 @@ use crate::context::status::{invalid, query_error_status, store_failed};
 use crate::rpc::directory::lookup::ANSWER_BYTES_MAX;
 use crate::rpc::directory::proofs::ResponseBuilder;
 
-/// Identifies a user or group.
 pub(crate) enum PrincipalRef {
     Id(PrincipalId),
     Name(String),
 }
 
-/// A parsed query.
 pub(crate) enum ParsedQuery {
     Walk { directory: InodeId, tags: Vec<NameTag>, want: Want, share: bool, at: u64 },
     Object(Object),
@@ -375,7 +373,7 @@ fn timed_ops<T: Tables>(
     events.into_iter().map(timed).collect()
 }
 
-/// A share requested for its access list, optionally with its previous keys.
+/// Converts a share for the response, including its previous keys unless `without_keys` is set.
 fn listed<T: Tables>(
     mut vault: query::FoundVault,
     without_keys: bool,
@@ -411,7 +409,7 @@ fn records<T: Tables>(
     Ok(pb::RecordAnswer { earlier: records.collect(), ..requested })
 }
 
-/// Converts a period during which a name referred to an inode.
+/// Converts a `Holding`, the period during which a name referred to one inode, to its response form.
 fn holding<T: Tables>(
     name: EntryKey,
     held: Holding,
@@ -483,7 +481,7 @@ fn slot_range(from: u64, to: u64) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns the requested parts, and whether tickets may be shared.
+/// Returns the requested entry fields, and whether tickets may be shared.
 pub(crate) fn parse_want(want: Option<pb::Want>) -> Result<(Want, bool), Status> {
     let pb::Want { attrs, head, from_slot, to_slot, share_tickets } = want.unwrap_or_default();
     slot_range(from_slot, to_slot)?;

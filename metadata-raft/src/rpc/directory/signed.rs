@@ -28,7 +28,8 @@ pub(super) struct Draft {
     /// The revision that was read, if it may differ from the current one.
     pub(super) revision: Option<u64>,
     pub(super) logged: Option<Logged>,
-    /// False if honest members may answer differently. The statement then has format 0, which nobody compares.
+    /// False if honest members may answer differently. The signed statement then has format 0, which is never
+    /// cross-checked.
     is_repeatable: bool,
 }
 
@@ -42,7 +43,8 @@ impl Draft {
         Self { revision, ..Self::new(reply_with(response)) }
     }
 
-    /// Only final errors are signed. The gateway or client retries the others.
+    /// Builds a signed error response. Retryable and internal errors are returned unsigned, for the gateway or client
+    /// to retry.
     fn of_refusal(error: Status, note: &Note) -> Result<Self, Status> {
         if is_retryable(&error) || error.code() == Code::Internal {
             return Err(error);
@@ -84,7 +86,7 @@ impl Draft {
 }
 
 impl Lookup {
-    /// Answers an encoded request of a method that only reads.
+    /// Executes an encoded read-only request and returns the unsigned reply.
     pub(super) fn draft(&self, method: Method, message: Bytes) -> Result<Draft, Status> {
         let mut is_later_page = false;
         let answered = match method {
@@ -210,8 +212,8 @@ impl Directory {
         Ok(reply)
     }
 
-    /// Fails until the cluster signs answers. Checks a confirmed view first, so that a lagging member does not wrongly
-    /// deny it.
+    /// Fails unless signed answers are enabled. Rechecks a negative result against a confirmed view, in case this
+    /// member is lagging.
     async fn require_signing(&self) -> Result<(), Status> {
         if self.is_signing.load(Ordering::Relaxed) {
             return Ok(());

@@ -42,7 +42,7 @@ struct Buckets {
     pair: usize,
     name: usize,
     network: usize,
-    /// Non-zero fingerprint that distinguishes collisions in the table of familiar networks.
+    /// Non-zero fingerprint of the user and network, which detects bucket collisions in the `familiar` table.
     fingerprint: u16,
 }
 
@@ -109,7 +109,7 @@ impl LoginThrottle {
         Ok(())
     }
 
-    /// Refunds a guess after a successful login, and marks the network as familiar.
+    /// Refunds a guess after a successful login, and records that the user has logged in from this network.
     pub(crate) fn refund(&self, name: &UserName, from: Option<IpAddr>) {
         let buckets = self.buckets(name, from);
         let mut counts = self.counts.lock();
@@ -119,7 +119,6 @@ impl LoginThrottle {
         counts.familiar[buckets.pair] = buckets.fingerprint;
     }
 
-    /// Exports the counts for other members.
     pub(crate) fn export(&self) -> pb::GetGuessesResponse {
         let counts = self.counts.lock();
         pb::GetGuessesResponse {
@@ -131,7 +130,6 @@ impl LoginThrottle {
         }
     }
 
-    /// Merges the leader's counts.
     pub(crate) fn merge(&self, response: &pb::GetGuessesResponse) {
         let mut counts = self.counts.lock();
         for (bucket, fingerprint) in dense(&response.familiar) {
@@ -285,7 +283,8 @@ mod tests {
         throttle.count(&alice, home, NOW).unwrap();
         throttle.refund(&alice, home);
         assert_eq!(allowed(&throttle, &alice, from("198.51.100.1"), 50), usize::from(PAIR_MAX));
-        // A new network still works alongside one attacker, and a familiar one alongside any number.
+        // One attacker does not block a login from a new network, and no number of them blocks one from a previously
+        // used network.
         throttle.count(&alice, new_network, NOW).unwrap();
         let attackers = (0..100).map(|index| from(&format!("10.0.{index}.1")));
         let sum: usize = attackers.map(|from| allowed(&throttle, &alice, from, 20)).sum();

@@ -179,7 +179,7 @@ impl PeerCalls {
             let updates = tokio::select! {
                            () = to.closed() => return,
                            _ = changes.changed(), if !messages_only => {
-            // Waiting for the change has marked it as seen.
+            // `changed()` marked the change as seen, so set the flag again for the next iteration.
             changes.mark_changed();
             continue;
             }
@@ -230,7 +230,7 @@ fn difference(
 /// Decides which peers a user can see.
 struct Visibility {
     own: PrincipalId,
-    /// Users who share with this user or publish.
+    /// Users who share something with this user or with everybody.
     sharers: BTreeSet<PrincipalId>,
 }
 
@@ -247,7 +247,7 @@ impl Visibility {
     }
 }
 
-/// A machine whose session was closed cannot announce that it leaves.
+/// Whether the peer's session is still open. A peer whose session was closed cannot deregister itself.
 fn is_logged_in(view: &View, peer: &Peer) -> Result<bool, Status> {
     let key = PublicKey::from_bytes(peer.info.session_key);
     Ok(query::session(view, &peer.session, &key).map_err(store_failed)?.is_some())

@@ -56,7 +56,7 @@ impl SnapshotService for Snapshots {
         let revision = request.get_ref().revision;
         let unchecked_from = self.context.integrity.unchecked_from().map(|it| it.as_u64());
         let mut response = pb::HashStateResponse { unchecked_from, ..Default::default() };
-        // A member that is behind starts hashing on a later call.
+        // If this member has not reached the revision yet, hashing starts on a later call.
         if unchecked_from.is_none() && (1..=self.recent.latest()).contains(&revision) {
             let gone =
                 || status(Code::Aborted, Reason::StateGone, "that state is not retained", &[]);

@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{FORMAT_VERSION, FORMAT_VERSION_MIN};
 
-/// A failure to open, read or write the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("cannot open the metadata store {}", path.display())]
@@ -77,7 +76,6 @@ pub enum StoreError {
     Damaged(String),
 }
 
-/// A failed storage operation.
 pub(super) struct Failure {
     pub(super) reason: String,
     is_damage: bool,
@@ -121,7 +119,6 @@ impl Poison {
         }
     }
 
-    /// Why the store is poisoned, if it is.
     pub(crate) fn reason(&self) -> Option<&str> {
         self.failure.get().map(|failure| failure.reason.as_str())
     }

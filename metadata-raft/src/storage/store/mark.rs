@@ -51,7 +51,7 @@ impl DurableMark {
         Ok(Self { file: Mutex::new((file, found.unwrap_or(0))), found })
     }
 
-    /// The value at the time of opening.
+    /// The sequence number that the file held when it was opened.
     pub(super) const fn durable(&self) -> Option<u64> {
         self.found
     }

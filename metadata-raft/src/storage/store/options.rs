@@ -40,7 +40,7 @@ const DELETION_WINDOW: usize = 16_384;
 const DELETION_TRIGGER: usize = 8_192;
 /// Tombstone ratio of a file that triggers compaction.
 const DELETION_RATIO: f64 = 0.5;
-/// RocksDB's own text log.
+/// Size limit of RocksDB's own text log.
 const INFO_LOG_BYTES_MAX: usize = 4 << 20;
 const INFO_LOG_FILES: usize = 2;
 

@@ -24,7 +24,7 @@ impl Store {
         let applied = self.meta(Meta::Applied, decode_log_id)?.flatten().unwrap_or_default();
         let vote = self.meta(Meta::Vote, decode_vote)?.unwrap_or_default();
         let (term, me) = (applied.leader_id.term.max(vote.leader_id.term) + 1, me.as_u64());
-        // No other member has this entry, so each is sent a snapshot.
+        // No other member has this log ID, so any that joins later is sent a snapshot.
         let last = LogId::new(CommittedLeaderId::new(term, me), applied.index + 1);
         let alone = Membership::new(vec![BTreeSet::from([me])], ());
         for meta in [Meta::Applied, Meta::Committed, Meta::Purged] {

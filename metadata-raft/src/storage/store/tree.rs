@@ -16,13 +16,14 @@ use rocksdb::WriteBatch;
 use super::{META, Store, StoreError, Sync, View, damaged};
 
 const FRONTIER_KEY: &[u8] = b"tree";
-/// Lower nodes cost at most 16 lookups, and would be 15/16 of the index.
+/// Lowest stored tree level. Lower nodes are recomputed with at most 16 lookups; storing them would make the index 16
+/// times as large.
 const STORED_HEIGHT_MIN: u32 = 4;
 /// Indexing runs once this many entries are unindexed.
 pub(crate) const INDEX_STEP: u64 = 1024;
 /// Entries that one call of [`Store::index_log`] reads.
 const INDEX_BATCH_MAX: u64 = 16 * INDEX_STEP;
-/// With more entries than this beyond the stored nodes, one proof would take too long.
+/// Maximum unindexed entries at which proofs are served. With more, one proof would take too long.
 const UNINDEXED_MAX: u64 = 64 * INDEX_STEP;
 /// Large enough that proofs between recent sizes need no disk reads.
 const CACHED_NODES: usize = 1 << 15;
@@ -33,7 +34,6 @@ pub(super) fn node_cache() -> NodeCache {
     BoundedCache::new(CACHED_NODES, None)
 }
 
-/// Why a root or a proof is not available.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TreeError {
     #[error("the log is still being indexed")]
@@ -80,7 +80,7 @@ impl View {
         Ok(size <= UNINDEXED_MAX || size - UNINDEXED_MAX <= indexed()?.size())
     }
 
-    /// The head of the first `size` entries; none if the log is shorter.
+    /// The log head after the first `size` entries; `None` if the log is shorter.
     pub(crate) fn head_at(&self, size: u64) -> Result<Option<LogHead>, TreeError> {
         let head = query::log_head(self)?;
         if size >= head.size {

@@ -33,7 +33,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between attempts.
 const RETRY_DELAY_MS: u64 = 200;
 
-/// A membership change.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change {
     Add,
@@ -132,7 +131,7 @@ impl Administrator {
                 });
                 Ok(())
             }
-            // Losing a second volume could lose the quorum.
+            // At most one volume is destroyed, because losing a second could lose the quorum.
             Change::ReplaceLost(pick) if !self.has_lost => {
                 let lost = current[pick % current.len()];
                 self.has_lost = true;

@@ -40,7 +40,7 @@ use super::{pause, present};
 use crate::cluster::clock::unix_ms;
 use crate::member::tests::kit::{Key, directory, inode, tag, with_header};
 
-/// Concurrent clients. One more does the setup and the final reads.
+/// Number of concurrent clients. An additional client does the setup and the final reads.
 pub(super) const CLIENTS: usize = 4;
 /// Names that the clients contend for.
 pub(super) const NAMES: usize = 3;
@@ -417,7 +417,7 @@ impl Client {
         }
     }
 
-    /// One attempt, with a signed answer if this client wants one and the members sign.
+    /// Makes one attempt of a call. Requests a signed answer if this client cross-checks and the members support it.
     async fn call<
         M: prost::Message,
         R: Signable,

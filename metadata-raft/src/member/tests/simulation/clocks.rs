@@ -30,7 +30,6 @@ impl Clock {
     }
 }
 
-/// All member clocks in a run.
 pub(super) struct Clocks {
     began: Instant,
     faulty: usize,
@@ -75,8 +74,8 @@ impl Clocks {
         !self.set.lock().is_empty()
     }
 
-    /// Upper bound on log time: the latest of the correct clocks. They are monotonic, so it also bounds all earlier
-    /// ticks.
+    /// Upper bound on log time: the latest reading of the non-faulty clocks. They are monotonic, so this also bounds
+    /// all earlier ticks.
     pub(super) fn latest_of_majority_ms(&self) -> u64 {
         let elapsed = self.elapsed_ms();
         let clocks = self.clocks.lock().into_iter().enumerate();

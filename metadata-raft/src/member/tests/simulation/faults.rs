@@ -62,11 +62,9 @@ pub(super) enum Fault {
     SlowDisks {
         ms: u64,
     },
-    /// A membership change.
     Change(Change),
 }
 
-/// A fault with its start time and duration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlannedFault {
     pub(super) at: Duration,
@@ -74,7 +72,6 @@ pub(super) struct PlannedFault {
     pub(super) fault: Fault,
 }
 
-/// The kind of fault schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     /// All fault types.

@@ -100,13 +100,12 @@ impl Files {
 }
 
 impl Files {
-    /// The host of each member.
     pub(super) fn hosts(&self) -> BTreeMap<MemberId, Host> {
         let members = self.members.iter().enumerate();
         members.map(|(number, (id, _))| (*id, Host::Member(number))).collect()
     }
 
-    /// The identity of each host.
+    /// The certificate identity of each host.
     pub(super) fn channels(&self) -> BTreeMap<Host, ProcessId> {
         let gateway = ProcessId::new("gateway", [9; 16]).unwrap();
         let clients = (0..=ADMINISTRATOR).map(|number| (Host::Client(number), gateway.clone()));
@@ -118,7 +117,6 @@ impl Files {
     }
 }
 
-/// Whether a host has a member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum HostState {
     Free,
@@ -127,7 +125,6 @@ enum HostState {
     Retired,
 }
 
-/// One member, running or not.
 struct Member {
     config: Config,
     state: HostState,
@@ -141,7 +138,7 @@ struct Member {
 enum Tail {
     Nothing,
     Everything,
-    /// It is torn at a byte derived from this number.
+    /// The unsynced part of the log is truncated or zeroed at an offset derived from this number.
     Part(u64),
 }
 
@@ -281,7 +278,7 @@ impl Group {
     /// Crashes a member, if it runs.
     pub(super) fn crash(&mut self, number: usize) {
         let tail = Tail::draw(&mut self.rng);
-        // Drop all unsynced data, so that the flaw has an effect.
+        // Drop all unsynced data, so that the injected early acknowledgement loses writes.
         let tail = if has_flaw(Flaw::AcknowledgesTooEarly) { Tail::Nothing } else { tail };
         let member = &mut self.members[number];
         let Some(running) = member.running.take() else { return };

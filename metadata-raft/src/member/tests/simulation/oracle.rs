@@ -41,7 +41,7 @@ struct Log {
     requests: BTreeMap<RequestId, Vec<Logged>>,
     /// The successive states of each object.
     chains: BTreeMap<Object, Vec<ObjectState>>,
-    /// The log time at which each inode lost its name.
+    /// The log time at which each inode was deleted or replaced.
     unlinked_at: BTreeMap<InodeId, LogTime>,
     /// Inodes that were replaced or renamed. Only these can be kept as a previous version of another file.
     displaced: BTreeSet<InodeId>,
@@ -209,9 +209,10 @@ pub(super) fn judge(records: &[Record], rows: &Rows, cluster: &ClusterId) -> Vec
     violations
 }
 
-/// The purged inodes, each with the sequence of the entry that removed it.
+/// The purged inodes, each with the sequence of the log entry that removed it.
 ///
-/// That is its last `Purge` entry: an earlier one only takes a previous version of another file out of the purge queue.
+/// Only an inode's last `Purge` entry removes it. An earlier one just dequeues it, because it is kept as a previous
+/// version of another file.
 pub(super) fn purges(rows: &Rows) -> BTreeMap<InodeId, u64> {
     let of = |wanted| rows.iter().filter(move |(table, ..)| *table == wanted);
     let existing: BTreeSet<&[u8]> = of(Table::Inodes).map(|(_, key, _)| &key[..]).collect();

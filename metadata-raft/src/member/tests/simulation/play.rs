@@ -50,7 +50,8 @@ pub(super) struct RunSize {
     pub(super) changes_max: u64,
     /// The run's timeout, in simulated time.
     pub(super) time_max: Duration,
-    /// Further clients, which share the hosts and sessions of the first four. With any, every client cross-checks.
+    /// Additional clients, which share the hosts and sessions of the first four. If non-zero, every client cross-checks
+    /// its answers.
     pub(super) extra_clients: usize,
 }
 
@@ -101,7 +102,6 @@ pub(super) struct Skipped {
     pub(super) rounds: BTreeSet<(usize, usize)>,
 }
 
-/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Script {
     pub(super) seed: u64,
@@ -118,7 +118,6 @@ impl Script {
     }
 }
 
-/// The result of a run.
 #[derive(Debug)]
 pub(super) struct Verdict {
     pub(super) violations: Vec<String>,
@@ -173,7 +172,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
         let simulation = begin(files, &mut rng, flaw);
         let net = Arc::clone(&simulation.net);
         let policy = log_policy(&mut rng);
-        // A member stopped by the flaw would be sent snapshots endlessly, which only slows the run.
+        // With an injected flaw, a crashed member would be sent snapshots endlessly, so do not truncate the log.
         let policy = if flaw.is_some() { LogPolicy::STANDARD } else { policy };
         let roster = Roster::new((0..MEMBERS).collect());
         let group = Group::new(files, &net, policy, &roster, rng.split());
@@ -197,7 +196,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
             Err(_) => violations.push("the run does not end".to_owned()),
         }
         if violations.is_empty() || flaw.is_some() {
-            // A flaw must be detected by its effects, not only by a stalled group.
+            // An injected flaw must be detected by the oracle, not only as a stalled group.
             if !violations.is_empty() {
                 run.rows = run.latest_rows();
             }

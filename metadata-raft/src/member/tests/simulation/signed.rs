@@ -25,7 +25,7 @@ thread_local! {
     pub(super) static CONFIRMED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// One attempt of a call.
+/// The channel, session proof and timeout of one RPC attempt.
 pub(super) struct Attempt {
     pub(super) channel: Channel,
     pub(super) proof: Vec<u8>,

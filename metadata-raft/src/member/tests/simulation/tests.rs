@@ -16,7 +16,7 @@ use super::signed::CONFIRMED;
 const QUICK_SEEDS: u64 = 10;
 /// Seeds of `make test-extended`.
 const SEEDS: u64 = 200;
-/// Of this many seeds, one is a long run and one an outage run; the rest are short.
+/// In every block of this many seeds, one is a long run and one an outage run. The rest are short.
 const LONG_EVERY: u64 = 50;
 /// Seeds of runs with outages.
 const OUTAGE_SEEDS: u64 = 4;
@@ -27,7 +27,6 @@ const REPEATED_SEEDS: u64 = 20;
 /// Maximum number of failed seeds to shrink.
 const SHRUNK_MAX: usize = 3;
 
-/// The script for a seed.
 fn script(seed: u64) -> Script {
     let script = Script::of(seed, RunSize::SHORT);
     match seed % LONG_EVERY {
@@ -83,7 +82,7 @@ fn honest_members_never_contradict_each_other() {
     assert!(CONFIRMED.get() > count * 500, "only {} answers were confirmed", CONFIRMED.get());
 }
 
-/// Fails if a seed does. Returns the number of seeds, and how often each kind of event occurred.
+/// Runs the seeds and panics if any fails. Returns the number of seeds, and how often each kind of event occurred.
 fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
     let files = Files::prepared();
     let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
@@ -140,7 +139,7 @@ fn acknowledged_writes_survive_power_loss() {
     }
 }
 
-/// Returns the first run in which the flaw causes a violation containing `by`.
+/// Returns the first run in which the injected flaw causes a violation that contains `expected_text`.
 fn detect_flaw(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict) {
     for seed in 1..=FLAW_SEEDS {
         let script = Script { kind, flaw: Some(flaw), ..Script::of(seed, RunSize::LONG) };
