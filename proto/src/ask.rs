@@ -1,4 +1,5 @@
-//! The envelope of `DirectoryService.Ask`: which bytes of a request and a response a member's statement covers.
+//! The `DirectoryService.Ask` envelope for signed responses. Defines which bytes of a request and a response a member's
+//! signed statement covers.
 
 use bytes::Bytes;
 use coffer_model::answer::{Method, Request, SignedStatement, answer_hash, message_hash};
@@ -9,19 +10,19 @@ use prost::Message;
 
 use crate::v1 as pb;
 
-/// Gateways that relay `Ask` set this header when they poll for the descriptor. Members sign nothing while others are running.
+/// Gateways that support relaying `Ask` set this header when they poll for the descriptor. Members sign no responses
+/// while a gateway without that support is running.
 pub const RELAYS_HEADER: &str = "coffer-relays-ask";
 
-/// A response that can be signed. Tickets and the location of a listing differ between members, so they are detached and
-/// travel unsigned.
+/// A response that a member can sign. Tickets and the page token's prefix differ between members, so they are sent
+/// separately, unsigned.
 pub trait Signable: Message + Default {
-    /// The revision in the response.
     fn revision(&self) -> u64;
-    /// Its tickets, in a fixed order.
+    /// The response's tickets, in a fixed order.
     fn tickets(&mut self) -> Vec<&mut Bytes> {
         Vec::new()
     }
-    /// Its page token, if only the part from the last dot is the same at every member.
+    /// The page token, if it has a member-specific prefix. Only the part from the last dot is signed.
     fn page_token(&mut self) -> Option<&mut String> {
         None
     }
@@ -79,7 +80,7 @@ fn shared_tickets(proofs: &mut Option<pb::Proofs>) -> Vec<&mut Bytes> {
     proofs.iter_mut().flat_map(|proofs| &mut proofs.tickets).collect()
 }
 
-/// A reply with this response, still without a statement.
+/// Wraps `response` in an `AskResponse` that is not yet signed.
 pub fn reply_with(mut response: impl Signable) -> pb::AskResponse {
     let tickets = response.tickets().into_iter().map(std::mem::take).collect();
     let location = |token: &mut String| token.drain(..token.rfind('.').unwrap_or(0)).collect();
@@ -88,7 +89,7 @@ pub fn reply_with(mut response: impl Signable) -> pb::AskResponse {
     pb::AskResponse { answer, tickets, listing, ..pb::AskResponse::default() }
 }
 
-/// The response in a reply that is not a refusal.
+/// Decodes the response in a successful `AskResponse`, and restores its tickets and page token prefix.
 pub fn response_of<R: Signable>(reply: &pb::AskResponse) -> Result<R, Malformed> {
     let mut response: R = decode_message(reply.answer.clone())?;
     for (place, ticket) in response.tickets().into_iter().zip(&reply.tickets) {
@@ -100,18 +101,17 @@ pub fn response_of<R: Signable>(reply: &pb::AskResponse) -> Result<R, Malformed>
     Ok(response)
 }
 
-/// Encodes the request message of a method.
 pub fn encode_message(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Decodes a message of a method.
 pub fn decode_message<M: Message + Default>(bytes: Bytes) -> Result<M, Malformed> {
     M::decode(bytes).map_err(|error| Malformed { what: "message", reason: error.to_string() })
 }
 
 impl pb::AskRequest {
-    /// Wraps a message. Also returns the request that the reply must be bound to.
+    /// Wraps a request message in an `AskRequest`. Also returns the header that the member's signed statement must
+    /// match.
     pub fn wrap(
         nonce: [u8; 16],
         session: Option<CertificateHash>,
@@ -123,14 +123,14 @@ impl pb::AskRequest {
         (request, wrapped)
     }
 
-    /// The decoded request, which is not yet compared with the message.
+    /// Decodes the request header, without checking its hash against the message.
     pub fn header(&self) -> Result<Request, Malformed> {
         decode("request", &self.request)
     }
 }
 
 impl pb::AskResponse {
-    /// The statement, if it is about `request` and the answer in this reply. Its signature is not checked.
+    /// Returns the member's statement if its hashes match `request` and this response. Does not verify the signature.
     pub fn statement_for(&self, request: &Request) -> Option<SignedStatement> {
         let signed: SignedStatement = decode("statement", &self.statement).ok()?;
         let expected = (request.hash(), answer_hash(self.refused, &self.answer));

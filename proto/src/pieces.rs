@@ -12,7 +12,7 @@ const OWN_PIECE_BYTES_MIN: usize = 16 << 10;
 
 /// A message that can be encoded without copying its large payloads.
 pub trait InPieces {
-    /// The encoded message.
+    /// Encodes the message as a list of buffers.
     fn in_pieces(&self) -> Vec<Bytes>;
 }
 

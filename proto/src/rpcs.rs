@@ -17,11 +17,12 @@ pub enum Auth {
 /// How a client retries a call. Every call in the table is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// With backoff, while the failure is transient.
+    /// Retries with backoff while the failure is transient.
     Standard,
-    /// A gateway's own engine does not wait out login throttling, which would block other logins.
+    /// Like `Standard`, but a gateway's in-process client does not retry a throttled login, because waiting would block
+    /// other logins.
     Login,
-    /// Starts at another gateway, because the call may accuse the current one.
+    /// Tries another gateway first, because the call may report misbehaviour of the current one.
     OtherGateway,
 }
 
