@@ -137,15 +137,15 @@ impl Cluster {
         addresses
     }
 
-    /// The timeline that the node follows.
+    /// The node's current timeline: the history of the log since the latest recovery.
     pub(crate) fn timeline(&self) -> u64 {
         self.followed.lock().timeline()
     }
 
-    /// The timeline that valid descriptors among these lead to.
+    /// The timeline that the node would be on after applying the valid descriptors in `signed`.
     pub(crate) fn timeline_after(&self, signed: &[Bytes]) -> u64 {
         let mut followed = self.followed.lock().clone();
-        // `learn_descriptors` reports an invalid one.
+        // Ignore the error: `learn_descriptors` reports invalid descriptors.
         let _ = followed.follow(&self.id, signed);
         followed.timeline()
     }

@@ -73,7 +73,7 @@ impl Pace {
 pub(crate) struct Meters {
     dead_bytes: IntGauge,
     is_full: IntGauge,
-    /// The same count under its conventional name and its legacy alias.
+    /// Bytes rewritten by compaction, exported under both the conventional metric name and a legacy alias.
     moved_bytes: [IntCounter; 2],
     segments_removed: IntCounter,
 }
@@ -146,7 +146,8 @@ impl<D: Disk> Compactor<D> {
         let begin = Instant::now();
         while begin.elapsed() < self.pace.every {
             sleep(SPACE_CHECK_INTERVAL.min(self.pace.every.saturating_sub(begin.elapsed()))).await;
-            // Other processes on the volume may have used space, so the reserve may be due.
+            // Other processes may have used up space on the volume, so create or refill the compaction reserve if
+            // needed.
             let reserved = self.store.reserve().await;
             match reserved.and_then(|()| self.space()) {
                 Ok(space) if space.is_tight => return,
@@ -299,7 +300,7 @@ fn choose(usage: &[Usage], dead_percent: u64) -> Vec<Usage> {
     chosen
 }
 
-/// Whether `bytes` is non-zero and at least `percent` of `all`.
+/// Whether `bytes` is non-zero and at least `percent` per cent of `total`.
 fn reaches_percent(bytes: u64, percent: u64, all: u64) -> bool {
     bytes > 0 && u128::from(bytes) * 100 >= u128::from(all) * u128::from(percent)
 }

@@ -14,7 +14,8 @@ pub(crate) use space::DiskSpace;
 #[cfg(test)]
 pub(crate) use space::SPARE_BYTES;
 
-/// Each cache of open files may use 1/n of the descriptor limit. The rest is for connections and other uses.
+/// Each cache of open files may use the file descriptor limit divided by this. The rest is for connections and other
+/// uses.
 const FILES_PART: usize = 4;
 /// The minimum number of open files needed to make progress.
 const FILES_MIN: usize = 4;
@@ -44,7 +45,6 @@ pub(crate) trait Disk: Send + Sync + 'static {
     fn remove(&self, number: u64) -> io::Result<()>;
 }
 
-/// A segment file.
 pub(crate) trait Segment: Send + Sync + 'static {
     /// Writes all of `bytes` at `offset`.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
@@ -77,9 +77,9 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
 /// A temporary resource shortage. Unlike a disk failure, it leaves no data in doubt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shortage {
-    /// Free space on the volume.
+    /// The volume is out of space.
     DiskSpace,
-    /// File descriptors, in the process or the system.
+    /// The process or the system is out of file descriptors.
     Files,
 }
 

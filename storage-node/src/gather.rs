@@ -31,7 +31,7 @@ impl WriteBuffer {
         self.pieces.push(bytes.clone());
     }
 
-    /// Returns the pieces in order. None is empty.
+    /// Returns the pieces in order; all are non-empty.
     pub(crate) fn into_pieces(mut self) -> Vec<Bytes> {
         self.end_small();
         self.pieces

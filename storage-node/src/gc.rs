@@ -32,8 +32,8 @@ use crate::history::History;
 use crate::members::Members;
 use crate::store::{Store, StoreError};
 
-/// Polling intervals to wait after a step that deleted nothing or finished the surplus list. Unreleased chunks usually
-/// wait for other nodes to prove their share.
+/// Polling intervals to wait after a step that deleted nothing or finished the surplus list. Members usually withhold a
+/// release until other nodes have verified their own copies.
 const IDLE_POLLS: u32 = 10;
 
 /// Free space in per mille above which surplus chunks get the full grace period, and below which they get none.
@@ -61,7 +61,7 @@ impl GracePeriod {
         Self { view: cluster.view(), node, ms }
     }
 
-    /// Chunks that have moved to other nodes get no grace period.
+    /// The grace period of `chunk` in ms. Chunks that have moved to other nodes get none.
     pub(crate) fn ms_of(&self, chunk: &ChunkId) -> u64 {
         if self.ms > 0 && self.view.assigns(self.node, chunk) { self.ms } else { 0 }
     }
@@ -122,7 +122,7 @@ impl GarbageCollector {
         let mut deleted = 0;
         if !candidates.is_empty() && store.poison().is_none() {
             let descriptor = cluster.view().descriptor;
-            // Each member checks that its log contains this mark, so one that was just rolled back releases nothing.
+            // Each member checks that its log contains this entry, so one that was just rolled back releases nothing.
             let mark = history.mark();
             let request = wire::ReleaseChunksRequest {
                 node_id: Bytes::copy_from_slice(node.as_bytes()),

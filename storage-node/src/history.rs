@@ -30,7 +30,7 @@ const BEHIND_MAX: Duration = Duration::from_secs(15);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Mark {
     pub(crate) sequence: u64,
-    /// The hash of its leaf.
+    /// The entry's hash, as in `LogMark.leaf`.
     pub(crate) leaf: [u8; 32],
 }
 
@@ -47,10 +47,10 @@ impl From<Mark> for wire::LogMark {
     }
 }
 
-/// A member's verdict on the node's mark.
+/// How a member's log relates to the newest log entry that this node has seen (its mark).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MarkStatus {
-    /// No reliable information.
+    /// The response says nothing reliable about the mark.
     Nothing,
     /// The log contains the mark and extends to this entry.
     Confirms(Mark),
@@ -60,7 +60,8 @@ enum MarkStatus {
     IsShorter,
 }
 
-/// Interprets a response for the mark `own`, given the member's newest entry and whether it reported a different log.
+/// Compares the node's mark with a member's newest log entry. `other_log` is set if the member reported a different
+/// log.
 fn check_mark(own: Option<Mark>, newest: Option<Mark>, other_log: bool) -> MarkStatus {
     let Some(own) = own else { return newest.map_or(MarkStatus::Nothing, MarkStatus::Confirms) };
     match newest {
@@ -100,7 +101,6 @@ impl History {
         Ok(Self(Mutex::new(State { mark, mismatch: None, epoch: 0 })))
     }
 
-    /// The mark in wire format.
     pub(crate) fn mark(&self) -> Option<wire::LogMark> {
         self.0.lock().mark.map(Into::into)
     }
@@ -146,7 +146,8 @@ impl History {
             self.0.lock().mark = Some(newest);
         }
         let Some(mismatch) = self.0.lock().mismatch else { return Ok(()) };
-        // Results from the meantime refer to another log. Discard them before garbage collection resumes.
+        // Reconciliation results from during the mismatch refer to another log. Discard them before garbage collection
+        // resumes.
         self.restart_reconciliation(store)?;
         self.0.lock().mismatch = None;
         if mismatch.is_certain {
@@ -195,7 +196,7 @@ impl History {
     }
 
     fn restart_reconciliation<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
-        // The members may have lost the last proof.
+        // The members may have lost this node's last `ShareProof`, so it must be submitted again.
         store.index().set_proven(&Proven { layout: 0, position: 0 })?;
         self.0.lock().epoch += 1;
         Ok(())

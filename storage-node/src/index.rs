@@ -29,13 +29,14 @@ const MISSING: &str = "missing";
 const SURPLUS: &str = "surplus";
 const CURSOR: &[u8] = b"cursor";
 const MARK: &[u8] = b"mark";
-/// A copy of the mark in the index directory. It survives RocksDB corruption, but not removal of the index.
+/// The file with a backup of the newest metadata log entry seen (the mark). It survives RocksDB corruption, but not
+/// removal of the index.
 const MARK_FILE: &str = "coffer-mark";
-/// Maximum age of the mark in that file. The members do not release chunks younger than this.
+/// The maximum age of the mark in `MARK_FILE`. The members do not release chunks younger than this.
 const MARK_FILE_AGE_MAX: Duration = Duration::from_secs(60);
 const TOTALS: &[u8] = b"totals";
 const OWNER: &[u8] = b"owner";
-/// Not `scrub`: keys that start with `s` belong to segments.
+/// The key of the scrub progress. It cannot be `scrub`, because keys that start with `s` belong to segments.
 const PASS: &[u8] = b"pass";
 const PROVEN: &[u8] = b"proven";
 const SEGMENT_PREFIX: u8 = b's';
@@ -88,7 +89,7 @@ pub(crate) struct Missing {
 /// The timestamp of a quarantined chunk in the missing list. Zero skips the grace period, since no upload is in flight.
 pub(crate) const QUARANTINED: u64 = 0;
 
-/// The layout version and feed position of the node's last share proof.
+/// The layout version and feed position at which this node verified that it holds all its assigned chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Proven {
     pub(crate) layout: u64,
@@ -102,7 +103,6 @@ pub(crate) struct Totals {
     pub(crate) bytes: u64,
 }
 
-/// The index could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IndexError {
     #[error("the index failed")]
@@ -134,12 +134,12 @@ pub(crate) struct ShardPage {
 /// Updates to the missing and surplus lists and the feed cursor.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ChunkUpdates<'a> {
-    /// Assigned to this node but absent.
+    /// Chunks assigned to this node but absent.
     pub(crate) missing: &'a [ChunkId],
     pub(crate) noticed_unix_ms: u64,
-    /// Assigned to this node, so not surplus.
+    /// Chunks assigned to this node, which are removed from the surplus list.
     pub(crate) expected: &'a [ChunkId],
-    /// Stored but not assigned to this node.
+    /// Chunks stored but not assigned to this node.
     pub(crate) surplus: &'a [ChunkId],
     /// The new feed cursor.
     pub(crate) cursor: Option<u64>,
@@ -159,7 +159,7 @@ pub(crate) struct IndexBatch {
     pub(crate) indexed: Vec<(u64, u64)>,
 }
 
-/// The extension of a corrupt index that is moved aside. It replaces any earlier one.
+/// The extension given to a corrupt index when it is moved aside, replacing any earlier one.
 const ASIDE: &str = "damaged";
 /// Whether an error means corruption. Other errors may be transient and do not trigger a rebuild.
 fn is_damage(error: &rocksdb::Error) -> bool {
@@ -260,7 +260,7 @@ impl Index {
     /// Records a read error. Corruption is permanent, so it sets the fault.
     fn read_failed(&self, error: rocksdb::Error) -> IndexError {
         if is_damage(&error) {
-            // Keep the first reason.
+            // If a fault is already set, keep the earlier one.
             let _ = self.fault.set("its index is damaged");
         }
         IndexError::Rocks(error)
@@ -331,10 +331,11 @@ impl Index {
                 self.db.write(std::mem::take(&mut rows)).map_err(|it| self.write_failed(it))?;
             }
         }
-        // Do this last, so that an interrupted call is repeated at the next start.
+        // Clear the indexed offset last, so that an interrupted call is repeated at the next start.
         rows.delete_cf(self.family(META), segment_key(segment));
         self.db.write(rows).map_err(|it| self.write_failed(it))?;
-        // Otherwise a power failure could restore old rows that point into new data in a segment with the same number.
+        // Without a sync, a power failure could restore old rows that point into new data in a segment with the same
+        // number.
         self.sync()?;
         Ok(lost)
     }
@@ -432,7 +433,7 @@ impl Index {
         self.load(META, MARK)
     }
 
-    /// Stores the mark durably.
+    /// Durably stores the newest metadata log entry seen.
     pub(crate) fn set_mark(&self, mark: &Mark) -> Result<(), IndexError> {
         self.db
             .put_cf(self.family(META), MARK, encode(mark))
@@ -448,7 +449,7 @@ impl Index {
         Ok(())
     }
 
-    /// Durably removes the mark, from its file too.
+    /// Durably removes the mark from the index and from its backup file.
     pub(crate) fn remove_mark(&self) -> Result<(), IndexError> {
         let mut saved = self.mark_saved_at.lock();
         match std::fs::remove_file(self.path.join(MARK_FILE)) {
@@ -634,7 +635,8 @@ impl Index {
         Ok((bytes.saturating_mul(count) / (sample.len() as u64).max(1), held_until_ms))
     }
 
-    /// The last share proof, if any.
+    /// The layout version and feed position at which this node last verified that it holds all its assigned chunks, if
+    /// any.
     pub(crate) fn proven(&self) -> Result<Option<Proven>, IndexError> {
         self.load(META, PROVEN)
     }
@@ -663,7 +665,7 @@ impl Index {
 
 /// Whether an index was ever created at `path`.
 fn index_exists(path: &Path) -> bool {
-    // RocksDB creates these first, and at least one should survive any damage.
+    // RocksDB creates these files first, and at least one should survive any damage.
     ["CURRENT", "IDENTITY", "LOG"].iter().any(|file| path.join(file).exists())
 }
 

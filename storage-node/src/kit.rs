@@ -35,7 +35,6 @@ impl Key {
         Self(SigningKey::from_bytes(&[seed; 32]))
     }
 
-    /// The key of [`NODE`].
     pub(crate) fn of_node() -> Self {
         Self::of(0x0e)
     }
@@ -119,7 +118,6 @@ impl<D: Disk> Opened<D> {
         }
     }
 
-    /// The chunks the node still has to fetch.
     pub(crate) fn missing(&self) -> Vec<ChunkId> {
         let rows = self.store.index().missing(None, 1000).unwrap();
         rows.into_iter().map(|(chunk, _)| chunk).collect()
@@ -152,7 +150,6 @@ pub(crate) fn open_with<D: Disk>(
     Ok(Opened { store, _writer: Writer(Some(writer)) })
 }
 
-/// Opens the store of [`NODE`].
 pub(crate) fn open<D: Disk>(disk: D, index: &Path, segment_bytes: u64) -> Opened<D> {
     open_as(NODE, disk, index, segment_bytes).unwrap()
 }

@@ -41,7 +41,8 @@ impl Connections {
         }
     }
 
-    /// The channel to the member at `address`, authenticated by its address in the descriptor, `signed`.
+    /// Returns a channel to `address`. The certificate is checked against `listed_address`, the member's address in the
+    /// descriptor.
     fn to(&self, address: &str, signed: &str) -> Result<Channel, ChannelError> {
         #[cfg(test)]
         if let Some(origin) = &self.simulated {

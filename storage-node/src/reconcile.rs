@@ -3,11 +3,11 @@
 //!
 //! The feed covers new commits. Reconciliation finds the rest: chunks assigned by a new layout, chunks lost to a crash
 //! or a damaged segment, and surplus chunks. It runs at startup, on layout changes and periodically, more often on a
-//! nearly full node, because nothing else reports purged chunks. Rows and index are both ordered by chunk ID and are
-//! merged in batches.
+//! nearly full node, because nothing else reports purged chunks. The members' rows and the index are both ordered by
+//! chunk ID and are merged in batches.
 //!
-//! If the layout is unchanged and every missing chunk has been fetched and read back, the node proves its share. A
-//! proof for feed position *p* states that the node holds every chunk committed up to *p*.
+//! If the layout is unchanged and every missing chunk has been fetched and read back, the node submits a `ShareProof`:
+//! a signed claim that it holds every assigned chunk committed up to a feed position.
 //!
 //! After a metadata rollback, the feed cursor is reset and reconciliation restarts (`history.rs`).
 //!
@@ -43,12 +43,13 @@ use crate::store::{Store, StoreError, run_blocking};
 const ROWS_PER_CALL: u32 = 4096;
 /// Index entries compared per batch.
 const BATCH_CHUNKS: usize = if cfg!(test) { 4 } else { 4096 };
-/// Maximum missing chunks tracked for a proof. If there are more, they are fetched first and the sweep is repeated.
+/// The maximum number of missing chunks tracked by a sweep. If there are more, they are fetched first and the sweep is
+/// repeated.
 const AWAITED_MAX: usize = if cfg!(test) { 64 } else { 65_536 };
 
 /// A nearly full node reconciles again after this many polling intervals (30 s by default).
 const POLLS_WHEN_FULL: u32 = 60;
-/// A nearly full node spends at most 1/n of its time reconciling.
+/// A nearly full node pauses for at least this multiple of a sweep's duration before the next sweep.
 const TIME_PART_WHEN_FULL: u32 = 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +62,7 @@ pub(crate) struct Schedule {
 /// A validated page of rows from a member.
 #[derive(Debug, PartialEq, Eq)]
 struct Page {
-    /// In ascending order.
+    /// Committed chunk IDs in ascending order.
     rows: Vec<ChunkId>,
     /// The page is complete up to this chunk ID; `None` on the last page.
     end: Option<ChunkId>,
@@ -136,7 +137,8 @@ impl Sweep {
     }
 }
 
-/// A share to prove once all of `missing` has been fetched and read back.
+/// A pending claim that the node holds all its assigned chunks. It is submitted once all of `missing` has been fetched
+/// and read back.
 #[derive(Debug)]
 struct Claim {
     share: Proven,
@@ -155,7 +157,7 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) caught_up: Arc<CaughtUp>,
 }
 
-/// The background task that reconciles, proves the node's share and collects garbage.
+/// The background task that reconciles the store, reports its completeness to the members and collects garbage.
 pub(crate) struct Reconciler<D: Disk> {
     parts: Parts<D>,
     schedule: Schedule,
@@ -337,7 +339,7 @@ impl<D: Disk> Reconciler<D> {
             sweep.began.filter(|_| !sweep.too_many_missing).map(|share| Claim { share, missing });
     }
 
-    /// Submits the share proof once all chunks are present. Retried until a member accepts it.
+    /// Submits the pending `ShareProof` once all missing chunks are present. Retried until a member accepts it.
     async fn prove(&mut self) -> Result<(), Failure> {
         let Parts { cluster, node, identity, store, .. } = &self.parts;
         let Some(claim) = &mut self.claim else { return Ok(()) };
@@ -387,9 +389,9 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// How to treat missing chunks that no row references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unreferenced {
-    /// Stop fetching them.
+    /// Stop fetching the chunks.
     Unneeded,
-    /// Keep fetching them, because the members may have been rolled back.
+    /// Keep fetching the chunks, because the members may have been rolled back.
     Unknown,
 }
 

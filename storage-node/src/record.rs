@@ -1,4 +1,4 @@
-//! The bytes of a segment file (docs/formats/segments.md).
+//! The segment file format (docs/formats/segments.md).
 //!
 //! ```text
 //! segment = header 64 | record | record | … | zeros
@@ -7,8 +7,8 @@
 //!         | chunk id 32 | scheme u8 | shard u8 | zeros 2 | checksum 16 | payload | zeros to 8
 //! ```
 //!
-//! A checksum is the first 16 bytes of BLAKE3 over what stands before it; a record's also over its
-//! segment's number and its own offset, so that a record is only valid where it was written.
+//! A checksum is the first 16 bytes of the BLAKE3 hash of the preceding header bytes. A record's checksum also covers
+//! its segment number and offset, so that a record is valid only where it was written.
 
 use coffer_model::chunk::{Redundancy, SEALED_BYTES_MAX, ShardKey};
 use coffer_model::id::{ChunkId, NodeId};
@@ -16,7 +16,7 @@ use coffer_model::time::LogTime;
 
 pub(crate) const SEGMENT_HEADER_BYTES: u64 = 64;
 pub(crate) const RECORD_HEADER_BYTES: usize = 72;
-/// Records begin at multiples of it.
+/// Records start at multiples of this offset.
 pub(crate) const RECORD_ALIGNMENT: usize = 8;
 const SEGMENT_MAGIC: &[u8; 8] = b"COFFERSG";
 const SEGMENT_VERSION: u32 = 1;

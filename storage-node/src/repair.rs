@@ -50,7 +50,7 @@ use crate::store::{Store, StoreError, run_blocking};
 const FIRST_REPORT_EVERY: Duration = Duration::from_millis(200);
 /// Rows per `ReadFeed` call.
 const ROWS_PER_CALL: u32 = 4096;
-/// Chunks requested from one sibling per round. A response holds 4 MiB, so large chunks take several calls.
+/// Chunks requested from each other storage node per round. A response holds 4 MiB, so large chunks take several calls.
 const PULLS_PER_CALL: usize = 64;
 /// Concurrent calls per sibling, so that one response is in transit while another is written.
 const STREAMS_PER_SIBLING: usize = 2;
@@ -79,7 +79,7 @@ pub(crate) struct RepairWorker<D: Disk> {
     /// Chunks fetched since startup.
     fetched: u64,
     lost: Lost,
-    /// The number of the last report, or a higher one that the members have seen.
+    /// The sequence number of the last status report, or a higher one that the members have seen.
     reported: u64,
     /// The latest descriptor number of a restored member, if one rejected the last report.
     restored_descriptor: Option<u64>,
@@ -109,7 +109,7 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) history: Arc<History>,
     pub(crate) caught_up: Arc<CaughtUp>,
     pub(crate) process: StatusMonitor,
-    /// `None` in simulations.
+    /// The audit log; `None` in simulations.
     pub(crate) audit: Option<AuditLog>,
 }
 
@@ -399,7 +399,7 @@ struct Pulled {
 
 /// The missing chunks selected for one round.
 struct Wanted {
-    /// Already stored, but not yet read back.
+    /// Chunks that are already stored, but not yet read back.
     unverified: Vec<ChunkId>,
     wanted: Vec<ChunkId>,
     /// Where the next round starts.

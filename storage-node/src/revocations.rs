@@ -58,7 +58,7 @@ impl Revocations {
         let response = self.members.ask(|mut member| {
             let request = request.clone();
             async move {
-                // Another member may respond faster.
+                // Use a short timeout, because another member may respond faster.
                 let response = timeout(CALL_TIMEOUT, member.read_feed(request)).await;
                 let timed_out = |_| Status::deadline_exceeded("the member timed out");
                 Ok(response.map_err(timed_out)??.into_inner())

@@ -56,7 +56,6 @@ const TLS_RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// How long calls in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fatal storage node errors.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot read the cluster descriptor {}", path.display())]

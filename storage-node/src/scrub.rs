@@ -30,8 +30,8 @@ use crate::store::{ExtendedShards, Store, StoreError, WriteOrigin, run_blocking}
 const SHARDS_PER_STEP: usize = 64;
 /// Leases checked per batch and rewritten per flush.
 const LEASES_PER_STEP: usize = 1024;
-/// Maximum remembered gaps, so that each is reported and repaired once. Further ones are repaired in every pass, which
-/// is harmless.
+/// The maximum number of damaged record positions (gaps) remembered, so that each is reported and repaired once.
+/// Further ones are repaired in every pass, which is harmless.
 const GAPS_KNOWN_MAX: usize = 4096;
 /// Maximum sleep, because the clock may change and new chunks may arrive.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -55,8 +55,8 @@ impl Pace {
         Self { pass: config.scrub_every, bytes_per_second: config.scrub_bytes_per_second }
     }
 
-    /// The delay before scrubbing `next`, `elapsed` into the pass, if the last read of `read` bytes started `since`
-    /// ago.
+    /// The delay before scrubbing `next`. The pass has run for `elapsed`, and the last read, of `last_read_bytes`,
+    /// started `since_last_read` ago.
     fn pause(&self, next: &ShardKey, elapsed: Duration, read: u64, since: Duration) -> Duration {
         let due = part_of(self.pass, id_position(next));
         due.saturating_sub(elapsed).max(self.time_for(read).saturating_sub(since))
@@ -81,7 +81,7 @@ fn part_of(total: Duration, position: u64) -> Duration {
 }
 
 pub(crate) struct Meters {
-    /// The same count under its conventional name and its legacy alias.
+    /// Bytes scrubbed, exported under both the conventional metric name and a legacy alias.
     read: [IntCounter; 2],
     position_percent: IntGauge,
     completed: IntGauge,
@@ -133,7 +133,7 @@ pub(crate) struct Scrubber<D: Disk> {
     last: LastRead,
     /// Whether this pass has walked the segments' records.
     records_checked: bool,
-    /// The segment and offset of gaps that were already reported and repaired.
+    /// The segment and offset of damaged records that were already reported and repaired.
     known_gaps: BTreeSet<(u64, u64)>,
 }
 
@@ -214,7 +214,7 @@ impl<D: Disk> Scrubber<D> {
         Ok(())
     }
 
-    /// Walks the records of every segment, and rewrites leases if it finds a new gap.
+    /// Scans the records of every segment, and rewrites leases if it finds a newly damaged record.
     async fn check_chains(&mut self, clock: &LogClock) -> Result<(), StoreError> {
         let mut found = Vec::new();
         for segment in self.store.segments() {

@@ -33,7 +33,7 @@ use coffer_tickets::{Audience, Authorizer, Sessions};
 /// Limit on bytes being read from disk concurrently.
 const READ_BYTES: usize = 48 << 20;
 
-/// The in-flight charge per renewed receipt.
+/// Bytes charged against the in-flight limit for each renewed receipt.
 const RENEWAL_BYTES: usize = 512;
 
 /// State shared by the services.

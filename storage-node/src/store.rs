@@ -122,7 +122,7 @@ struct Shared<D: Disk> {
     index: Index,
     segments: Segments<D::Segment>,
     poison: Mutex<Option<Arc<str>>>,
-    /// The shortage behind the last rejection, until it ends.
+    /// The resource shortage that caused the last rejected write, until it ends.
     last_shortage: Mutex<Option<Shortage>>,
     /// The configured limit on shard bytes.
     capacity_bytes: u64,
@@ -267,7 +267,7 @@ impl<D: Disk> Store<D> {
         let numbers = valid_segments(&disk, &index, &owner.node)?;
         for number in index.segments()? {
             if numbers.binary_search(&number).is_err() {
-                // Zero if compaction removed the segment before the index recorded that.
+                // No shards are lost if compaction removed the segment before the index recorded the removal.
                 let lost = index.mark_lost(number, 0)?;
                 if lost > 0 {
                     tracing::error!(segment = number, shards = lost, "a segment is missing");
@@ -303,7 +303,7 @@ impl<D: Disk> Store<D> {
             tail_bytes: AtomicU64::new(end.as_ref().map_or(0, ActiveSegment::left_bytes)),
         });
         let (commands, queue) = mpsc::channel(QUEUE_JOBS);
-        // Assume so until the first flush has checked.
+        // Assume that compaction has used its reserve until the first flush has checked.
         let is_lent = true;
         let writer = Writer { shared: Arc::clone(&shared), owner, hold_ms, end, totals, is_lent };
         let thread =
@@ -399,7 +399,7 @@ impl<D: Disk> Store<D> {
         self.run_task(Task::Seal).await
     }
 
-    /// Creates or refills the compaction reserve, if it is due and fits.
+    /// Creates or refills the compaction reserve, if it is needed and fits.
     pub(crate) async fn reserve(&self) -> Result<(), StoreError> {
         self.run_task(Task::Reserve).await
     }
@@ -438,7 +438,7 @@ impl<D: Disk> Store<D> {
         let disk_space = disk.space()?;
         let (is_lent, for_chunks) =
             (disk_space.is_lent(*segment_bytes), disk_space.for_chunks(*segment_bytes));
-        // While the reserve is lent, only compaction writes to the active segment.
+        // While compaction is using its reserve, only compaction writes to the active segment.
         let tail_bytes = if is_lent { tail_bytes.load(Ordering::Relaxed) } else { 0 };
         Ok(Space {
             segment_bytes: *segment_bytes,
@@ -541,7 +541,7 @@ async fn await_reply<T>(receiver: oneshot::Receiver<T>) -> Result<T, StoreError>
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, StoreError> {
-    // A simulation has one thread.
+    // A simulation is single-threaded, so run the work inline.
     #[cfg(test)]
     if crate::simulation::is_running() {
         return Ok(work());

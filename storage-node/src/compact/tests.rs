@@ -198,7 +198,7 @@ fn lease_survives_segment_removal() {
     opened.close();
 }
 
-/// Otherwise a corrupt write would replace the good copy.
+/// Without the read-back check, a corrupt write would replace the good copy.
 #[test]
 fn failed_read_back_aborts_relocation() {
     let fixture = Fixture::new();
@@ -260,7 +260,7 @@ fn poisoned_store_removes_no_segments() {
     opened.close();
 }
 
-/// The counter and its alias agree.
+/// The metric and its legacy alias report the same value.
 #[test]
 fn rewritten_bytes_are_counted() {
     let fixture = Fixture::new();

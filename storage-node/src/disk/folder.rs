@@ -20,9 +20,9 @@ use rustix::io::{Errno, retry_on_intr};
 
 use super::{Disk, DiskSpace, Segment, open_file_budget};
 
-/// A segment being created. A crash can leave it behind.
+/// The temporary name of a segment being created. A crash can leave the file behind.
 const UNFINISHED: &str = "unfinished";
-/// The compaction reserve. It is empty while lent.
+/// The file that holds the space reserved for compaction. It is empty while compaction uses that space.
 const RESERVE: &str = "reserve";
 /// Maximum damaged files kept per segment number. Each uses space until an operator removes it.
 const ASIDE_MAX: u32 = 16;
@@ -58,7 +58,7 @@ pub(crate) struct SegmentDir {
 impl SegmentDir {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         create_private_dir(path)?;
-        // A leftover holds no data and may occupy the last free space.
+        // An unfinished segment left by a crash holds no data and may occupy the last free space.
         match std::fs::remove_file(path.join(UNFINISHED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,

@@ -4,20 +4,20 @@
 //! cannot, a full disk stays full whatever is deleted. Part of the volume is therefore a **reserve**, held as a file so
 //! that other processes cannot use it.
 
-/// Space left free beside a new segment. The index shares the volume; without space it fails and cannot reopen, which
-/// blocks reads too.
+/// Space that must stay free after a new segment is created. The index shares the volume; without space it fails and
+/// cannot reopen, which blocks reads too.
 pub(crate) const SPARE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 64 << 20 };
 /// Space that compaction leaves free when there is no reserve: on a small volume, on one filled by an earlier release,
 /// or when other processes took the space.
 const SPARE_BYTES_LEAST: u64 = SPARE_BYTES / 2;
-/// The reserve is one segment, the most that is rewritten before one is freed. On a small volume it is at most 1/n of
-/// the space beyond the first segment.
+/// The reserve is one segment, the most that compaction rewrites before it frees one. On a small volume it is capped at
+/// the space beyond the first segment divided by this.
 const RESERVE_PART: u64 = 8;
 /// Space is scarce when fewer than this many segments fit. The reserve is created only then.
 const SCARCE_SEGMENTS: u64 = 16;
-/// The reported capacity changes in steps of 1/n of the volume, because each change is replicated.
+/// The reported capacity changes in steps of the volume size divided by this, because each change is replicated.
 const CAPACITY_STEPS: u64 = 128;
-/// 1/n of a segment goes to record headers and the unusable tail.
+/// Record headers and the unusable tail take up a segment's size divided by this.
 const OVERHEAD_PART: u64 = 32;
 
 /// A measurement of a volume's space.
@@ -45,7 +45,7 @@ impl DiskSpace {
         self.for_chunks(segment_bytes) < segment_bytes.saturating_mul(SCARCE_SEGMENTS)
     }
 
-    /// Whether the reserve is due to be created or refilled, and fits.
+    /// Whether the reserve needs to be created or refilled, and there is space for it.
     pub(crate) fn can_reserve(&self, segment_bytes: u64) -> bool {
         let shortfall = self.reserve_shortfall(segment_bytes);
         let is_lent = self.is_lent(segment_bytes);
@@ -72,8 +72,8 @@ impl DiskSpace {
         free.saturating_add(self.reserve_bytes.unwrap_or(0))
     }
 
-    /// The chunk capacity to report, given the size of the existing segments and the last `offered` value. Decreases
-    /// apply at once; increases only from two steps.
+    /// The chunk capacity to report, given the size of the existing segments and the last reported value. Decreases
+    /// apply at once; increases only once they reach two steps.
     pub(crate) fn reported_capacity(
         &self,
         segments_bytes: u64,

@@ -26,7 +26,7 @@ fn rows_response(rows: &[u8], end: Option<u8>) -> wire::ReadRowsResponse {
     }
 }
 
-/// Otherwise a member could make a node loop forever or mark needed chunks as surplus.
+/// If such pages were accepted, a member could make a node loop forever or mark needed chunks as surplus.
 #[test]
 fn out_of_order_pages_are_rejected() {
     for (rows, end, after, is_valid) in [
@@ -58,7 +58,7 @@ fn page(rows: Vec<ChunkId>, end: Option<ChunkId>, position: u64, layout: u64) ->
     Page { rows, end, position, layout }
 }
 
-/// A proof covers one layout and the feed position of the first page.
+/// A sweep's result is valid for one layout version and the feed position of its first page.
 #[test]
 fn sweep_restarts_on_layout_change_or_rollback() {
     let mut sweep = Sweep::default();

@@ -68,7 +68,7 @@ fn any_bit_flip_invalidates_header() {
     }
 }
 
-/// If treated as the end of the segment, such a record would be overwritten.
+/// If a record of an unknown format were treated as the end of the segment, it would be overwritten.
 #[test]
 fn intact_unknown_header_is_error() {
     let too_long = u8::try_from((SEALED_BYTES_MAX + 1) >> 16).unwrap() + 1;

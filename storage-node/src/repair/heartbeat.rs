@@ -97,7 +97,7 @@ impl<D: Disk> RepairWorker<D> {
     }
 
     pub(super) async fn report(&mut self) -> Result<(), Status> {
-        // The wall clock keeps numbers increasing across restarts, unless it was ahead and has been corrected.
+        // The wall clock keeps report numbers increasing across restarts, unless it was ahead and has been corrected.
         self.reported = now_unix_ms().max(self.reported.saturating_add(1));
         let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let Parts { store, gauges, config, cluster, history, process, .. } = &self.parts;
@@ -194,7 +194,7 @@ impl<D: Disk> RepairWorker<D> {
             return Err(Status::unavailable("the member is from before the latest recovery"));
         }
         if timeline > cluster.timeline() {
-            // Do this before storing the descriptor, so that it is repeated after a crash.
+            // Reset the rollback state before storing the descriptor, so that the reset is repeated after a crash.
             history.follow_recovery(store).map_err(|error| Status::internal(error.to_string()))?;
             tracing::warn!(
                 timeline,

@@ -12,7 +12,7 @@ fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 16])
 }
 
-/// Three nodes that hold everything.
+/// A layout that assigns every chunk to the same three nodes.
 fn layout() -> [Layout; 1] {
     [kit::layout(1, &[node(1), node(2), node(3)])]
 }
@@ -43,7 +43,7 @@ fn pulls_spread_evenly_over_reachable_siblings() {
     assert_eq!(plan(&layout(), node(1), &BTreeMap::new(), &missing, 0), empty);
 }
 
-/// Otherwise two nodes that lack a chunk could query each other forever while a third has it.
+/// With a fixed source, two nodes that lack a chunk could query each other forever while a third has it.
 #[test]
 fn each_pass_tries_another_holder() {
     for chunk in missing(9) {
@@ -72,7 +72,6 @@ fn rounds_cover_all_missing_chunks() {
     assert_eq!(rounds, all);
 }
 
-/// Reachable siblings with these numbers.
 fn reachable_siblings(numbers: &[u8]) -> BTreeMap<NodeId, Sibling> {
     let sibling = Sibling { address: "127.0.0.1:1".to_owned(), reachable: true };
     numbers.iter().map(|number| (node(*number), sibling.clone())).collect()

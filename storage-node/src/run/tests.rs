@@ -49,7 +49,7 @@ use crate::kit::{self, Key, START, administrator, chunk, ids};
 /// A timeout that only a hung test reaches.
 const LONG: Duration = Duration::from_secs(60);
 const MEMBER: MemberId = MemberId::from_u64(7);
-/// A node that is in the descriptor but not in the layout.
+/// The index of a node that is in the descriptor but not in the layout.
 const SPARE: usize = 3;
 
 fn member() -> Key {
@@ -105,7 +105,7 @@ struct World {
     closed: BTreeSet<Bytes>,
     /// Tickets that expire at or before this time are revoked.
     void_until_ms: u64,
-    /// The leaves of the log. Empty simulates a release without marks.
+    /// The leaf hashes of the metadata log. If empty, the member reports no log position, like an earlier release.
     log: Vec<[u8; 32]>,
 }
 
@@ -604,7 +604,6 @@ impl Cluster {
         running
     }
 
-    /// Polls until the condition holds.
     async fn until(&self, condition: impl Fn() -> bool) {
         let wait = async {
             while !condition() {
@@ -614,7 +613,6 @@ impl Cluster {
         tokio::time::timeout(LONG, wait).await.unwrap();
     }
 
-    /// Publishes a new descriptor.
     fn change_descriptor(&self, change: impl FnOnce(&mut Descriptor)) {
         let mut world = self.members.world();
         let (next, signed) = kit::next_descriptor(&self.id, &world.descriptor, change);
@@ -766,7 +764,7 @@ async fn only_holders_may_pull_chunks() {
     };
     for stranger in [
         ProcessId::new("gateway", [9; 16]).unwrap(),
-        // A certificate alone is not enough.
+        // A valid certificate is not enough: the node must be in the descriptor.
         ProcessId::new(ROLE, [9; 16]).unwrap(),
         ProcessId::new("metadata", *cluster.nodes[1].as_bytes()).unwrap(),
         cluster.peer(SPARE),
@@ -883,7 +881,7 @@ async fn descriptor_updates_survive_restart() {
     node.stop().await;
 }
 
-/// Otherwise the node would accept writes that readers never look for there.
+/// A removed node that kept running would accept writes that readers never find.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_stops_and_cannot_restart() {
     let cluster = Cluster::new().await;

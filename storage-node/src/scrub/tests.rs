@@ -84,7 +84,7 @@ fn pass_never_exceeds_limits() {
 struct Fixture {
     platter: Platter,
     index: TempDir,
-    /// In scrub order.
+    /// The chunks in scrub order.
     chunks: Vec<SealedChunk<Bytes>>,
 }
 

@@ -358,7 +358,7 @@ async fn request_limits_are_enforced() {
     let response = fixture.service.get_chunks(with_proof(message, &proof())).await;
     assert_refused(response, invalid, "CHUNK_ID_INVALID");
     assert_eq!(fixture.opened.store.totals().shards, 0);
-    // Just within bounds.
+    // Requests exactly at the limits succeed.
     fixture.renew(write(), &renewals[1..]).await.unwrap();
     fixture.put(write(), bytes(&heavy[..4])).await.unwrap();
 }
@@ -403,7 +403,7 @@ async fn full_or_failed_disk_rejects_only_writes() {
         let large: Vec<_> = (10..14).map(|at| chunk(at, MIB)).collect();
         let mut response = fixture.put(write(), bytes(&large)).await;
         if response.is_ok() {
-            // The first batch still fitted.
+            // The first batch still fitted in the active segment, so put another.
             let large: Vec<_> = (20..24).map(|at| chunk(at, MIB)).collect();
             response = fixture.put(write(), bytes(&large)).await;
         }

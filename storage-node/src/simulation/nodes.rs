@@ -59,7 +59,7 @@ pub(super) const NODES: usize = 5;
 /// The lease duration.
 pub(super) const HOLD: Duration = Duration::from_secs(6);
 const SEGMENT_BYTES: u64 = 32 << 10;
-/// More chunks than any run stores.
+/// A scan limit above the number of chunks that any run stores.
 const CHUNKS_MAX: usize = 1 << 20;
 
 /// Identities, certificates and the descriptor, shared by all runs.
@@ -169,7 +169,6 @@ impl Files {
     }
 }
 
-/// A running node.
 struct Live {
     store: Store<Platter>,
     tasks: Vec<JoinHandle<()>>,
@@ -180,7 +179,7 @@ struct Node {
     platter: Platter,
     index: PathBuf,
     live: Option<Live>,
-    /// The chunks that it held when it crashed.
+    /// The chunks that the node held when it crashed.
     held_at_crash: BTreeSet<ChunkId>,
     starts: usize,
 }
@@ -468,7 +467,6 @@ impl Nodes {
         Ok(())
     }
 
-    /// Stops all nodes.
     pub(super) fn end(mut self) {
         for number in 0..NODES {
             self.crash(number, false);

@@ -156,7 +156,7 @@ fn fault(rng: &mut SeededRng) -> Fault {
     }
 }
 
-/// An active fault, with what is needed to undo it.
+/// An injected fault that is still active, with the data needed to undo it.
 enum ActiveFault {
     Crashed(BTreeSet<usize>),
     Partitioned(Vec<(Host, Host)>),
@@ -167,7 +167,6 @@ enum ActiveFault {
     Changed,
 }
 
-/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Script {
     pub(super) seed: u64,
@@ -176,7 +175,6 @@ pub(super) struct Script {
     pub(super) skipped: BTreeSet<usize>,
 }
 
-/// The result of a run.
 #[derive(Debug)]
 pub(super) struct Verdict {
     pub(super) violations: Vec<String>,

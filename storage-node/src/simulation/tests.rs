@@ -9,15 +9,15 @@ use coffer_simulation::{has_explicit_seeds, seeds};
 use super::nodes::Files;
 use super::play::{Length, Script, Verdict, play};
 
-/// Seeds of `make test`.
+/// The number of seeds that `make test` runs.
 const QUICK_SEEDS: u64 = 5;
-/// Seeds of `make test-extended`, which include one long run.
+/// The number of seeds that `make test-extended` runs, including one long run.
 const SEEDS: u64 = LONG_EVERY;
 /// One in this many seeds is a long run.
 const LONG_EVERY: u64 = 50;
 /// Maximum failed seeds to shrink.
 const SHRUNK_MAX: usize = 3;
-/// Seeds that are run twice.
+/// The number of seeds that are run twice to check determinism.
 const REPEATED_SEEDS: u64 = 4;
 
 fn script(seed: u64) -> Script {

@@ -316,7 +316,7 @@ impl User {
         let hash = op.changes()[0].leaf_hash(&self.world.cluster);
         let payloads = Payloads { blobs, slots: vec![OpSlots { op: 0, changes: slots }] };
         let author = Author::Session(self.certificate.hash());
-        // Rejected if the receipts have expired.
+        // The commit is rejected if the receipts have expired.
         if self.submit(&[op], payloads, author) {
             self.committed += count;
             self.files.push(Stored { entry: key, leaf, hash });

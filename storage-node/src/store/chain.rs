@@ -15,7 +15,7 @@ use crate::disk::{Disk, Segment};
 use crate::index::Location;
 use crate::record::{RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES};
 
-/// Maximum gaps reported per segment. More would be handled the same way.
+/// The maximum number of unreadable records reported per segment. Further ones would not change the repair.
 const GAPS_MAX: usize = 64;
 
 /// The result of scanning a segment's records.
@@ -26,7 +26,7 @@ pub(crate) struct Chain {
     pub(crate) read_bytes: u64,
 }
 
-/// Shards whose current lease is in an extension record rather than their own.
+/// Shards whose current lease is in an extension record rather than in the shard's own record.
 pub(crate) struct ExtendedShards {
     pub(crate) shards: Vec<ShardKey>,
     /// The last shard scanned; `None` at the end of the index.

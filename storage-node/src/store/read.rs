@@ -52,7 +52,7 @@ impl<D: Disk> Store<D> {
         Ok(record.map_or(LogTime::ZERO, |record| record.keep_until))
     }
 
-    /// Reads the shard if it is intact and still at `found`.
+    /// Reads the shard if it is intact and still at `expected`.
     pub(crate) fn shard_at(
         &self,
         key: &ShardKey,

@@ -116,7 +116,7 @@ pub(super) fn recover<S: Segment>(
         let payload = match payload {
             Payload::Good(payload) => payload,
             Payload::Torn => {
-                // The tail of an unacknowledged flush, or later corruption.
+                // A torn record is the tail of an unacknowledged flush, or was corrupted later.
                 tracing::warn!(segment = number, offset = at, "skipping a torn record");
                 at += record.size();
                 continue;
@@ -178,8 +178,8 @@ pub(super) fn recover<S: Segment>(
     Ok(at)
 }
 
-/// Finds the first valid record after the invalid one at `at`. Headers of an unknown version are ignored, because a
-/// client can forge them inside a payload.
+/// Finds the first valid record after the invalid one at the given offset. Headers of an unknown version are ignored,
+/// because a client can forge them inside a payload.
 pub(super) fn next_record<S: Segment>(
     segment: &S,
     number: u64,
@@ -236,7 +236,7 @@ fn sync_and_index<S: Segment>(
 /// The payload of a record.
 enum Payload {
     Good(Vec<u8>),
-    /// Does not match the chunk ID.
+    /// The payload does not match the chunk ID.
     Torn,
     /// The disk returned an error.
     Unreadable,

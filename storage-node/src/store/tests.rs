@@ -335,7 +335,7 @@ fn failed_sync_rejects_queued_puts() {
     opened.close();
 }
 
-/// Damages a file of an index.
+/// A function that damages one index file.
 type Corruption = fn(&Path);
 
 /// Corrupts each index file in several ways between two starts. All chunks and leases survive.
@@ -379,7 +379,7 @@ fn corrupt_index_is_rebuilt_from_segments() {
             opened.assert_has(&stored);
             assert_eq!(opened.store.totals().shards, 3, "{kind}");
             assert_eq!(opened.store.poison(), None, "{kind}");
-            // Without the mark, rolled-back members could cause deletions.
+            // If the last confirmed log entry were lost, rolled-back members could cause deletions.
             assert_eq!(opened.store.index().mark().unwrap(), Some(mark), "{kind}");
             for chunk in &stored {
                 let key = ShardKey::replica(chunk.id());
@@ -527,13 +527,13 @@ fn reserve_becomes_next_segment() {
     assert_eq!(std::fs::metadata(volume.segment(0)).unwrap().ino(), reserve.ino());
     let read = Segment::read(&segment, 0, 1 << 20).unwrap();
     assert!(read[..64] == header && read[64..].iter().all(|byte| *byte == 0));
-    // After a restart the reserve still counts as lent.
+    // After a restart, the reserve still counts as used by compaction.
     let folder = SegmentDir::open(&volume.segments()).unwrap();
     assert_eq!(folder.space().unwrap().reserve_bytes, Some(0));
     assert_eq!(folder.segments().unwrap(), [0]);
 }
 
-/// A partial file would break the next start.
+/// A partial segment file would break the next start.
 #[test]
 fn failed_segment_creation_leaves_no_file() {
     let volume = Volume::new();

@@ -51,7 +51,7 @@ pub(super) type Receipts = Vec<Option<Vec<u8>>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteOrigin {
     Callers,
-    /// May use the reserve, because it frees more than it writes.
+    /// Compaction may use the reserved disk space, because it frees more than it writes.
     Compaction,
 }
 
@@ -125,7 +125,7 @@ pub(super) struct Writer<D: Disk> {
     pub(super) hold_ms: u64,
     pub(super) end: Option<ActiveSegment<D::Segment>>,
     pub(super) totals: Totals,
-    /// Whether compaction has used its reserve, and so owns the remaining free space.
+    /// Whether compaction has used its reserve. While set, only compaction may use the remaining free space.
     pub(super) is_lent: bool,
 }
 
@@ -242,7 +242,7 @@ impl<D: Disk> Writer<D> {
         self.shared.index.sync()?;
         self.shared.disk.remove(number)?;
         self.shared.segments.remove(number);
-        // A crash before this is harmless: no shard is left to mark as lost.
+        // A crash before the segment's index row is removed is harmless: it has no shards left to mark as lost.
         self.shared.index.remove_segment(number)?;
         // Refill the reserve before another process takes the space.
         self.reserve()?;
@@ -380,7 +380,7 @@ impl<D: Disk> Writer<D> {
         damaged
     }
 
-    /// Indexes a flush. `quarantines` is the count from when its rows were read.
+    /// Writes a flush to the index. `quarantines` is the quarantine count from when the flush read its rows.
     fn write_index(
         &self,
         mut pending: Pending,
@@ -389,7 +389,7 @@ impl<D: Disk> Writer<D> {
     ) -> Result<(), String> {
         let current = self.shared.quarantines();
         if *current != quarantines {
-            // A shard that was quarantined meanwhile stays so if this flush only extended its lease.
+            // A shard quarantined during the flush stays quarantined if the flush only extended its lease.
             for (key, location) in &mut pending.batch {
                 let existing =
                     self.shared.index.location(key).map_err(|error| error.to_string())?;
@@ -407,7 +407,7 @@ impl<D: Disk> Writer<D> {
         self.shared.index.write(&batch).map_err(|error| error.to_string())
     }
 
-    /// Adds an item to the pending flush, and returns the lease that it has once durable.
+    /// Adds an item to the pending flush, and returns the lease that the shard will have once it is durable.
     fn take(
         &mut self,
         item: &Item,
@@ -588,7 +588,7 @@ impl<D: Disk> Writer<D> {
     }
 }
 
-/// A signer behind a reference, for functions that want a sized one.
+/// Wraps a `dyn Signer` for functions that need a sized signer.
 struct DynSigner<'a>(&'a (dyn Signer + Send + Sync));
 
 impl Signer for DynSigner<'_> {

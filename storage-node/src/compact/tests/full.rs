@@ -3,7 +3,7 @@
 use super::*;
 use crate::disk::SPARE_BYTES;
 
-/// Segments that fit on the volume, excluding the spare space.
+/// The number of segments that fit on the volume, excluding the space left free for the index.
 const SEGMENTS: u64 = 40;
 const VOLUME: u64 = SPARE_BYTES + SEGMENTS * SMALL;
 

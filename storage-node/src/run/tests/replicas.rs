@@ -29,7 +29,7 @@ async fn node_fetches_missed_chunks() {
     }
 }
 
-/// One sibling has every chunk and the other returns garbage, which must be neither stored nor retried forever.
+/// One node has every chunk and another returns garbage, which must be neither stored nor retried forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair_succeeds_despite_corrupt_sibling() {
     let cluster = Cluster::new().await;
@@ -216,7 +216,7 @@ async fn repair_continues_while_members_are_down() {
 }
 
 /// One of three nodes is replaced after all receipts have expired. The old node deletes its replicas only after the new
-/// holders have proven their shares.
+/// holders have reported that they store all their chunks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rebalance_deletes_old_replica_after_proof() {
     let cluster = Cluster::new().await;
@@ -287,7 +287,7 @@ async fn share_is_proven_only_when_complete() {
     assert_eq!(proofs(0), []);
     cluster.members.world().is_unavailable = false;
     cluster.until(|| proofs(0) == [(2, 7)] && proofs(1) == [(2, 7)]).await;
-    // After a restart, the proof is repeated only for a later position.
+    // After a restart, the node submits another `ShareProof` only for a later feed position.
     node.stop().await;
     let node = cluster.start_with(0, always_reconciling).await;
     let more = chunk(9, 1000);
@@ -309,7 +309,7 @@ async fn unreferenced_chunks_are_deleted_after_receipts_expire() {
     cluster.members.feed().extend(ids(&chunks[..6]));
     cluster.members.world().purged.extend(ids(&chunks[4..6]));
     cluster.until(|| cluster.report_of(0).surplus_chunks == 5).await;
-    // The node requests no release while receipts are valid.
+    // The node does not ask to delete chunks while their receipts are valid.
     assert!(cluster.members.world().released.is_empty());
     assert_eq!(cluster.reported(0), (9, 0));
     cluster.members.world().time = START.plus_ms(HOLD_MS + 60_000);
@@ -423,7 +423,7 @@ async fn metadata_rollback_suspends_garbage_collection() {
     assert_eq!(cluster.get(&node, &chunks[..5]).await, bytes(&chunks[..5]));
     node.stop().await;
 
-    // Without its index, a node accepts any log. This is the way out if the newest volumes are lost.
+    // Without its index, a node accepts any log. This is how to recover if the members' newest volumes are lost.
     cluster.members.feed().truncate(2);
     cluster.members.world().log = vec![[3; 32]; 9];
     std::fs::remove_dir_all(cluster.volume(0).join("index")).unwrap();

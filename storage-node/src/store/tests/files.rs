@@ -101,7 +101,7 @@ fn failed_segment_open_is_retried() {
     opened.close();
 }
 
-/// Otherwise its chunks could be neither read nor repaired until a restart.
+/// If a removed segment's chunks were not marked missing, they could be neither read nor repaired until a restart.
 #[test]
 fn chunks_of_removed_file_become_missing() {
     let volume = Volume::new();

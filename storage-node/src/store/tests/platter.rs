@@ -14,19 +14,18 @@ use crate::disk::{Disk, DiskSpace, Segment};
 const SECTOR: usize = 512;
 /// A volume size that is never reached.
 const UNLIMITED_BYTES: u64 = 1 << 50;
-/// Small, so that all tests exercise reopening segments.
+/// The limit on open segments: small, so that all tests exercise reopening.
 const OPEN_MAX: usize = 2;
 
-/// An injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// A write fails halfway.
     Write,
-    /// A write is done and reported as failed.
+    /// A write succeeds but returns an error.
     WriteReported,
     /// A sync fails and, as on Linux, drops the dirty state: the data is still readable, but no later sync writes it.
     Sync,
-    /// A sync is done and reported as failed.
+    /// A sync succeeds but returns an error.
     SyncReported,
     /// There is no space for a new segment.
     Full,
@@ -34,9 +33,9 @@ pub(crate) enum Fault {
     Files,
     /// A write succeeds but stores corrupt data.
     Rot,
-    /// A removal fails.
+    /// Removing a segment fails.
     Remove,
-    /// A segment is removed, and that is reported as failed.
+    /// Removing a segment succeeds but returns an error.
     RemoveReported,
 }
 
@@ -50,7 +49,7 @@ struct State {
     held: bool,
     /// The number of syncs started.
     syncs: u64,
-    /// Segments that were set aside.
+    /// Damaged segments that were renamed out of use.
     aside: Vec<u64>,
     /// Removed segments, which open handles can still read.
     removed: BTreeSet<u64>,
@@ -60,7 +59,7 @@ struct State {
     volume: Option<u64>,
     /// Bytes used by other processes.
     others: u64,
-    /// The size of the reserve, if it was ever created.
+    /// The size of the compaction reserve, if it was ever created.
     reserve: Option<u64>,
     /// Reserve bytes lent to the next segment.
     lent: u64,
@@ -146,7 +145,6 @@ impl Platter {
         (state.fault, state.later) = (fault, None);
     }
 
-    /// Whether a fault is active.
     pub(crate) fn fails(&self) -> bool {
         self.state().fault.is_some()
     }
@@ -190,7 +188,6 @@ impl Platter {
         self.0.1.notify_all();
     }
 
-    /// The segments that were set aside.
     pub(crate) fn aside(&self) -> Vec<u64> {
         self.state().aside.clone()
     }

@@ -36,7 +36,6 @@ fn corrupt_and_read(fixture: &Fixture, opened: &Opened<Platter>, chunk: &SealedC
     assert_eq!(opened.store.read(&chunk.id()).unwrap(), None);
 }
 
-/// Corrupts a byte of the chunk.
 fn rot(fixture: &Fixture, opened: &Opened<Platter>, chunk: &SealedChunk<Bytes>) {
     let location = row(opened, chunk);
     fixture.platter.rot(location.segment, location.end() - 1);
@@ -258,7 +257,7 @@ fn stale_quarantine_spares_rewritten_shard() {
     opened.store.quarantine(&key(&a), &old).unwrap();
     opened.assert_has(std::slice::from_ref(&a));
     assert_eq!(opened.store.corrupt(), 1);
-    // Nor does a stale update clear a newer quarantine.
+    // A stale update must not clear a newer quarantine.
     corrupt_and_read(&fixture, &opened, &a);
     assert_quarantined(&opened, &a);
     opened.store.clear_missing(&[a.id()]).unwrap();

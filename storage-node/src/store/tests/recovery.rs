@@ -11,25 +11,25 @@ use coffer_simulation::copy_dir;
 /// The number of random histories. Each takes about a second.
 const SEEDS: u64 = 10;
 
-/// What replaces the bytes after a cut.
+/// The state of a segment file beyond the point where a simulated crash cut a write short.
 #[derive(Clone, Copy, Debug)]
 enum Cut {
-    /// The file ends there.
+    /// The file is truncated.
     Short,
-    /// They were never written: zeros.
+    /// The rest is zeros, as if never written.
     Zeros,
-    /// Arbitrary data.
+    /// The rest is garbage.
     Rubbish,
 }
 
 /// The state of the index after the crash.
 #[derive(Clone, Copy, Debug)]
 enum IndexState {
-    /// Current, including the record that is cut.
+    /// Up to date, including the torn record.
     All,
-    /// Without the last flush, as after a power failure.
+    /// Missing the last flush, as after a power failure.
     Older,
-    /// Deleted.
+    /// The index is deleted.
     Nothing,
 }
 
