@@ -57,7 +57,7 @@ impl Machine {
         vec![self.preload()]
     }
 
-    /// Environment that offsets the wall clock by `off_ms`.
+    /// Environment that offsets the wall clock by `offset_ms`.
     pub fn clock(&self, off_ms: i64) -> Settings {
         vec![self.preload(), ("COFFER_FAULTS_CLOCK_MS".to_owned(), off_ms.to_string())]
     }
@@ -71,7 +71,7 @@ impl Machine {
         ]
     }
 
-    /// Replaces the active disk faults with `how`; `None` clears them.
+    /// Replaces the active disk faults with `failure`; `None` clears them.
     pub fn fail(&self, how: Option<Failure>) -> Result<()> {
         let control = FaultControl::at(&self.control_file())?;
         control.set(0, 0)?;
@@ -79,7 +79,6 @@ impl Machine {
     }
 }
 
-/// An injected disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// Every write fails with `ENOSPC`.
@@ -118,7 +117,6 @@ impl FaultControl {
         Ok(Self(file))
     }
 
-    /// Opens an existing control file.
     pub fn at(path: &Path) -> Result<Self> {
         Ok(Self(File::options().read(true).write(true).open(path)?))
     }
@@ -141,12 +139,11 @@ impl FaultControl {
         self.set(0, self.flags()? | how.flag())
     }
 
-    /// Disables a disk fault.
     pub fn end(&self, how: Failure) -> Result<()> {
         self.set(0, self.flags()? & !how.flag())
     }
 
-    /// Offsets the wall clock by `off_ms`.
+    /// Offsets the wall clock by `offset_ms`.
     pub fn clock(&self, off_ms: i64) -> Result<()> {
         self.set(8, off_ms.cast_unsigned())
     }

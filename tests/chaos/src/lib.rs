@@ -88,14 +88,13 @@ impl Build {
     }
 }
 
-/// A cluster of real processes.
 pub struct Cluster {
     dir: TempDir,
     runtime: TempDir,
     dev: Option<Child>,
     /// Processes that are children of the test, not of `coffer dev`.
     children: Mutex<BTreeMap<String, Child>>,
-    /// For each of those processes, the number of ready lines in its log at its last start.
+    /// For each child process, the number of ready lines in its log at its last start.
     ready_counts: Mutex<BTreeMap<String, usize>>,
     build: Build,
     restart_after: u32,
@@ -138,7 +137,7 @@ impl Cluster {
         settings: &[(&str, &str)],
     ) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("coffer-chaos").tempdir()?;
-        // Sessions live in memory only.
+        // Use tmpfs, because the client stores session files only in memory.
         let runtime = tempfile::Builder::new().prefix("coffer-chaos").tempdir_in("/dev/shm")?;
         let settings =
             settings.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
@@ -221,7 +220,6 @@ impl Cluster {
         self.cluster_dir().join("ca.pem")
     }
 
-    /// Names of all processes.
     pub fn processes(&self) -> Result<Vec<String>> {
         let text = fs::read(self.cluster_dir().join("cluster.json"))?;
         let cluster_json: Value = serde_json::from_slice(&text)?;

@@ -10,9 +10,8 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use crate::{Cluster, skip, wait_for};
 
-/// Dropping it kills the process and detaches the mount.
+/// A `coffer mount` process. Dropping it kills the process and detaches the mount.
 pub struct Mount {
-    /// The mount point.
     pub dir: PathBuf,
     process: Child,
 }
@@ -70,7 +69,6 @@ impl Mount {
         fs::read_to_string(self.dir.with_extension("log")).unwrap_or_default()
     }
 
-    /// Sends the process a signal.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.process), signal)?)
     }

@@ -14,7 +14,6 @@ use crate::wait_for;
 /// The name of the namespace that holds the bridge.
 const SWITCH: &str = "switch";
 
-/// A set of simulated hosts.
 pub struct Networks {
     /// One process per namespace, to keep it alive.
     holders: BTreeMap<String, Child>,
@@ -43,7 +42,6 @@ impl Networks {
         self.connect(machine, "docker0", (name, "eth0"), "172.30.0.2/24")
     }
 
-    /// Runs `ip` on a machine.
     pub fn ip(&self, machine: &str, args: &str) -> Result<()> {
         self.run(machine, "ip", args)
     }
@@ -79,7 +77,6 @@ impl Networks {
         Ok(command)
     }
 
-    /// Creates a network namespace.
     fn create_namespace(&mut self, name: &str) -> Result<()> {
         // Without root, this needs a user namespace. The switch's is shared by all hosts.
         let mut command = match self.holders.get(SWITCH) {
@@ -109,7 +106,7 @@ impl Networks {
         self.ip(name, "link set lo up")
     }
 
-    /// Connects a host to a bridge on the host `at`.
+    /// Connects a host to a bridge on `bridge_host`.
     fn connect(
         &self,
         at: &str,
@@ -134,7 +131,7 @@ fn namespace(holder: &Child) -> PathBuf {
 impl Drop for Networks {
     fn drop(&mut self) {
         for holder in self.holders.values_mut() {
-            // It may have exited already.
+            // The process may have exited already.
             let _ = holder.kill();
             let _ = holder.wait();
         }

@@ -21,7 +21,7 @@ use crate::api::files::{get, list, put, register, with_token};
 /// How long to wait for a time-limited grant to expire.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Calls by the role that they need for the path that they name.
+/// The access matrix: (required role on the path, service, methods).
 const ROWS: &[(pb::AccessRole, &str, &[&str])] = &[
     (
         Reader,
@@ -46,7 +46,7 @@ const ROWS: &[(pb::AccessRole, &str, &[&str])] = &[
     (Admin, "PermissionsService", &["Restrict", "Share", "Unshare"]),
 ];
 
-/// Calls for the owner of a home, which `slow::purge` tests.
+/// Calls that only a home's owner may make. They are tested in `slow::purge`.
 const FOR_OWNERS: &[&str] = &[
     "FilesService/GetHistorySize",
     "FilesService/Purge",
@@ -607,7 +607,8 @@ fn revocation_stops_running_download() {
     for user in ["bob", "team"] {
         cluster.coffer("alice", &["share", "/alice/d", user]).unwrap();
     }
-    // The tickets of a user who had access for less than 10 seconds are left to expire (S54).
+    // Wait out the first 10 seconds of access: tickets of a user revoked sooner are not revoked, but left to expire
+    // (S54).
     std::thread::sleep(Duration::from_secs(11));
     for (user, end) in [
         ("bob", &["unshare", "/alice/d", "bob"][..]),
@@ -618,11 +619,11 @@ fn revocation_stops_running_download() {
         let mut first = vec![0; 1 << 20];
         std::io::Read::read_exact(&mut content, &mut first).unwrap();
         cluster.coffer("alice", end).unwrap();
-        // Twice the guaranteed time, for a busy machine. A ticket is valid for over a minute.
+        // Wait twice the guaranteed time, to allow for a busy machine. The ticket itself is valid for over a minute.
         std::thread::sleep(Duration::from_secs(10));
         let rest = std::io::copy(&mut content, &mut std::io::sink()).unwrap();
         let status = reading.wait().unwrap();
-        assert!(!status.success(), "{user} has read all of it");
+        assert!(!status.success(), "{user} read the whole file after revocation");
         // Up to 24 MiB were in flight, while one ticket covers 64 MiB.
         assert!(rest < 32 << 20, "{user} has got {rest} bytes more");
     }

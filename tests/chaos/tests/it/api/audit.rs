@@ -1,4 +1,4 @@
-//! The audit log and findings with a bearer token.
+//! Reading the audit log and findings through the API, with a bearer token.
 
 use std::collections::BTreeSet;
 
@@ -175,7 +175,7 @@ fn gateway_reports_ransomware_and_decoys() {
         assert!(found[0].revision > 0 && found[1].paths == ["/alice/decoy"], "{found:?}");
         assert_eq!(findings(&gateway, &bob).await, []);
 
-        // The events carry the `aged` count that the mass-change rule needs.
+        // Each event counts the old files that it replaced in `aged`, which the mass-change detection rule needs.
         let request = pb::MoveRequest {
             from: "/alice/0".to_owned(),
             to: "/alice/1".to_owned(),

@@ -111,7 +111,8 @@ impl Canaries {
         for [first, second] in self.encodings.keys() {
             begins[*first as usize][*second as usize] = true;
         }
-        // Iterators are several times slower in an unoptimised build, and this scans every byte of every volume.
+        // A manual loop, because iterators are several times slower in an unoptimised build and this scans every byte
+        // of every volume.
         let mut rest = bytes;
         while let [first, second, ..] = *rest {
             if begins[first as usize][second as usize] {
@@ -135,7 +136,7 @@ impl Canaries {
     }
 }
 
-/// The base64 characters that depend only on `bytes`, when `before` other bytes precede them.
+/// The base64 characters that depend only on `bytes`, when `offset` other bytes precede them.
 fn base64_inside(bytes: &[u8], before: usize, last_two: &[u8; 2]) -> Vec<u8> {
     let mut alphabet: Vec<u8> = (b'A'..=b'Z').chain(b'a'..=b'z').chain(b'0'..=b'9').collect();
     alphabet.extend(last_two);
@@ -221,7 +222,7 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     coffer(&["sync", "--yes", tree, "/alice/canary-synced-f00d"]);
     coffer(&["get", "-r", "/alice/canary-synced-f00d", work.join("back").to_str().unwrap()]);
 
-    // Correct and incorrect passwords and recovery codes.
+    // Use both correct and incorrect passwords and recovery codes.
     let (new, newer) = (
         write("new", b"canary-changed-password-ab12"),
         write("newer", b"canary-recovered-password-cd34"),

@@ -178,7 +178,7 @@ fn internal_ports_require_client_certificate() {
         // A storage node's client port requires a ticket.
         let rejected = get(&client_address).await;
         assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
-        // No TLS at all.
+        // Internal ports also reject plaintext connections.
         for address in [member, node] {
             let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
             let rejected = match endpoint.unwrap().connect().await {

@@ -96,7 +96,7 @@ impl Gateway {
         Self::start_with_env(cluster, &[])
     }
 
-    /// Starts it with extra environment variables. Its standard error goes to `second-gateway-errors`.
+    /// Starts the gateway with extra environment variables. Its standard error goes to `second-gateway-errors`.
     pub(crate) fn start_with_env(cluster: &Cluster, settings: &[(&str, &str)]) -> Self {
         let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let (address, dir) = (free(), cluster.cluster_dir());
@@ -570,7 +570,7 @@ fn files_api_rejects_invalid_requests() {
         let bob = register(&channel, "bob").await;
         put(&channel, &alice, "/alice/private", "alice's own").await.unwrap();
 
-        // Tokens.
+        // Wrong, unknown, malformed and missing tokens.
         let mut wrong_key = alice.clone();
         let last = wrong_key.pop().unwrap();
         wrong_key.push(if last == '0' { '1' } else { '0' });
@@ -622,7 +622,7 @@ fn files_api_rejects_invalid_requests() {
             assert_eq!(rejected.as_ref().map(reason).as_deref(), expected, "{name}");
         }
 
-        // Paths, and other people's files.
+        // Invalid paths, and paths in other users' homes.
         for (path, expected) in [
             ("/alice/../bob/x", "PATH_INVALID"),
             ("/alice/./x", "PATH_INVALID"),
@@ -662,7 +662,7 @@ fn slow_downloads_do_not_block_others() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        // More than a connection buffers without being read.
+        // A file larger than a connection can buffer, so that an unread download stalls.
         let piece = Bytes::from("slow ".repeat(800_000));
         let parts = |path: &str| {
             let start = pb::StartUploadRequest { path: path.to_owned(), ..Default::default() };

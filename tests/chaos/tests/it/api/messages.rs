@@ -78,7 +78,7 @@ fn cli_and_api_messaging_interoperate() {
             ["/carol/public/d", "/carol/public/d/f"]
         );
 
-        // Restricted content is disclosed only with a warning.
+        // Publishing restricted content prints a warning and needs confirmation.
         for line in ["put -r album /alice/album", "share /alice/album/c.jpg --restricted yes"] {
             alice(line, 0);
         }

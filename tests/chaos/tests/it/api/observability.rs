@@ -81,7 +81,7 @@ fn every_call_is_counted_and_audited() {
         let all = events(&cluster, process).into_iter();
         all.filter(|event| event["method"] == method).collect()
     };
-    // A slow node may have got its replicas through repair instead.
+    // Search all nodes, because a slow node may have got its replicas through repair instead of `PutChunks`.
     let stored = || -> Vec<Value> {
         let nodes = ["storage-1", "storage-2", "storage-3"].iter();
         nodes.flat_map(|node| events_of_method(node, "/coffer.v1.ChunkService/PutChunks")).collect()

@@ -39,7 +39,6 @@ async fn can_decrypt(
     finished.is_ok_and(|(_, export_key)| keyring.open_with_password(owner, &export_key).is_ok())
 }
 
-/// The old password does not decrypt a copy of the keyring that was fetched before the change.
 #[test]
 fn old_password_cannot_decrypt_saved_keyring() {
     let cluster = Cluster::start().unwrap();

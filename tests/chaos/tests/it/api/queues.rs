@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use crate::api::encrypted::channel;
 use crate::api::files::{get, list, login, put, register};
 
-/// Far more than the per-user concurrency limit.
+/// The number of concurrent puts: far more than the per-user concurrency limit.
 const PUTS: usize = 200;
-/// More than the limit on concurrent logins.
+/// The number of concurrent logins: more than the gateway's limit.
 const LOGINS: usize = 9;
 
 #[test]

@@ -1,4 +1,5 @@
-//! Makes every RPC on every port without valid credentials. A new RPC fails the test until it has a row.
+//! Calls every RPC on every port without valid credentials. A new RPC fails the test until it is listed in
+//! `REQUIRED_AUTH`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ use crate::api::files::{register, with_token};
 /// The authentication that a gateway requires for an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequiredAuth {
-    /// None.
+    /// No authentication.
     Anonymous,
     /// A signature or password proof in the message. An empty message has neither.
     Signed,
@@ -47,7 +48,7 @@ const REQUIRED_AUTH: &[(RequiredAuth, &str, &[&str])] = &[
         "coffer.v1.AccountService",
         &["GetAccount", "ListSessions", "EndSession"],
     ),
-    // Only `coffer console` implements it.
+    // Only `coffer console` implements `OpenConsole`.
     (RequiredAuth::Internal, "coffer.v1.AccountService", &["OpenConsole"]),
     (
         RequiredAuth::Token,

@@ -143,7 +143,7 @@ fn changes_require_administrator_quorum() {
     // The third administrator signs an order, and is removed before it is submitted.
     fixture.run_ok_as(&third, &["admin", "sign", &retention, "--yes"]);
     let removal = fixture.file("removal");
-    // The third signed the current layout, so another administrator must re-sign it first.
+    // The third administrator signed the current layout, so another must re-sign it first.
     let args = ["admin", "remove", &third_key[..12], "--sign-to", &removal];
     let (code, _, stderr) = fixture.run_as(&first, &args);
     assert!(code == Some(1) && stderr.contains("layout apply --re-sign"), "{code:?} {stderr}");

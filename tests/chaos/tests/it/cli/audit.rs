@@ -19,7 +19,7 @@ fn json(cluster: &Cluster, user: &str, args: &[&str]) -> Vec<Value> {
     serde_json::from_str(&text).unwrap()
 }
 
-/// The folder with the administrator's key.
+/// The directory that holds the administrator's key.
 fn admin(cluster: &Cluster) -> String {
     cluster.cluster_dir().join("secret").to_str().unwrap().to_owned()
 }

@@ -41,11 +41,11 @@ fn invalid_commands_return_stable_exit_codes() {
         // Invalid renames.
         (&["mv", "/alice/dir", "/alice/dir/below/inside"], 11),
         (&["mv", "/alice/file", "/bobby/file"], 6),
-        // Other people's homes.
+        // Other users' homes.
         (&["ls", "/bobby"], 6),
         (&["put", file, "/bobby/x"], 6),
         (&["ls", "/nobody"], 6),
-        // A stale if-version.
+        // A failed `--if-version` precondition.
         (&["put", file, "/alice/file", "--if-version", "7"], 5),
         (&["put", file, "/alice/file", "--if-version", "0"], 4),
         // Local file errors.

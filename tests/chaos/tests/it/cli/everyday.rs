@@ -98,14 +98,14 @@ fn commands_accept_common_input() {
     assert_eq!(open.unwrap(), 3);
 }
 
-/// Includes a directory whose configuration has absolute paths.
+/// A moved cluster directory still starts, even if its configuration has absolute paths.
 #[test]
 fn cluster_directory_can_be_moved() {
     let work = tempfile::tempdir().unwrap();
     let start_and_stop = |name: &str| {
         let mut dev = Command::new(coffer_binary().unwrap());
         dev.args(["dev", "--listen", "127.0.0.1:0", "--dir"]).arg(work.path().join(name));
-        // Some platforms set this for all processes. An unusable collector must only lose traces.
+        // Some platforms set this variable for all processes. An unusable collector must not prevent startup.
         dev.env("OTEL_EXPORTER_OTLP_ENDPOINT", "https://collector.invalid:4317");
         let mut dev = dev.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
@@ -115,7 +115,7 @@ fn cluster_directory_can_be_moved() {
         let printed = String::from_utf8(second.stderr).unwrap();
         assert!(printed.contains("another `coffer dev` is already running in"), "{printed}");
         let pid = Pid::from_raw(i32::try_from(dev.id()).unwrap()).unwrap();
-        // It may have exited already.
+        // The process may have exited already.
         let _ = kill_process(pid, Signal::INT);
         lines.for_each(drop);
         assert!(dev.wait().unwrap().success() && is_ready, "{name}");
@@ -149,7 +149,7 @@ fn closed_output_pipes_do_not_crash_commands() {
     let is_ready = lines.any(|line| line.unwrap().starts_with("Ctrl-C"));
     drop(lines);
 
-    // The directory is in use, so both of these fail.
+    // The directory is in use, so a second `coffer dev` fails, with the same status if its standard error is closed.
     let expected = command().output().unwrap().status;
     let (_, closed) = std::io::pipe().unwrap();
     let unread = command().stderr(closed).status().unwrap();
@@ -160,7 +160,8 @@ fn closed_output_pipes_do_not_crash_commands() {
     assert_eq!(unread, expected);
 }
 
-/// Such names round-trip, and listings escape them, so they cannot inject terminal sequences or lines.
+/// Names with control characters round-trip, and listings escape them, so they cannot inject terminal sequences or
+/// lines.
 #[test]
 fn control_characters_in_names_round_trip() {
     let cluster = Cluster::start_in_one_process().unwrap();
@@ -281,8 +282,8 @@ fn sync_reports_skipped_and_keeps_excluded() {
         .unwrap();
     assert_eq!(fs::read_link(work.join("one")).unwrap().to_str(), Some("docs/build/file"));
 
-    // Restoring from an archive may truncate the mtime to seconds. This disk does not round, so the new time is stored
-    // once, and a further change within that second is still detected.
+    // Restoring from an archive may truncate the mtime to seconds. Sync stores the truncated time once, and still
+    // detects a further change within that second.
     let file = home.join("docs/timed");
     fs::write(&file, "same").unwrap();
     let set = |time: Duration| {

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 use crate::api::encrypted::channel;
 use crate::api::files::{files, get, login, put, reason, register, with_token};
 
-/// Removes every name from the tables of one member, and leaves its log alone.
+/// Deletes all directory entries from one member's tables, without changing its log.
 fn hide_all_names(cluster: &Cluster, member: &str) {
     cluster.stop_process(member).unwrap();
     let (store, options) = (cluster.cluster_dir().join(member).join("data/raft"), <_>::default());
@@ -42,7 +42,7 @@ fn all_clients_detect_member_hiding_files() {
     let channel = runtime.block_on(async { channel(&cluster, &cluster.address) });
     let token = runtime.block_on(register(&channel, "bob"));
     runtime.block_on(put(&channel, &token, "/bob/file", "content")).unwrap();
-    // Every member has applied both files.
+    // Ensure that every member has applied both files.
     cluster.coffer("alice", &["mkdir", "/alice/last"]).unwrap();
     cluster.coffer("alice", &["verify", "/alice"]).unwrap();
     hide_all_names(&cluster, "metadata-2");

@@ -24,7 +24,7 @@ fn invites_and_quotas_are_enforced() {
     let (code, stderr) = code_and_stderr(&cluster, "mallory", &["order", "retention", "0s"]);
     assert!(code == Some(1) && stderr.contains("an administrator key is required"), "{stderr}");
 
-    // Each order applies to the very next registration.
+    // A change of registration policy applies to the very next registration.
     for early in ["dan", "eve", "fay"] {
         order(&cluster, &["registration", "invited"]);
         let (code, stderr) = code_and_stderr(&cluster, "bob", &["register", "bob"]);
@@ -56,7 +56,7 @@ fn invites_and_quotas_are_enforced() {
     order(&cluster, &["quota", "--user", "alice", "1M"]);
     let (code, stderr) = code_and_stderr(&cluster, "alice", &["put", &large, "/alice/large"]);
     assert!(code == Some(6) && stderr.contains("quota"), "{code:?} {stderr}");
-    // The error has the same figures as `coffer quota`.
+    // The quota error reports the same usage and limit as `coffer quota`.
     let table = cluster.coffer("alice", &["quota"]).unwrap();
     assert!(table.contains("1 MiB (1048576 bytes)") && table.contains("30 d"), "{table}");
     let usage = cluster.coffer("alice", &["quota", "--json"]).unwrap();
@@ -122,7 +122,7 @@ fn quota_and_suspension_messages_name_group() {
         code == Some(6) && stderr.contains("group team") && stderr.contains("of 1 MiB"),
         "{stderr}"
     );
-    // A tree whose last file does not fit is a partial result.
+    // A recursive put whose last file exceeds the quota exits with the code for partial failure.
     let (code, stderr) =
         code_and_stderr(&cluster, "bob", &["put", "-r", tree.to_str().unwrap(), "/team/tree"]);
     assert!(

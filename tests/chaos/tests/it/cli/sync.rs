@@ -37,7 +37,7 @@ fn sync_mirrors_trees_in_both_directions() {
     assert_eq!(lines(&["sync", "--yes", "/alice/tree", back]), everything);
     assert!(lines(&["sync", "--delete", "--checksum", "/alice/tree", back]).is_empty());
 
-    // Every kind of difference.
+    // Change the local tree in every way that sync can detect.
     fs::write(tree.join("docs/note"), "another note").unwrap();
     fs::set_permissions(tree.join("docs/large"), fs::Permissions::from_mode(0o600)).unwrap();
     fs::remove_file(tree.join("gone")).unwrap();

@@ -341,7 +341,7 @@ fn ca_rotates_without_downtime() {
                     seen.insert((*name).clone(), reloads(name));
                 }
             }
-            // The files are in use once the server has reloaded after they appeared.
+            // A server uses the new TLS files once it has logged a reload after they appeared.
             let in_use = seen.iter().filter(|(name, before)| reloads(name) > **before).count();
             Ok((in_use == names.len()).then_some(()))
         })
@@ -361,7 +361,7 @@ fn ca_rotates_without_downtime() {
     // A session keeps the CAs that were trusted at login, so log in again before the next step.
     release.coffer(&["login", "alice"]);
     work(&release, 1_000);
-    // `issuer` is the first certificate in `ca.pem`, so both change together, as in one Secret.
+    // The issuer is the first certificate in `ca.pem`, so that file and the CA key change together, as in one Secret.
     let previous = fs::read(secrets.join("ca-key.pem")).unwrap();
     let both = format!("{new}{old}");
     fs::write(secrets.join("ca-key.pem"), fs::read(next.join("ca-key.pem")).unwrap()).unwrap();
@@ -433,7 +433,7 @@ fn invalid_enrolments_are_rejected() {
     release.kill("storage-0");
     fs::write(folder.join("enrol.toml"), &enrol).unwrap();
 
-    // Another node's ID, at byte 44 of the identity file, with a different key.
+    // An identity file with another node's ID (at byte 44) but a different key.
     fs::remove_dir_all(release.volume("storage-0")).unwrap();
     release.start("storage-0");
     wait_for("a new volume", || {

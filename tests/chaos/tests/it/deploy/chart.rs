@@ -38,7 +38,7 @@ const UPGRADE_SOME_PODS: [&str; 2] =
 const GATEWAY: &str = "coffer-gateway";
 const GATEWAY_NAME: &str = "coffer-gateway.coffer.svc";
 const PASSWORD: &str = "a password of five words";
-/// The worker runs for minutes and would otherwise occupy a whole core.
+/// The pause between the worker's operations. It runs for minutes and would otherwise occupy a whole core.
 const WORKER_PAUSE: Duration = Duration::from_millis(50);
 
 /// A user of the release inside the Kubernetes cluster.
@@ -49,7 +49,7 @@ struct TestUser {
 }
 
 impl TestUser {
-    /// Registers, as NOTES.txt says.
+    /// Registers a user by following the chart's NOTES.txt.
     fn register(kubernetes: &Kubernetes) -> Self {
         let alice = Self {
             work: kubernetes.dir().join("alice"),
@@ -196,7 +196,8 @@ impl Release {
         error
     }
 
-    /// Values that would have no effect are rejected, also with a used confirmation or on a reinstall.
+    /// Helm values that would have no effect are rejected, even with a confirmation that was already used, and on a
+    /// reinstall.
     fn check_ineffective_values(&mut self, alice: &TestUser) {
         let admin = alice.work.join("admin");
         let order =

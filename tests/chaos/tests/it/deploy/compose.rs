@@ -38,7 +38,7 @@ impl Compose {
             text += rest;
         }
         let mut all: Value = yaml_serde::from_str(&text).unwrap();
-        // Twice, because merged anchors contain merges themselves.
+        // Resolve YAML merge keys twice, because the merged anchors contain merge keys themselves.
         all.apply_merge().unwrap();
         all.apply_merge().unwrap();
         let services = all["services"].as_mapping().unwrap().iter();

@@ -1,4 +1,4 @@
-//! `coffer bootstrap`: a cluster on several machines, each simulated by a loopback address.
+//! `coffer cluster init`: a cluster on several machines, each simulated by a loopback address.
 
 use std::fs;
 use std::io::Write as _;

@@ -44,7 +44,7 @@ impl Machines {
         machines
     }
 
-    /// The exit code and all output.
+    /// Runs a command line as `user`, and returns its exit code and combined output.
     fn try_line(&self, user: &str, line: &str) -> (Option<i32>, String) {
         let output = self.command(user, &line.split(' ').collect::<Vec<_>>()).output().unwrap();
         (
@@ -318,7 +318,7 @@ fn metadata_restore_loses_only_later_changes() {
         assert_eq!(api::get(&gateway, &token, "/carol/file").await.unwrap(), "kept");
     });
 
-    // A majority of the old group returns, and so does the node that has seen only the old history.
+    // Restart a majority of the old metadata group, and the storage node that was down during the recovery.
     machines.start_server("two", "metadata");
     machines.start_server("three", "metadata");
     machines.start_server("three", "storage");
@@ -359,7 +359,7 @@ fn cluster_is_rebuilt_from_bucket() {
     machines.settings.extend(garage.iter().flat_map(|garage| garage.environment.clone()));
     let key = machines.ok("admin", "backup key backup.key");
     let backup = format!("backup {destination} --chunks --to {} {CONFIG}", key.trim());
-    // More than one part of an S3 upload.
+    // Large enough to need a multipart S3 upload.
     let mut files = Files::from([machines.put("alice", "/alice/first", 9, 17 << 20)]);
     assert!(machines.json("admin", &backup)["chunk_bytes"].as_u64() > Some(17 << 20));
     files.extend(machines.work());
@@ -456,7 +456,7 @@ fn mostly_purged_pack_is_rewritten() {
     assert_eq!(machines.json("admin", &backup)["chunks"], 5);
     machines.ok("alice", "rm /alice/purged");
     machines.ok("alice", "purge --yes --trash /alice");
-    // The shortest `--keep`.
+    // Wait for the minimum `--keep` period to pass.
     std::thread::sleep(Duration::from_secs(60));
     let second = machines.json("admin", &backup);
     assert_eq!((&second["new_set"], &second["chunks"]), (&json!(true), &json!(1)), "{second}");
@@ -470,7 +470,7 @@ fn mostly_purged_pack_is_rewritten() {
     );
 }
 
-/// The fixture has a state, changes and a pack in format 1, with their key and the login secret.
+/// The fixture is a format 1 backup (snapshot, changes and a pack), with its key and the OPAQUE setup.
 #[test]
 fn format_1_backup_is_readable() {
     let machines = Machines::bootstrap();

@@ -1,5 +1,5 @@
-//! Certificate renewal without an authority server: by `coffer bootstrap --renew`, or by `coffer dev` itself. Servers keep
-//! running.
+//! Certificate renewal without an authority server or restarts: by `coffer cluster renew-certs`, or by `coffer dev`
+//! itself.
 
 use std::fs;
 use std::path::Path;
@@ -34,8 +34,9 @@ fn files(folder: &Path, found: &mut Vec<String>) {
     }
 }
 
-/// Expired certificates are replaced without restarts. The administrator has one machine's whole directory, as an
-/// earlier release left it, only the certificates of another, and nothing of the third, which causes a warning.
+/// Expired certificates are replaced without restarts. The cluster directory has machine one's whole directory (as
+/// older releases left it), only the certificates of machine two, and nothing for machine three, which causes a
+/// warning.
 #[test]
 fn expired_certificates_renew_without_restart() {
     let mut machines = Machines::bootstrap();

@@ -17,7 +17,7 @@ use coffer_metadata_core::state::CORE_VERSION_MAX;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// When the script starts writing a store, in Unix seconds.
+/// The fake clock time at which the script starts writing a fixture, in Unix seconds.
 const WRITTEN_AT: i64 = 1_767_225_600;
 const OPENED_AT: i64 = WRITTEN_AT + 3600;
 const HOST: &str = "host";
@@ -127,7 +127,7 @@ fn digits(last: u32) -> String {
 pub(super) fn check_files(store: &Store) {
     store.coffer("alice", "get -r /alice copy");
     assert_eq!(store.json("verify /alice")["members"], 3);
-    // This proof needs the part of the log's tree that the earlier release did not keep.
+    // This proof needs Merkle tree nodes of the log that the earlier release did not store.
     assert!(store.coffer("alice", "proof checkpoint --since 1").starts_with("old 1\n"));
     store.assert_reads("alice", "/alice/chunked", &digits(2001));
     let trash = store.json("trash /alice");
@@ -240,7 +240,8 @@ fn check_sharing(commit: &str) {
         let output = store.coffer(user, line);
         assert!(output.contains(expected), "{user}: {line}: {output}");
     }
-    // A file that an earlier release replaced is a version of its successor.
+    // A file that an earlier release replaced counts as a version of the file that replaced it, so purging the trash
+    // keeps it.
     store.coffer("alice", "cluster set purge-hold 0s --dir cluster");
     store.coffer("alice", "purge --yes --trash /alice/replaced");
     wait_for("the purge", || Ok((store.json("purge --list") == json!([])).then_some(()))).unwrap();

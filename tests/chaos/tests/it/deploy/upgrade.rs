@@ -160,7 +160,7 @@ fn create_history(cluster: &Cluster, old: Build) {
     dave(&["rm", "-r", "/dave/directory"]);
 }
 
-/// Checks that the new build lists and restores that history.
+/// Checks that the new build lists and restores the history from `create_history`.
 fn check_history(cluster: &Cluster) {
     let dave = |args: &[&str]| cluster.coffer_with_build(Build::This, "dave", args).unwrap();
     let trash = dave(&["trash", "/dave"]);
@@ -246,7 +246,8 @@ fn rolling_upgrade((old, old_version): (Build, u64), order: &[&str]) {
     check_history(&cluster);
 
     if is_unsigned {
-        // A login marks the keyring, after which a gateway cannot downgrade a new client to unsigned answers.
+        // A login records in the keyring that answers are signed, so an old gateway cannot downgrade a new client to
+        // unsigned answers.
         assert!(run_on(&cluster, "alice", &["login", "alice"]).status.success());
         cluster.stop_process("gateway").unwrap();
         cluster.start_process("gateway", old).unwrap();
@@ -284,7 +285,7 @@ fn rolling_upgrade_members_first() {
     );
 }
 
-/// The same upgrade in reverse order, from the previous release.
+/// Upgrades the gateway, then nodes, then members, starting from the previous release.
 /// Proves S47 of docs/semantics.md.
 #[test]
 fn rolling_upgrade_gateway_first() {

@@ -25,14 +25,12 @@ const MIB: u64 = 1 << 20;
 const MEMBERS: [&str; 3] = ["metadata-1", "metadata-2", "metadata-3"];
 const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 
-/// Concurrent workers.
 const WORKERS: u64 = 6;
 /// Live files per worker.
 const LIVE_FILES: u64 = 8;
 /// One file in this many is too large to be stored inline.
 const CHUNKED_EVERY: u64 = 4;
 const CHUNKED_BYTES: usize = 48 << 10;
-/// Default duration.
 const DEFAULT_DURATION: Duration = Duration::from_secs(30);
 
 /// Limits that the test configures.
@@ -103,7 +101,6 @@ async fn work(
     count_ops(1);
 }
 
-/// A cluster under the churn workload.
 struct ChurnCluster {
     cluster: Cluster,
     runtime: Runtime,
@@ -199,7 +196,6 @@ impl ChurnCluster {
         disk_bytes(&self.cluster.cluster_dir().join(name).join("data").join(below))
     }
 
-    /// The resource usage of every process.
     fn resource_usage(&self) -> BTreeMap<String, ResourceUsage> {
         let names = self.cluster.processes().unwrap();
         names.into_iter().map(|name| (name.clone(), self.resource_usage_of(&name))).collect()
@@ -224,7 +220,7 @@ impl ChurnCluster {
 #[derive(Clone, Copy, Debug)]
 struct ResourceUsage {
     memory: u64,
-    /// Open files of its volume.
+    /// Open files on the process's volume.
     files: usize,
     /// Other descriptors, such as connections.
     others: usize,
@@ -273,7 +269,7 @@ fn a_churn_of_everything_leaves_no_growth() {
     let end = fixture.resource_usage();
     let after = fixture.settled_disk_usage();
 
-    // Bundles and system entries.
+    // The log entries added, both client bundles and system entries.
     let entries = fixture.status().revision - revision;
     let ops = done.load(Ordering::Relaxed);
     let log_bytes = entries * ENTRY_BYTES + ops * OP_BYTES;

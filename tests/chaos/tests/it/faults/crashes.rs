@@ -177,7 +177,7 @@ fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
         Ok((on_two || child.try_wait()?.is_some()).then_some(()))
     })
     .unwrap();
-    // It may have finished already.
+    // The put may have finished already.
     let _ = child.kill();
     let killed = !child.wait().unwrap().success();
     let report = cluster.coffer("alice", &["put", file, &remote, "--json"]).unwrap();
@@ -202,11 +202,11 @@ fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
     resumed
 }
 
-/// A stopping leader hands over to the up-to-date member with the lowest ID. On a busy machine that can vary, so allow
-/// many attempts.
+/// Maximum elections to get the wanted leader. A stopping leader hands over to the up-to-date member with the lowest
+/// ID, which can vary on a busy machine.
 const ELECTIONS_MAX: usize = 30;
 
-/// Restarts the leader until `member`, which has the lowest ID, is the leader or is not, as `leads` says.
+/// Restarts the leader until `member` is the leader (if `should_lead`) or a follower. `member` must have the lowest ID.
 pub(crate) fn force_leadership(
     cluster: &Cluster,
     member: &str,
@@ -267,7 +267,7 @@ fn check_member_disk_failure(how: Failure, leads: bool, expected_error: &str) {
     machine.fail(None).unwrap();
     cluster.start_process(faulty, Build::This).unwrap();
     cluster.wait_until_healthy("alice").unwrap();
-    // It has caught up: with another member down, the majority depends on it.
+    // The repaired member has caught up: with another member down, the quorum depends on it.
     cluster.kill(other).unwrap();
     let more = with_writers(&cluster, "more", |acknowledged| wait_for_progress(acknowledged, 8));
     check_all(&cluster, &more);

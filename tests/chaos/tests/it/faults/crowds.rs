@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-/// More than one address may have (`connections_per_address_max`).
+/// More connections than `connections_per_address_max` allows from one IP address.
 const FLOOD_CONNECTIONS: usize = 1100;
 /// Connections per batch. Connecting faster than the process accepts would only test the kernel's backlog.
 const CONNECT_BATCH: usize = 50;

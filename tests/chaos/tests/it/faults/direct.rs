@@ -92,7 +92,7 @@ fn chunks_follow_selected_route() {
     assert!(get >= content.len() as u64, "{get}");
     cluster.wait_until_healthy("alice").unwrap();
 
-    // The automatic route finds the nodes, but does not wait long for them.
+    // The automatic route waits only briefly for the nodes, so retry until it goes direct.
     wait_for("a get by the direct route", || {
         let ways = ways(&cluster, &["get", "-f", "/alice/direct", back]);
         assert_eq!(std::fs::read(back)?, content);

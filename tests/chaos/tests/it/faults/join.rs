@@ -28,7 +28,7 @@ fn with_policy() -> Cluster {
     cluster
 }
 
-/// A volume that was taken from its process, with its ID.
+/// A volume that was moved away to simulate its loss, and its server ID.
 struct LostVolume {
     folder: PathBuf,
     id: String,
@@ -63,7 +63,7 @@ fn id_of(cluster: &Cluster, name: &str) -> String {
 struct UnmanagedServer(Child);
 
 impl UnmanagedServer {
-    /// Starts it from a copy of a server's directory, on other ports and with a join token.
+    /// Starts a server from a copy of another's directory, on different ports and with a join token.
     fn start(cluster: &Cluster, role: &str, folder: &Path, token: &Path) -> Self {
         let name = folder.file_name().unwrap().to_str().unwrap();
         let text = fs::read_to_string(folder.join("config.toml")).unwrap();
@@ -126,7 +126,7 @@ fn tokens(cluster: &Cluster) -> (PathBuf, PathBuf) {
     (cluster.cluster_dir().join("secret/join-token"), other)
 }
 
-/// Prepares a new volume, a certificate and a copy of the configuration of `like`.
+/// Prepares a new volume, a certificate and a copy of the configuration of the server `template`.
 fn prepare_new_server(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, String) {
     let folder = cluster.work_dir().unwrap().join("newcomer").join(like);
     fs::create_dir_all(&folder).unwrap();

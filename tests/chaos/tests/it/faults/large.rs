@@ -9,8 +9,7 @@ use coffer_chaos::Cluster;
 const MIB: u64 = 1 << 20;
 /// Memory limit of every process, regardless of the file size.
 const MEMORY_MAX: u64 = 300 * MIB;
-/// Large enough to be far more than any buffer, small enough for every test run; `make big` runs
-/// 8 GiB.
+/// Far larger than any buffer, but small enough for every test run. `make big` tests 8 GiB.
 const FILE_BYTES: u64 = 400 * MIB;
 
 #[test]

@@ -1,8 +1,8 @@
 //! The fault matrix: every fault on every applicable role, alone and in pairs, with one workload and one oracle.
 //!
-//! A [`Injection`] is a fault and a role. A run is a list of steps, each with one or two of them, and the cluster recovers
-//! between steps. The seed selects the faults, their targets and durations, the damaged bytes and the client
-//! operations, but not the interleaving of processes. `docs/reliability.md` has the table.
+//! An [`Injection`] is a fault and a target role. A run is a list of steps, each with one or two injections, and the
+//! cluster recovers between steps. The seed selects the faults, their targets and durations, the damaged bytes and the
+//! client operations, but not the interleaving of processes. `docs/reliability.md` has the table.
 
 #![allow(clippy::print_stdout)]
 
@@ -156,7 +156,6 @@ fn wait_for_required_ops(ledger: &Ledger, began: u64) -> Result<()> {
     }
 }
 
-/// Runs the steps on a new cluster.
 fn run_on_new_cluster(seed: u64, scrub_every: &str, steps: &[Vec<Injection>]) {
     let mut testbed = Testbed::bootstrap(scrub_every).unwrap();
     println!("seed {seed}");

@@ -32,7 +32,7 @@ pub(crate) fn path(file: u64) -> RemotePath {
     format!("/alice/file-{file}").parse().unwrap()
 }
 
-/// Distinct content for each round, too large to be inline.
+/// Distinct content for each round, too large to be stored inline.
 pub(crate) fn content_of(round: u64) -> Vec<u8> {
     noise(round, 40_000)
 }
@@ -96,7 +96,7 @@ pub(crate) fn run_as_operator(cluster: &Cluster, args: &[&str]) -> String {
     cluster.coffer("operator", &args).unwrap()
 }
 
-/// Whether every node has proven that it holds its share of the current layout.
+/// Whether every node has verified that it holds all chunks that the current layout assigns to it.
 pub(crate) fn is_proven(status: &GetStatusResponse) -> bool {
     let proven = |node: &NodeStatus| node.proven_layout == status.layout_version;
     status.former_layouts == 0 && status.nodes.iter().filter(|node| node.in_layout).all(proven)

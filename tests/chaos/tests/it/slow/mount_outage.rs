@@ -19,7 +19,7 @@ fn outage_returns_errors_not_empty_listings() {
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let (mount, mut stopped) =
         ["m", "stopped"].map(|name| Mount::start(&cluster, "alice", name, &[]).unwrap()).into();
-    // A later child would inherit the open files, and wait for their commits when it closes them.
+    // Spawn the children before opening any file: they would inherit it, and block on its commit when they close it.
     let [mut interrupted, mut survivor] = [
         "read; timeout 1 cat $1/interrupted",
         "read; trap : USR1; (sleep 2; kill -USR1 $$) & cd $1/signalled",

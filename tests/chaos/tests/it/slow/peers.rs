@@ -33,7 +33,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::encrypted::{channel, with_proof};
 
 const MIB: usize = 1 << 20;
-/// The time within which docs/peers.md guarantees that a new address is known.
+/// The time within which a peer's new address must be known (docs/peers.md).
 const MOVED_WITHIN: Duration = Duration::from_secs(5);
 
 /// A child process, usually `coffer peer`, that is killed on drop.
@@ -117,7 +117,8 @@ fn peer_serves_only_authorised_readers() {
     let mut stderr = BufReader::new(get.stderr.take().unwrap()).lines().map(Result::unwrap);
     let progress = stderr.find(|line| line.starts_with("get: ")).unwrap();
     assert!(progress.contains("MiB from peers"), "{progress}");
-    // The tickets of a user who had access for less than 10 seconds are left to expire (S54).
+    // A revocation does not void the tickets of a user who had access for less than 10 seconds (S54), so wait that
+    // long.
     wait_for("the access to be old enough", || Ok((shared.elapsed().as_secs() > 11).then_some(())))
         .unwrap();
     cluster.coffer("alice", &["unshare", "/alice/d", "bob"]).unwrap();
@@ -216,7 +217,7 @@ fn peer_cannot_replay_session_proof() {
         let bob = cluster.log_in("bob", "thief").await.unwrap();
         bob.heartbeat(heartbeat.clone()).await.unwrap_err();
 
-        // The trap must be the only source: an honest peer may rank first for every chunk.
+        // The malicious peer must be the only source, since an honest one could rank first for every chunk.
         let got = cluster.work_dir().unwrap().join("got");
         let get = ["get", "--force", "/alice/film", got.to_str().unwrap()];
         let (proof, request) = block_in_place(|| {

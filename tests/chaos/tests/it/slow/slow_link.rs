@@ -46,7 +46,7 @@ fn forward_throttled(mut from: TcpStream, mut to: TcpStream, direction: Directio
     });
 }
 
-/// Starts a link to `gateway`, and returns its address.
+/// Starts a throttling proxy to `gateway`, and returns its address.
 fn link_to(gateway: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

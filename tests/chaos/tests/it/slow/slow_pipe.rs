@@ -7,7 +7,8 @@ use serde_json::Value;
 
 const MIB: usize = 1 << 20;
 
-/// Two slots are written, then nothing for several receipt lifetimes, then the last. No chunk is lost or sent twice.
+/// The pipe delivers two chunks of data, stalls for several receipt lifetimes, then delivers the third. No chunk is
+/// lost or sent twice.
 ///
 /// Proves S51 of docs/semantics.md.
 #[test]

@@ -49,7 +49,7 @@ impl Users<'_> {
         pb::BaseDirectory { path: path.to_owned(), id: self.stat(path).await.id }
     }
 
-    /// Writes `NAME/f` below the base with each call that takes one. Returns the reasons of the failures.
+    /// Writes below `base` with each RPC that accepts a base directory. Returns the reason codes of those that fail.
     async fn write_below(&self, base: &pb::BaseDirectory) -> Vec<String> {
         let (base, path) = (|| base.clone(), |name| format!("{}/{name}", base.path));
         let content = pb::put_request::Content::Text("secret".to_owned());

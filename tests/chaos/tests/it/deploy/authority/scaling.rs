@@ -1,4 +1,4 @@
-//! Storage nodes are added by the authority's configuration, or by their name.
+//! Adding storage nodes, through the authority's configuration or with `coffer node add`.
 
 use serde_json::Value;
 
@@ -34,7 +34,7 @@ impl Release {
 }
 
 /// The authority admits the node at a configured address, but not an impostor that has the join token and claims the
-/// address first. Also covers a late administrator key and adding a node by hand.
+/// address first. Also covers an administrator key that is supplied later, and adding a node manually.
 #[test]
 fn only_node_at_configured_address_is_admitted() {
     let mut release = Release::new();

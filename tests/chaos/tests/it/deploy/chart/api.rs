@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::rendered::{NAMESPACE, Rendered};
 
-/// Larger than any Secret.
+/// Maximum request body size, larger than any Secret.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 /// The API server's CA and objects.
@@ -36,7 +36,7 @@ struct ApiState {
     secrets: BTreeMap<String, Secret>,
     roles: Vec<Role>,
     bindings: Vec<RoleBinding>,
-    /// Other objects in the namespace, by resource name.
+    /// The namespace's objects other than Secrets, by resource name.
     listed: BTreeMap<&'static str, Vec<Value>>,
     /// Service accounts by token.
     tokens: BTreeMap<String, String>,
@@ -57,7 +57,7 @@ impl Api {
         self.authority.certificate_pem()
     }
 
-    /// A token for a service account.
+    /// Issues a token for a service account.
     pub(crate) fn token(&self, account: &str) -> String {
         let mut state = self.state.lock();
         let bytes = noise(state.tokens.len() as u64 + 1, 32);
@@ -78,7 +78,7 @@ impl Api {
         previous
     }
 
-    /// Sets the objects of a resource.
+    /// Sets the objects that listing `resource` returns.
     pub(crate) fn list(&self, resource: &'static str, objects: Vec<Value>) {
         self.state.lock().listed.insert(resource, objects);
     }

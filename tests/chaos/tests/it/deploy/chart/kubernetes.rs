@@ -34,7 +34,7 @@ pub(crate) struct Kubernetes {
     started: u32,
     /// The `kubectl rollout restart` count of each workload, which is part of its revision.
     restarts: BTreeMap<String, u32>,
-    /// Each finished pod's time until it was ready, and until its probe reported that.
+    /// For each terminated pod: its name, the time until it was ready, and the time until its probe reported that.
     start_times: Vec<(String, Duration, Duration)>,
 }
 
@@ -372,7 +372,8 @@ impl Kubernetes {
         Ok(available >= replicas && !stopping)
     }
 
-    /// For each pod that became ready: the time until it was, and until its probe reported that.
+    /// For each pod that became ready: its name, the time until it was ready, and the time until its probe reported
+    /// that.
     pub(crate) fn start_times(&mut self) -> Vec<(String, Duration, Duration)> {
         let mut times = self.start_times.clone();
         for pod in &self.pods {

@@ -26,12 +26,11 @@ use super::rendered::NAMESPACE;
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 /// The address of the Kubernetes API.
 pub(crate) const API: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 1);
-/// The default cluster domain.
 pub(crate) const DOMAIN: &str = "cluster.local";
 /// How long a Service still routes to a terminating pod, because endpoint updates take time to reach all nodes.
 const ENDPOINT_PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 
-/// The interval between test connections during that time.
+/// The interval between test connections to a terminating pod.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Node {
@@ -45,7 +44,7 @@ pub(crate) struct Node {
 struct Registry {
     pods: BTreeMap<String, Entry>,
     services: BTreeMap<String, ServiceEntry>,
-    /// Violations, which [`Node::check`] reports.
+    /// Failed checks, which [`Node::check`] reports.
     faults: Vec<String>,
 }
 

@@ -18,7 +18,6 @@ use super::rendered::{NAMESPACE, Rendered, thousandths, units};
 /// The image's default environment.
 const IMAGE_ENV: [(&str, &str); 1] = [("PATH", "/usr/local/bin")];
 
-/// A pod's name and IP address.
 pub(crate) struct Identity<'a> {
     pub(crate) name: &'a str,
     pub(crate) address: Ipv4Addr,
@@ -48,14 +47,12 @@ pub(crate) struct Plan {
     pub(crate) grace: Duration,
 }
 
-/// A volume mount.
 pub(crate) struct Mount {
     pub(crate) at: String,
     pub(crate) read_only: bool,
     pub(crate) volume: VolumeSource,
 }
 
-/// The source of a volume.
 #[derive(Clone)]
 pub(crate) enum VolumeSource {
     /// A PersistentVolumeClaim.
@@ -66,7 +63,6 @@ pub(crate) enum VolumeSource {
     Files(Vec<ProjectedFile>),
 }
 
-/// A file in a projected volume.
 #[derive(Clone)]
 pub(crate) struct ProjectedFile {
     pub(crate) path: String,

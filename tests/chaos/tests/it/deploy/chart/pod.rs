@@ -31,19 +31,19 @@ use super::rendered::NAMESPACE;
 
 /// The image's entry point.
 const PROGRAM: &str = "/usr/local/bin/coffer";
-/// The directory of the tools that drop privileges, which the program does not use.
+/// The directory in the image for `setpriv` and its libraries, which drop privileges before `coffer` starts.
 const LAUNCHER_DIR: &str = ".start";
 /// Polling interval for measuring the time until a process is ready.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
-/// Limit on consecutive probe results that contradict the process's own health. One can occur while the process hands
-/// its health port from the waiting to the serving state.
+/// Maximum consecutive probe failures while the process's own health check passes. One such failure can occur when the
+/// process hands over its health port after startup.
 const CONTRADICTIONS_MAX: u32 = 3;
 /// The container's termination message file.
 const TERMINATION_LOG: &str = "/dev/termination-log";
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// The share of CPU time of all pods together, in threads outside the group. By default, a group gets the share of one
-/// thread, so on a busy machine ten pods would starve.
+/// The combined CPU weight of all pods, as a multiple of one thread's. A cgroup gets one thread's weight by default, so
+/// ten pods would starve on a busy machine.
 const CPU_WEIGHT_THREADS: u32 = 16;
 
 /// Runs in the node's namespace: creates a veth pair on the bridge, then the pod's namespaces.
@@ -126,7 +126,6 @@ pub(crate) fn found(program: &str) -> Result<PathBuf> {
     all.find(|it| it.is_file()).with_context(|| format!("there is no {program}"))
 }
 
-/// The context in which a pod starts.
 pub(crate) struct PodContext<'a> {
     pub(crate) node: &'a Node,
     pub(crate) image: &'a Image,
@@ -142,13 +141,12 @@ pub(crate) fn address_of(number: u32) -> Result<Ipv4Addr> {
     Ok(Ipv4Addr::new(10, 77, u8::try_from(high + 1)?, u8::try_from(low + 1)?))
 }
 
-/// A running pod.
 pub(crate) struct Pod {
     pub(crate) name: String,
     pub(crate) number: u32,
-    /// The workload that owns it.
+    /// The StatefulSet, Deployment or Job that owns the pod.
     pub(crate) owner: String,
-    /// The revision of its template.
+    /// The revision of the pod's template.
     pub(crate) revision: String,
     /// `None` once the process has exited.
     child: Option<Child>,
@@ -171,7 +169,6 @@ struct Stopping {
     is_signalled: bool,
 }
 
-/// The results of probing.
 #[derive(Default)]
 struct Health {
     /// When the pod became ready.
@@ -180,7 +177,7 @@ struct Health {
     first: Option<Duration>,
     /// Time from the start until the process was actually ready.
     ready_after: Option<Duration>,
-    /// The reason why a kubelet would kill it.
+    /// Why a kubelet would kill the pod.
     fault: Option<String>,
 }
 
@@ -275,12 +272,12 @@ impl Pod {
         self.health().ready.is_some() && !self.is_stopping()
     }
 
-    /// Whether it has been ready for at least `min_ready`.
+    /// Whether the pod has been ready for at least `min_ready`.
     pub(crate) fn is_available(&self, min_ready: Duration) -> bool {
         self.is_ready() && self.health().ready.is_some_and(|since| since.elapsed() >= min_ready)
     }
 
-    /// The time until it was first ready, and until its probe reported that.
+    /// The time until the process was first ready, and the time until its readiness probe first succeeded.
     pub(crate) fn start_times(&self) -> Option<(Duration, Duration)> {
         let health = self.health();
         Some((health.ready_after?, health.first?))
@@ -452,7 +449,7 @@ impl Pod {
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// Whether cgroups limit it.
+    /// Whether the pod has cgroup limits.
     pub(crate) fn is_bounded(&self) -> bool {
         !self.groups.is_empty()
     }
@@ -706,7 +703,6 @@ fn write_files(folder: &Path, files: &[ProjectedFile], group: Option<u32>) -> Re
     Ok(symlink("..2020_01_01", folder.join("..data"))?)
 }
 
-/// Runs a pod's probes.
 async fn run_probes(
     plan: Arc<Plan>,
     address: Ipv4Addr,

@@ -24,7 +24,7 @@ const KUBERNETES: &str = "1.31.0";
 /// Kinds that do not affect the simulated processes.
 const IGNORED_KINDS: [&str; 2] = ["NetworkPolicy", "PodDisruptionBudget"];
 
-/// The objects of a release.
+/// The Kubernetes objects that the chart renders.
 #[derive(Default)]
 pub(crate) struct Rendered {
     pub(crate) sets: Vec<StatefulSet>,
@@ -96,7 +96,8 @@ fn typed<T: DeserializeOwned>(object: Value) -> Result<T> {
     serde_json::from_value(object).context(what)
 }
 
-/// Kubernetes reads YAML 1.1, in which a number that begins with 0 is octal; our parser reads 1.2.
+/// Converts octal file modes to decimal: Kubernetes reads YAML 1.1, where a leading 0 means octal, but this parser
+/// reads YAML 1.2.
 fn with_decimal_modes(text: &str) -> Result<String> {
     let mut lines = Vec::new();
     for line in text.lines() {
@@ -124,13 +125,13 @@ pub(crate) fn helm() -> Option<PathBuf> {
         .find(|helm| helm.is_file())
 }
 
-/// A quantity in whole units, rounded up.
+/// Parses a Kubernetes quantity into whole units, rounded up.
 pub(crate) fn units(quantity: &Quantity) -> Result<u64> {
     let thousandths = thousandths(quantity)?;
     Ok(thousandths.div_ceil(1000))
 }
 
-/// A quantity in thousandths.
+/// Parses a Kubernetes quantity into thousandths of a unit.
 pub(crate) fn thousandths(Quantity(text): &Quantity) -> Result<u64> {
     let end = text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(end);

@@ -13,7 +13,7 @@ use coffer_history::SeededRng;
 use coffer_model::chunk::ChunkClass;
 use coffer_model::manifest::CHANGES_MAX;
 
-/// The low bits of a value, which encode the size class.
+/// The number of low bits of a write's value that encode its size class.
 const SIZE_BITS: u32 = 3;
 /// Length of each data extent in a staged version: at its start, across the end of its first part, and at its end. The
 /// rest is holes.
@@ -30,7 +30,7 @@ pub(crate) enum Size {
     Several,
     /// At least 4 MiB, so that the upload of a local file is resumable.
     Large,
-    /// More slots than one op can change, so that a part is staged first. Mostly holes.
+    /// A sparse file with more slots than one op can change, so its first part is staged before the commit.
     Staged,
 }
 
@@ -46,7 +46,7 @@ impl Size {
         }
     }
 
-    /// Combines a sequence number and this size class into a value.
+    /// Builds a write's unique value from a sequence number and this size class.
     pub(crate) fn value(self, number: u64) -> u64 {
         number << SIZE_BITS | Self::ALL.iter().position(|it| *it == self).unwrap_or(0) as u64
     }
@@ -91,12 +91,12 @@ pub(crate) fn piece(value: u64) -> Vec<u8> {
     bytes
 }
 
-/// The value in the first eight bytes.
+/// Reads a write's unique value from the first eight bytes of its content.
 pub(crate) fn value_of(bytes: &[u8]) -> Option<u64> {
     bytes.first_chunk().map(|first| u64::from_le_bytes(*first))
 }
 
-/// Partial writes by value: the value of the base version, and the offset.
+/// Maps each partial write's value to the value of its base version and its offset.
 pub(crate) type PartialWrites = BTreeMap<u64, (u64, usize)>;
 
 /// The full file content after a write.
@@ -125,7 +125,7 @@ pub(crate) fn write_local(path: &Path, value: u64) -> io::Result<()> {
     file.set_modified(UNIX_EPOCH + Duration::from_nanos(value))
 }
 
-/// The value in a local file's mtime.
+/// Reads a write's unique value from a local file's mtime.
 pub(crate) fn value_of_local(path: &Path) -> io::Result<u64> {
     let since = path.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))

@@ -22,7 +22,6 @@ use super::ledger::{ClientRoute, FailureCause, Ledger, Recorder, Task};
 /// Maximum attempts of a put with one request ID.
 const PUTS_MAX: usize = 4;
 const STREAMED_BYTES: usize = 1 << 20;
-/// Polling interval while there is no task.
 const IDLE: Duration = Duration::from_millis(20);
 /// Offset and length of the range read.
 const RANGE: (usize, usize) = (70_000, 9000);
@@ -38,7 +37,6 @@ pub(crate) async fn register(channel: Channel) -> Result<String> {
     Ok(response.session.context("a session is begun")?.token)
 }
 
-/// A client of the files API.
 pub(crate) struct FilesApiClient {
     channel: Channel,
     token: String,
@@ -96,7 +94,6 @@ impl FilesApiClient {
         self.recorder.ledger.now()
     }
 
-    /// Records the outcome of a write.
     fn record_write<T>(
         &self,
         path: &str,
@@ -297,7 +294,7 @@ impl FilesApiClient {
         Some(())
     }
 
-    /// Reads all final files. Nothing may fail.
+    /// Reads every file that is no longer modified, and fails on any error.
     pub(crate) async fn read_all(&self) -> Result<()> {
         for kept in self.recorder.ledger.kept() {
             let Some(path) = kept.strip_prefix("bob:") else { continue };

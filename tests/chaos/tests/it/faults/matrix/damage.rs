@@ -16,7 +16,7 @@ pub(crate) enum Part {
     Index,
     /// The database of a metadata member, without its write-ahead log.
     Store,
-    /// The write-ahead log of that database, with the Raft log in it.
+    /// The write-ahead log of a metadata member's database, which contains the Raft log.
     Log,
     Identity,
     Config,
@@ -24,7 +24,6 @@ pub(crate) enum Part {
     Certificate,
 }
 
-/// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Corruption {
     Flip,

@@ -136,7 +136,6 @@ impl Fault {
         }
     }
 
-    /// Whether the fault applies to this role.
     pub(crate) fn applies_to(self, role: Role) -> bool {
         match self {
             Self::Full | Self::SyncFails | Self::ReadFails | Self::WriteFails | Self::SlowDisk => {
@@ -167,7 +166,7 @@ pub(crate) struct Injection {
 }
 
 impl Injection {
-    /// All valid combinations.
+    /// Every pair of a fault and a role that it applies to.
     pub(crate) fn all() -> Vec<Self> {
         let of = |fault: Fault| {
             let roles = Role::ALL.into_iter().filter(move |role| fault.applies_to(*role));
@@ -182,7 +181,7 @@ impl Injection {
         self.role != Role::Gateway
     }
 
-    /// Whether the pair is within the guarantees: only one disk of each kind may be lost.
+    /// Whether both faults may be injected together: at most one member's disk and one storage node's disk may be lost.
     pub(crate) fn can_pair_with(self, other: Self) -> bool {
         let is_one_kind = self.role.is_member() == other.role.is_member();
         !(self.fault.destroys() && other.fault.destroys() && is_one_kind)
@@ -211,7 +210,6 @@ enum Undo {
 }
 
 impl ActiveFault {
-    /// Injects a fault.
     pub(crate) fn begin(
         testbed: &Testbed,
         injection: Injection,
@@ -273,7 +271,7 @@ impl ActiveFault {
         Ok(Self { injection, name, undo })
     }
 
-    /// Clears the fault. `wait_until_green` restarts any process that has died.
+    /// Clears the fault. `wait_until_healthy` restarts any process that has died.
     pub(crate) fn end(self, testbed: &Testbed) -> Result<()> {
         let Self { injection, name, undo } = self;
         match undo {

@@ -44,7 +44,8 @@ impl Drop for SkewedGateway {
     }
 }
 
-/// With another gateway listed, no command fails. Alone, the error blames the gateway's clock, not the client's.
+/// With another gateway listed, no command fails. With only the skewed gateway, the error blames its clock, not the
+/// client's.
 #[test]
 fn client_fails_over_from_skewed_gateway() {
     let machine = Machine::new().unwrap();

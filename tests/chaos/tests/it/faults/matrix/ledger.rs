@@ -53,7 +53,7 @@ pub(crate) enum Task {
     Files(Size),
 }
 
-/// Each kind at least once, the long ones first, with the route where it matters.
+/// Every kind of task at least once, the long ones first. A task with a route runs only on a client that uses it.
 const TASKS: [(Task, Option<ClientRoute>); 22] = [
     (Task::PutIdempotent(Size::Large), Some(ClientRoute::Gateway)),
     (Task::PutFile(Size::Large), Some(ClientRoute::Gateway)),
@@ -79,14 +79,12 @@ const TASKS: [(Task, Option<ClientRoute>); 22] = [
     (Task::Range, None),
 ];
 
-/// Why an operation failed.
 #[derive(Clone, Debug)]
 pub(crate) enum FailureCause {
     Engine(ClientError),
     Files(Status),
 }
 
-/// An operation that failed.
 #[derive(Clone, Debug)]
 pub(crate) struct FailedOp {
     pub(crate) client: usize,
@@ -120,7 +118,7 @@ pub(crate) struct Ledger {
 /// The tasks that must complete during the current fault.
 #[derive(Debug, Default)]
 struct TaskQueue {
-    /// Not yet started, each with its required route, if any.
+    /// The tasks not yet started, each with its required route, if any.
     left: Vec<(Task, Option<ClientRoute>)>,
     begun: Vec<Task>,
 }

@@ -63,7 +63,6 @@ impl Net {
         }
     }
 
-    /// Proxies one connection until it closes.
     async fn proxy_connection(self, caller: TcpStream, from: usize, to: usize, port: u16) {
         let _ = caller.set_nodelay(true);
         self.wait_for_link(from, to).await;

@@ -34,7 +34,7 @@ pub(crate) fn check_invariants(testbed: &Testbed, ledger: &Arc<Ledger>, seed: u6
     for FailedOp { client, why, .. } in ledger.failed() {
         ensure!(is_expected(&why), "client {client} met an error that no fault explains: {why:?}");
     }
-    // A process that was serving may run into corruption late.
+    // A running process may detect a corruption only after its step has ended.
     testbed.wait_until_healthy()?;
     let session = testbed.session("last", ChunkRoute::Auto)?;
     let last = Client::new(session, ClientRoute::Nodes, CLIENTS + 1, seed, ledger)?;

@@ -49,11 +49,10 @@ const STARTS_MAX: usize = 20;
 /// Part of the fault message of a storage node that rejects writes until it is restarted.
 const NEEDS_RESTART: &str = "until it is restarted";
 
-/// One process of the cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Process {
     pub(crate) name: String,
-    /// Its number in [`Net`], from 1.
+    /// The process's index in [`Net`], from 1.
     pub(crate) number: usize,
     pub(crate) id: String,
     pub(crate) port: u16,
@@ -72,7 +71,7 @@ pub(crate) struct Testbed {
     mounted: Vec<PathBuf>,
     /// Corruptions in the volumes of processes that started despite them.
     damaged: RefCell<Vec<(String, Damage)>>,
-    /// When processes were restarted because they asked for it.
+    /// When each storage node was last restarted because its status said that it needed a restart.
     restarted: RefCell<BTreeMap<String, Instant>>,
 }
 
@@ -121,7 +120,7 @@ impl Testbed {
         })
     }
 
-    /// Whether volumes can be mounted.
+    /// Whether this process may mount tmpfs volumes.
     pub(crate) fn can_mount(&self) -> bool {
         geteuid().is_root()
     }
@@ -229,7 +228,7 @@ impl Testbed {
         Ok(restarted)
     }
 
-    /// Whether it was restarted so recently that the status may still show its old fault.
+    /// Whether the process was restarted so recently that the status may still show its old fault.
     fn was_just_restarted(&self, name: &str) -> bool {
         self.restarted.borrow().get(name).is_some_and(|it| it.elapsed() < REPORT_DELAY)
     }

@@ -21,11 +21,12 @@ use super::content::{Size, piece, spots, value_of_local, write_local};
 use super::ledger::{ClientRoute, FailureCause, Ledger, Recorder, Task};
 
 pub(crate) const CLIENTS: usize = 5;
-/// The number of names on which all clients contend.
+/// The number of file names on which all clients contend.
 const SHARED: u64 = 6;
-/// Without a pause, the clients would use every core while the test only waits for a fault to end.
+/// Pause between random operations. Without it, the clients would use every core while the test waits for a fault to
+/// end.
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
-/// Clients without a task slow down until all tasks are done, which leaves the CPU to the long ones.
+/// A longer pause for idle clients while tasks are running, which leaves the CPU to those tasks.
 const PAUSE_DURING_TASKS: std::time::Duration = std::time::Duration::from_millis(250);
 
 fn path(entry: &str) -> RemotePath {
@@ -40,7 +41,6 @@ fn shared(number: u64) -> String {
     format!("shared-{number}")
 }
 
-/// One workload client.
 pub(crate) struct Client {
     session: Session,
     route: ClientRoute,
@@ -135,7 +135,6 @@ impl Client {
         format!("{what}-{}-{}", self.recorder.client, self.recorder.ledger.value(Size::Inline))
     }
 
-    /// Records the outcome of a write.
     fn record_write(
         &self,
         entry: &str,
@@ -295,7 +294,7 @@ impl Client {
         Some(())
     }
 
-    /// The read result that a downloaded file represents.
+    /// Classifies a downloaded file as missing, correct or corrupt, for the history.
     fn check_downloaded(&self, file: &Path) -> Act {
         let (Ok(bytes), Ok(value)) = (std::fs::read(file), value_of_local(file)) else {
             return Act::Read(None);
@@ -387,7 +386,7 @@ impl Client {
         Some(())
     }
 
-    /// Reads a range from the middle.
+    /// Reads and checks a range from the middle of a file.
     async fn range(&self, entry: &str) -> Option<()> {
         let began = self.now();
         let read = async {
@@ -518,7 +517,7 @@ impl Client {
         ended.map(drop)
     }
 
-    /// Reads all final and shared files. Nothing may fail.
+    /// Reads every shared file and every file that is no longer modified, and fails on any error.
     pub(crate) async fn read_all(&self) -> Result<(), ClientError> {
         let kept = self.recorder.ledger.kept();
         let own = kept.into_iter().filter(|entry| !entry.contains(':'));
