@@ -17,16 +17,15 @@ const STATES_MAX: usize = 300_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub client: usize,
-    /// The name.
+    /// The name that the operation acts on.
     pub entry: String,
-    /// When it was invoked.
+    /// When the operation was invoked.
     pub began: u64,
-    /// When it returned; `None` if the outcome is unknown.
+    /// When the operation returned; `None` if the outcome is unknown.
     pub ended: Option<u64>,
     pub act: Act,
 }
 
-/// What an operation did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
     /// Set the name to a value that no other write introduced: a put, a rename onto it or a restore.

@@ -13,7 +13,6 @@ use std::fmt;
 
 pub mod entries;
 
-/// A seeded random number generator.
 #[derive(Clone, Debug)]
 pub struct SeededRng(fastrand::Rng);
 
@@ -43,14 +42,13 @@ impl SeededRng {
 pub struct Operation {
     pub client: usize,
     pub register: usize,
-    /// When it was invoked.
+    /// When the operation was invoked.
     pub began: u64,
-    /// When it returned; `None` if the outcome is unknown.
+    /// When the operation returned; `None` if the outcome is unknown.
     pub ended: Option<u64>,
     pub action: Action,
 }
 
-/// What an operation did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Wrote a unique value.
