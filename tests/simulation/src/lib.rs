@@ -28,7 +28,7 @@ pub fn has_explicit_seeds() -> bool {
     number("SEEDS").is_some() || number("COFFER_SEED").is_some()
 }
 
-/// The seeds to run. `COFFER_SEED` is the first and `SEEDS` their number, which otherwise depends on the test tier.
+/// The seeds to run. `COFFER_SEED` sets the first seed and `SEEDS` the count, which otherwise depends on the test tier.
 pub fn seeds(quick: u64, extended: u64) -> Range<u64> {
     let is_extended = std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "extended");
     let otherwise = if is_extended { extended } else { quick };
@@ -38,10 +38,12 @@ pub fn seeds(quick: u64, extended: u64) -> Range<u64> {
     first..first + count
 }
 
-/// Free space that `/dev/shm` needs for runs to use it: several times their peak combined usage.
+/// The free space that `/dev/shm` needs to be used for work directories: several times the peak usage of all runs
+/// together.
 const MEMORY_BYTES_MIN: u64 = 1 << 30;
 
-/// A temporary directory for a run. Disk behaviour is simulated, so it is in memory if there is enough.
+/// Creates a temporary directory for a run, in `/dev/shm` if there is space. Disk faults are simulated, so no real disk
+/// is needed.
 pub fn work_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
     let free = rustix::fs::statvfs(memory).map_or(0, |volume| volume.f_bavail * volume.f_frsize);

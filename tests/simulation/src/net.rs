@@ -26,43 +26,39 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Endpoint, Server};
 use tower::{Service, ServiceExt as _, service_fn};
 
-/// The buffer size of a pipe.
 const PIPE_BYTES: usize = 256 << 10;
 /// How often a blocked message checks whether its link has reopened.
 const BLOCKED_POLL: Duration = Duration::from_millis(20);
-/// The streaming method. Faults apply to its stream as a whole.
+/// The path suffix of the only streaming RPC. Faults apply to its whole stream, not to single messages.
 const STREAM: &str = "/StreamSnapshot";
 
-/// A host on the network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Host {
-    /// A metadata member.
     Member(usize),
     /// A caller outside the cluster.
     Client(usize),
-    /// A storage node.
     Node(usize),
 }
 
 /// Message fault rates, per thousand.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FaultRates {
-    /// Dropped silently.
+    /// The rate of messages that are silently dropped.
     pub lost: u64,
-    /// Reset their connection instead of arriving.
+    /// The rate of messages that reset their connection instead of arriving.
     pub reset: u64,
-    /// Delivered twice.
+    /// The rate of messages that are delivered twice.
     pub doubled: u64,
-    /// Delayed by up to `slow_ms`, which reorders them.
+    /// The rate of messages that are delayed by up to `slow_ms`, which reorders them.
     pub slow: u64,
-    /// See `slow`.
+    /// The maximum extra delay of a slow message.
     pub slow_ms: u64,
 }
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Calls = tower::util::BoxCloneSyncService<Request<Body>, Response<Body>, Error>;
 
-/// A host's service and its liveness token.
+/// A host's gRPC service, and a token that is cancelled when the host dies.
 #[derive(Clone)]
 struct Served {
     calls: Calls,
@@ -75,7 +71,7 @@ pub struct Net {
 }
 
 struct State {
-    /// Each directed link has its own generator, derived from this seed and its hosts.
+    /// Each directed link has its own RNG, derived from this seed and its two hosts.
     seed: u64,
     links: BTreeMap<(Host, Host), SeededRng>,
     served: BTreeMap<Host, Served>,
@@ -105,15 +101,11 @@ impl Trace {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetStats {
     pub messages: u64,
-    /// Messages dropped.
     pub lost: u64,
-    /// Messages that reset their connection.
     pub reset: u64,
-    /// Messages delivered twice.
     pub doubled: u64,
-    /// Messages delayed.
     pub slow: u64,
-    /// Snapshot streams.
+    /// The number of snapshot streams started.
     pub snapshots: u64,
 }
 
@@ -157,7 +149,7 @@ impl Net {
         self.state.lock()
     }
 
-    /// Serves `calls` at `host` until `alive` is cancelled.
+    /// Serves a gRPC service at `host` until `alive` is cancelled.
     pub fn serve<S>(&self, host: Host, calls: S, alive: CancellationToken)
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
@@ -176,13 +168,12 @@ impl Net {
         self.state().served.remove(&host);
     }
 
-    /// Sets the fault rates.
     pub fn set_fault_rates(&self, rates: FaultRates) {
         self.state().rates = rates;
     }
 
-    /// Blocks these directed links. With `cut`, connections in both directions are also reset; otherwise they just
-    /// stall.
+    /// Blocks these directed links. If `reset_connections` is set, existing connections in both directions are reset;
+    /// otherwise they stall.
     pub fn block(&self, links: &[(Host, Host)], cut: bool) {
         let mut state = self.state();
         state.blocked.extend(links);
@@ -195,7 +186,6 @@ impl Net {
         }
     }
 
-    /// Unblocks these directed links.
     pub fn unblock(&self, links: &[(Host, Host)]) {
         self.state().blocked.retain(|link| !links.contains(link));
     }
@@ -207,12 +197,11 @@ impl Net {
         state.rates = FaultRates::default();
     }
 
-    /// The counters so far.
     pub fn stats(&self) -> NetStats {
         self.state().stats
     }
 
-    /// The hash of all messages and their outcomes.
+    /// A hash of all messages and their outcomes, to check that a seed reproduces its run.
     pub fn trace(&self) -> u64 {
         self.state().trace.hash
     }
@@ -221,7 +210,7 @@ impl Net {
         self.state().blocked.contains(&(from, to))
     }
 
-    /// Draws from the generator of one directed link.
+    /// Calls `draw` with the RNG of the link from `from` to `to`, and the current fault rates.
     fn draw<T>(
         &self,
         from: Host,
@@ -433,7 +422,6 @@ async fn handle(served: Served, request: Request<Body>) -> Option<Result<Respons
     }
 }
 
-/// Collects a request body.
 async fn collect_body(mut body: Body) -> Result<Bytes, tonic::Status> {
     use http_body::Body as _;
     let mut bytes = BytesMut::new();
@@ -460,7 +448,7 @@ impl http_body::Body for Once {
     }
 }
 
-/// One end of a pipe that breaks when a host at either end dies, or the connection is cut.
+/// One end of an in-memory connection. It breaks when either host dies or the connection is reset.
 struct Wire {
     pipe: DuplexStream,
     ends: Vec<CancellationToken>,
