@@ -48,7 +48,7 @@ fn dependencies(dir: &str) -> Vec<String> {
     names.filter(|name| !testing.contains(&format!("\"dep:{name}\""))).collect()
 }
 
-/// The feature would link the state machine into the client.
+/// The `testing` feature would link the metadata state machine into the client.
 #[test]
 fn only_dev_dependencies_enable_the_feature_testing() {
     for dir in ALLOWED.iter().map(|(dir, _)| *dir).chain([".", "crates/cli"]) {

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use crate::production;
 
-/// A crate's sources, its layers, and the type that several layers add methods to, with its usual variable name.
+/// (source directory, modules from lowest to highest layer, optional (type with methods in several layers, its usual
+/// variable name)).
 type Layered = (&'static str, &'static str, Option<(&'static str, &'static str)>);
 
 const LAYERS: &[Layered] = &[

@@ -50,7 +50,8 @@ fn production(dirs: &[&str]) -> Vec<(PathBuf, String)> {
     files.map(|path| (path.clone(), without_tests(&read(path)))).collect()
 }
 
-/// Relies on rustfmt: an item ends on a line with the indentation of its attribute.
+/// Strips comments and `#[cfg(test)]` items. Relies on rustfmt: an item ends on a line with the indentation of its
+/// attribute.
 fn without_tests(text: &str) -> String {
     let indentation = |line: &str| line.len() - line.trim_start().len();
     let (mut code, mut lines) =
