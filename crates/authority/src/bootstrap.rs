@@ -213,13 +213,13 @@ impl Bootstrap {
     /// in its first descriptor. The join token alone must not let a server substitute another cluster.
     pub(crate) fn adopt_records(
         &mut self,
-        of: ClusterId,
+        cluster_id: ClusterId,
         administrator: &PublicKey,
         descriptor: Vec<u8>,
         layout: Vec<u8>,
     ) -> Result<bool, BootstrapError> {
         let records = Records::check(descriptor, layout)?;
-        if records.cluster != of || !records.first.administrators.contains(administrator) {
+        if records.cluster != cluster_id || !records.first.administrators.contains(administrator) {
             return Ok(false);
         }
         self.persist(records)?;
@@ -388,8 +388,8 @@ mod tests {
         let records = bootstrapped(dir.path()).0.records().cloned().unwrap();
         let listed: Vec<NodeId> = records.first.nodes.iter().map(|node| node.id).collect();
         assert_eq!(listed, [NodeId::from_bytes([2; 16]), NodeId::from_bytes([3; 16])]);
-        let again = Bootstrap::open(dir.path(), plan()).unwrap();
-        assert_eq!(again.records().unwrap().cluster, records.cluster);
+        let reopened = Bootstrap::open(dir.path(), plan()).unwrap();
+        assert_eq!(reopened.records().unwrap().cluster, records.cluster);
         std::fs::write(dir.path().join(CLUSTER_FILE), b"else").unwrap();
         assert!(matches!(Bootstrap::open(dir.path(), plan()), Err(BootstrapError::Damaged { .. })));
     }
@@ -401,8 +401,8 @@ mod tests {
         assert!(Bootstrap::open(dir.path(), open.clone()).unwrap().ignored_settings().is_empty());
         let (bootstrap, _) = bootstrapped(dir.path());
         assert!(bootstrap.ignored_settings().is_empty());
-        let never = ReplacementPolicy { silent_ms_min: 5_000, join_token: Hash::of("t", b"") };
-        let changed = Plan { replacement: Some(never), ..open };
+        let policy = ReplacementPolicy { silent_ms_min: 5_000, join_token: Hash::of("t", b"") };
+        let changed = Plan { replacement: Some(policy), ..open };
         let ignored = Bootstrap::open(dir.path(), changed).unwrap().ignored_settings();
         let keys: Vec<&str> = ignored.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, ["open_registration", "replace_after"]);
@@ -434,12 +434,12 @@ mod tests {
         let (bootstrap, administrator) = bootstrapped(old.path());
         let records = bootstrap.records().cloned().unwrap();
         let mut bootstrap = Bootstrap::open(new.path(), plan()).unwrap();
-        let other = ClusterId::from_bytes([1; 32]);
+        let other_cluster = ClusterId::from_bytes([1; 32]);
         let Records { descriptor, layout, cluster, .. } = records;
-        let mut adopt = |of, administrator: &PublicKey, layout: &[u8]| {
-            bootstrap.adopt_records(of, administrator, descriptor.clone(), layout.to_vec())
+        let mut adopt = |cluster_id, administrator: &PublicKey, layout: &[u8]| {
+            bootstrap.adopt_records(cluster_id, administrator, descriptor.clone(), layout.to_vec())
         };
-        assert!(!adopt(other, &administrator, &layout).unwrap());
+        assert!(!adopt(other_cluster, &administrator, &layout).unwrap());
         // Valid records, but signed by a different administrator.
         assert!(!adopt(cluster, &PublicKey::from_bytes([9; 32]), &layout).unwrap());
         let mut corrupted = layout.clone();
@@ -447,7 +447,7 @@ mod tests {
         assert!(adopt(cluster, &administrator, &corrupted).is_err());
         assert!(!new.path().join(CLUSTER_FILE).exists());
         assert!(adopt(cluster, &administrator, &layout).unwrap());
-        let again = Bootstrap::open(new.path(), plan()).unwrap();
-        assert_eq!(again.records().unwrap().cluster, cluster);
+        let reopened = Bootstrap::open(new.path(), plan()).unwrap();
+        assert_eq!(reopened.records().unwrap().cluster, cluster);
     }
 }

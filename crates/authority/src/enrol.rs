@@ -278,26 +278,26 @@ impl Enroller {
                 Ok(Err(rejection)) => Some(rejection.message().to_owned()),
                 Err(error) => Some(error.to_string()),
             };
-            let left = self.remaining_validity();
-            let wanted = (left / 2).clamp(RENEW_EVERY_MIN, RENEW_EVERY_MAX);
+            let remaining = self.remaining_validity();
+            let interval = (remaining / 2).clamp(RENEW_EVERY_MIN, RENEW_EVERY_MAX);
             match failure {
                 None => {
                     if !last_logged.is_empty() {
                         tracing::info!("certificate renewal resumed");
                         last_logged.clear();
                     }
-                    delay = wanted;
+                    delay = interval;
                 }
                 Some(why) => {
                     if why != last_logged {
                         tracing::warn!(
                             why,
-                            seconds_left = left.as_secs(),
+                            seconds_left = remaining.as_secs(),
                             "cannot renew the certificate"
                         );
                         last_logged = why;
                     }
-                    delay = wanted.min(Duration::from_secs(60));
+                    delay = interval.min(Duration::from_secs(60));
                 }
             }
         }

@@ -121,25 +121,25 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
             "this setting applies only at bootstrap; the new value is ignored"
         );
     }
-    let own = OwnCertificate { peer: identity.process_id().clone(), config: config.clone() };
-    let files = own.issue()?;
+    let own_certificate = OwnCertificate { peer: identity.process_id().clone(), config: config.clone() };
+    let files = own_certificate.issue()?;
     let tls = LiveTls::load(files, ClientAuth::None)?;
     let listener = TcpListener::bind(config.listen)
         .await
         .map_err(|source| Error::Listen { address: config.listen, source })?;
-    let watch = Observer::start(ObserverOptions {
+    let observer = Observer::start(ObserverOptions {
         methods: coffer_proto::methods(),
         reasons: Reason::COUNTED,
         audit_log: config.audit_log.as_deref(),
         ..ObserverOptions::new(ROLE)
     })?;
-    let health = Health::new().await.with_metrics(watch.metrics());
+    let health = Health::new().await.with_metrics(observer.metrics());
     if let Some(address) = config.health_listen {
         let served = health.spawn_plain(address, &shutdown).await;
         served.map_err(|source| Error::Listen { address, source })?;
     }
     shutdown.spawn("reload certificates", Arc::clone(&tls).watch(RELOAD_EVERY, shutdown.token()));
-    let (metrics, volume) = (watch.metrics(), Some(config.data_dir.clone()));
+    let (metrics, volume) = (observer.metrics(), Some(config.data_dir.clone()));
     let process = StatusMonitor::new(&metrics, Arc::clone(&tls), volume);
     let process = Arc::new(process.map_err(ObserverError::Metrics)?);
     shutdown.spawn(
@@ -147,7 +147,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         process.watch(PROCESS_METRICS_INTERVAL, shutdown.token()),
     );
     let stats = ServerStats::shown_in(&metrics).map_err(ObserverError::Metrics)?;
-    shutdown.spawn("renew the own certificate", own.renew(shutdown.clone()));
+    shutdown.spawn("renew the own certificate", own_certificate.renew(shutdown.clone()));
     match bootstrap.records() {
         Some(records) => {
             tracing::info!(address = %config.listen, cluster = %records.cluster, "authority serving");
@@ -172,7 +172,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     let limits = ServerLimits { drain_timeout: DRAIN_TIMEOUT, ..ServerLimits::standard() };
     GrpcServer::new(tls, limits)
         .with_stats(stats)
-        .serve(listener, watch.layer(routes), shutdown.token())
+        .serve(listener, observer.layer(routes), shutdown.token())
         .await
         .map_err(Error::Serve)?;
     if let Err(error) = shutdown.drain(DRAIN_TIMEOUT).await {
@@ -217,15 +217,15 @@ impl OwnCertificate {
     }
 
     async fn renew(self, shutdown: Shutdown) {
-        let every = OWN_RENEWAL_INTERVAL.min(self.config.certificate_life / 2);
-        let own = Arc::new(self);
+        let interval = OWN_RENEWAL_INTERVAL.min(self.config.certificate_life / 2);
+        let certificate = Arc::new(self);
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(every) => {}
+                () = tokio::time::sleep(interval) => {}
             }
-            let own = Arc::clone(&own);
-            match tokio::task::spawn_blocking(move || own.issue()).await {
+            let certificate = Arc::clone(&certificate);
+            match tokio::task::spawn_blocking(move || certificate.issue()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "cannot renew the authority's own certificate");
@@ -315,11 +315,11 @@ impl Inner {
         if statement.names.len() > NAMES_MAX {
             return Err(invalid("the enrolment request has too many host names"));
         }
-        let own = match statement.applicant {
+        let own_host = match statement.applicant {
             Applicant::Gateway => None,
             Applicant::Member | Applicant::Node => Some(host_of(&statement.address)),
         };
-        for name in statement.names.iter().map(String::as_str).chain(own) {
+        for name in statement.names.iter().map(String::as_str).chain(own_host) {
             if !self.config.names_of.allow(statement.applicant, name) {
                 let shown: String = name.chars().take(128).collect();
                 return Err(status(
