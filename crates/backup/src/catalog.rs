@@ -64,18 +64,18 @@ pub(crate) fn pack_name(
 }
 
 /// The contiguous run of spans from position `at`. Among overlapping spans, the newest wins, then the longest.
-pub(crate) fn chain(spans: &[Span], mut at: u64) -> Vec<&Span> {
+pub(crate) fn chain(spans: &[Span], mut position: u64) -> Vec<&Span> {
     let mut sorted: Vec<&Span> = spans.iter().collect();
     sorted.sort_by_key(|span| Reverse(span.after));
-    let (mut chain, mut open) = (Vec::new(), Vec::new());
+    let (mut chain, mut candidates) = (Vec::new(), Vec::new());
     loop {
-        open.extend(std::iter::from_fn(|| sorted.pop_if(|span| span.after <= at)));
-        open.retain(|span| span.until > at);
-        let Some(next) = open.iter().copied().max_by_key(|span| (span.written_ms, span.until))
+        candidates.extend(std::iter::from_fn(|| sorted.pop_if(|span| span.after <= position)));
+        candidates.retain(|span| span.until > position);
+        let Some(next) = candidates.iter().copied().max_by_key(|span| (span.written_ms, span.until))
         else {
             return chain;
         };
-        at = next.until;
+        position = next.until;
         chain.push(next);
     }
 }
@@ -166,11 +166,11 @@ impl Catalog {
         };
         let live = chain(current, 0);
         let is_replaced = |old: &&Span| {
-            let by = live.get(live.partition_point(|it| it.until < old.until));
-            by.is_some_and(|by| {
-                by.after <= old.after
-                    && by.missing == 0
-                    && (old.written_ms + 1..=oldest).contains(&by.written_ms)
+            let replacement = live.get(live.partition_point(|it| it.until < old.until));
+            replacement.is_some_and(|replacement| {
+                replacement.after <= old.after
+                    && replacement.missing == 0
+                    && (old.written_ms + 1..=oldest).contains(&replacement.written_ms)
             })
         };
         let mut expired: Vec<&Span> = current.iter().filter(is_replaced).collect();

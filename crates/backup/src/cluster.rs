@@ -137,14 +137,14 @@ impl Cluster {
             .take(addresses.len())
             .collect();
         let failed = || self.failed.lock();
-        failed().retain(|_, at| at.elapsed() < AVOID_FOR);
+        failed().retain(|_, index| index.elapsed() < AVOID_FOR);
         order.sort_by_cached_key(|(_, address)| failed().contains_key(*address));
         let mut failures = Vec::new();
-        for (at, address) in order {
+        for (index, address) in order {
             let channel =
                 self.members.channel(self.access.moved.present(address), host_of(address));
             match catch_decode_panic(call(channel.map_err(invalid_answer)?)).await {
-                Ok(response) => return Ok((at, response)),
+                Ok(response) => return Ok((index, response)),
                 Err(status) => {
                     if !is_rejection(&status) {
                         failed().insert(address.clone(), Instant::now());
@@ -211,8 +211,8 @@ impl Cluster {
                 let point = decode("backup point", &first.point).map_err(invalid_answer)?;
                 Ok(Metadata { point, is_state: first.is_state, records })
             });
-        let (at, metadata) = response.await?;
-        self.last.store(at, Ordering::Relaxed);
+        let (index, metadata) = response.await?;
+        self.last.store(index, Ordering::Relaxed);
         Ok(metadata)
     }
 
@@ -241,11 +241,11 @@ impl Cluster {
                 && (list.next > after || after >= until);
             is_valid.then_some(list).ok_or_else(|| invalid_answer("chunks out of order"))
         };
-        let (at, first) = self.call_any_member(self.last.load(Ordering::Relaxed), call).await?;
+        let (index, first) = self.call_any_member(self.last.load(Ordering::Relaxed), call).await?;
         if after >= until {
             return Ok(first);
         }
-        merge_chunk_lists(first, self.call_any_member(at + 1, call).await?.1)
+        merge_chunk_lists(first, self.call_any_member(index + 1, call).await?.1)
     }
 }
 
