@@ -102,7 +102,7 @@ pub(crate) struct BenchArgs {
     compare: Option<Vec<PathBuf>>,
 }
 
-pub(crate) async fn run(args: BenchArgs, by: ChunkRoute, as_json: bool) -> Result<()> {
+pub(crate) async fn run(args: BenchArgs, route: ChunkRoute, as_json: bool) -> Result<()> {
     if let Some([before, after]) = args.compare.as_deref() {
         let read = |file: &PathBuf| {
             let text = std::fs::read_to_string(file);
@@ -122,9 +122,9 @@ pub(crate) async fn run(args: BenchArgs, by: ChunkRoute, as_json: bool) -> Resul
     .context("cannot create the benchmark directory")?;
     if let Some(command) = args.what {
         let mut cluster = start(&folder.path().join("cluster")).await?;
-        let shown = measure_one(command, folder.path(), &mut cluster).await;
+        let report = measure_one(command, folder.path(), &mut cluster).await;
         cluster.stop().await;
-        let (value, text) = shown?;
+        let (value, text) = report?;
         if as_json {
             output::json(&value);
         } else {
@@ -132,7 +132,7 @@ pub(crate) async fn run(args: BenchArgs, by: ChunkRoute, as_json: bool) -> Resul
         }
         return Ok(());
     }
-    let (table, ceilings) = measure(&args, by, folder.path()).await?;
+    let (table, ceilings) = measure(&args, route, folder.path()).await?;
     let rows = table.written();
     let results = json!({ "runs": args.runs, "ceilings": ceilings.json(), "results": rows });
     if let Some(file) = &args.out {
@@ -203,7 +203,7 @@ async fn start(dir: &Path) -> Result<TempCluster> {
     TempCluster::start(dir).await
 }
 
-async fn measure(args: &BenchArgs, by: ChunkRoute, folder: &Path) -> Result<(Table, Ceilings)> {
+async fn measure(args: &BenchArgs, route: ChunkRoute, folder: &Path) -> Result<(Table, Ceilings)> {
     let pattern = noise::pattern()?;
     let (mut table, mut ceilings) = (Table::default(), Ceilings::default());
     for run in 1..=args.runs {
@@ -212,7 +212,7 @@ async fn measure(args: &BenchArgs, by: ChunkRoute, folder: &Path) -> Result<(Tab
         let run_dir = folder.join(format!("run-{run}"));
         let cluster_dir = run_dir.join("cluster");
         let cluster = start(&cluster_dir).await?;
-        let done = measure_on(args, by, &run_dir, &cluster, &pattern, &mut table).await;
+        let done = measure_on(args, route, &run_dir, &cluster, &pattern, &mut table).await;
         cluster.stop().await;
         done?;
         // Keep the local trees until the end: some file systems create files several times more slowly just after a
@@ -225,7 +225,7 @@ async fn measure(args: &BenchArgs, by: ChunkRoute, folder: &Path) -> Result<(Tab
 
 async fn measure_on(
     args: &BenchArgs,
-    by: ChunkRoute,
+    route: ChunkRoute,
     folder: &Path,
     cluster: &TempCluster,
     pattern: &Arc<[u8]>,
@@ -233,21 +233,21 @@ async fn measure_on(
 ) -> Result<()> {
     let mut user = User::register(folder, cluster).await?;
     user.by = ChunkRoute::Gateway;
-    let by_gateway = user.log_in("by-gateway").await?;
-    user.by = by;
+    let gateway_session = user.log_in("by-gateway").await?;
+    user.by = route;
     let session = user.log_in("state").await?;
     let workloads = Workloads {
         args,
         folder,
         user: &user,
         session: session.clone(),
-        by_gateway: by_gateway.clone(),
+        by_gateway: gateway_session.clone(),
         processes: Processes::of(cluster),
         pattern,
         table,
     };
     workloads.all().await?;
-    by_gateway.close().await?;
+    gateway_session.close().await?;
     session.close().await?;
     Ok(())
 }
@@ -274,8 +274,8 @@ impl User {
         getrandom::fill(&mut password)
             .context("cannot get random bytes from the operating system")?;
         let password = hex::encode(password);
-        let (folder, by) = (folder.to_owned(), ChunkRoute::Auto);
-        let user = Self { folder, endpoint, name: "bench".parse()?, password, by };
+        let (folder, route) = (folder.to_owned(), ChunkRoute::Auto);
+        let user = Self { folder, endpoint, name: "bench".parse()?, password, by: route };
         let engine = user.engine("registration").await?;
         engine.register(&user.name, &user.password, &AccountOptions::standard()).await?;
         Ok(user)

@@ -36,7 +36,7 @@ impl SkipReport {
             }
         }
         let session = session.clone();
-        tokio::spawn(async move { report_suspicions(&session).await });
+        tokio::spawn(async move { report_verification_failures(&session).await });
     }
 }
 
@@ -69,10 +69,10 @@ impl Console {
         let session = self.session().map_err(|error| match error {
             // Name the path: a login from another environment may have stored its session elsewhere.
             ClientError::NotLoggedIn => {
-                let place = self.file().map(|file| file.path().display().to_string());
-                let place = place.unwrap_or_default();
+                let session_path = self.file().map(|file| file.path().display().to_string());
+                let session_path = session_path.unwrap_or_default();
                 anyhow::Error::from(error)
-                    .context(format!("no session found in {place} (set by XDG_RUNTIME_DIR)"))
+                    .context(format!("no session found in {session_path} (set by XDG_RUNTIME_DIR)"))
             }
             error => error.into(),
         })?;
@@ -86,8 +86,8 @@ impl Console {
         }
         // After an outage or a failed verification, leave the pending cross-checks to the next command.
         let error = result.as_ref().err().and_then(anyhow::Error::downcast_ref::<ClientError>);
-        let is_checked = !error.is_some_and(|it| it.is_temporary() || it.is_verification_failure());
-        let contradiction = if is_checked {
+        let should_cross_check = !error.is_some_and(|it| it.is_temporary() || it.is_verification_failure());
+        let contradiction = if should_cross_check {
             session.cross_check().await.err()
         } else {
             session.take_contradiction()
@@ -102,9 +102,9 @@ impl Console {
         let result = result.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
         skipped.into_iter().for_each(|error| output::report(&error.into()));
         if let Some(error) = result.as_ref().err().and_then(anyhow::Error::downcast_ref) {
-            output::note_suspicion(error);
+            output::record_verification_failure(error);
         }
-        report_suspicions(&session).await;
+        report_verification_failures(&session).await;
         result?;
         match saved {
             // The command itself succeeded, so only warn.
@@ -192,9 +192,9 @@ impl Console {
 }
 
 /// Reports to the cluster the verification failures that were shown to the user.
-async fn report_suspicions(session: &Session) {
-    for suspicion in output::take_suspicions() {
-        session.report(suspicion).await;
+async fn report_verification_failures(session: &Session) {
+    for failure in output::take_verification_failures() {
+        session.report(failure).await;
     }
 }
 

@@ -27,7 +27,7 @@ use crate::ui::{exit, output};
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-const USAGE: u8 = 2;
+const USAGE_EXIT_CODE: u8 = 2;
 
 fn main() -> ExitCode {
     raise_open_file_limit();
@@ -100,13 +100,13 @@ fn exit_with_usage(error: &clap::Error) -> ! {
         let text = format!(
             "this is a client-only build; for `coffer {name}`, install without --no-default-features"
         );
-        output::report_as(USAGE, &text);
-        std::process::exit(i32::from(USAGE));
+        output::report_as(USAGE_EXIT_CODE, &text);
+        std::process::exit(i32::from(USAGE_EXIT_CODE));
     }
     if error.use_stderr() && output::is_json() {
         let text = error.render().to_string();
-        output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
-        std::process::exit(i32::from(USAGE));
+        output::report_as(USAGE_EXIT_CODE, text.trim_start_matches("error: ").trim_end());
+        std::process::exit(i32::from(USAGE_EXIT_CODE));
     }
     error.exit()
 }

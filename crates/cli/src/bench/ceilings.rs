@@ -117,12 +117,12 @@ impl Ceilings {
             }
             // One node reads, hashes and sends; the other hashes and writes.
             "repair" => {
-                let computed = combined_rate(&[(self.get(TLS_DOWN)?, 1.0), (self.get(HASH)?, 2.0)]);
-                let written = self.get(DISK)?;
-                Some(if written < computed {
-                    (written, "the disk".to_owned())
+                let cpu_limit = combined_rate(&[(self.get(TLS_DOWN)?, 1.0), (self.get(HASH)?, 2.0)]);
+                let disk_limit = self.get(DISK)?;
+                Some(if disk_limit < cpu_limit {
+                    (disk_limit, "the disk".to_owned())
                 } else {
-                    (computed, "TLS and hashes".to_owned())
+                    (cpu_limit, "TLS and hashes".to_owned())
                 })
             }
             "sync_local_walk" | "sync_unchanged" => None,
@@ -140,24 +140,24 @@ impl Ceilings {
         self.get_bytes(1.0, "cipher and TLS from a node")
     }
 
-    fn put_bytes(&self, hops: f64, what: &str) -> Option<(f64, String)> {
-        let computed = combined_rate(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_UP)?, hops)]);
-        let written = self.get(DISK)? / REPLICAS;
-        Some(if written < computed {
-            (written, "the disk, 3 copies".to_owned())
+    fn put_bytes(&self, hops: f64, bottleneck: &str) -> Option<(f64, String)> {
+        let cpu_limit = combined_rate(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_UP)?, hops)]);
+        let disk_limit = self.get(DISK)? / REPLICAS;
+        Some(if disk_limit < cpu_limit {
+            (disk_limit, "the disk, 3 copies".to_owned())
         } else {
-            (computed, what.to_owned())
+            (cpu_limit, bottleneck.to_owned())
         })
     }
 
-    fn get_bytes(&self, hops: f64, what: &str) -> Option<(f64, String)> {
-        let computed = combined_rate(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_DOWN)?, hops)]);
-        Some((computed, what.to_owned()))
+    fn get_bytes(&self, hops: f64, bottleneck: &str) -> Option<(f64, String)> {
+        let cpu_limit = combined_rate(&[(self.get(CIPHER)?, 1.0), (self.get(TLS_DOWN)?, hops)]);
+        Some((cpu_limit, bottleneck.to_owned()))
     }
 
-    fn tree(&self, (bytes, what): (f64, String)) -> Option<(f64, String)> {
+    fn tree(&self, (bytes, bottleneck): (f64, String)) -> Option<(f64, String)> {
         let seconds = tree_mib_per_file() / bytes + CALLS_PER_OP / self.get(CALL)?;
-        Some((1.0 / seconds, format!("2 calls each; {what}")))
+        Some((1.0 / seconds, format!("2 calls each; {bottleneck}")))
     }
 
     pub(super) fn text(&self) -> String {

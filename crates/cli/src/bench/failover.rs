@@ -90,24 +90,24 @@ struct Counters {
 }
 
 #[derive(Default)]
-struct Log {
+struct LoadStats {
     counters: Mutex<Counters>,
     /// The time of each client's last response.
-    waiting: Mutex<Vec<Instant>>,
+    last_responses: Mutex<Vec<Instant>>,
     stop: AtomicBool,
 }
 
-impl Log {
+impl LoadStats {
     fn counters(&self) -> parking_lot::MutexGuard<'_, Counters> {
         self.counters.lock()
     }
 
-    fn waiting(&self) -> parking_lot::MutexGuard<'_, Vec<Instant>> {
-        self.waiting.lock()
+    fn last_responses(&self) -> parking_lot::MutexGuard<'_, Vec<Instant>> {
+        self.last_responses.lock()
     }
 
     fn record_response(&self, client: usize) {
-        let stall = self.waiting().get_mut(client).map(|since| {
+        let stall = self.last_responses().get_mut(client).map(|since| {
             let stall = since.elapsed();
             *since = Instant::now();
             stall
@@ -119,7 +119,7 @@ impl Log {
 
     /// Returns and resets the longest stall, including stalls still in progress.
     fn take_stall(&self) -> Duration {
-        let ongoing = self.waiting().iter().map(Instant::elapsed).max().unwrap_or_default();
+        let ongoing = self.last_responses().iter().map(Instant::elapsed).max().unwrap_or_default();
         std::mem::take(&mut self.counters().stall).max(ongoing)
     }
 }
@@ -132,11 +132,11 @@ pub(super) async fn measure(
     let user = User::register(folder, cluster).await?;
     let watcher = user.log_in("watcher").await?;
     watcher.mkdir(&path("/bench/failover")?, false).await?;
-    let log = Arc::new(Log::default());
+    let log = Arc::new(LoadStats::default());
     let mut clients = Vec::new();
     for number in 0..args.clients {
         let session = user.log_in(&format!("client-{number}")).await?;
-        log.waiting().push(Instant::now());
+        log.last_responses().push(Instant::now());
         clients.push(tokio::spawn(work(session, number, Arc::clone(&log))));
     }
     sleep(SETTLE_TIME).await;
@@ -182,18 +182,18 @@ pub(super) async fn measure(
 }
 
 /// Alternates writes and reads until stopped.
-async fn work(session: Session, number: u32, log: Arc<Log>) -> Result<()> {
-    let at = usize::try_from(number)?;
+async fn work(session: Session, number: u32, log: Arc<LoadStats>) -> Result<()> {
+    let client_index = usize::try_from(number)?;
     let mut count = 0u64;
     while !log.stop.load(Ordering::Relaxed) {
         let file = path(&format!("/bench/failover/{number}-{}", count / 2))?;
-        let done = match count.is_multiple_of(2) {
+        let result = match count.is_multiple_of(2) {
             true => session.put_bytes(&CONTENT, &file, &PutOptions::standard()).await.map(drop),
             false => session.stat(&file).await.map(drop),
         };
-        match done {
+        match result {
             Ok(()) => {
-                log.record_response(at);
+                log.record_response(client_index);
                 count += 1;
             }
             Err(error) => {
@@ -235,8 +235,8 @@ async fn start(name: &str, cluster: &mut TempCluster) -> Result<()> {
 
 impl Measured {
     fn stalls(&self, event: Event) -> Vec<f64> {
-        let of = self.samples.iter().filter(|samples| samples.event == event);
-        of.map(|samples| samples.stall.as_secs_f64()).collect()
+        let matching = self.samples.iter().filter(|samples| samples.event == event);
+        matching.map(|samples| samples.stall.as_secs_f64()).collect()
     }
 
     pub(super) fn json(&self) -> Value {

@@ -175,8 +175,8 @@ async fn list(session: &Session, directory: &RemotePath, args: ListingArgs) -> R
 
 /// Peak resident memory of each process; this process is the client.
 fn memory(cluster: &TempCluster) -> Result<Vec<(String, u64)>> {
-    let own = ("client".to_owned(), std::process::id());
-    let all = [own].into_iter().chain(cluster.processes());
+    let client = ("client".to_owned(), std::process::id());
+    let all = [client].into_iter().chain(cluster.processes());
     all.map(|(name, pid)| Ok((name, resident(pid)?.peak))).collect()
 }
 

@@ -62,8 +62,8 @@ pub(super) struct Measured {
     parts: Vec<Part>,
     /// Audit log totals while the files were created. No call should have been denied.
     audited: AuditTotals,
-    restarts: Vec<Restart>,
-    install: Option<Install>,
+    restarts: Vec<RestartTimings>,
+    install: Option<SnapshotInstallStats>,
 }
 
 /// A sample of a process's memory and disk usage.
@@ -84,7 +84,7 @@ struct Part {
     processes: BTreeMap<String, Process>,
 }
 
-struct Restart {
+struct RestartTimings {
     member: String,
     signal: &'static str,
     exited_after: Duration,
@@ -92,7 +92,7 @@ struct Restart {
 }
 
 /// Measurements of a snapshot install on an empty volume.
-struct Install {
+struct SnapshotInstallStats {
     member: String,
     sender: String,
     /// Time from the member's start until it was admitted to the cluster.
@@ -139,7 +139,7 @@ struct Work {
     root: &'static str,
     args: ManyArgs,
     next: AtomicU64,
-    made: AtomicU64,
+    files_created: AtomicU64,
     latencies_ms: Mutex<Vec<f64>>,
     stop: AtomicBool,
 }
@@ -151,7 +151,7 @@ impl Work {
             root,
             args,
             next: AtomicU64::new(0),
-            made: AtomicU64::new(0),
+            files_created: AtomicU64::new(0),
             latencies_ms: Mutex::default(),
             stop: AtomicBool::new(false),
         }
@@ -186,13 +186,13 @@ impl Work {
             self.session.put_bytes(&content, &file, &PutOptions::standard()).await?;
             let elapsed = started.elapsed().as_secs_f64() * 1000.0;
             self.latencies_ms.lock().push(elapsed);
-            self.made.fetch_add(1, Ordering::Relaxed);
+            self.files_created.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    fn made(&self) -> u64 {
-        self.made.load(Ordering::Relaxed)
+    fn files_created(&self) -> u64 {
+        self.files_created.load(Ordering::Relaxed)
     }
 
     /// Returns and clears the recorded latencies.
@@ -203,8 +203,8 @@ impl Work {
 
 /// Current resource usage of every process, including the client.
 fn processes(cluster: &TempCluster) -> Result<BTreeMap<String, Process>> {
-    let own = ("client".to_owned(), std::process::id());
-    let all = [own].into_iter().chain(cluster.processes());
+    let client = ("client".to_owned(), std::process::id());
+    let all = [client].into_iter().chain(cluster.processes());
     let of = |(name, pid): (String, u32)| {
         let disk_bytes = disk_bytes(&cluster.dir().join(&name).join("data"));
         Ok((name, Process { memory: resident(pid)?, disk_bytes }))
@@ -226,9 +226,9 @@ async fn fill(work: &Arc<Work>, cluster: &TempCluster) -> Result<Vec<Part>> {
         while let Some(result) = writers.try_join_next() {
             result.context("a writer task failed")??;
         }
-        let due = files * (parts.len() as u64 + 1) / PARTS;
-        let made = work.made();
-        if made < due {
+        let target_files = files * (parts.len() as u64 + 1) / PARTS;
+        let made = work.files_created();
+        if made < target_files {
             sleep(POLL_INTERVAL).await;
             continue;
         }
@@ -257,8 +257,8 @@ fn rate(count: u64, time: Duration) -> f64 {
 /// The names of one follower and of the leader.
 async fn follower(session: &Session, cluster: &TempCluster) -> Result<(String, String)> {
     let status = session.status().await?;
-    let name_of = |leads: bool| {
-        let mut members = status.members.iter().filter(|member| member.leader == leads);
+    let name_of = |is_leader: bool| {
+        let mut members = status.members.iter().filter(|member| member.leader == is_leader);
         let id = members.next().map(|member| member.id.clone());
         let process = cluster.spec.processes.iter().find(|it| Some(&it.id) == id.as_ref());
         process.map(|process| process.name.clone()).context("the cluster has no leader")
@@ -271,7 +271,7 @@ async fn restart(
     signal: Signal,
     name: &'static str,
     cluster: &mut TempCluster,
-) -> Result<Restart> {
+) -> Result<RestartTimings> {
     let health = cluster.spec.processes.iter().find(|process| process.name == member);
     let health =
         health.and_then(|process| process.health).context("the server has no health address")?;
@@ -284,7 +284,7 @@ async fn restart(
         .await
         .context("the server did not become ready in time")??;
     let ready_after = started.elapsed();
-    Ok(Restart { member: member.to_owned(), signal: name, exited_after, ready_after })
+    Ok(RestartTimings { member: member.to_owned(), signal: name, exited_after, ready_after })
 }
 
 /// Wipes a member's volume and lets the replacement policy readmit it, while writers keep running.
@@ -293,7 +293,7 @@ async fn install(
     folder: &Path,
     session: &Session,
     cluster: &mut TempCluster,
-) -> Result<Install> {
+) -> Result<SnapshotInstallStats> {
     set_policy(folder, cluster).await?;
     let args = ManyArgs { per_directory: u64::MAX, ..args };
     let work = Arc::new(Work::new(session.clone(), "/bench/meanwhile", args));
@@ -329,13 +329,13 @@ async fn install(
         result.context("a writer task failed")??;
     }
     let latencies = work.latencies_ms();
-    Ok(Install {
+    Ok(SnapshotInstallStats {
         joined_after: joined.map_or(Duration::ZERO, |joined| joined - started),
         installed_after,
         disk_bytes: disk_bytes(&cluster.dir().join(&member).join("data")),
         receiver_peak: resident(pid(cluster, &member)?)?.peak,
         sender_peak: resident(sender_pid)?.peak,
-        files: work.made(),
+        files: work.files_created(),
         p99_ms: quantile(&latencies, 0.99).unwrap_or_default(),
         longest_ms: quantile(&latencies, 1.0).unwrap_or_default(),
         member,
@@ -424,7 +424,7 @@ impl Measured {
     }
 
     pub(super) fn json(&self) -> Value {
-        let restarts: Vec<_> = self.restarts.iter().map(Restart::json).collect();
+        let restarts: Vec<_> = self.restarts.iter().map(RestartTimings::json).collect();
         json!({
             "files": self.args.files,
             "bytes": self.args.bytes,
@@ -437,7 +437,7 @@ impl Measured {
             "audited_calls": self.audited.calls,
             "denied_calls": self.audited.denied,
             "restarts": restarts,
-            "install": self.install.as_ref().map(Install::json),
+            "install": self.install.as_ref().map(SnapshotInstallStats::json),
         })
     }
 
@@ -470,7 +470,7 @@ impl Measured {
     }
 }
 
-impl Restart {
+impl RestartTimings {
     fn json(&self) -> Value {
         json!({
             "member": self.member, "signal": self.signal,
@@ -489,7 +489,7 @@ impl Restart {
     }
 }
 
-impl Install {
+impl SnapshotInstallStats {
     fn json(&self) -> Value {
         json!({
             "member": self.member, "sender": self.sender,

@@ -21,28 +21,28 @@ pub(super) struct Noise {
     pattern: Arc<[u8]>,
     /// Distinguishes streams that share a pattern.
     stream: u64,
-    at: usize,
+    position: usize,
     length: usize,
 }
 
 impl Noise {
     pub(super) fn new(pattern: &Arc<[u8]>, stream: u64, length: usize) -> Self {
-        Self { pattern: Arc::clone(pattern), stream, at: 0, length }
+        Self { pattern: Arc::clone(pattern), stream, position: 0, length }
     }
 }
 
 impl Read for Noise {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let from = self.at % self.pattern.len();
-        let count = buffer.len().min(self.length - self.at).min(self.pattern.len() - from);
+        let from = self.position % self.pattern.len();
+        let count = buffer.len().min(self.length - self.position).min(self.pattern.len() - from);
         // Stop at the next MiB boundary, so that the next read can stamp it.
-        let count = count.min(MIB - self.at % MIB);
+        let count = count.min(MIB - self.position % MIB);
         buffer[..count].copy_from_slice(&self.pattern[from..from + count]);
-        if self.at.is_multiple_of(MIB) && count >= 16 {
-            buffer[..8].copy_from_slice(&(self.at as u64).to_le_bytes());
+        if self.position.is_multiple_of(MIB) && count >= 16 {
+            buffer[..8].copy_from_slice(&(self.position as u64).to_le_bytes());
             buffer[8..16].copy_from_slice(&self.stream.to_le_bytes());
         }
-        self.at += count;
+        self.position += count;
         Ok(count)
     }
 }

@@ -23,7 +23,7 @@ use crate::server::dev::TempCluster;
 use crate::ui::{output, sizes};
 
 /// The node whose volume is wiped.
-const LOST: &str = "storage-3";
+const WIPED_NODE: &str = "storage-3";
 /// Size of each file to repair.
 const FILE_MIB: u32 = 64;
 /// Duration of the baseline measurement.
@@ -77,12 +77,12 @@ impl Foreground {
             let file = path(&format!("/bench/small/{client}-{}", number / 2))?;
             // Measure from the scheduled time, to avoid coordinated omission.
             let started = ticker.tick().await;
-            let done = if number.is_multiple_of(2) {
+            let result = if number.is_multiple_of(2) {
                 session.put_bytes(&content, &file, &PutOptions::standard()).await.map(drop)
             } else {
                 session.read_range(&file, None, 0, SMALL_BYTES as u64).await.map(drop)
             };
-            if done.is_err() {
+            if result.is_err() {
                 self.failed.fetch_add(1, Ordering::Relaxed);
             }
             let took = started.elapsed().as_secs_f64() * 1000.0;
@@ -116,10 +116,10 @@ pub(super) async fn measure(
     sleep(BASELINE).await;
     let before = foreground.take();
 
-    output::remark(&format!("deleting the volume of {LOST}"));
-    let lost = Instant::now();
+    output::remark(&format!("deleting the volume of {WIPED_NODE}"));
+    let lost_at = Instant::now();
     let (bytes, took) = replace(cluster, &session).await?;
-    let until_healthy = lost.elapsed();
+    let until_healthy = lost_at.elapsed();
     let during = foreground.take();
     foreground.stop.store(true, Ordering::Relaxed);
     for client in clients {
@@ -146,35 +146,35 @@ async fn fill(session: &Session, mib: u32) -> Result<()> {
 /// taken.
 async fn replace(cluster: &mut TempCluster, session: &Session) -> Result<(u64, Duration)> {
     let id_of = |cluster: &TempCluster| {
-        let found = cluster.spec.processes.iter().find(|process| process.name == LOST);
+        let found = cluster.spec.processes.iter().find(|process| process.name == WIPED_NODE);
         found.map(|process| process.id.clone()).context("the cluster has no third storage node")
     };
-    let full = node(session, &id_of(cluster)?).await?.map_or(0, |node| node.used_bytes);
-    cluster.end(LOST, Signal::KILL).await?;
-    std::fs::remove_dir_all(crate::provision::bootstrap::data_dir(cluster.dir(), LOST))?;
-    cluster.restart_server(LOST)?;
-    let new = id_of(cluster)?;
+    let expected_bytes = node(session, &id_of(cluster)?).await?.map_or(0, |node| node.used_bytes);
+    cluster.end(WIPED_NODE, Signal::KILL).await?;
+    std::fs::remove_dir_all(crate::provision::bootstrap::data_dir(cluster.dir(), WIPED_NODE))?;
+    cluster.restart_server(WIPED_NODE)?;
+    let new_id = id_of(cluster)?;
     let started = Instant::now();
     let (mut first, mut reported) = (None, 0);
     loop {
         ensure!(started.elapsed() < REPAIR_TIMEOUT, "repair did not finish within an hour");
-        if let Some(node) = node(session, &new).await? {
+        if let Some(node) = node(session, &new_id).await? {
             if node.used_bytes > 0 && first.is_none() {
                 first = Some((Instant::now(), node.used_bytes));
             }
-            if let Some((since, at)) = first
-                && node.used_bytes >= full
+            if let Some((since, initial_bytes)) = first
+                && node.used_bytes >= expected_bytes
                 && node.missing_chunks == 0
             {
-                return Ok((node.used_bytes - at, since.elapsed()));
+                return Ok((node.used_bytes - initial_bytes, since.elapsed()));
             }
-            let quarter = node.used_bytes * 4 / full.max(1);
+            let quarter = node.used_bytes * 4 / expected_bytes.max(1);
             if quarter > reported {
                 reported = quarter;
                 output::remark(&format!(
                     "{} of {} MiB repaired",
                     node.used_bytes >> 20,
-                    full >> 20
+                    expected_bytes >> 20
                 ));
             }
         }

@@ -41,8 +41,8 @@ pub(super) fn quantile(values: &[f64], share: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-    let at = ((sorted.len().saturating_sub(1)) as f64 * share).round() as usize;
-    sorted.get(at).copied()
+    let index = ((sorted.len().saturating_sub(1)) as f64 * share).round() as usize;
+    sorted.get(index).copied()
 }
 
 pub(super) fn median(values: &[f64]) -> Option<f64> {
@@ -133,7 +133,7 @@ impl Table {
         unit: &'static str,
         cpu_unit: CpuUnit,
     ) -> &mut Row {
-        let at = self.0.iter().position(|row| row.work == work).unwrap_or_else(|| {
+        let index = self.0.iter().position(|row| row.work == work).unwrap_or_else(|| {
             self.0.push(Row {
                 work,
                 unit,
@@ -145,7 +145,7 @@ impl Table {
             });
             self.0.len() - 1
         });
-        &mut self.0[at]
+        &mut self.0[index]
     }
 
     pub(super) fn set_ceilings(&mut self, ceiling: impl Fn(&str) -> Option<(f64, String)>) {

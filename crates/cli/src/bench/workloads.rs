@@ -21,7 +21,7 @@ use crate::ui::output;
 /// Numbers of concurrent streams in the large-file workloads.
 const STREAMS: [u32; 2] = [4, 16];
 /// Entries in the directory that is listed.
-const LISTED: u32 = 10_000;
+const LISTED_ENTRIES: u32 = 10_000;
 /// In the mixed workload, one operation in this many is a create; the rest are reads.
 const OPS_PER_CREATE: u32 = 4;
 /// Minimum and maximum file size in the tree workload.
@@ -122,14 +122,14 @@ impl Workloads<'_> {
 
     async fn large(&mut self) -> Result<()> {
         let bytes = usize::try_from(self.args.large_mib)? * MIB;
-        let (own, by_gateway) = (self.session.clone(), self.by_gateway.clone());
-        self.streams(&own, "put_large", "get_large", 1, bytes).await?;
+        let (session, by_gateway) = (self.session.clone(), self.by_gateway.clone());
+        self.streams(&session, "put_large", "get_large", 1, bytes).await?;
         self.streams(&by_gateway, "put_large_gateway", "get_large_gateway", 1, bytes).await?;
         // Keep the total size independent of the stream count, so that the disk does not fill up.
         let names = [("put_large_4", "get_large_4"), ("put_large_16", "get_large_16")];
         for (streams, (put, get)) in STREAMS.into_iter().zip(names) {
             let each = bytes / 4 / usize::try_from(streams)?;
-            self.streams(&own, put, get, streams, each).await?;
+            self.streams(&session, put, get, streams, each).await?;
         }
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Workloads<'_> {
     /// Uploads `streams` files concurrently, then downloads them.
     async fn streams(
         &mut self,
-        by: &Session,
+        client: &Session,
         put: &'static str,
         get: &'static str,
         streams: u32,
@@ -145,7 +145,7 @@ impl Workloads<'_> {
     ) -> Result<()> {
         let mib = f64::from(streams) * mebibytes(bytes);
         let file = move |stream: u32| path(&format!("/bench/{put}-{stream}"));
-        let (session, pattern) = (by.clone(), Arc::clone(self.pattern));
+        let (session, pattern) = (client.clone(), Arc::clone(self.pattern));
         let puts = each(streams, streams, move |stream| {
             let session = session.clone();
             let number = u64::from(streams) << 32 | u64::from(stream);
@@ -157,7 +157,7 @@ impl Workloads<'_> {
             }
         });
         self.measure(&Metric::bytes(put), mib, puts).await?;
-        let session = by.clone();
+        let session = client.clone();
         let gets = each(streams, streams, move |stream| {
             let session = session.clone();
             async move { read_to_end(&session, &file(stream)?, bytes).await }
@@ -246,7 +246,7 @@ impl Workloads<'_> {
         let directory = path("/bench/listed")?;
         self.session.mkdir(&directory, false).await?;
         let session = self.session.clone();
-        each(LISTED, 256, move |number| {
+        each(LISTED_ENTRIES, 256, move |number| {
             let session = session.clone();
             async move {
                 let file = path(&format!("/bench/listed/{number}"))?;
@@ -262,14 +262,14 @@ impl Workloads<'_> {
                 let started = Instant::now();
                 let entries = session.list(&directory, false).await?;
                 ensure!(
-                    entries.len() == LISTED as usize,
+                    entries.len() == LISTED_ENTRIES as usize,
                     "unexpected entry count {}",
                     entries.len()
                 );
                 Ok(vec![milliseconds(started.elapsed())])
             };
             let entries = Metric { unit: "names/s", ..Metric::operations(work) };
-            self.measure(&entries, f64::from(LISTED), list).await?;
+            self.measure(&entries, f64::from(LISTED_ENTRIES), list).await?;
         }
         session.close().await?;
         Ok(())
@@ -383,11 +383,11 @@ where
 
 pub(super) async fn read_to_end(session: &Session, file: &RemotePath, bytes: usize) -> Result<()> {
     let mut reader = session.open(file, None).await?;
-    let mut found = 0;
+    let mut received_bytes = 0;
     while let Some(piece) = reader.next().await? {
-        found += piece.len();
+        received_bytes += piece.len();
     }
-    ensure!(found == bytes, "downloaded {found} of {bytes} bytes");
+    ensure!(received_bytes == bytes, "downloaded {received_bytes} of {bytes} bytes");
     Ok(())
 }
 

@@ -153,8 +153,8 @@ impl<'a> Operator<'a> {
             );
         };
         // Accept a cluster directory in place of the key directory inside it.
-        let within = secret.join("secret");
-        let secret = if within.join("identity").exists() { within } else { secret };
+        let nested_dir = secret.join("secret");
+        let secret = if nested_dir.join("identity").exists() { nested_dir } else { secret };
         if !secret.join("identity").exists() {
             bail!("no administrator key in {}; check --admin-key or --dir", secret.display());
         }
@@ -167,8 +167,8 @@ impl<'a> Operator<'a> {
                 secret.display()
             );
         }
-        let is_over_machines = dir.as_ref().is_some_and(|dir| Record::is_in(dir));
-        let (dir, machines) = if is_over_machines { (None, dir) } else { (dir, None) };
+        let is_multi_machine = dir.as_ref().is_some_and(|dir| Record::is_in(dir));
+        let (dir, machines) = if is_multi_machine { (None, dir) } else { (dir, None) };
         Ok(Self { global, dir, machines, key, cluster, sign_to: None })
     }
 
@@ -198,12 +198,12 @@ impl<'a> Operator<'a> {
         role: Role,
         ids: impl Iterator<Item = String> + 'i,
     ) -> Result<String> {
-        let process = self.spec()?.and_then(|(_, founded)| {
-            founded.processes.into_iter().find(|process| process.name == text)
+        let process = self.spec()?.and_then(|(_, spec)| {
+            spec.processes.into_iter().find(|process| process.name == text)
         });
         let on_machine =
             self.machines.as_ref().and_then(|dir| certificates::process_id_of(dir, text, role));
-        let wanted = match (process, on_machine) {
+        let id_prefix = match (process, on_machine) {
             (Some(process), _) => process.id,
             (None, Some(peer)) if role == Role::Metadata => {
                 MemberId::of_volume(peer.id()).to_string()
@@ -211,7 +211,7 @@ impl<'a> Operator<'a> {
             (None, Some(peer)) => NodeId::from_bytes(*peer.id()).to_string(),
             (None, None) => text.to_owned(),
         };
-        let mut found: Vec<String> = ids.filter(|id| id.starts_with(&wanted)).collect();
+        let mut found: Vec<String> = ids.filter(|id| id.starts_with(&id_prefix)).collect();
         match (found.pop(), found.len()) {
             (Some(id), 0) => Ok(id),
             (Some(_), _) => bail!("ID {text} is ambiguous; enter more digits"),
@@ -239,8 +239,8 @@ impl<'a> Operator<'a> {
 
     /// Signs and submits an order. Returns [`ProposalPending`] if more signatures are needed. `user` owns the home that
     /// the order applies to.
-    async fn order(&mut self, what: Decision, user: Option<&UserName>) -> Result<()> {
-        let proposal = self.cluster.propose_order(what, user).await?;
+    async fn order(&mut self, decision: Decision, user: Option<&UserName>) -> Result<()> {
+        let proposal = self.cluster.propose_order(decision, user).await?;
         self.sign_and_submit(proposal).await
     }
 

@@ -163,19 +163,19 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ),
 ];
 
-pub(crate) fn with_examples(mut all: Command) -> Command {
+pub(crate) fn with_examples(mut command: Command) -> Command {
     for (path, lines) in EXAMPLES {
         let text = format!("Examples:\n  {}", lines.join("\n  "));
         let words: Vec<&str> = path.split(' ').collect();
-        all = add(all, &words, &text);
+        command = add(command, &words, &text);
     }
-    all
+    command
 }
 
 fn add(command: Command, path: &[&str], text: &str) -> Command {
     match path.split_first() {
         None => command.after_help(text.to_owned()),
-        Some((first, rest)) => command.mut_subcommand(first, |below| add(below, rest, text)),
+        Some((first, rest)) => command.mut_subcommand(first, |subcommand| add(subcommand, rest, text)),
     }
 }
 
@@ -193,8 +193,8 @@ mod tests {
             for line in *lines {
                 let typed = line.rsplit(" | ").next().unwrap_or(line);
                 let mut words: Vec<String> = Vec::new();
-                for (at, part) in typed.split('\'').enumerate() {
-                    if at % 2 == 1 {
+                for (index, part) in typed.split('\'').enumerate() {
+                    if index % 2 == 1 {
                         words.push(part.to_owned());
                     } else {
                         words.extend(part.split_whitespace().map(str::to_owned));

@@ -69,12 +69,12 @@ const GROUPS: &[(&str, &[&str])] = &[
 
 /// Builds the clap command, with examples and the grouped command list.
 pub(crate) fn command_line() -> Command {
-    let all = with_examples(Cli::command());
-    let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());
+    let root = with_examples(Cli::command());
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("{header}{heading}:{header:#}\n");
-        for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let names = command.get_name_and_visible_aliases().join(", ");
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             template += &format!("  {literal}{names:<18}{literal:#} {about}\n");
@@ -83,7 +83,7 @@ pub(crate) fn command_line() -> Command {
     }
     template += "Run `coffer help COMMAND` for a command's options and examples.\n\n";
     template += &format!("{header}Global options:{header:#}\n{{options}}{{after-help}}");
-    all.help_template(template)
+    root.help_template(template)
 }
 
 #[cfg(test)]

@@ -57,11 +57,11 @@ impl StayLoggedIn {
 
     async fn run(&self, console: &Console, session: &Session) -> Infallible {
         let (mut password, mut next_attempt) = (self.password(), Instant::now());
-        let (mut seen, mut warned) = (session.expires(), None);
+        let (mut last_expiry, mut warned) = (session.expires(), None);
         loop {
             sleep(CHECK_EVERY).await;
             if let Ok(state) = console.file().and_then(|file| file.load())
-                && std::mem::replace(&mut seen, state.expires()) != seen
+                && std::mem::replace(&mut last_expiry, state.expires()) != last_expiry
             {
                 if session.continue_as(state) {
                     password = self.password();
@@ -96,9 +96,9 @@ impl StayLoggedIn {
             } else if left_ms < WARN_BEFORE_MS
                 && warned.replace(session.expires()) != Some(session.expires())
             {
-                let at = output::log_time_text(session.expires().unix_ms());
+                let expiry_text = output::log_time_text(session.expires().unix_ms());
                 output::remark(&format!(
-                    "warning: the login expires at {at}; run `coffer login` to continue"
+                    "warning: the login expires at {expiry_text}; run `coffer login` to continue"
                 ));
             }
         }

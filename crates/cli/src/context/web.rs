@@ -15,7 +15,7 @@ use rustix::termios::tcgetpgrp;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-const INPUT_EVERY: Duration = Duration::from_millis(200);
+const STDIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) struct WebConsole {
     files: Arc<Files>,
@@ -48,7 +48,7 @@ impl WebConsole {
     /// Shows a new link for each line on standard input, and never returns.
     pub(crate) async fn show_links(&self, show: impl Fn(&str)) {
         loop {
-            sleep(INPUT_EVERY).await;
+            sleep(STDIN_POLL_INTERVAL).await;
             // Read only pending input, and only in the foreground: a background job would get SIGTTIN, and a blocking
             // read would delay the exit.
             let is_background = tcgetpgrp(stdin()).is_ok_and(|foreground| foreground != getpgrp());

@@ -123,10 +123,10 @@ pub(crate) struct NewServer {
 /// Creates the volume, certificate and configuration of an additional server. It starts once the descriptor lists it.
 pub(crate) fn create_server(dir: &Path, role: Role) -> Result<NewServer> {
     let spec = load(dir)?;
-    let stem = role.name();
+    let prefix = role.name();
     // Never reuse a name: a removed server's directory may still exist.
     let name = (1u32..)
-        .map(|number| format!("{stem}-{number}"))
+        .map(|number| format!("{prefix}-{number}"))
         .find(|name| spec.processes.iter().all(|it| it.name != *name) && !dir.join(name).exists())
         .context("too many servers")?;
     let (id, key) = match role {
@@ -293,7 +293,7 @@ fn audit_file(dir: &Path, name: &str) -> PathBuf {
 /// Formats a path as a TOML string, relative to a server's directory so that the cluster directory can be moved.
 pub(crate) fn quoted(dir: &Path, path: &Path) -> String {
     let path = match path.strip_prefix(dir) {
-        Ok(below) => Path::new("..").join(below),
+        Ok(relative) => Path::new("..").join(relative),
         Err(_) => path.to_owned(),
     };
     toml::Value::String(path.display().to_string()).to_string()
@@ -305,7 +305,7 @@ pub(crate) fn config_text(
     process: &Process,
     tls: &TlsFiles,
     bootstrap: bool,
-    is_later: bool,
+    joins_later: bool,
 ) -> String {
     let quoted = |path: &Path| quoted(dir, path);
     let mut text = format!(
@@ -322,7 +322,7 @@ pub(crate) fn config_text(
                 quoted(&dir.join("secret").join(OPAQUE_FILE)),
                 quoted(&audit_file(dir, &process.name)),
             );
-            if is_later {
+            if joins_later {
                 text += &format!("successors = {}\n", quoted(&successors_file(dir)));
             }
         }

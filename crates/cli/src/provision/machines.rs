@@ -43,10 +43,10 @@ const MEMBERS: usize = 3;
 /// Consecutive ports per machine: gateway, metadata member and storage node, then the health port of each.
 const PORTS: u16 = 6;
 /// Names in the cluster directory that a machine cannot use.
-const RESERVED: [&str; 6] =
+const RESERVED_NAMES: [&str; 6] =
     ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
 
-const DIR: &str = "coffer-cluster";
+const DEFAULT_CLUSTER_DIR: &str = "coffer-cluster";
 
 fn first_port() -> RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PORTS))
@@ -56,7 +56,7 @@ fn first_port() -> RangedI64ValueParser<u16> {
 #[derive(Debug, clap::Args)]
 pub(crate) struct InitArgs {
     /// The output directory
-    #[arg(long, default_value = DIR)]
+    #[arg(long, default_value = DEFAULT_CLUSTER_DIR)]
     dir: PathBuf,
     /// A machine's name and its host name or IP address; repeat for each machine
     ///
@@ -78,7 +78,7 @@ pub(crate) struct InitArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct RenewArgs {
     /// The directory created by `coffer cluster init`
-    #[arg(long, default_value = DIR)]
+    #[arg(long, default_value = DEFAULT_CLUSTER_DIR)]
     dir: PathBuf,
     /// A machine's new host name or IP address; the previous one stays valid
     #[arg(long, value_name = "NAME=HOST", value_parser = parse_machine)]
@@ -95,7 +95,7 @@ pub(crate) struct AddMachineArgs {
     #[arg(value_name = "NAME=HOST", value_parser = parse_machine)]
     machine: Machine,
     /// The directory created by `coffer cluster init`
-    #[arg(long, default_value = DIR)]
+    #[arg(long, default_value = DEFAULT_CLUSTER_DIR)]
     dir: PathBuf,
     /// An additional host name or IP address for the gateway certificate
     #[arg(long = "san", alias = "also", value_name = "HOST")]
@@ -115,7 +115,7 @@ pub(crate) struct AddMachineArgs {
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct FoundArgs {
     /// The cluster directory
-    #[arg(long, default_value = DIR)]
+    #[arg(long, default_value = DEFAULT_CLUSTER_DIR)]
     dir: PathBuf,
     /// A machine's name and its host name or IP address; repeat for each machine
     #[arg(
@@ -188,7 +188,7 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
             && !text.starts_with(['-', '.'])
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
     };
-    if !is_valid(name) || RESERVED.contains(&name) || name.len() > 63 {
+    if !is_valid(name) || RESERVED_NAMES.contains(&name) || name.len() > 63 {
         return Err(format!(
             "invalid or reserved machine name {name:?}; use up to 63 letters, digits, - and _"
         ));
@@ -262,7 +262,7 @@ fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
             let setup = home.join("metadata").join(OPAQUE_FILE);
             write_atomically(&setup, &bootstrapper.opaque_setup, PRIVATE_FILE)?;
         }
-        let site = MachineSetup {
+        let machine_setup = MachineSetup {
             machine,
             home,
             authority: &bootstrapper.authority,
@@ -272,9 +272,9 @@ fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
             restored_member: None,
         };
         for role in roles {
-            site.install(role, number == 0)?;
+            machine_setup.install(role, number == 0)?;
         }
-        certificates::save_all(dir, &machine.name, &site.home, &bootstrapper.authority)?;
+        certificates::save_all(dir, &machine.name, &machine_setup.home, &bootstrapper.authority)?;
     }
     let gateway = |machine: &Machine| machine.host_port(port_of(Role::Gateway, port));
     let record = Record {
@@ -311,8 +311,8 @@ fn check(args: &FoundArgs) -> Result<()> {
         names.len() == count && hosts.len() == count,
         "each machine needs a unique name and host"
     );
-    let taken = args.dir.join(MACHINES_FILE).exists() || args.dir.join(CLUSTER_FILE).exists();
-    if taken || args.machines.iter().any(|machine| args.dir.join(&machine.name).exists()) {
+    let has_cluster = args.dir.join(MACHINES_FILE).exists() || args.dir.join(CLUSTER_FILE).exists();
+    if has_cluster || args.machines.iter().any(|machine| args.dir.join(&machine.name).exists()) {
         bail!(
             "{} already contains a cluster; choose another directory with --dir",
             args.dir.display()

@@ -11,10 +11,10 @@ pub(crate) fn reserve(wanted: SocketAddr) -> Result<TcpListener> {
     let listener = TcpListener::bind(wanted)
         .with_context(|| format!("cannot listen on {wanted}; choose another with --listen"))?;
     if wanted.port() == 0 {
-        let caller = TcpStream::connect(listener.local_addr()?)?;
+        let client = TcpStream::connect(listener.local_addr()?)?;
         // The side that closes first enters `TIME_WAIT`.
         drop(listener.accept()?);
-        drop(caller);
+        drop(client);
     }
     Ok(listener)
 }
@@ -27,11 +27,11 @@ mod tests {
     /// get its port, and an explicit bind still does.
     #[test]
     fn reserved_port_is_not_reassigned() {
-        let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        let reserved = reserve(any).unwrap().local_addr().unwrap();
+        let ephemeral = SocketAddr::from(([127, 0, 0, 1], 0));
+        let reserved = reserve(ephemeral).unwrap().local_addr().unwrap();
         for _ in 0..40 {
             let held: Vec<TcpListener> =
-                (0..700).map_while(|_| TcpListener::bind(any).ok()).collect();
+                (0..700).map_while(|_| TcpListener::bind(ephemeral).ok()).collect();
             assert!(held.len() > 100, "only {} ports", held.len());
             assert!(held.iter().all(|listener| listener.local_addr().unwrap() != reserved));
         }

@@ -87,8 +87,8 @@ impl Admission<'_> {
         let rebalanced = self.rebalance(&cluster, &added).await;
         if missing > 0 {
             // A rebalance that fails on one unreachable node must not block adding the others.
-            let grown = self.add(&inquiry, &mut cluster, missing, added).await;
-            return rebalanced.and(grown).map(|()| false);
+            let add_result = self.add(&inquiry, &mut cluster, missing, added).await;
+            return rebalanced.and(add_result).map(|()| false);
         }
         rebalanced?;
         std::fs::remove_file(self.rebalance_file())?;
@@ -143,14 +143,14 @@ impl Admission<'_> {
     /// Signs a layout if one of the `added` nodes is in the descriptor and not in the layout.
     async fn rebalance(&self, cluster: &Administration, added: &str) -> Result<()> {
         let (nodes, current) = (&cluster.descriptor().nodes, cluster.layouts().await?.current);
-        let new = nodes.iter().filter(|it| it.weight > 0 && !current.nodes().contains(&it.id));
-        let new = new.map(|node| node.id.to_string());
-        let new: Vec<String> = new.filter(|id| added.contains(id)).collect();
-        if new.is_empty() {
+        let unplaced = nodes.iter().filter(|it| it.weight > 0 && !current.nodes().contains(&it.id));
+        let unplaced = unplaced.map(|node| node.id.to_string());
+        let unplaced: Vec<String> = unplaced.filter(|id| added.contains(id)).collect();
+        if unplaced.is_empty() {
             return Ok(());
         }
         let reported = cluster.status().await?.nodes;
-        for id in &new {
+        for id in &unplaced {
             let is_up = reported.iter().any(|node| node.id == *id && node.reachable);
             ensure!(is_up, "storage node {id} was added but has not reported");
         }
@@ -163,10 +163,10 @@ impl Admission<'_> {
     /// Reads the administrator key. It is not cached, because it may be mounted only while the cluster is being
     /// resized.
     fn key(&self, cluster: &Administration) -> Result<ProcessKey> {
-        let manual = "the authority has no administrator key; run `coffer node add`";
-        let dir = self.config.administrator.as_deref().context(manual)?;
-        let key = ProcessIdentity::read_key(dir, ADMINISTRATOR).context(manual)?;
-        ensure!(cluster.descriptor().administrators.contains(&key.public_key()), manual);
+        let hint = "the authority has no administrator key; run `coffer node add`";
+        let dir = self.config.administrator.as_deref().context(hint)?;
+        let key = ProcessIdentity::read_key(dir, ADMINISTRATOR).context(hint)?;
+        ensure!(cluster.descriptor().administrators.contains(&key.public_key()), hint);
         Ok(key)
     }
 

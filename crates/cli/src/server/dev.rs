@@ -167,8 +167,8 @@ fn lock(dir: &Path) -> Result<File> {
 fn start_mdns(spec: &ClusterSpec) -> Option<AnnouncementGuard> {
     let gateway = spec.gateway().filter(|gateway| gateway.ip().is_loopback())?;
     let cluster = spec.cluster.to_string().parse().ok()?;
-    let what = Announcement { cluster, at: gateway.to_string(), server_name: None };
-    let announcing = announce_cluster(&what, &Reach::Everywhere);
+    let announcement = Announcement { cluster, at: gateway.to_string(), server_name: None };
+    let announcing = announce_cluster(&announcement, &Reach::Everywhere);
     announcing.inspect_err(|error| tracing::debug!(%error, "the cluster is not announced")).ok()
 }
 
@@ -196,9 +196,9 @@ impl TempCluster {
 
     /// Sends `signal` to a server and waits for it to exit.
     pub(crate) async fn end(&mut self, name: &str, signal: Signal) -> Result<()> {
-        let at = self.running.iter().position(|it| it.process.name == name);
+        let index = self.running.iter().position(|it| it.process.name == name);
         let mut ending =
-            self.running.swap_remove(at.with_context(|| format!("{name} is not running"))?);
+            self.running.swap_remove(index.with_context(|| format!("{name} is not running"))?);
         ending.signal(signal);
         let ended = tokio::time::timeout(EXIT_TIMEOUT, ending.ended()).await;
         ended.map(drop).with_context(|| format!("{name} did not exit"))
@@ -276,7 +276,7 @@ async fn wait_until_ready(
         ..ChannelOptions::standard()
     };
     let channel = connect_lazy(&gateway.to_string(), &gateway.ip().to_string(), tls, &options)?;
-    let wanted = spec.processes.iter().filter(|it| it.role == Role::Storage).count();
+    let node_count = spec.processes.iter().filter(|it| it.role == Role::Storage).count();
     loop {
         for running in running.iter_mut() {
             let Ok(exit_status) = tokio::time::timeout(Duration::ZERO, running.ended()).await
@@ -297,12 +297,12 @@ async fn wait_until_ready(
                 let reachable = status.nodes.iter().filter(|node| node.reachable).count();
                 let has_leader = status.members.iter().any(|member| member.leader);
                 if has_leader
-                    && reachable == wanted
+                    && reachable == node_count
                     && is_ready(channel.clone()).await.unwrap_or(false)
                 {
                     return Ok(started.elapsed());
                 }
-                format!("{reachable} of {wanted} storage nodes have reported")
+                format!("{reachable} of {node_count} storage nodes have reported")
             }
             Err(status) => status.message().to_owned(),
         };
@@ -362,8 +362,8 @@ async fn watch(
 ) -> Result<Vec<Running>> {
     // One task per server waits for its exit and reports it here.
     let (exited, mut exits) = mpsc::channel::<(Process, String)>(16);
-    let mut alive: Vec<Watched> =
-        running.into_iter().map(|running| Watched::new(running, exited.clone())).collect();
+    let mut alive: Vec<SupervisedServer> =
+        running.into_iter().map(|running| SupervisedServer::new(running, exited.clone())).collect();
     let mut known: BTreeSet<String> = alive.iter().map(|it| it.process.name.clone()).collect();
     let mut poll = tokio::time::interval(LIST_POLL_INTERVAL);
     loop {
@@ -379,10 +379,10 @@ async fn watch(
                 let listed = load(&starter.dir)?.processes;
                 for process in listed.iter().filter(|process| !known.contains(&process.name)) {
                     print(format!("{} added", process.name));
-                    alive.push(Watched::new(starter.start(process)?, exited.clone()));
+                    alive.push(SupervisedServer::new(starter.start(process)?, exited.clone()));
                 }
                 known.extend(listed.iter().map(|process| process.name.clone()));
-                let is_listed = |watched: &Watched| {
+                let is_listed = |watched: &SupervisedServer| {
                     listed.iter().any(|process| process.name == watched.process.name)
                 };
                 let (kept, taken_out): (Vec<_>, Vec<_>) = alive.into_iter().partition(is_listed);
@@ -406,25 +406,25 @@ async fn watch(
             let listed = load(&starter.dir)?.processes;
             if listed.iter().any(|listed| listed.name == process.name) {
                 print(format!("restarting {}", process.name));
-                alive.push(Watched::new(starter.start(&process)?, exited.clone()));
+                alive.push(SupervisedServer::new(starter.start(&process)?, exited.clone()));
             }
         }
     }
-    let mut left = Vec::new();
+    let mut still_running = Vec::new();
     for watched in alive {
-        left.extend(watched.release().await);
+        still_running.extend(watched.release().await);
     }
-    Ok(left)
+    Ok(still_running)
 }
 
 /// A running server, with the task that waits for its exit.
-struct Watched {
+struct SupervisedServer {
     process: Process,
     release: tokio::sync::oneshot::Sender<()>,
     waiting: tokio::task::JoinHandle<Option<Running>>,
 }
 
-impl Watched {
+impl SupervisedServer {
     fn new(mut running: Running, exited: mpsc::Sender<(Process, String)>) -> Self {
         let (release, released) = tokio::sync::oneshot::channel();
         let process = running.process.clone();

@@ -176,8 +176,8 @@ fn exit_with_parent() -> Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot set the parent death signal")?;
     // The parent may have exited before the death signal was set.
-    let alive = getppid().map(Pid::as_raw_nonzero).map(|pid| pid.to_string());
-    if alive.as_deref() != Some(parent.as_str()) {
+    let current_parent = getppid().map(Pid::as_raw_nonzero).map(|pid| pid.to_string());
+    if current_parent.as_deref() != Some(parent.as_str()) {
         anyhow::bail!("the parent process {parent} has exited");
     }
     Ok(())

@@ -113,22 +113,22 @@ impl Starter {
         let name = &process.name;
         let server = Server::read(process.role, Some(&config_file(&self.dir, name)))?;
         let otlp = server.otlp(&self.logging);
-        let (part, telemetry) =
+        let (logger, telemetry) =
             ScopedLogger::start(LogFormat::Text, &self.logging.log, log, otlp.as_ref())?;
-        let entering = part.clone();
+        let thread_logger = logger.clone();
         let runtime = Builder::new_multi_thread()
             .worker_threads(WORKER_THREADS)
             .max_blocking_threads(BLOCKING_THREADS_MAX)
             .thread_name(name)
-            .on_thread_start(move || entering.enter())
+            .on_thread_start(move || thread_logger.enter())
             .enable_all()
             .build()
             .with_context(|| format!("cannot start the threads of {name}"))?;
         let shutdown = Shutdown::new();
-        let (ending, ended) = oneshot::channel();
+        let (result_sender, ended) = oneshot::channel();
         let stopping = shutdown.clone();
         thread::Builder::new().name(name.clone()).spawn(move || {
-            part.enter();
+            logger.enter();
             let outcome = runtime.block_on(async {
                 let outcome = tokio::spawn(server.run(stopping)).await;
                 telemetry.stop().await;
@@ -139,7 +139,7 @@ impl Starter {
             }
             // Shut the runtime down before reporting, so that a restart finds the files released.
             runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
-            let _ = ending.send(outcome);
+            let _ = result_sender.send(outcome);
         })?;
         Ok(Handle::Threads { shutdown, ended, how: None })
     }
@@ -217,8 +217,8 @@ pub(crate) async fn stop_all(running: Vec<Running>) {
     let order = [Role::Gateway, Role::Storage, Role::Metadata];
     let mut groups: [Vec<Running>; 3] = Default::default();
     for running in running {
-        let at = order.iter().position(|role| *role == running.process.role).unwrap_or(0);
-        groups[at].push(running);
+        let index = order.iter().position(|role| *role == running.process.role).unwrap_or(0);
+        groups[index].push(running);
     }
     for group in groups {
         group.iter().for_each(Running::request_stop);

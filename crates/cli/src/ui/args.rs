@@ -50,7 +50,7 @@ pub(crate) struct Global {
     pub(crate) verbose: bool,
 }
 
-const PORT: &str = "7420";
+const DEFAULT_GATEWAY_PORT: &str = "7420";
 
 /// Normalises a list of addresses: strips `https://`, trailing slashes and spaces, and adds the default port.
 fn addresses(text: &str) -> Result<String, String> {
@@ -61,14 +61,14 @@ fn addresses(text: &str) -> Result<String, String> {
         let has_port = !is_bare_v6 && !host.ends_with(']') && host.contains(':');
         match (host.is_empty() || has_port, is_bare_v6) {
             (true, _) => host.to_owned(),
-            (false, true) => format!("[{host}]:{PORT}"),
-            (false, false) => format!("{host}:{PORT}"),
+            (false, true) => format!("[{host}]:{DEFAULT_GATEWAY_PORT}"),
+            (false, false) => format!("{host}:{DEFAULT_GATEWAY_PORT}"),
         }
     };
     let all: Vec<&str> = text.split(',').filter(|part| !part.trim().is_empty()).collect();
-    if let Some(wrong) = all.iter().find(|part| part.trim().contains(char::is_whitespace)) {
+    if let Some(invalid) = all.iter().find(|part| part.trim().contains(char::is_whitespace)) {
         return Err(format!(
-            "invalid address '{wrong}': expected host:port, or a comma-separated list"
+            "invalid address '{invalid}': expected host:port, or a comma-separated list"
         ));
     }
     Ok(all.into_iter().map(address).collect::<Vec<_>>().join(","))
@@ -119,8 +119,8 @@ mod tests {
 
     #[test]
     fn bandwidth_requires_unit() {
-        for (typed, expected) in [("2M", 2 << 20), (" 500 KiB/s ", 500 << 10), ("0", 0), ("", 0)] {
-            assert_eq!(bandwidth(typed), Ok(expected), "{typed}");
+        for (input, expected) in [("2M", 2 << 20), (" 500 KiB/s ", 500 << 10), ("0", 0), ("", 0)] {
+            assert_eq!(bandwidth(input), Ok(expected), "{input}");
         }
         assert!(bandwidth("500").is_err_and(|why| why.contains("500K")));
         assert_eq!(bandwidth("1.5M"), Ok(3 << 19));
@@ -129,14 +129,14 @@ mod tests {
 
     #[test]
     fn addresses_are_normalised() {
-        for (typed, expected) in [
+        for (input, expected) in [
             ("box:7420", "box:7420"),
             (" https://box:443/ ", "box:443"),
             ("one:1, two , [::1]:3,::1", "one:1,two:7420,[::1]:3,[::1]:7420"),
             ("one:1,", "one:1"),
             ("", ""),
         ] {
-            assert_eq!(addresses(typed).as_deref(), Ok(expected), "{typed}");
+            assert_eq!(addresses(input).as_deref(), Ok(expected), "{input}");
         }
         assert!(addresses("box 7420").is_err());
     }

@@ -53,8 +53,8 @@ const NAMES: [&str; 19] = [
 ];
 
 /// Records the exit code of an error that was printed.
-pub(crate) fn reported(number: u8) {
-    REPORTED_UNVERIFIED.fetch_or(number == UNVERIFIED, Ordering::Relaxed);
+pub(crate) fn reported(code: u8) {
+    REPORTED_UNVERIFIED.fetch_or(code == UNVERIFIED, Ordering::Relaxed);
 }
 
 /// Prints the error that ends the command, and returns the exit code.
@@ -67,9 +67,9 @@ pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
 }
 
 /// Formats an error as JSON: its kind, exit code and message.
-pub(crate) fn json(number: u8, message: &str) -> Value {
-    let name = NAMES.get(usize::from(number)).copied().unwrap_or("other");
-    json!({ "error": name, "exit_code": number, "message": message })
+pub(crate) fn json(code: u8, message: &str) -> Value {
+    let name = NAMES.get(usize::from(code)).copied().unwrap_or("other");
+    json!({ "error": name, "exit_code": code, "message": message })
 }
 
 /// Maps an error to its exit code; 1 if it is unclassified.
@@ -93,8 +93,8 @@ pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
         return CONFIGURATION;
     }
     #[cfg(feature = "server")]
-    if let Some(number) = server::code_of(error) {
-        return number;
+    if let Some(code) = server::code_of(error) {
+        return code;
     }
     if error.chain().any(|cause| cause.is::<IdentityError>()) {
         return VOLUME;

@@ -124,13 +124,13 @@ fn timestamp(typed: &str, now: &Zoned) -> Option<Timestamp> {
     }
     if let Ok(time) = typed.parse::<Time>() {
         let today = local(now.date().to_datetime(time))?;
-        let is_ahead = today > now.timestamp();
-        let day = if is_ahead { now.date().yesterday().ok()? } else { now.date() };
+        let is_in_future = today > now.timestamp();
+        let day = if is_in_future { now.date().yesterday().ok()? } else { now.date() };
         return local(day.to_datetime(time));
     }
     let span = span(typed)?;
-    let is_time = span.total((Unit::Second, now)).ok()? != 0.0;
-    now.checked_sub(span.abs()).ok().filter(|_| is_time).map(|at| at.timestamp())
+    let is_nonzero = span.total((Unit::Second, now)).ok()? != 0.0;
+    now.checked_sub(span.abs()).ok().filter(|_| is_nonzero).map(|at| at.timestamp())
 }
 
 #[cfg(test)]
@@ -153,8 +153,8 @@ mod tests {
             let read = until(typed, &now).unwrap().unix_ms();
             assert_eq!(read, u64::try_from(expected).unwrap(), "{typed}");
         }
-        for wrong in ["", "soon", "yesterday", "2026-12-22", "2026-12-01 14:00", "0h"] {
-            assert!(matches!(until(wrong, &now), Err(ClientError::Invalid { .. })), "{wrong}");
+        for invalid_input in ["", "soon", "yesterday", "2026-12-22", "2026-12-01 14:00", "0h"] {
+            assert!(matches!(until(invalid_input, &now), Err(ClientError::Invalid { .. })), "{invalid_input}");
         }
     }
 
@@ -185,10 +185,10 @@ mod tests {
             assert_eq!(parse(typed, &now).unwrap(), Moment::Time(expected), "{typed}");
         }
         assert_eq!(parse("@12345", &now).unwrap(), Moment::Revision(12_345));
-        for wrong in
+        for invalid_input in
             ["", "soon", "@", "@x", "2026-13-01", "25:00", "0h", "2027-01-01", "1969-01-01"]
         {
-            assert!(matches!(parse(wrong, &now), Err(ClientError::Invalid { .. })), "{wrong}");
+            assert!(matches!(parse(invalid_input, &now), Err(ClientError::Invalid { .. })), "{invalid_input}");
         }
     }
 }

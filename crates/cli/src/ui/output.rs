@@ -58,14 +58,14 @@ pub(crate) fn is_json() -> bool {
 }
 
 /// Verification failures that were shown to the user but not yet reported to the cluster.
-static SUSPICIONS: Mutex<BTreeSet<FailureKind>> = Mutex::new(BTreeSet::new());
+static VERIFICATION_FAILURES: Mutex<BTreeSet<FailureKind>> = Mutex::new(BTreeSet::new());
 
-pub(crate) fn note_suspicion(error: &ClientError) {
-    SUSPICIONS.lock().extend(FailureKind::of(error));
+pub(crate) fn record_verification_failure(error: &ClientError) {
+    VERIFICATION_FAILURES.lock().extend(FailureKind::of(error));
 }
 
-pub(crate) fn take_suspicions() -> BTreeSet<FailureKind> {
-    std::mem::take(&mut SUSPICIONS.lock())
+pub(crate) fn take_verification_failures() -> BTreeSet<FailureKind> {
+    std::mem::take(&mut VERIFICATION_FAILURES.lock())
 }
 
 /// Prints a warning about verification.
@@ -111,7 +111,7 @@ pub(crate) fn shell_word(text: &str) -> String {
 /// Prints an error of the command, or of one of its items.
 pub(crate) fn report(error: &anyhow::Error) {
     if let Some(error) = error.downcast_ref() {
-        note_suspicion(error);
+        record_verification_failure(error);
     }
     let text = chain(error);
     // File names in a client error may contain line breaks.
@@ -120,10 +120,10 @@ pub(crate) fn report(error: &anyhow::Error) {
 }
 
 /// Prints an error message with an explicit exit code.
-pub(crate) fn report_as(number: u8, message: &str) {
-    exit::reported(number);
+pub(crate) fn report_as(exit_code: u8, message: &str) {
+    exit::reported(exit_code);
     if is_json() {
-        json_remark(&exit::json(number, message));
+        json_remark(&exit::json(exit_code, message));
     } else {
         print_error(format!("coffer: {}", text::lines(message)));
     }
@@ -131,7 +131,7 @@ pub(crate) fn report_as(number: u8, message: &str) {
 
 /// Prints the error for one file of many.
 pub(crate) fn report_file(path: &str, error: &ClientError) {
-    note_suspicion(error);
+    record_verification_failure(error);
     exit::reported(exit::number(error));
     if !is_json() {
         print_error(format!(
@@ -187,8 +187,8 @@ pub(crate) fn until_purged_text(retention_ms: u64) -> String {
 /// Formats a duration in the largest unit that divides it exactly.
 pub(crate) fn time_text(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let fits = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
-    match fits {
+    let largest_unit = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
+    match largest_unit {
         Some((_, _)) if ms == 0 => "0 s".to_owned(),
         Some((unit, name)) => format!("{} {name}", ms / unit),
         None => format!("{ms} ms"),
@@ -344,7 +344,7 @@ pub(crate) fn version_json(version: &VersionInfo, names: &Names) -> Value {
         "author": version.author.to_string(),
         "author_name": names.get(&version.author).map(ToString::to_string),
         "gone": version.gone.map(|gone| json!({
-            "how": how_name(gone.how),
+            "how": departure_name(gone.how),
             "at_ms": gone.at.unix_ms(),
             "by": gone.by.to_string(),
             "by_name": names.get(&gone.by).map(ToString::to_string),
@@ -374,7 +374,7 @@ pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
         let _ = write!(text, "  restored from version {restored}");
     }
     if let Some(gone) = &version.gone {
-        let _ = write!(text, "  {} {}", how_name(gone.how), log_time_text(gone.at.unix_ms()));
+        let _ = write!(text, "  {} {}", departure_name(gone.how), log_time_text(gone.at.unix_ms()));
         if let Some(name) = names.get(&gone.by) {
             let _ = write!(text, " by {name}");
         }
@@ -383,7 +383,7 @@ pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
 }
 
 /// The word for how an item was removed from its path.
-pub(crate) const fn how_name(how: DepartureKind) -> &'static str {
+pub(crate) const fn departure_name(how: DepartureKind) -> &'static str {
     match how {
         DepartureKind::Removed => "deleted",
         DepartureKind::Moved => "moved away",

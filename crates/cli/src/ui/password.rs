@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use crate::ui::args::PasswordArgs;
 use crate::ui::output;
 
-const VARIABLE: &str = "COFFER_PASSWORD";
+const PASSWORD_VARIABLE: &str = "COFFER_PASSWORD";
 /// The conventional exit code after SIGINT.
 const INTERRUPTED: i32 = 130;
 /// Shorter passwords get a warning.
@@ -51,7 +51,7 @@ pub(crate) fn read(args: &PasswordArgs, twice: bool) -> Result<Zeroizing<String>
     if let Some(path) = &args.password_file {
         return from_file(path);
     }
-    if let Ok(password) = std::env::var(VARIABLE) {
+    if let Ok(password) = std::env::var(PASSWORD_VARIABLE) {
         return Ok(Zeroizing::new(password));
     }
     prompt("Password: ", twice)
@@ -99,11 +99,11 @@ fn first_line(path: &Path) -> Result<Zeroizing<String>> {
 fn restore_echo_on_interrupt() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
-        let Ok(before) = tcgetattr(std::io::stdin()) else { return };
+        let Ok(saved_termios) = tcgetattr(std::io::stdin()) else { return };
         tokio::spawn(async move {
             if tokio::signal::ctrl_c().await.is_ok() {
                 // Best effort: the process is exiting.
-                let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &before);
+                let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &saved_termios);
                 std::process::exit(INTERRUPTED);
             }
         });
@@ -114,7 +114,7 @@ fn prompt(text: &str, twice: bool) -> Result<Zeroizing<String>> {
     if !std::io::stdin().is_terminal() {
         let label = text.trim_end_matches([':', ' ']).to_lowercase();
         let what = format!(
-            "cannot prompt for the {label} without a terminal; pass it in a file (see --help), or set ${VARIABLE} \
+            "cannot prompt for the {label} without a terminal; pass it in a file (see --help), or set ${PASSWORD_VARIABLE} \
              for a password"
         );
         return Err(ClientError::Invalid { what }.into());
@@ -122,8 +122,8 @@ fn prompt(text: &str, twice: bool) -> Result<Zeroizing<String>> {
     restore_echo_on_interrupt();
     let password = Zeroizing::new(rpassword::prompt_password(text)?);
     if twice {
-        let again = Zeroizing::new(rpassword::prompt_password("Repeat the password: ")?);
-        if *password != *again {
+        let repeated = Zeroizing::new(rpassword::prompt_password("Repeat the password: ")?);
+        if *password != *repeated {
             let what = "the passwords do not match; nothing was changed".to_owned();
             return Err(ClientError::Invalid { what }.into());
         }

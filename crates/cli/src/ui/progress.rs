@@ -132,23 +132,23 @@ impl Progress {
 
     fn line(&self, files: u64, bytes: u64) {
         let seconds = self.started.elapsed().as_secs_f64().max(0.001);
-        let all_files = self.files_total.load(Ordering::Relaxed);
-        let all_bytes = self.bytes_total.load(Ordering::Relaxed);
+        let files_total = self.files_total.load(Ordering::Relaxed);
+        let bytes_total = self.bytes_total.load(Ordering::Relaxed);
         let rate = as_f64(bytes) / seconds;
-        if all_bytes < bytes {
+        if bytes_total < bytes {
             // The total size of standard input is unknown.
             let (done, rate) = (as_f64(bytes) / MIB, rate / MIB);
             let _ = writeln!(std::io::stderr(), "{}: {done:.0} MiB, {rate:.1} MiB/s", self.verb);
             return;
         }
-        let left = if rate > 0.0 { as_f64(all_bytes.saturating_sub(bytes)) / rate } else { 0.0 };
+        let seconds_left = if rate > 0.0 { as_f64(bytes_total.saturating_sub(bytes)) / rate } else { 0.0 };
         // A closed standard error must not stop the transfer.
         let _ = writeln!(
             std::io::stderr(),
-            "{}: {files} of {all_files} files, {:.0} of {:.0} MiB, {:.1} MiB/s, {left:.0} s left{}",
+            "{}: {files} of {files_total} files, {:.0} of {:.0} MiB, {:.1} MiB/s, {seconds_left:.0} s left{}",
             self.verb,
             as_f64(bytes) / MIB,
-            as_f64(all_bytes) / MIB,
+            as_f64(bytes_total) / MIB,
             rate / MIB,
             self.sources(),
         );

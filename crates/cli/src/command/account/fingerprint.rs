@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::context::Console;
 use crate::ui::path::user;
 
-const GROUP: usize = 4;
+const DIGITS_PER_GROUP: usize = 4;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Fingerprint {
@@ -20,17 +20,17 @@ pub(crate) struct Fingerprint {
 impl Fingerprint {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let show = async |session: &coffer_client::Session| {
-            let who = self.user.as_deref().map(user).transpose()?;
-            let who = who.unwrap_or_else(|| session.name().clone());
+            let user_name = self.user.as_deref().map(user).transpose()?;
+            let user_name = user_name.unwrap_or_else(|| session.name().clone());
             let key = if self.accept {
-                session.accept_key(&who, None).await?
+                session.accept_key(&user_name, None).await?
             } else {
-                session.fingerprint(&who).await?
+                session.fingerprint(&user_name).await?
             };
             let digits = hex::encode(key.as_bytes());
-            let groups = digits.as_bytes().chunks(GROUP).map(String::from_utf8_lossy);
+            let groups = digits.as_bytes().chunks(DIGITS_PER_GROUP).map(String::from_utf8_lossy);
             let line = groups.collect::<Vec<_>>().join(" ");
-            console.show(&json!({ "user": who.as_str(), "fingerprint": digits }), &line);
+            console.show(&json!({ "user": user_name.as_str(), "fingerprint": digits }), &line);
             Ok(())
         };
         console.in_session(show).await

@@ -11,12 +11,12 @@ pub(crate) fn user_name(text: &str) -> Result<UserName, ClientError> {
 }
 
 /// Prints a new recovery code. It cannot be displayed again later.
-pub(crate) fn show_code(console: &Console, name: &UserName, done: &str, registered: &Registered) {
+pub(crate) fn show_code(console: &Console, name: &UserName, outcome_text: &str, registered: &Registered) {
     let code = registered.recovery_code.to_text();
     console.show(
         &json!({ "user": name.as_str(), "recovery_code": code.as_str() }),
         &format!(
-            "user {name} {done}\n\nrecovery code (write it down; it will not be shown again):\n  {}\n",
+            "user {name} {outcome_text}\n\nrecovery code (write it down; it will not be shown again):\n  {}\n",
             code.as_str()
         ),
     );

@@ -47,9 +47,9 @@ impl Passwd {
             let engine = Engine::from_session(&state, StateDir::standard()?)?;
             (state.name().clone(), engine, Some(state))
         };
-        let old = password::read_existing(&self.password, &engine, &name).await?;
+        let old_password = password::read_existing(&self.password, &engine, &name).await?;
         if self.new_code {
-            let changed = engine.change_recovery_code(&name, &old).await?;
+            let changed = engine.change_recovery_code(&name, &old_password).await?;
             show_code(
                 console,
                 &name,
@@ -58,27 +58,27 @@ impl Passwd {
             );
             return Ok(());
         }
-        let new = password::read_new(self.new_password_file.as_deref())?;
+        let new_password = password::read_new(self.new_password_file.as_deref())?;
         if self.new_keys {
-            let renewed = engine.renew_user(&name, &old, &new).await?;
+            let renewed = engine.renew_user(&name, &old_password, &new_password).await?;
             // Print the recovery code before anything else can fail: this is the only copy.
-            let done =
+            let message =
                 "has a new password and new keys; the previous recovery code no longer works";
-            show_code(console, &name, done, &renewed);
+            show_code(console, &name, message, &renewed);
         } else {
-            engine.change_password(&name, &old, &new, open_sessions(self.keep_sessions)).await?;
-            let done = format!("password changed for {name}");
-            console.report_status(&json!({ "user": name.as_str() }), &done);
+            engine.change_password(&name, &old_password, &new_password, open_sessions(self.keep_sessions)).await?;
+            let message = format!("password changed for {name}");
+            console.report_status(&json!({ "user": name.as_str() }), &message);
         }
         // If this user is logged in on this machine, keep them logged in.
-        let is_own = session.is_some_and(|state| {
+        let is_logged_in_here = session.is_some_and(|state| {
             *state.name() == name && state.cluster() == engine.pinned().cluster
         });
-        if self.keep_sessions || !is_own && !self.new_keys {
+        if self.keep_sessions || !is_logged_in_here && !self.new_keys {
             return Ok(());
         }
-        let state = engine.login(&name, &new).await?;
-        if is_own {
+        let state = engine.login(&name, &new_password).await?;
+        if is_logged_in_here {
             console.file()?.save(&state)?;
         }
         if self.new_keys {
@@ -88,7 +88,7 @@ impl Passwd {
                     "the keys of some shared directories will be rotated on the next write there",
                 );
             }
-            if !is_own {
+            if !is_logged_in_here {
                 session.close().await?;
             }
         }

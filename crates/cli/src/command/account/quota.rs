@@ -52,8 +52,8 @@ fn quota_table(
     history: Option<&HistorySize>,
     retention_ms: u64,
 ) -> String {
-    let row = |what: &str, used: &str, allowed: &str| format!("{what:<8} {used:<32} {allowed}");
-    let allowed = usage.quota_bytes.map_or_else(
+    let row = |label: &str, used: &str, limit: &str| format!("{label:<8} {used:<32} {limit}");
+    let limit = usage.quota_bytes.map_or_else(
         || "no limit".to_owned(),
         |quota| match usage.used_bytes.saturating_mul(100).checked_div(quota) {
             Some(percent) => format!("{}, {percent}% used", bytes_text(quota)),
@@ -61,11 +61,11 @@ fn quota_table(
         },
     );
     let mut lines =
-        vec![row(name, "used", "quota"), row("bytes", &bytes_text(usage.used_bytes), &allowed)];
+        vec![row(name, "used", "quota"), row("bytes", &bytes_text(usage.used_bytes), &limit)];
     if let Some(HistorySize { total, is_complete, .. }) = history {
         let bound = if *is_complete { "" } else { "at least " };
-        for (what, bytes) in [("versions", total.versions), ("trash", total.trash)] {
-            lines.push(row(what, &format!("{bound}{}", bytes_text(bytes)), "included in bytes"));
+        for (label, bytes) in [("versions", total.versions), ("trash", total.trash)] {
+            lines.push(row(label, &format!("{bound}{}", bytes_text(bytes)), "included in bytes"));
         }
     }
     lines.extend([

@@ -31,12 +31,12 @@ impl Recover {
         let engine = console.engine().await?;
         let code = password::read_code(self.code_file.as_deref())?;
         coffer_client::check_recovery_code(&code)?;
-        let new = password::read_new(self.new_password_file.as_deref())?;
+        let new_password = password::read_new(self.new_password_file.as_deref())?;
         let recovered =
-            engine.recover(&name, &code, &new, open_sessions(self.keep_sessions)).await?;
-        let done = "has a new password; the previous recovery code no longer works";
-        show_code(console, &name, done, &recovered);
-        let state = engine.login(&name, &new).await?;
+            engine.recover(&name, &code, &new_password, open_sessions(self.keep_sessions)).await?;
+        let message = "has a new password; the previous recovery code no longer works";
+        show_code(console, &name, message, &recovered);
+        let state = engine.login(&name, &new_password).await?;
         console.file()?.save(&state)?;
         Ok(())
     }

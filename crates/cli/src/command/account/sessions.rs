@@ -38,19 +38,19 @@ impl SessionCommand {
         let open = session.open_sessions().await?;
         match self {
             Self::List if console.global.json => output::json(&open.iter().map(value).collect()),
-            Self::List => open.iter().for_each(|one| output::line(&line(one))),
+            Self::List => open.iter().for_each(|info| output::line(&line(info))),
             Self::End { ids, others } => {
                 let revoked = match others {
-                    true => open.iter().filter(|one| !one.is_current).collect(),
+                    true => open.iter().filter(|info| !info.is_current).collect(),
                     false => ids
                         .iter()
                         .map(|id| find_by_prefix(&open, id))
                         .collect::<Result<Vec<_>, _>>()?,
                 };
-                for one in &revoked {
-                    session.end_session(one).await?;
+                for info in &revoked {
+                    session.end_session(info).await?;
                 }
-                let ids: Vec<String> = revoked.iter().map(|one| id_of(one)).collect();
+                let ids: Vec<String> = revoked.iter().map(|info| id_of(info)).collect();
                 console.report_status(
                     &json!({ "ended": ids }),
                     &format!("sessions revoked: {}", ids.len()),
@@ -62,9 +62,9 @@ impl SessionCommand {
 }
 
 fn find_by_prefix<'a>(open: &'a [SessionInfo], id: &str) -> Result<&'a SessionInfo, ClientError> {
-    let mut found = open.iter().filter(|one| !id.is_empty() && id_of(one).starts_with(id));
-    match (found.next(), found.next()) {
-        (Some(one), None) => Ok(one),
+    let mut matching = open.iter().filter(|info| !id.is_empty() && id_of(info).starts_with(id));
+    match (matching.next(), matching.next()) {
+        (Some(info), None) => Ok(info),
         (None, _) => Err(ClientError::NotFound { what: format!("session {id}") }),
         (Some(_), Some(_)) => {
             let what = format!("session ID {id} is ambiguous; enter more digits");
@@ -97,9 +97,9 @@ fn line(session: &SessionInfo) -> String {
         output::log_time_text(began),
         output::log_time_text(until)
     );
-    for (word, known) in [("from", &session.from), ("by", &session.program)] {
-        if let Some(known) = known {
-            text.push_str(&format!("  {word} {known}"));
+    for (word, detail) in [("from", &session.from), ("by", &session.program)] {
+        if let Some(detail) = detail {
+            text.push_str(&format!("  {word} {detail}"));
         }
     }
     if session.is_current {

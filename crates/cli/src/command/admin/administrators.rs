@@ -245,14 +245,14 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             }
             write_signed(&proposal, &file, sign_to.as_deref())?;
             let file = sign_to.unwrap_or(file);
-            let Some(lacking) = std::num::NonZero::new(review.missing_signatures()) else {
+            let Some(missing_signatures) = std::num::NonZero::new(review.missing_signatures()) else {
                 operator.report_status(&format!(
                     "quorum reached; run `coffer admin submit {}`",
                     file.display()
                 ));
                 return Ok(());
             };
-            operator.report_status(&format!("signatures still needed: {lacking}"));
+            operator.report_status(&format!("signatures still needed: {missing_signatures}"));
             Err(waits(&review, file).into())
         }
         AdminCommand::Submit { file, dir } => submit(&global, &file, dir).await,

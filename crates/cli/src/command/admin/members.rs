@@ -165,19 +165,19 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
             Some(Member { id: waiting.id.parse()?, key, address: waiting.address })
         }
         Some(NewMember { machine: Some(machine), .. }) => {
-            let made = operator.added(&machine)?.member.with_context(|| {
+            let created = operator.added(&machine)?.member.with_context(|| {
                 format!("{machine} has no metadata member; prepare a machine with `coffer cluster add-machine --member`")
             })?;
-            let key = public_key_of(&made.public_key)?;
-            Some(Member { id: made.id.parse()?, key, address: made.address })
+            let key = public_key_of(&created.public_key)?;
+            Some(Member { id: created.id.parse()?, key, address: created.address })
         }
         Some(NewMember { id: Some(id), public_key: Some(key), address: Some(address), .. }) => {
             Some(Member { id, key: public_key_of(&key)?, address })
         }
         Some(_) => {
-            let made = operator.create_server(Role::Metadata)?;
-            let address = made.process.address.to_string();
-            Some(Member { id: made.process.id.parse()?, key: made.key, address })
+            let created = operator.create_server(Role::Metadata)?;
+            let address = created.process.address.to_string();
+            Some(Member { id: created.process.id.parse()?, key: created.key, address })
         }
     };
     if lost.is_none() {

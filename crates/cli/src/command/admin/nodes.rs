@@ -136,7 +136,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
         NodeCommand::List { waiting } => Console { global }.node_list(waiting).await,
         NodeCommand::Add { machine, admin, id, public_key, zone, weight, no_layout, wait } => {
             let mut operator = Operator::new(&global, admin).await?;
-            let (id, key, own_zone) = match (machine, id, public_key) {
+            let (id, key, default_zone) = match (machine, id, public_key) {
                 (Some(machine), _, _) if operator.machines.is_some() => {
                     let node = operator.added(&machine)?.node;
                     (node.id.parse()?, public_key_of(&node.public_key)?, machine)
@@ -156,26 +156,26 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                 }
                 (None, Some(id), Some(key)) => (id, public_key_of(&key)?, String::new()),
                 _ => {
-                    let made = operator.create_server(Role::Storage)?;
-                    (made.process.id.parse()?, made.key, String::new())
+                    let created = operator.create_server(Role::Storage)?;
+                    (created.process.id.parse()?, created.key, String::new())
                 }
             };
             // The authority, or an interrupted run of this command, may have added the node already.
             let nodes = &operator.cluster.descriptor().nodes;
-            let known = nodes.iter().find(|node| node.id == id).cloned();
+            let existing = nodes.iter().find(|node| node.id == id).cloned();
             let mut node =
-                known.clone().unwrap_or(StorageNode { id, key, zone: own_zone, weight: 1 });
+                existing.clone().unwrap_or(StorageNode { id, key, zone: default_zone, weight: 1 });
             ensure!(node.key == key, "storage node {id} is in the cluster with a different key");
             ensure!(
-                known.is_none() || node.weight > 0,
+                existing.is_none() || node.weight > 0,
                 "storage node {id} is drained; give it a weight with `coffer node set`"
             );
             node.zone = if zone.is_empty() { node.zone } else { zone };
             node.weight = weight.unwrap_or(node.weight);
-            if known.as_ref() != Some(&node) || operator.sign_to.is_some() {
+            if existing.as_ref() != Some(&node) || operator.sign_to.is_some() {
                 let put = |next: &mut Descriptor| match next.nodes.iter().position(|it| it.id == id)
                 {
-                    Some(place) => next.nodes[place] = node,
+                    Some(index) => next.nodes[index] = node,
                     None => next.nodes.push(node),
                 };
                 operator.change(put).await?;
@@ -342,17 +342,17 @@ impl Operator<'_> {
             let in_layout = || status.nodes.iter().filter(|node| node.in_layout);
             let missing: u64 = in_layout().map(|node| node.missing_chunks).sum();
             let proven = in_layout().filter(|node| node.proven_layout == status.layout_version);
-            let (proven, all) = (proven.count(), in_layout().count());
-            let now = format!("{missing} chunks to fetch, {proven} of {all} nodes verified");
+            let (proven, total) = (proven.count(), in_layout().count());
+            let message = format!("{missing} chunks to fetch, {proven} of {total} nodes verified");
             // Do not wait for zero missing chunks: a node verifies up to a feed position, and concurrent writes are
             // always in flight to some node.
             if status.former_layouts == 0 {
                 self.report_status("rebalancing complete");
                 return Ok(());
             }
-            if now != last_message {
-                self.report_status(&now);
-                (last_message, last_progress) = (now, Instant::now());
+            if message != last_message {
+                self.report_status(&message);
+                (last_message, last_progress) = (message, Instant::now());
             }
             if last_progress.elapsed() > STUCK_AFTER {
                 bail!(

@@ -229,15 +229,15 @@ mod tests {
         assert_eq!(milliseconds("30d").ok(), Some(30 * 86_400_000));
         assert_eq!(milliseconds("2w").ok(), Some(14 * 86_400_000));
         assert_eq!(milliseconds("0s").ok(), Some(0));
-        for wrong in ["", "d", "3", "3x", "-1d", "99999999999999999999d", "1é"] {
-            assert!(milliseconds(wrong).is_err(), "{wrong}");
+        for invalid in ["", "d", "3", "3x", "-1d", "99999999999999999999d", "1é"] {
+            assert!(milliseconds(invalid).is_err(), "{invalid}");
         }
         assert_eq!(quota("none").ok(), Some(None));
         assert_eq!(quota("1.5G").ok(), Some(Some(3 << 29)));
         assert_eq!(quota("0").ok(), Some(Some(0)));
         assert_eq!(quota("5G").ok(), Some(Some(5 << 30)));
-        for wrong in ["", "G", "5GG", "-1", "99999999999999T"] {
-            assert!(quota(wrong).is_err(), "{wrong}");
+        for invalid in ["", "G", "5GG", "-1", "99999999999999T"] {
+            assert!(quota(invalid).is_err(), "{invalid}");
         }
     }
 }

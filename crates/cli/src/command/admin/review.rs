@@ -129,7 +129,7 @@ pub(super) fn signatures_json(review: &Review, file: &Path) -> Value {
     })
 }
 
-fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) -> Vec<String> {
+fn descriptor_changes(cluster: &ClusterId, current: &Descriptor, next: &Descriptor) -> Vec<String> {
     // Destructure exhaustively, so that a new field cannot be overlooked. The number and the link to the previous
     // descriptor have already been checked.
     let Descriptor {
@@ -147,47 +147,47 @@ fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) 
         open_registration,
     } = next;
     let mut lines = Vec::new();
-    let recovery = Recovery::between(now, next);
+    let recovery = Recovery::between(current, next);
     if let Some(recovery) = recovery {
         let codes: Vec<String> =
             members.iter().map(|member| restore_code(cluster, member, &recovery)).collect();
         lines.push(format!("RECOVERY: continue from revision {} of {}, and lose all later changes (restore code {})", recovery.common, output::log_time_text(recovery.time_ms()), codes.join(", ")));
     }
-    let (before, after) = (&now.administrators, administrators);
+    let (before, after) = (&current.administrators, administrators);
     lines.extend(difference(before, after).map(|key| format!("remove administrator {key}")));
     lines.extend(difference(after, before).map(|key| format!("add administrator {key}")));
-    if *quorum != now.quorum || before.len() != after.len() {
+    if *quorum != current.quorum || before.len() != after.len() {
         lines.push(format!(
             "{quorum} of {} administrators must sign (now: {} of {})",
             after.len(),
-            now.quorum,
+            current.quorum,
             before.len()
         ));
     }
-    members_changes(&now.members, members, &mut lines);
-    nodes_changes(&now.nodes, nodes, &mut lines);
-    let (before, after) = (&now.cosigners, cosigners);
+    members_changes(&current.members, members, &mut lines);
+    nodes_changes(&current.nodes, nodes, &mut lines);
+    let (before, after) = (&current.cosigners, cosigners);
     lines.extend(difference(before, after).map(|key| format!("remove cosigner {key}")));
     lines.extend(difference(after, before).map(|key| format!("add cosigner {key}")));
-    if *replacement != now.replacement {
-        let (wanted, old) = (policy_text(replacement), policy_text(&now.replacement));
+    if *replacement != current.replacement {
+        let (wanted, old) = (policy_text(replacement), policy_text(&current.replacement));
         lines.push(format!("replace lost volumes automatically: {wanted} (now: {old})"));
     }
-    if *open_registration != now.open_registration {
+    if *open_registration != current.open_registration {
         lines.push(if *open_registration {
             "allow anyone to register (now: invite only)".to_owned()
         } else {
             "require an invite to register (now: open)".to_owned()
         });
     }
-    if *authority != now.authority {
+    if *authority != current.authority {
         lines.push(format!(
             "change the certificate authority to {} (now: {})",
             fingerprint(authority),
-            fingerprint(&now.authority)
+            fingerprint(&current.authority)
         ));
     }
-    if *suite != now.suite || *nonce != now.nonce && recovery.is_none() {
+    if *suite != current.suite || *nonce != current.nonce && recovery.is_none() {
         lines.push(
             "change the cipher suite or nonce (warning: no coffer command proposes this)"
                 .to_owned(),
@@ -199,14 +199,14 @@ fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) 
     lines
 }
 
-fn members_changes(now: &[Member], next: &[Member], lines: &mut Vec<String>) {
-    for Member { id, key, address } in now {
+fn members_changes(current: &[Member], next: &[Member], lines: &mut Vec<String>) {
+    for Member { id, key, address } in current {
         if next.iter().all(|member| member.id != *id) {
             lines.push(format!("remove member {id} at {address:?} (key {key})"));
         }
     }
     for Member { id, key, address } in next {
-        match now.iter().find(|member| member.id == *id) {
+        match current.iter().find(|member| member.id == *id) {
             None => lines.push(format!("add member {id} at {address:?} (key {key})")),
             Some(before) if before.address != *address => {
                 lines.push(format!("move member {id} to {address:?} (now: {:?})", before.address));
@@ -216,10 +216,10 @@ fn members_changes(now: &[Member], next: &[Member], lines: &mut Vec<String>) {
     }
 }
 
-fn nodes_changes(now: &[StorageNode], next: &[StorageNode], lines: &mut Vec<String>) {
+fn nodes_changes(current: &[StorageNode], next: &[StorageNode], lines: &mut Vec<String>) {
     let zone_text =
         |zone: &str| if zone.is_empty() { "none".to_owned() } else { format!("{zone:?}") };
-    for StorageNode { id, key, zone, weight } in now {
+    for StorageNode { id, key, zone, weight } in current {
         if next.iter().all(|node| node.id != *id) {
             let zone = zone_text(zone);
             lines.push(format!(
@@ -228,7 +228,7 @@ fn nodes_changes(now: &[StorageNode], next: &[StorageNode], lines: &mut Vec<Stri
         }
     }
     for StorageNode { id, key, zone, weight } in next {
-        let Some(before) = now.iter().find(|node| node.id == *id) else {
+        let Some(before) = current.iter().find(|node| node.id == *id) else {
             let zone = zone_text(zone);
             lines.push(format!("add storage node {id} (zone {zone}, weight {weight}, key {key})"));
             continue;

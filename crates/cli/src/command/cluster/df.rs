@@ -95,12 +95,12 @@ mod tests {
         node.process = Some(process(400 << 20, 300 << 20));
         (status.nodes[1].capacity_bytes, status.nodes[1].used_bytes) = (1 << 40, 7 << 20);
         status.members[2].process = Some(process(100 << 20, 25 << 20));
-        let page = table(&status);
+        let output = table(&status);
         let row =
-            |at: usize| page.lines().nth(at).unwrap_or("").split_whitespace().collect::<Vec<_>>();
-        assert_eq!(row(1), ["1", "400", "100", "300", "25%"], "{page}");
-        assert_eq!(row(2), ["2", "-", "7", "-", "-"], "{page}");
-        assert_eq!(row(7), ["3", "100", "75", "25", "75%"], "{page}");
+            |index: usize| output.lines().nth(index).unwrap_or("").split_whitespace().collect::<Vec<_>>();
+        assert_eq!(row(1), ["1", "400", "100", "300", "25%"], "{output}");
+        assert_eq!(row(2), ["2", "-", "7", "-", "-"], "{output}");
+        assert_eq!(row(7), ["3", "100", "75", "25", "75%"], "{output}");
         let json = value(&status);
         assert_eq!(json["nodes"][0]["free_bytes"], 300 << 20);
         assert_eq!(

@@ -82,8 +82,8 @@ fn problem_outcome(what: impl Into<String>, fix: impl Into<String>) -> Outcome {
 }
 
 /// The findings, or success with the given detail if there are none.
-fn findings_or(found: Vec<Finding>, passed: impl Into<String>) -> Outcome {
-    if found.is_empty() { Outcome::Passed(passed.into()) } else { Outcome::Found(found) }
+fn findings_or(findings: Vec<Finding>, passed: impl Into<String>) -> Outcome {
+    if findings.is_empty() { Outcome::Passed(passed.into()) } else { Outcome::Found(findings) }
 }
 
 /// Evaluates all checks, in troubleshooting order.
@@ -116,8 +116,8 @@ fn checks(facts: &Facts) -> Vec<Check> {
     let status_checks: [(&str, StatusCheck); 9] = [
         ("clock", clock),
         ("server clocks", |facts, status| {
-            let found = health::clocks(&processes(facts, status));
-            findings_or(found, "no clock skew above one minute detected")
+            let findings = health::clocks(&processes(facts, status));
+            findings_or(findings, "no clock skew above one minute detected")
         }),
         ("certificates", certificates),
         ("metadata members", |_, status| {
@@ -136,8 +136,8 @@ fn checks(facts: &Facts) -> Vec<Check> {
         }),
         ("free room", |facts, status| {
             let volumes = health::volumes(&processes(facts, status), status.retention_ms);
-            let found = [volumes, health::capacities(status)].concat();
-            findings_or(found, "no nearly full volume detected")
+            let findings = [volumes, health::capacities(status)].concat();
+            findings_or(findings, "no nearly full volume detected")
         }),
         ("copies", |_, status| {
             findings_or(health::copies(status), "no missing or corrupt replicas")
@@ -170,11 +170,11 @@ fn each(servers: &[Server], evaluate: impl Fn(&Server) -> Outcome) -> Outcome {
 }
 
 fn memory(facts: &Facts) -> Outcome {
-    let (place, in_memory) = &facts.memory;
+    let (path, in_memory) = &facts.memory;
     match in_memory {
-        true => Outcome::Passed(place.clone()),
+        true => Outcome::Passed(path.clone()),
         false => problem_outcome(
-            format!("{place} is not a memory file system, so sessions cannot be stored"),
+            format!("{path} is not a memory file system, so sessions cannot be stored"),
             "export XDG_RUNTIME_DIR=/run/user/$(id -u), or mount a tmpfs there",
         ),
     }
@@ -213,14 +213,14 @@ fn verification(verified: &VerificationStatus) -> Outcome {
         dropped,
         evidence,
     } = verified;
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     match signs {
         Ok(true) => {}
-        Ok(false) => found.push(Finding::warning(
+        Ok(false) => findings.push(Finding::warning(
             "the cluster does not sign its answers, so a server could hide files or drop changes unnoticed",
             "upgrade all members and gateways",
         )),
-        Err(error) => found.push(Finding::problem(
+        Err(error) => findings.push(Finding::problem(
             error.to_string(),
             "tell your administrator; see `coffer proof dismiss --help`",
         )),
@@ -230,27 +230,27 @@ fn verification(verified: &VerificationStatus) -> Outcome {
             "{pending} checks have had no confirmation for {}",
             health::span_text(*pending_for_ms)
         );
-        found.push(Finding::problem(
+        findings.push(Finding::problem(
             what,
             "start all members; if they are running, try another gateway",
         ));
     }
     if *dropped > 0 {
         let what = format!("{dropped} writes were never confirmed by a second member");
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             what,
             "compare your files with `coffer sync`, then run `coffer proof dismiss`",
         ));
     }
     for file in evidence {
         let what = format!("{} is evidence against a metadata member", file.display());
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             what,
             "examine it with `coffer proof show`, give it to your administrator, and move it away",
         ));
     }
     findings_or(
-        found,
+        findings,
         format!("the log is confirmed up to revision {}", confirmed_revision.unwrap_or(0)),
     )
 }
@@ -312,11 +312,11 @@ fn answer(Server { address, certificate, answered, .. }: &Server) -> Outcome {
     }
 }
 
-fn version(ours: &str, server: &Server) -> Outcome {
+fn version(client_version: &str, server: &Server) -> Outcome {
     match &server.answered {
-        Some(Ok(theirs)) if theirs == ours => Outcome::Passed(format!("both {ours}")),
+        Some(Ok(cluster_version)) if cluster_version == client_version => Outcome::Passed(format!("both {client_version}")),
         // Formats are versioned separately, so a version mismatch is not itself a problem.
-        Some(Ok(theirs)) => Outcome::Passed(format!("client {ours}, cluster {theirs}")),
+        Some(Ok(cluster_version)) => Outcome::Passed(format!("client {client_version}, cluster {cluster_version}")),
         _ => Outcome::Skipped,
     }
 }
@@ -324,8 +324,8 @@ fn version(ours: &str, server: &Server) -> Outcome {
 /// Checks this machine's clock. Some servers report only log time, which stands still while the cluster is idle; then
 /// only a local clock that is behind can be detected.
 fn clock(facts: &Facts, status: &GetStatusResponse) -> Outcome {
-    let theirs = health::clock(status);
-    let ahead_ms = i64::try_from(i128::from(facts.now_ms) - i128::from(theirs)).unwrap_or(i64::MAX);
+    let cluster_time_ms = health::clock(status);
+    let ahead_ms = i64::try_from(i128::from(facts.now_ms) - i128::from(cluster_time_ms)).unwrap_or(i64::MAX);
     if ahead_ms.unsigned_abs() <= CLOCKS_DIFFER_MS {
         return Outcome::Passed("in sync with the cluster".to_owned());
     }
@@ -363,8 +363,8 @@ fn certificates(facts: &Facts, status: &GetStatusResponse) -> Outcome {
         let process = Process::new(Role::Gateway, address, "", certificate);
         all.push(Process { name: format!("the server at {address}"), ..process });
     }
-    let found = health::certificates(&all, health::clock(status));
-    findings_or(found, "no expiring certificate detected")
+    let findings = health::certificates(&all, health::clock(status));
+    findings_or(findings, "no expiring certificate detected")
 }
 
 fn layout(status: &GetStatusResponse) -> Outcome {
@@ -379,11 +379,11 @@ fn layout(status: &GetStatusResponse) -> Outcome {
 }
 
 fn count(checks: &[Check], level: Level) -> usize {
-    let found = checks.iter().map(|check| match &check.outcome {
-        Outcome::Found(found) => health::count(found, level),
+    let findings = checks.iter().map(|check| match &check.outcome {
+        Outcome::Found(findings) => health::count(findings, level),
         Outcome::Passed(_) | Outcome::Skipped => 0,
     });
-    found.sum()
+    findings.sum()
 }
 
 /// Formats the report; with `quiet`, only problems and warnings.
@@ -397,8 +397,8 @@ fn text(checks: &[Check], quiet: bool) -> String {
             name => name,
         };
         match outcome {
-            Outcome::Found(found) => {
-                for Finding { level, what, fix } in found {
+            Outcome::Found(findings) => {
+                for Finding { level, what, fix } in findings {
                     let level = match level {
                         Level::Problem => "problem",
                         Level::Warning => "warning",
@@ -425,13 +425,13 @@ fn json(checks: &[Check]) -> Value {
     let one = |Check { name, outcome }: &Check| match outcome {
         Outcome::Passed(detail) => json!({ "check": name, "state": "ok", "detail": detail }),
         Outcome::Skipped => json!({ "check": name, "state": "skipped" }),
-        Outcome::Found(found) => {
-            let has_problem = health::count(found, Level::Problem) > 0;
+        Outcome::Found(findings) => {
+            let has_problem = health::count(findings, Level::Problem) > 0;
             json!({
                 "check": name,
                 "state": if has_problem { "problem" } else { "warning" },
-                "problems": findings_json(found, Level::Problem),
-                "warnings": findings_json(found, Level::Warning),
+                "problems": findings_json(findings, Level::Problem),
+                "warnings": findings_json(findings, Level::Warning),
             })
         }
     };

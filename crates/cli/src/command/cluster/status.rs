@@ -24,7 +24,7 @@ const BAR_WIDTH: u64 = 30;
 /// The latest cluster status, with each node's repair rate.
 struct StatusReport {
     status: GetStatusResponse,
-    paces: Vec<Option<RepairRate>>,
+    repair_rates: Vec<Option<RepairRate>>,
     /// The configured route and the reachability of the nodes; `None` if not probed.
     path: Option<(PathArg, Option<Reach>)>,
 }
@@ -40,8 +40,8 @@ impl Console {
             status = self.cluster_status().await?;
             progress.add_sample(&status, elapsed_ms());
         }
-        let paces = status.nodes.iter().map(|node| progress.pace(node)).collect();
-        Ok(StatusReport { status, paces, path: None })
+        let repair_rates = status.nodes.iter().map(|node| progress.pace(node)).collect();
+        Ok(StatusReport { status, repair_rates, path: None })
     }
 
     pub(crate) async fn status(&self) -> Result<()> {
@@ -54,7 +54,7 @@ impl Console {
     /// `coffer repair status`: missing replicas and the repair rate.
     pub(crate) async fn repair_status(&self) -> Result<()> {
         let report = self.sample_status().await?;
-        let nodes = report.status.nodes.iter().zip(&report.paces);
+        let nodes = report.status.nodes.iter().zip(&report.repair_rates);
         let value: Vec<Value> = nodes
             .map(|(node, pace)| {
                 json!({
@@ -80,18 +80,18 @@ impl Console {
     /// `coffer scrub status`: corrupt chunks found by scrubbing.
     pub(crate) async fn scrub_status(&self) -> Result<()> {
         let status = self.cluster_status().await?;
-        let bad: u64 = status.nodes.iter().map(|node| node.quarantined_chunks).sum();
-        let mut text = match bad {
+        let corrupt: u64 = status.nodes.iter().map(|node| node.quarantined_chunks).sum();
+        let mut text = match corrupt {
             0 => "no corrupt chunks are awaiting repair".to_owned(),
-            _ => format!("{bad} corrupt chunks are awaiting repair"),
+            _ => format!("{corrupt} corrupt chunks are awaiting repair"),
         };
         let mut nodes = Vec::new();
         for node in &status.nodes {
-            let NodeStatus { id, chunks, quarantined_chunks: bad, .. } = node;
-            let _ = write!(text, "\n  {id}  {bad} of {chunks} chunks");
-            nodes.push(json!({ "id": id, "chunks": chunks, "quarantined_chunks": bad }));
+            let NodeStatus { id, chunks, quarantined_chunks: corrupt, .. } = node;
+            let _ = write!(text, "\n  {id}  {corrupt} of {chunks} chunks");
+            nodes.push(json!({ "id": id, "chunks": chunks, "quarantined_chunks": corrupt }));
         }
-        self.show(&json!({ "quarantined_chunks": bad, "nodes": nodes }), &text);
+        self.show(&json!({ "quarantined_chunks": corrupt, "nodes": nodes }), &text);
         Ok(())
     }
 
@@ -191,7 +191,7 @@ impl StatusReport {
             })),
             "gateway": status.gateway.as_ref().map(process_json),
             "members": status.members.iter().map(member_json).collect::<Vec<_>>(),
-            "nodes": status.nodes.iter().zip(&self.paces)
+            "nodes": status.nodes.iter().zip(&self.repair_rates)
                 .map(|(node, pace)| node_json(node, *pace)).collect::<Vec<_>>(),
         })
     }
@@ -213,9 +213,9 @@ impl StatusReport {
         text += &self.progress();
         let sum = |of: fn(&NodeStatus) -> u64| status.nodes.iter().map(of).sum::<u64>();
         let _ = write!(text, "\n\nspace     {}", space_text(status));
-        let (missing, bad) = (sum(|it| it.missing_chunks), sum(|it| it.quarantined_chunks));
+        let (missing, corrupt) = (sum(|it| it.missing_chunks), sum(|it| it.quarantined_chunks));
         let surplus = sum(|it| it.surplus_chunks);
-        let _ = write!(text, "\nreplicas  {missing} missing, {bad} corrupt, {surplus} surplus");
+        let _ = write!(text, "\nreplicas  {missing} missing, {corrupt} corrupt, {surplus} surplus");
         if sum(|it| it.surplus_bytes) > 0 {
             let held_until_ms =
                 status.nodes.iter().map(|it| it.surplus_held_until_ms).max().unwrap_or_default();
@@ -278,7 +278,7 @@ impl StatusReport {
     /// Repair progress for each node; empty if nothing is being repaired.
     fn progress(&self) -> String {
         let mut text = String::new();
-        for (node, pace) in self.status.nodes.iter().zip(&self.paces) {
+        for (node, pace) in self.status.nodes.iter().zip(&self.repair_rates) {
             let missing = node.missing_chunks.saturating_sub(node.lost_chunks);
             if missing == 0 {
                 continue;
@@ -309,7 +309,7 @@ fn effective_route(path: PathArg, reach: Option<Reach>) -> &'static str {
 }
 
 fn path_text(path: PathArg, reach: Option<Reach>) -> String {
-    let of = reach.map_or(String::new(), |reach| {
+    let reachability = reach.map_or(String::new(), |reach| {
         format!("; {} of {} nodes with a client port are reachable", reach.reached, reach.open)
     });
     let text = match effective_route(path, reach) {
@@ -317,7 +317,7 @@ fn path_text(path: PathArg, reach: Option<Reach>) -> String {
         "both" => "direct to reachable storage nodes, otherwise through the gateway",
         _ => "through the gateway",
     };
-    format!("{text}{of}")
+    format!("{text}{reachability}")
 }
 
 fn layout_text(status: &GetStatusResponse) -> String {
@@ -342,9 +342,9 @@ fn space_text(status: &GetStatusResponse) -> String {
         return format!("unknown; {nodes} nodes do not report their capacity");
     }
     let used = bytes.saturating_sub(free_bytes);
-    let of = if known == nodes { String::new() } else { format!("{known} of ") };
+    let known_prefix = if known == nodes { String::new() } else { format!("{known} of ") };
     format!(
-        "{} {} of {} on {of}{nodes} nodes, {} free",
+        "{} {} of {} on {known_prefix}{nodes} nodes, {} free",
         bar(used, bytes),
         size_text(used),
         size_text(bytes),
@@ -370,7 +370,7 @@ fn member_line(member: &MemberStatus) -> String {
 }
 
 fn node_line(status: &GetStatusResponse, node: &NodeStatus) -> String {
-    if health::unreported_nodes(status).iter().any(|unheard| unheard.id == node.id) {
+    if health::unreported_nodes(status).iter().any(|unreported| unreported.id == node.id) {
         return format!("{}  {:<21} has not reported to the new leader yet", node.id, node.address);
     }
     let state = match (node.reachable, node.fault.is_empty()) {
@@ -488,8 +488,8 @@ mod tests {
     fn problems_are_printed_first() {
         let mut status = healthy();
         let page = |status: &GetStatusResponse, pace| {
-            let paces = vec![pace; status.nodes.len()];
-            StatusReport { status: status.clone(), paces, path: None }.text()
+            let repair_rates = vec![pace; status.nodes.len()];
+            StatusReport { status: status.clone(), repair_rates, path: None }.text()
         };
         let text = page(&status, None);
         assert!(text.starts_with("healthy"), "{text}");

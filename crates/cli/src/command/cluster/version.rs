@@ -7,20 +7,20 @@ use serde_json::json;
 use crate::context::Console;
 
 pub(crate) async fn run(console: &Console) -> Result<()> {
-    let ours = env!("CARGO_PKG_VERSION");
-    let mut text = format!("coffer {ours}");
-    let theirs = match known_engine(console).await {
+    let client_version = env!("CARGO_PKG_VERSION");
+    let mut text = format!("coffer {client_version}");
+    let cluster_version = match known_engine(console).await {
         Ok(Some(engine)) => engine.server_version().await.map_err(anyhow::Error::from).map(Some),
         Ok(None) => Ok(None),
         Err(error) => Err(error),
     };
-    match &theirs {
+    match &cluster_version {
         Ok(None) => {}
-        Ok(Some(theirs)) => text += &format!("\ncluster {theirs}"),
+        Ok(Some(cluster_version)) => text += &format!("\ncluster {cluster_version}"),
         // Print the client's version even if the cluster is unreachable.
         Err(error) => text += &format!("\ncluster unknown: {error}"),
     }
-    console.show(&json!({ "version": ours, "cluster": theirs.ok().flatten() }), &text);
+    console.show(&json!({ "version": client_version, "cluster": cluster_version.ok().flatten() }), &text);
     Ok(())
 }
 

@@ -26,30 +26,30 @@ impl Check {
 
     async fn check(&self, console: &Console, session: &Session) -> Result<()> {
         let progress = Arc::new(Progress::new("check", console.global.json));
-        let mut sum = TreeReport::default();
-        for of in &self.paths {
+        let mut total = TreeReport::default();
+        for argument in &self.paths {
             let TreeReport { files, directories, symlinks, bytes, failures, failed, .. } =
-                session.check(&path(of)?, progress.clone()).await?;
-            sum.files += files;
-            sum.directories += directories;
-            sum.symlinks += symlinks;
-            sum.bytes += bytes;
-            sum.failed += failed;
-            sum.failures.extend(failures);
+                session.check(&path(argument)?, progress.clone()).await?;
+            total.files += files;
+            total.directories += directories;
+            total.symlinks += symlinks;
+            total.bytes += bytes;
+            total.failed += failed;
+            total.failures.extend(failures);
         }
         progress.finish();
-        let damaged = sum.failures.iter();
+        let damaged = total.failures.iter();
         let damaged = damaged.map(|(path, why)| json!({ "path": path, "reason": why.to_string() }));
         let value = json!({
-            "files": sum.files, "directories": sum.directories, "symlinks": sum.symlinks,
-            "bytes": sum.bytes, "failed": sum.failed, "damaged": damaged.collect::<Vec<_>>(),
+            "files": total.files, "directories": total.directories, "symlinks": total.symlinks,
+            "bytes": total.bytes, "failed": total.failed, "damaged": damaged.collect::<Vec<_>>(),
         });
-        let good = format!("{} files are readable, {}", sum.files, size_text(sum.bytes));
-        let text = match sum.failed {
-            0 => format!("all {good}"),
-            failed => format!("{good}; {failed} failed"),
+        let readable = format!("{} files are readable, {}", total.files, size_text(total.bytes));
+        let text = match total.failed {
+            0 => format!("all {readable}"),
+            failed => format!("{readable}; {failed} failed"),
         };
         console.show(&value, &text);
-        if sum.failed > 0 { Err(Partial.into()) } else { Ok(()) }
+        if total.failed > 0 { Err(Partial.into()) } else { Ok(()) }
     }
 }

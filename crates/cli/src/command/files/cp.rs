@@ -33,13 +33,13 @@ impl Cp {
                 let target = into_directory(&self.target, self.sources.len());
                 // Pin the target directory when the first source resolves it, so that all sources go to the same one.
                 let mut pinned: Option<Session> = None;
-                let one = async |source: &String| {
+                let copy_one = async |source: &String| {
                     let from = path(source)?;
                     let to = resolve_destination(session, &from, &target).await?;
-                    let inside = pinned.as_ref().unwrap_or(session).pin(&to).await?;
-                    self.copy(console, pinned.insert(inside), &from, &to).await
+                    let pinned_session = pinned.as_ref().unwrap_or(session).pin(&to).await?;
+                    self.copy(console, pinned.insert(pinned_session), &from, &to).await
                 };
-                each(&self.sources, one).await
+                each(&self.sources, copy_one).await
             })
             .await
     }
@@ -65,11 +65,11 @@ impl Cp {
         announce(&planned.access);
         options.dry_run = false;
         let progress = Progress::new("copy", console.global.json);
-        let done = session.copy_with(from, to, &options, &progress).await?;
+        let effects = session.copy_with(from, to, &options, &progress).await?;
         progress.finish();
-        report(&done, &planned.access);
-        done.require_complete()?;
-        console.show_if_json(&with_effects(result, &done));
+        report(&effects, &planned.access);
+        effects.require_complete()?;
+        console.show_if_json(&with_effects(result, &effects));
         Ok(())
     }
 }

@@ -51,33 +51,33 @@ impl Du {
             }
         }
         let sizes = |visit: Visit| {
-            let own = history
+            let history_of_entry = history
                 .as_ref()
                 .zip(visit.stat.inode)
                 .and_then(|(all, inode)| all.directories.get(&inode));
-            (visit.stat.length, own.copied().unwrap_or_default(), visit)
+            (visit.stat.length, history_of_entry.copied().unwrap_or_default(), visit)
         };
         let (first, mut walk) = session.walk_tree(&path, usize::MAX).await?;
         // Stack of the current entry's ancestors, each with its running totals.
-        let mut open = vec![sizes(first)];
+        let mut ancestors = vec![sizes(first)];
         loop {
             let visit = walk.next().await?;
             let depth = visit.as_ref().map_or(0, |visit| visit.depth);
-            while open.len() > depth {
-                let Some((bytes, mut history_bytes, done)) = open.pop() else { break };
-                if let Some((parent_bytes, parent_history, _)) = open.last_mut() {
+            while ancestors.len() > depth {
+                let Some((bytes, mut history_bytes, done)) = ancestors.pop() else { break };
+                if let Some((parent_bytes, parent_history, _)) = ancestors.last_mut() {
                     *parent_bytes += bytes;
                     *parent_history += history_bytes;
                 } else if let Some(history) = &history {
                     // The total also counts deleted or replaced items that were at the root path itself.
                     history_bytes = history.total;
                 }
-                if open.is_empty() || (done.stat.kind == Kind::Directory && !self.summarize) {
+                if ancestors.is_empty() || (done.stat.kind == Kind::Directory && !self.summarize) {
                     self.show(console, &done.path, bytes, history_bytes);
                 }
             }
             let Some(visit) = visit else { return Ok(()) };
-            open.push(sizes(visit));
+            ancestors.push(sizes(visit));
         }
     }
 

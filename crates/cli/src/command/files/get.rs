@@ -69,10 +69,10 @@ impl Get {
             let target = target
                 .map(|target| Target::of(target, sources.len(), session.name()))
                 .transpose()?;
-            let one = async |source: &String| {
+            let download_one = async |source: &String| {
                 self.get_one(console, session, source, target.as_ref()).await
             };
-            each(sources, one).await
+            each(sources, download_one).await
         };
         console.in_long_session(&self.login, get).await
     }
@@ -154,8 +154,8 @@ impl Cat {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let print = async |session: &Session| {
             let session = self.at.session(session).await?;
-            let one = async |from: &String| print_file(&session, &path(from)?, self.version).await;
-            each(&self.paths, one).await
+            let download_one = async |from: &String| print_file(&session, &path(from)?, self.version).await;
+            each(&self.paths, download_one).await
         };
         console.in_session(print).await
     }

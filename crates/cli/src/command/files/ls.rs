@@ -40,7 +40,7 @@ impl Ls {
         console
             .in_session(async |session| {
                 let session = self.at.session(session).await?;
-                let one = async |text: &String| {
+                let list_one = async |text: &String| {
                     let mut entries = self.entries(&session, &path(text)?).await?;
                     entries.sort_by(|left, right| left.name.cmp(&right.name));
                     if console.global.json {
@@ -55,7 +55,7 @@ impl Ls {
                     }
                     Ok(())
                 };
-                each(&self.paths, one).await
+                each(&self.paths, list_one).await
             })
             .await
     }

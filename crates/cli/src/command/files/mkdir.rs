@@ -21,13 +21,13 @@ impl Mkdir {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
-                let one = async |text: &String| {
+                let create_one = async |text: &String| {
                     let path = path(text)?;
                     session.mkdir(&path, self.parents).await?;
                     console.show_if_json(&json!({ "path": path.exact() }));
                     Ok(())
                 };
-                each(&self.paths, one).await
+                each(&self.paths, create_one).await
             })
             .await
     }

@@ -26,7 +26,7 @@ impl Mv {
         console
             .in_session(async |session| {
                 let target = into_directory(&self.target, self.sources.len());
-                let one = async |source: &String| {
+                let move_one = async |source: &String| {
                     let from = path(source)?;
                     let to = resolve_destination(session, &from, &target).await?;
                     let result = json!({ "from": from.exact(), "path": to.exact() });
@@ -37,12 +37,12 @@ impl Mv {
                     }
                     announce(&planned.access);
                     let access = session.rename(&from, &to).await?;
-                    let done = Effects { access, ..planned.clone() };
-                    report(&done, &planned.access);
-                    console.show_if_json(&with_effects(result, &done));
+                    let effects = Effects { access, ..planned.clone() };
+                    report(&effects, &planned.access);
+                    console.show_if_json(&with_effects(result, &effects));
                     Ok(())
                 };
-                each(&self.sources, one).await
+                each(&self.sources, move_one).await
             })
             .await
     }

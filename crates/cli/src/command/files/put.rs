@@ -73,7 +73,7 @@ impl Put {
                 }
             }
             let session = pinned.as_ref().unwrap_or(session);
-            let one = async |source: &PathBuf| {
+            let upload_one = async |source: &PathBuf| {
                 let upload = Upload { source, target: &target };
                 if self.recursive && !upload.is_single() {
                     self.put_tree(console, session, upload).await
@@ -83,7 +83,7 @@ impl Put {
                     self.put_file(console, session, upload).await
                 }
             };
-            each(&self.sources, one).await
+            each(&self.sources, upload_one).await
         };
         console.in_long_session(&self.login, put).await
     }

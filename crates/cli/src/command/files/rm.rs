@@ -25,7 +25,7 @@ impl Rm {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
-                let one = async |text: &String| {
+                let remove_one = async |text: &String| {
                     let path = path(text)?;
                     match session.remove(&path, self.recursive).await {
                         Err(ClientError::NotFound { .. }) if self.force => return Ok(()),
@@ -34,7 +34,7 @@ impl Rm {
                     console.show_if_json(&json!({ "path": path.exact() }));
                     Ok(())
                 };
-                each(&self.paths, one).await
+                each(&self.paths, remove_one).await
             })
             .await
     }

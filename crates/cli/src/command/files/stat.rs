@@ -22,12 +22,12 @@ impl Stat {
         console
             .in_session(async |session| {
                 let session = self.at.session(session).await?;
-                let one = async |text: &String| {
+                let stat_one = async |text: &String| {
                     let stat = session.stat(&path(text)?).await?;
                     console.show(&output::stat_json(&stat), &output::stat_text(text, &stat));
                     Ok(())
                 };
-                each(&self.paths, one).await
+                each(&self.paths, stat_one).await
             })
             .await
     }

@@ -142,14 +142,14 @@ fn difference_json(difference: &Difference) -> Value {
 
 fn summary_text(report: &SyncReport, applied: bool) -> String {
     let SyncReport { added, changed, deleted, unchanged, .. } = report;
-    let moved = output::size_text(report.bytes);
+    let transferred = output::size_text(report.bytes);
     if added + changed + deleted + report.failed == 0 {
         return format!("nothing to do: {unchanged} entries are up to date");
     }
     match applied {
         true => {
             let mut text = format!(
-                "{added} added, {changed} changed, {deleted} deleted, {unchanged} unchanged; {moved} transferred"
+                "{added} added, {changed} changed, {deleted} deleted, {unchanged} unchanged; {transferred} transferred"
             );
             for trash in report.trash.iter().chain(&report.further_trashes) {
                 text += &format!("\ndeleted files are kept for 30 days in {}", trash.display());
@@ -157,7 +157,7 @@ fn summary_text(report: &SyncReport, applied: bool) -> String {
             text
         }
         false => format!(
-            "{added} to add, {changed} to change, {deleted} to delete, {unchanged} unchanged; {moved} to transfer\n\
+            "{added} to add, {changed} to change, {deleted} to delete, {unchanged} unchanged; {transferred} to transfer\n\
              nothing was changed; pass --yes to apply"
         ),
     }
@@ -211,7 +211,7 @@ impl Sync {
         let homes = session.list(&path("/")?, false).await?;
         let homes: Vec<String> = homes.into_iter().map(|home| home.name.to_string()).collect();
         let direction = direction(&homes, source, target)?;
-        let before = match direction {
+        let revision_before = match direction {
             Direction::ToRemote if self.yes && self.delete => {
                 Some(session.status().await?.revision)
             }
@@ -245,9 +245,9 @@ impl Sync {
         });
         if let Some(warning) = emptied_text(&report, &direction) {
             output::remark(&warning);
-            if let Some(before) = before {
+            if let Some(revision_before) = revision_before {
                 let target = output::shell_word(target);
-                output::remark(&format!("to undo: coffer restore --yes --at @{before} {target}"));
+                output::remark(&format!("to undo: coffer restore --yes --at @{revision_before} {target}"));
             }
         }
         console.report_status(&value, &summary_text(&report, self.yes));

@@ -44,7 +44,7 @@ impl Tree {
             output::line(&first.path.to_string());
         }
         let (mut files, mut directories) = (0u64, 0u64);
-        let mut stems: Vec<&str> = Vec::new();
+        let mut indents: Vec<&str> = Vec::new();
         while let Some(visit) = walk.next().await? {
             match visit.stat.kind {
                 Kind::Directory => directories += 1,
@@ -54,7 +54,7 @@ impl Tree {
                 output::json(&visit_json(&visit));
                 continue;
             }
-            stems.truncate(visit.depth - 1);
+            indents.truncate(visit.depth - 1);
             let name = visit.path.names().last().map_or_else(
                 || visit.path.home().map_or_else(String::new, ToString::to_string),
                 ToString::to_string,
@@ -62,10 +62,10 @@ impl Tree {
             let branch = if visit.last { "└── " } else { "├── " };
             output::line(&format!(
                 "{}{branch}{name}{}",
-                stems.concat(),
+                indents.concat(),
                 entry_mark(visit.stat.kind)
             ));
-            stems.push(if visit.last { "    " } else { "│   " });
+            indents.push(if visit.last { "    " } else { "│   " });
         }
         if !console.global.json {
             output::line(&format!("{directories} directories, {files} files"));

@@ -71,7 +71,7 @@ impl Restore {
     }
 
     async fn restore(&self, console: &Console, session: &Session) -> Result<()> {
-        let (of, remote) = (&self.path, path(&self.path)?);
+        let (path_text, remote) = (&self.path, path(&self.path)?);
         if let Some(moment) = self.at.moment()? {
             if self.version.is_some() || self.to.is_some() {
                 let what =
@@ -93,7 +93,7 @@ impl Restore {
         {
             Err(error @ ClientError::Exists { .. }) if is_undelete => {
                 output::remark(&format!(
-                    "list earlier items with `coffer versions {of}`, and restore one with `--version` and `--to`"
+                    "list earlier items with `coffer versions {path_text}`, and restore one with `--version` and `--to`"
                 ));
                 return Err(error.into());
             }
@@ -114,8 +114,8 @@ impl Restore {
             let done = Effects { access: session.undelete(&remote).await?, ..planned.clone() };
             report(&done, &planned.access);
             console.report_status(
-                &with_effects(json!({ "restored": of }), &done),
-                &format!("restored {of}"),
+                &with_effects(json!({ "restored": path_text }), &done),
+                &format!("restored {path_text}"),
             );
             return Ok(());
         }
@@ -123,19 +123,19 @@ impl Restore {
             session.restore_if(&remote, which, target, None).await?;
         let done = Effects { access, restricted, removed, ..Effects::default() };
         report(&done, &planned.access);
-        let (to, now) = (target, stat.version);
+        let (to, new_version) = (target, stat.version);
         // Directories have no versions.
-        let as_version = if now > 0 { format!(" as version {now}") } else { String::new() };
+        let as_version = if new_version > 0 { format!(" as version {new_version}") } else { String::new() };
         let (restored, text) = match which {
             VersionSelector::Version(number) => (
-                json!({ "version": now, "restored": number }),
+                json!({ "version": new_version, "restored": number }),
                 format!("{to}: restored version {number}{as_version}"),
             ),
             VersionSelector::Last => {
                 (json!({ "restored": to.to_string() }), format!("restored {to}"))
             }
             VersionSelector::Revision(_) => {
-                (json!({ "version": now }), format!("restored {to}{as_version}"))
+                (json!({ "version": new_version }), format!("restored {to}{as_version}"))
             }
         };
         console.report_status(&with_effects(restored, &done), &text);

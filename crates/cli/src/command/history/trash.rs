@@ -23,15 +23,15 @@ impl Trash {
         console
             .in_session(async |session| {
                 let items = session.trash(&path(&self.path)?, self.replaced).await?;
-                let people = items.iter().map(|item| item.by).collect();
-                let names = session.names_of(&people).await?;
+                let principals = items.iter().map(|item| item.by).collect();
+                let names = session.names_of(&principals).await?;
                 let name = |item: &TrashItem| names.get(&item.by).map(ToString::to_string);
                 let rows = items.iter().map(|item| {
                     let mut value = stat_json(&item.stat);
                     if let Value::Object(fields) = &mut value {
                         for (key, field) in [
                             ("path", item.path.exact().into()),
-                            ("how", output::how_name(item.how).into()),
+                            ("how", output::departure_name(item.how).into()),
                             ("deleted_ms", item.deleted.unix_ms().into()),
                             ("deleted_by", item.by.to_string().into()),
                             ("deleted_by_name", name(item).into()),
@@ -51,7 +51,7 @@ impl Trash {
                     output::line(&format!(
                         "{}  {:<8} by {:<12} {:>12}  until {}  @{:<8} {}{}",
                         log_time_text(item.deleted.unix_ms()),
-                        output::how_name(item.how),
+                        output::departure_name(item.how),
                         name(item).unwrap_or_default(),
                         item.stat.length,
                         log_time_text(item.kept_until.unix_ms()),
@@ -64,9 +64,9 @@ impl Trash {
                     output::remark("to find a file that was overwritten, run `coffer versions PATH`");
                 }
                 if !items.is_empty() {
-                    let how = "restore the latest item at a path with `coffer restore PATH`, or any listed item with \
+                    let hint = "restore the latest item at a path with `coffer restore PATH`, or any listed item with \
                      `coffer restore --version @N PATH`";
-                    output::remark(how);
+                    output::remark(hint);
                 }
                 Ok(())
             })

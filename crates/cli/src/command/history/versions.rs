@@ -17,10 +17,10 @@ impl Versions {
         console
             .in_session(async |session| {
                 let versions = session.versions(&path(&self.path)?).await?;
-                let people = versions.iter().flat_map(|version| {
+                let principals = versions.iter().flat_map(|version| {
                     [Some(version.author), version.gone.map(|gone| gone.by)].into_iter().flatten()
                 });
-                let names = session.names_of(&people.collect()).await?;
+                let names = session.names_of(&principals.collect()).await?;
                 if console.global.json {
                     let rows = versions.iter().map(|version| output::version_json(version, &names));
                     output::json(&rows.collect());

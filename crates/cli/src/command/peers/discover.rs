@@ -34,15 +34,15 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
     let is_known = |id: &ClusterId| known.iter().any(|it| it.cluster == *id);
     let found = by_cluster(browse(LISTEN_FOR, is_known).await?);
     if console.global.json {
-        let clusters = found.iter().map(|(id, at)| {
-            let servers: Vec<&str> = at.iter().map(|it| it.at.as_str()).collect();
+        let clusters = found.iter().map(|(id, announcements)| {
+            let servers: Vec<&str> = announcements.iter().map(|it| it.at.as_str()).collect();
             json!({ "cluster": id.to_string(), "servers": servers, "known": is_known(id) })
         });
         output::json(&clusters.collect());
         return Ok(());
     }
-    for (id, at) in &found {
-        output::line(&line(id, at, is_known(id)));
+    for (id, announcements) in &found {
+        output::line(&line(id, announcements, is_known(id)));
     }
     if found.is_empty() {
         output::remark("no clusters found on the local network");
@@ -50,8 +50,8 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
     Ok(())
 }
 
-fn line(id: &ClusterId, at: &[Announcement], is_known: bool) -> String {
-    let servers: Vec<&str> = at.iter().map(|it| it.at.as_str()).collect();
+fn line(id: &ClusterId, announcements: &[Announcement], is_known: bool) -> String {
+    let servers: Vec<&str> = announcements.iter().map(|it| it.at.as_str()).collect();
     let known = if is_known { "  known" } else { "" };
     format!("{id}  {}{known}", servers.join(", "))
 }
@@ -59,9 +59,9 @@ fn line(id: &ClusterId, at: &[Announcement], is_known: bool) -> String {
 fn by_cluster(found: Vec<Found>) -> BTreeMap<ClusterId, Vec<Announcement>> {
     let mut clusters: BTreeMap<ClusterId, Vec<Announcement>> = BTreeMap::new();
     for Found { announcement, .. } in found {
-        let at = clusters.entry(announcement.cluster).or_default();
-        if !at.contains(&announcement) {
-            at.push(announcement);
+        let announcements = clusters.entry(announcement.cluster).or_default();
+        if !announcements.contains(&announcement) {
+            announcements.push(announcement);
         }
     }
     clusters
@@ -128,10 +128,10 @@ impl ClusterArgs {
                 Some((announced.at, try_connect(console, &endpoint, state_dir).await?))
             }
         });
-        let mut reached =
+        let mut connections =
             pin!(stream::iter(attempts).buffer_unordered(CONNECT_CONCURRENCY).filter_map(ready));
-        if let Ok(Some((at, engine))) = timeout(DISCOVERY_TIMEOUT, reached.next()).await {
-            output::remark(&format!("cluster {id} at {at}"));
+        if let Ok(Some((address, engine))) = timeout(DISCOVERY_TIMEOUT, connections.next()).await {
+            output::remark(&format!("cluster {id} at {address}"));
             return Ok(engine);
         }
         let detail =
@@ -164,10 +164,10 @@ async fn try_connect(
 /// Asks the user to confirm an unknown cluster's ID, since anyone can create and announce a cluster.
 fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
     let not_found = "no server specified and no cluster found on the local network; pass --server HOST:PORT or set COFFER_SERVER";
-    let Some((first, at)) = found.first_key_value() else {
+    let Some((first, announcements)) = found.first_key_value() else {
         return Err(ClientError::Invalid { what: not_found.to_owned() }.into());
     };
-    let lines: Vec<String> = found.iter().map(|(id, at)| line(id, at, false)).collect();
+    let lines: Vec<String> = found.iter().map(|(id, announcements)| line(id, announcements, false)).collect();
     output::remark(&format!("clusters on the local network:\n  {}", lines.join("\n  ")));
     if found.len() > 1 || !std::io::stdin().is_terminal() {
         let what =
@@ -177,7 +177,7 @@ fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
     }
     let question = format!(
         "Does {first} match the ID given to you by the administrator of the cluster at {}?",
-        at[0].at
+        announcements[0].at
     );
     if output::confirm_prompt(&question)? {
         return Ok(*first);

@@ -50,7 +50,7 @@ impl Send {
                 console.report_status(&value, &format!("message sent to {to}"));
                 return Ok(());
             }
-            let one = async |file: &PathBuf| {
+            let send_one = async |file: &PathBuf| {
                 let progress = Arc::new(Progress::new("send", console.global.json));
                 let (kind, number) = if file.is_dir() {
                     ("directory", session.send_directory(&to, file, progress.clone()).await?)
@@ -68,7 +68,7 @@ impl Send {
                 // Look up the recipient first, so that an unknown one gives one error rather than one per file.
                 session.fingerprint(&to).await?;
             }
-            each(&files, one).await
+            each(&files, send_one).await
         };
         console.in_session(send).await
     }
@@ -127,11 +127,11 @@ pub(crate) struct InboxArgs {
 
 impl InboxArgs {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
-        let wanted = if self.all { MessageFilter::All } else { MessageFilter::New };
-        let wanted = wanted.sent_by(self.from.as_deref().map(user).transpose()?);
+        let filter = if self.all { MessageFilter::All } else { MessageFilter::New };
+        let filter = filter.sent_by(self.from.as_deref().map(user).transpose()?);
         let show = async |session: &Session| {
             if !self.follow {
-                return show_all(console, session, &wanted, console.global.json).await;
+                return show_all(console, session, &filter, console.global.json).await;
             }
             let mut skipped = SkipReport::default();
             let mut events = PeerWatch::of(session, true);
@@ -143,7 +143,7 @@ impl InboxArgs {
                     Err(_) => None,
                 };
                 if event.is_none_or(|event| event.event() == Event::Message) {
-                    show_all(console, session, &wanted, false).await?;
+                    show_all(console, session, &filter, false).await?;
                     skipped.print_new(session);
                 }
             }
@@ -156,11 +156,11 @@ impl InboxArgs {
 async fn show_all(
     console: &Console,
     session: &Session,
-    wanted: &MessageFilter,
+    filter: &MessageFilter,
     single_document: bool,
 ) -> Result<()> {
     loop {
-        let inbox = session.inbox(wanted).await?;
+        let inbox = session.inbox(filter).await?;
         if single_document {
             let messages: Vec<Value> = inbox.messages.iter().map(message_json).collect();
             let (unknown, more) = (unknown(&inbox), inbox.has_more);
@@ -168,11 +168,11 @@ async fn show_all(
             return Ok(());
         }
         show(console, &inbox);
-        if wanted.is_all() && inbox.has_more {
+        if filter.is_all() && inbox.has_more {
             output::remark("showing only the most recent messages");
         }
         // Stop if the messages could not be marked as read: they would be returned forever.
-        if !inbox.has_more || !inbox.is_marked_read || wanted.is_all() {
+        if !inbox.has_more || !inbox.is_marked_read || filter.is_all() {
             return Ok(());
         }
     }
@@ -242,9 +242,9 @@ pub(crate) struct Receive {
 
 impl Receive {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
-        let wanted = MessageFilter::Files.sent_by(self.from.as_deref().map(user).transpose()?);
+        let filter = MessageFilter::Files.sent_by(self.from.as_deref().map(user).transpose()?);
         let receive = async |session: &Session| {
-            let inbox = session.inbox(&wanted).await?;
+            let inbox = session.inbox(&filter).await?;
             let (mut received, mut failed) = (Vec::new(), None);
             for message in &inbox.messages {
                 let Message { from, content: Incoming::File { name, .. }, .. } = message else {

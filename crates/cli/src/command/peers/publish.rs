@@ -147,11 +147,11 @@ impl Search {
             skipped.print_new(session);
             loop {
                 tokio::time::sleep(SEARCH_EVERY).await;
-                let now = session.search(&words).await?;
+                let latest = session.search(&words).await?;
                 skipped.print_new(session);
                 let is_new = |item: &&Published| found.iter().all(|known| known.path != item.path);
-                now.iter().filter(is_new).for_each(show);
-                found = now;
+                latest.iter().filter(is_new).for_each(show);
+                found = latest;
             }
         };
         console.in_session(search).await

@@ -195,8 +195,8 @@ fn counted(finding: &pb::Finding) -> String {
     };
     let text = format!("{} {unit}{}", finding.count, if finding.count == 1 { "" } else { "s" });
     let text = if finding.count == 0 { "several files".to_owned() } else { text };
-    let is_named = finding.network.is_empty() || finding.subject.ends_with(&finding.network);
-    if is_named { text } else { format!("{text} from {}", finding.network) }
+    let omits_network = finding.network.is_empty() || finding.subject.ends_with(&finding.network);
+    if omits_network { text } else { format!("{text} from {}", finding.network) }
 }
 
 fn finding_json(finding: &pb::Finding) -> Value {

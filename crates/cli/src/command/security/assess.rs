@@ -10,7 +10,7 @@ use crate::command::security::detect::ThresholdArgs;
 use crate::context::Console;
 use crate::ui::output::log_time_text;
 
-const STANDARD: Plan = Plan::standard(0);
+const DEFAULT_PLAN: Plan = Plan::standard(0);
 /// Minimum random seed. Lower seeds were used to tune the rules, and would bias the result.
 const SEED_MIN: u64 = 1000;
 
@@ -20,13 +20,13 @@ pub(crate) struct Assess {
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Simulated users
-    #[arg(long, value_name = "N", default_value_t = STANDARD.users, value_parser = clap::value_parser!(u32).range(10..=10_000))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_PLAN.users, value_parser = clap::value_parser!(u32).range(10..=10_000))]
     users: u32,
     /// Measured weeks, after four weeks of learning
-    #[arg(long, value_name = "N", default_value_t = STANDARD.weeks, value_parser = clap::value_parser!(u32).range(1..=52))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_PLAN.weeks, value_parser = clap::value_parser!(u32).range(1..=52))]
     weeks: u32,
     /// Attacks for each rule
-    #[arg(long, value_name = "N", default_value_t = STANDARD.attacks, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_PLAN.attacks, value_parser = clap::value_parser!(u32).range(1..=1000))]
     attacks: u32,
     #[command(flatten)]
     thresholds: ThresholdArgs,

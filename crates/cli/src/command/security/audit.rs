@@ -22,7 +22,7 @@ use self::row::{Row, is_administrator};
 use crate::command::admin::Operator;
 use crate::context::Console;
 use crate::ui::moment::since;
-use crate::ui::output::{self, how_name};
+use crate::ui::output::{self, departure_name};
 use crate::ui::path::{path, user};
 
 /// Routine lookups and intermediate steps of other operations. Hidden unless requested.
@@ -134,7 +134,7 @@ impl Log {
             }
             None => None,
         };
-        let Some(of) = &self.path else {
+        let Some(target) = &self.path else {
             return match operator {
                 Some(operator) if self.verify => verify(console, &operator, query).await,
                 Some(operator) => {
@@ -150,15 +150,15 @@ impl Log {
                 }
             };
         };
-        let of = path(of)?;
+        let target = path(target)?;
         let log = async |session: &Session| {
-            let inodes = session.audited_inodes(&of).await?;
+            let inodes = session.audited_inodes(&target).await?;
             let query = EventQuery { inodes: inodes.clone(), ..query.clone() };
             let events = match &operator {
                 Some(operator) => operator.audit_events(query).await?,
                 None => session.audit_events(query).await?,
             };
-            self.show_path(console, events, session, (&of, &inodes)).await
+            self.show_path(console, events, session, (&target, &inodes)).await
         };
         console.in_session(log).await
     }
@@ -202,11 +202,11 @@ impl Log {
             return self.denied && is_denied || self.failed && is_failed;
         }
         // Hide version conflicts by default, because clients retry them.
-        let is_step = is_failed && event.text("reason") == Some("VERSION_CONFLICT")
+        let is_routine = is_failed && event.text("reason") == Some("VERSION_CONFLICT")
             || decision == Some("allowed") && ROUTINE_ACTIONS.contains(&action);
         self.all
             || !self.action.is_empty()
-            || !is_step
+            || !is_routine
             // Always show a user that an administrator has read their events.
             || action == "list_events" && event.text("principal").is_some_and(is_administrator)
     }
@@ -270,17 +270,17 @@ impl Log {
         console: &Console,
         mut events: AuditEvents<'_>,
         session: &Session,
-        (of, inodes): (&RemotePath, &[InodeId]),
+        (target, inodes): (&RemotePath, &[InodeId]),
     ) -> Result<()> {
         let mut rows = if self.denied || self.failed || self.trace.is_some() {
             Vec::new()
         } else {
-            self.signed(session, of).await?
+            self.signed(session, target).await?
         };
         let mut logged = Vec::new();
         while let Some(event) = events.next().await? {
-            let same = rows.iter_mut().filter(|row| is_same_change(row, &event));
-            match same.min_by_key(|row| row.fields.is_some()) {
+            let matching_rows = rows.iter_mut().filter(|row| is_same_change(row, &event));
+            match matching_rows.min_by_key(|row| row.fields.is_some()) {
                 // The change already has an event from another trace, such as a retried removal.
                 Some(row)
                     if row
@@ -308,7 +308,7 @@ impl Log {
             }
         }
         let mut names = self.paths(console, session, &logged).await?;
-        names.extend(inodes.iter().map(|inode| (*inode, of.clone())));
+        names.extend(inodes.iter().map(|inode| (*inode, target.clone())));
         rows.extend(logged.into_iter().map(|event| Row::of(event, &names)));
         rows.sort_by_key(|row| row.time_ms);
         warn_of_missing_members(&events);
@@ -330,8 +330,8 @@ impl Log {
     }
 
     /// The path's changes, taken from its signed version history.
-    async fn signed(&self, session: &Session, of: &RemotePath) -> Result<Vec<Row>, ClientError> {
-        let versions = match session.versions(of).await {
+    async fn signed(&self, session: &Session, target: &RemotePath) -> Result<Vec<Row>, ClientError> {
+        let versions = match session.versions(target).await {
             // A home has no versions and cannot be deleted.
             Err(ClientError::IsADirectory { .. }) => Vec::new(),
             versions => versions?,
@@ -341,11 +341,11 @@ impl Log {
             let written = if version.restored.is_some() { "restored" } else { "written" };
             changes.push((version.committed.unix_ms(), version.author, written));
             if let Some(gone) = &version.gone {
-                changes.push((gone.at.unix_ms(), gone.by, how_name(gone.how)));
+                changes.push((gone.at.unix_ms(), gone.by, departure_name(gone.how)));
             }
         }
-        let people: BTreeSet<PrincipalId> = changes.iter().map(|(_, by, _)| *by).collect();
-        let names = session.names_of(&people).await?;
+        let principals: BTreeSet<PrincipalId> = changes.iter().map(|(_, by, _)| *by).collect();
+        let names = session.names_of(&principals).await?;
         let query = self.query()?;
         let is_in_range = |time_ms: u64| {
             time_ms >= query.since_ms && (query.until_ms == 0 || time_ms < query.until_ms)
@@ -354,7 +354,7 @@ impl Log {
             time_ms,
             who: Some(names.get(&by).map_or_else(|| by.to_string(), ToString::to_string)),
             action: action.to_owned(),
-            about: vec![of.to_string()],
+            about: vec![target.to_string()],
             is_signed: true,
             count: 1,
             ..Row::default()

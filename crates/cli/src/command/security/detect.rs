@@ -72,18 +72,18 @@ impl Detect {
         let (mut detector, mut names, mut events) =
             (Detector::new(self.thresholds.into()), Names::new(), 0_u64);
         // Merge the logs in time order.
-        let (mut next, mut recent) = (BinaryHeap::new(), Recent::default());
-        for (at, log) in logs.iter_mut().enumerate() {
-            next.extend(log.advance(&mut names).map(|time_ms| Reverse((time_ms, at))));
+        let (mut next, mut recent) = (BinaryHeap::new(), RecentLines::default());
+        for (index, log) in logs.iter_mut().enumerate() {
+            next.extend(log.advance(&mut names).map(|time_ms| Reverse((time_ms, index))));
         }
-        while let Some(Reverse((_, at))) = next.pop() {
+        while let Some(Reverse((_, index))) = next.pop() {
             if let Some((event, _)) =
-                logs[at].event.as_ref().filter(|(_, hash)| recent.is_new(*hash))
+                logs[index].event.as_ref().filter(|(_, hash)| recent.is_new(*hash))
             {
                 detector.replay(event);
                 events += 1;
             }
-            next.extend(logs[at].advance(&mut names).map(|time_ms| Reverse((time_ms, at))));
+            next.extend(logs[index].advance(&mut names).map(|time_ms| Reverse((time_ms, index))));
         }
         let damaged: u64 = logs.iter().map(|log| log.damaged).sum();
         if events == 0 && damaged > 0 {
@@ -115,12 +115,12 @@ fn files_in(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// The hashes of recent lines, so that overlapping copies of a log count once.
 #[derive(Default)]
-struct Recent {
+struct RecentLines {
     hashes: HashSet<u64>,
     order: VecDeque<u64>,
 }
 
-impl Recent {
+impl RecentLines {
     fn is_new(&mut self, hash: Option<u64>) -> bool {
         let Some(hash) = hash else { return true };
         if !self.hashes.insert(hash) {

@@ -50,7 +50,7 @@ fn to_json(LostChange { action, inode, path, directory, name }: &LostChange) -> 
 
 fn line(LostChange { action, inode, path, directory, name }: &LostChange) -> String {
     let subject = path.clone().unwrap_or_else(|| format!("inode {inode}"));
-    let place = match (directory, name) {
+    let location = match (directory, name) {
         (Some(directory), Some(name)) if subject != format!("{directory}/{name}") => {
             format!(" to {directory}/{name}")
         }
@@ -59,7 +59,7 @@ fn line(LostChange { action, inode, path, directory, name }: &LostChange) -> Str
     };
     // The `share` op is used both to grant and to revoke access.
     let action = if action == "share" { "share or unshare" } else { action };
-    one_line(&format!("{action:<10} {subject}{place}")).into_owned()
+    one_line(&format!("{action:<10} {subject}{location}")).into_owned()
 }
 
 /// At login, warns of lost changes for 30 days after a recovery.

@@ -125,8 +125,8 @@ fn show(console: &Console, file: &Path) -> Result<()> {
         "valid evidence from cluster {cluster}\nmember {signer} signed {signed} at revision {}",
         claim.size()
     );
-    for (member, how) in contradicting {
-        let _ = write!(text, "\nmember {member} later signed that {}", how.text());
+    for (member, contradiction) in contradicting {
+        let _ = write!(text, "\nmember {member} later signed that {}", contradiction.text());
     }
     for member in confirming {
         let _ = write!(text, "\nmember {member} confirmed it");
@@ -137,13 +137,13 @@ fn show(console: &Console, file: &Path) -> Result<()> {
             write!(text, "\nat least one of these members is faulty: {}", several.join(", "))
         }
     };
-    let against: Vec<Value> = contradicting
+    let contradictions: Vec<Value> = contradicting
         .iter()
-        .map(|(member, how)| json!({ "member": member.to_string(), "contradiction": how.name() }))
+        .map(|(member, contradiction)| json!({ "member": member.to_string(), "contradiction": contradiction.name() }))
         .collect();
     let value = json!({
         "cluster": cluster.to_string(), "member": signer.to_string(), "subject": subject, "revision": claim.size(),
-        "contradicting": against, "confirming": ids(confirming), "suspects": suspects,
+        "contradicting": contradictions, "confirming": ids(confirming), "suspects": suspects,
     });
     console.show(&value, &text);
     Ok(())

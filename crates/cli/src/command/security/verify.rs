@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::context::Console;
 use crate::ui::exit::{Incomplete, IntegrityViolation};
-use crate::ui::output::{how_name, log_time_text};
+use crate::ui::output::{departure_name, log_time_text};
 use crate::ui::path::path;
 
 type Names = BTreeMap<PrincipalId, UserName>;
@@ -70,10 +70,10 @@ impl Verify {
 
 const fn removal(status: &EntryStatus) -> Option<&Departure> {
     match status {
-        EntryStatus::Ended(gone)
-        | EntryStatus::Purged(gone, _)
-        | EntryStatus::Expired(gone)
-        | EntryStatus::PurgedEarly(gone) => Some(gone),
+        EntryStatus::Ended(departure)
+        | EntryStatus::Purged(departure, _)
+        | EntryStatus::Expired(departure)
+        | EntryStatus::PurgedEarly(departure) => Some(departure),
         EntryStatus::Inaccessible
         | EntryStatus::Missing
         | EntryStatus::RolledBack { .. }
@@ -85,22 +85,22 @@ const fn purger(status: &EntryStatus) -> Option<PrincipalId> {
     if let EntryStatus::Purged(_, by) = status { Some(*by) } else { None }
 }
 
-fn name_of(who: PrincipalId, names: &Names) -> String {
-    names.get(&who).map_or_else(|| who.to_string(), ToString::to_string)
+fn name_of(principal: PrincipalId, names: &Names) -> String {
+    names.get(&principal).map_or_else(|| principal.to_string(), ToString::to_string)
 }
 
 fn text(status: &EntryStatus, names: &Names) -> String {
-    let ended = removal(status).map_or(String::new(), |Departure { how, at, by }| {
-        format!("{} by {} at {}", how_name(*how), name_of(*by, names), log_time_text(at.unix_ms()))
+    let removal_text = removal(status).map_or(String::new(), |Departure { how, at, by }| {
+        format!("{} by {} at {}", departure_name(*how), name_of(*by, names), log_time_text(at.unix_ms()))
     });
     match status {
-        EntryStatus::Ended(_) => ended,
+        EntryStatus::Ended(_) => removal_text,
         EntryStatus::Purged(_, by) => {
-            format!("{ended}, and purged at the request of {}", name_of(*by, names))
+            format!("{removal_text}, and purged at the request of {}", name_of(*by, names))
         }
-        EntryStatus::Expired(_) => format!("{ended}, and purged after the retention period"),
+        EntryStatus::Expired(_) => format!("{removal_text}, and purged after the retention period"),
         EntryStatus::PurgedEarly(_) => {
-            format!("UNCONFIRMED: {ended}, but purged early, and no purge request was found")
+            format!("UNCONFIRMED: {removal_text}, but purged early, and no purge request was found")
         }
         EntryStatus::Inaccessible => {
             "UNCONFIRMED: you have lost access, so it cannot be compared".to_owned()
@@ -132,8 +132,8 @@ fn change_json(path: &str, status: &EntryStatus, names: &Names) -> Value {
     json!({
         "path": path,
         "change": change,
-        "by": removal(status).map(|gone| name_of(gone.by, names)),
-        "time_ms": removal(status).map(|gone| gone.at.unix_ms()),
+        "by": removal(status).map(|departure| name_of(departure.by, names)),
+        "time_ms": removal(status).map(|departure| departure.at.unix_ms()),
         "message": text(status, names),
     })
 }

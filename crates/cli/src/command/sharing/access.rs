@@ -23,8 +23,8 @@ pub(crate) struct Access {
 impl Access {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let show = async |session: &Session| match (&self.path, &self.user) {
-            (Some(of), _) => {
-                let list = session.access(&path(of)?).await?;
+            (Some(target), _) => {
+                let list = session.access(&path(target)?).await?;
                 if console.global.json {
                     output::json(&list.iter().map(grant_json).collect());
                     return Ok(());
@@ -35,17 +35,17 @@ impl Access {
                 }
                 Ok(())
             }
-            (None, who) => {
-                let items = session.shared_with(&user(who.as_deref().unwrap_or_default())?).await?;
+            (None, user_name) => {
+                let items = session.shared_with(&user(user_name.as_deref().unwrap_or_default())?).await?;
                 if console.global.json {
                     output::json(&items.iter().map(item_json).collect());
                     return Ok(());
                 }
                 items.iter().map(item_line).for_each(|line| output::line(&line));
                 if !items.is_empty() {
-                    let who = who.as_deref().unwrap_or_default();
+                    let user_name = user_name.as_deref().unwrap_or_default();
                     output::remark(&format!(
-                        "to revoke access, run `coffer unshare PATH {who}`, or `coffer group remove GROUP {who}` \
+                        "to revoke access, run `coffer unshare PATH {user_name}`, or `coffer group remove GROUP {user_name}` \
                          for a group's home"
                     ));
                 }

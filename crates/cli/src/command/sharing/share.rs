@@ -56,7 +56,7 @@ impl Share {
 
     async fn share(&self, console: &Console, session: &Session) -> Result<()> {
         let path = path(&self.path)?;
-        let given = self.user.as_deref().map(user).transpose()?;
+        let grantee = self.user.as_deref().map(user).transpose()?;
         let until = self.until.as_deref().map(|text| until(text, &Zoned::now())).transpose()?;
         if let Some(restricted) = self.restricted {
             let change = AccessChange::Restrict(restricted == YesNo::Yes);
@@ -69,7 +69,7 @@ impl Share {
             }
         }
         let mut changed = AccessChanged::default();
-        if let Some(user) = given.clone() {
+        if let Some(user) = grantee.clone() {
             let role = self.role.map(|role| match role {
                 RoleName::Reader => Role::Reader,
                 RoleName::Writer => Role::Writer,
@@ -83,7 +83,7 @@ impl Share {
             changed = session.change_access(&path, &change).await?;
         }
         let list = session.access(&path).await?;
-        let grant = list.iter().find(|grant| Some(&grant.user) == given.as_ref());
+        let grant = list.iter().find(|grant| Some(&grant.user) == grantee.as_ref());
         if console.global.json {
             output::json(&json!({
                 "path": path.exact(),
@@ -102,9 +102,9 @@ impl Share {
 
     fn report(&self, path: &RemotePath, grant: &AccessGrant, changed: &AccessChanged) {
         let user = &grant.user;
-        output::line(&format!("{path}: {user} is {}", terms(grant)));
+        output::line(&format!("{path}: {user} is {}", role_and_expiry(grant)));
         if let Some(previous) =
-            changed.previous.as_ref().filter(|previous| terms(previous) != terms(grant))
+            changed.previous.as_ref().filter(|previous| role_and_expiry(previous) != role_and_expiry(grant))
         {
             let is_by_default = self.role.is_none() && previous.role != grant.role
                 || self.until.is_none() && previous.until.is_some() && grant.until.is_none();
@@ -113,7 +113,7 @@ impl Share {
             } else {
                 ""
             };
-            output::remark(&format!("{user} was {}{hint}", terms(previous)));
+            output::remark(&format!("{user} was {}{hint}", role_and_expiry(previous)));
         }
         for moved in &changed.clashes {
             output::remark(&format!(
@@ -129,7 +129,7 @@ impl Share {
 }
 
 /// Formats a grant's role and expiry.
-fn terms(grant: &AccessGrant) -> String {
+fn role_and_expiry(grant: &AccessGrant) -> String {
     let until = grant.until.map(|until| format!(" until {}", log_time_text(until.unix_ms())));
     format!("{}{}", role_name(grant.role), until.unwrap_or_default())
 }

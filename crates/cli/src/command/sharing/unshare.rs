@@ -47,9 +47,9 @@ impl Unshare {
                 }
             }
             let still_has_access = remaining.is_some();
-            let below = session.shared_with(&user).await?;
-            let below = below.iter().filter(|item| path.contains(&item.path) && item.path != path);
-            for item in below {
+            let descendants = session.shared_with(&user).await?;
+            let descendants = descendants.iter().filter(|item| path.contains(&item.path) && item.path != path);
+            for item in descendants {
                 output::remark(&format!("{user} still has direct access to {}", item.path));
             }
             let through = remaining.and_then(|grant| grant.through).map(|path| path.to_string());

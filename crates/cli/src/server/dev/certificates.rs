@@ -25,7 +25,7 @@ pub(super) fn renew_due(dir: &Path, now: SystemTime) -> Result<SystemTime> {
             continue;
         }
         match renew(dir, &path, now) {
-            Ok(half) if half > now => next = next.min(half),
+            Ok(midpoint) if midpoint > now => next = next.min(midpoint),
             Ok(_) => {}
             Err(error) => output::remark(&format!(
                 "cannot renew the certificate of {}: {}",

@@ -29,7 +29,7 @@ pub(crate) struct Size {
 pub(crate) fn load_or_bootstrap(dir: &Path, size: Size) -> Result<ClusterSpec> {
     if dir.join(CLUSTER_FILE).exists() {
         let spec = load(dir)?;
-        follow_move(dir, &spec)?;
+        make_config_paths_relative(dir, &spec)?;
         return Ok(spec);
     }
     if dir.join(MACHINES_FILE).exists() {
@@ -61,9 +61,9 @@ pub(crate) fn recreate_if_lost(dir: &Path, process: &Process) -> Result<Process>
     let authority = BuiltinCa::load_or_create(&dir.join("secret"))?;
     let tls_dir = dir.join(&process.name).join("tls");
     let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
-    let is_later = successors_file(dir).exists();
+    let joins_later = successors_file(dir).exists();
     let config =
-        replacement_config(dir, &process) + &config_text(dir, &process, &tls, false, is_later);
+        replacement_config(dir, &process) + &config_text(dir, &process, &tls, false, joins_later);
     write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
     let mut spec = load(dir)?;
     for listed in spec.processes.iter_mut().filter(|listed| listed.name == process.name) {
@@ -154,7 +154,7 @@ fn bootstrap_cluster(dir: &Path, size: Size) -> Result<ClusterSpec> {
 }
 
 /// Makes absolute paths in the configurations relative, after the cluster directory has moved.
-fn follow_move(dir: &Path, spec: &ClusterSpec) -> Result<()> {
+fn make_config_paths_relative(dir: &Path, spec: &ClusterSpec) -> Result<()> {
     for process in &spec.processes {
         let path = config_file(dir, &process.name);
         let text = std::fs::read_to_string(&path)

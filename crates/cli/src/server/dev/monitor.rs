@@ -10,7 +10,7 @@ use crate::provision::bootstrap::ClusterSpec;
 use crate::ui::output::shell_word;
 
 const FOLDER: &str = "monitoring";
-const MODE: u32 = 0o644;
+const WORLD_READABLE: u32 = 0o644;
 const RULES: &str = include_str!("../../../../../deploy/helm/coffer/monitoring/rules.yaml");
 const DASHBOARDS: [(&str, &str); 4] = [
     ("overview", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/overview.json")),
@@ -49,7 +49,7 @@ pub(super) fn write(dir: &Path, spec: &ClusterSpec) -> Result<[String; 2]> {
         let parent = path.parent().unwrap_or(&folder);
         fs::create_dir_all(parent)
             .with_context(|| format!("cannot create {}", parent.display()))?;
-        write_atomically(&path, text.as_bytes(), MODE)
+        write_atomically(&path, text.as_bytes(), WORLD_READABLE)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     let folder = shell_word(&folder.display().to_string());

@@ -41,13 +41,13 @@ fn descriptor() -> Descriptor {
 /// line.
 #[test]
 fn every_descriptor_change_is_described() {
-    let now = descriptor();
-    let check = |change: &dyn Fn(&mut Descriptor), wanted: &[&str]| {
-        let mut next = now.clone();
+    let current = descriptor();
+    let check = |change: &dyn Fn(&mut Descriptor), expected: &[&str]| {
+        let mut next = current.clone();
         change(&mut next);
-        let lines = descriptor_changes(&ClusterId::from_bytes([1; 32]), &now, &next);
-        assert_eq!(lines.len(), wanted.len(), "{lines:?}");
-        for (line, part) in lines.iter().zip(wanted) {
+        let lines = descriptor_changes(&ClusterId::from_bytes([1; 32]), &current, &next);
+        assert_eq!(lines.len(), expected.len(), "{lines:?}");
+        for (line, part) in lines.iter().zip(expected) {
             assert!(line.contains(part), "{line} has no {part}");
         }
     };
@@ -77,7 +77,7 @@ fn every_descriptor_change_is_described() {
     check(&|next| next.nodes.truncate(1), &["remove storage node 0202"]);
     check(
         &|next| {
-            next.nodes.push(StorageNode { id: NodeId::from_bytes([3; 16]), ..now.nodes[0].clone() })
+            next.nodes.push(StorageNode { id: NodeId::from_bytes([3; 16]), ..current.nodes[0].clone() })
         },
         &["add storage node 03030303030303030303030303030303 (zone none, weight 1"],
     );

@@ -49,7 +49,7 @@ impl Console {
     pub(super) async fn gather(&self) -> Result<Facts> {
         let file = SessionFile::standard(&self.global.session)?;
         let state_dir = StateDir::standard()?;
-        let (session, known) = match file.load() {
+        let (session, session_state) = match file.load() {
             Ok(state) => {
                 let login = Login::LoggedIn(state.name().to_string(), state.expires().unix_ms());
                 (login, Some(state))
@@ -59,13 +59,13 @@ impl Console {
         };
         let state_path = state_dir.path().unwrap_or(Path::new(""));
         let mode = std::fs::metadata(state_path).ok().map(|it| it.permissions().mode());
-        let from_session = known.as_ref().map(|state| state.server().to_owned());
-        let named = self.global.server.clone().or(from_session);
-        let addresses = named.iter().flat_map(|servers| servers.split(','));
+        let from_session = session_state.as_ref().map(|state| state.server().to_owned());
+        let server_list = self.global.server.clone().or(from_session);
+        let addresses = server_list.iter().flat_map(|servers| servers.split(','));
         let mut servers: Vec<Server> = addresses
             .map(|address| Server { address: address.to_owned(), ..Server::default() })
             .collect();
-        let status = self.probe_gateways(&mut servers, known).await;
+        let status = self.probe_gateways(&mut servers, session_state).await;
         let now_ms = match &status {
             Some(Ok((_, at_ms))) => *at_ms,
             _ => now_ms(),
@@ -104,21 +104,21 @@ impl Console {
     async fn probe_gateways(
         &self,
         servers: &mut Vec<Server>,
-        known: Option<SessionState>,
+        session_state: Option<SessionState>,
     ) -> Option<Result<TimedStatus, String>> {
         *servers = for_each_concurrently(std::mem::take(servers), reach).await;
         if !servers.iter().any(Server::is_usable) {
             return None;
         }
         // Skip gateways with an untrusted certificate: requests to them would only be retried.
-        let trust = self.known_trust(known.as_ref());
+        let trust = self.known_trust(session_state.as_ref());
         if let Some(trust) = &trust {
             check_certificates(servers, trust).await;
             if !servers.iter().any(Server::is_usable) {
                 return None;
             }
         }
-        let pinned = match self.pinned(known).await {
+        let pinned = match self.pinned(session_state).await {
             Ok(pinned) => pinned,
             Err(error) => {
                 for server in servers.iter_mut().filter(|server| server.is_usable()) {
@@ -148,9 +148,9 @@ impl Console {
     }
 
     /// The trust anchors, if they are known without contacting a server.
-    fn known_trust(&self, known: Option<&SessionState>) -> Option<Trust> {
+    fn known_trust(&self, session_state: Option<&SessionState>) -> Option<Trust> {
         let server_name = self.global.server_name.clone().unwrap_or_default();
-        match (&self.global.server, &self.global.ca, known) {
+        match (&self.global.server, &self.global.ca, session_state) {
             (None, _, Some(state)) => {
                 let engine = Engine::from_session(state, StateDir::standard().ok()?).ok()?;
                 let Pinned { authorities, server_name, .. } = engine.pinned().clone();
@@ -166,11 +166,11 @@ impl Console {
     }
 
     /// The expected cluster: the one given by `--server`, otherwise the session's.
-    async fn pinned(&self, known: Option<SessionState>) -> Result<Pinned> {
+    async fn pinned(&self, session_state: Option<SessionState>) -> Result<Pinned> {
         let from_session = |state: &SessionState| -> Result<Pinned> {
             Ok(Engine::from_session(state, StateDir::standard()?)?.pinned().clone())
         };
-        let (server, mut state) = match (&self.global.server, known) {
+        let (server, mut state) = match (&self.global.server, session_state) {
             (None, Some(state)) => return from_session(&state),
             (Some(server), Some(state)) => (server, state),
             (_, None) => return Ok(self.engine().await?.pinned().clone()),
@@ -228,8 +228,8 @@ async fn check_certificates(servers: &mut Vec<Server>, trust: &Trust) {
             if server.is_usable() {
                 let name =
                     if server_name.is_empty() { host_of(&server.address) } else { &server_name };
-                let shown = probe_certificate(&server.address, name, &authorities, CONNECT_TIMEOUT);
-                server.certificate = Some(shown.await);
+                let probe = probe_certificate(&server.address, name, &authorities, CONNECT_TIMEOUT);
+                server.certificate = Some(probe.await);
             }
             server
         }
@@ -292,11 +292,11 @@ async fn status_of(gateway: &GatewayTransport) -> Result<TimedStatus, String> {
 /// The first path under `folder` that cannot be read for lack of permission.
 fn unreadable(folder: &Path) -> Option<String> {
     let is_denied = |error: &std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
-    let mut open = vec![folder.to_owned()];
-    while let Some(path) = open.pop() {
+    let mut pending = vec![folder.to_owned()];
+    while let Some(path) = pending.pop() {
         let opened = match std::fs::metadata(&path) {
             Ok(found) if found.is_dir() => std::fs::read_dir(&path).map(|names| {
-                open.extend(names.flatten().take(ENTRIES_CHECKED_MAX).map(|name| name.path()));
+                pending.extend(names.flatten().take(ENTRIES_CHECKED_MAX).map(|name| name.path()));
             }),
             Ok(_) => std::fs::File::open(&path).map(drop),
             Err(error) => Err(error),

@@ -4,17 +4,17 @@ use coffer_health::samples::{NOW, healthy_with_processes, process};
 const DAY_MS: u64 = 86_400_000;
 
 fn server(address: &str) -> Server {
-    let own = process(0, 0);
+    let gateway_status = process(0, 0);
     Server {
         address: address.to_owned(),
         resolved: Some(Ok(())),
         connected: Some(Ok(())),
         certificate: Some(Ok(Validity {
-            start_ms: own.certificate_start_ms,
-            end_ms: own.certificate_expiry_ms,
+            start_ms: gateway_status.certificate_start_ms,
+            end_ms: gateway_status.certificate_expiry_ms,
         })),
         answered: Some(Ok("1.2.3".to_owned())),
-        process: Some(own),
+        process: Some(gateway_status),
     }
 }
 
@@ -158,11 +158,11 @@ fn dependent_checks_are_skipped_after_failure() {
         results.len() > 8 && results[1..].iter().all(|(_, what)| what == "skipped"),
         "{results:?}"
     );
-    let page = text(&checks(&facts), false);
+    let output = text(&checks(&facts), false);
     assert!(
-        page.contains("problem  connection: cannot connect to one:1: refused\n         fix: start")
+        output.contains("problem  connection: cannot connect to one:1: refused\n         fix: start")
     );
-    assert!(page.ends_with("\n1 problem"), "{page}");
+    assert!(output.ends_with("\n1 problem"), "{output}");
     assert_eq!(json(&checks(&facts))["well"], false);
 }
 
@@ -176,9 +176,9 @@ fn quiet_output_has_only_findings() {
         status.nodes[0].process = Some(process(100 << 30, 10 << 30));
     }
     let checks = checks(&facts);
-    let page = text(&checks, true);
-    assert!(page.starts_with("warning  free space: the volume of storage node n1:1"), "{page}");
-    assert_eq!(page.lines().count(), 2, "{page}");
+    let output = text(&checks, true);
+    assert!(output.starts_with("warning  free space: the volume of storage node n1:1"), "{output}");
+    assert_eq!(output.lines().count(), 2, "{output}");
     assert!(text(&checks, false).ends_with("\nno problems found; 1 warning"));
     let results = json(&checks);
     assert_eq!((&results["well"], &results["warnings"]), (&true.into(), &1.into()), "{results}");

@@ -48,8 +48,8 @@ pub(super) async fn show(
     }
     output::line(&description(&finding));
     output::line(&format!("\naudit events: {total}"));
-    for (at, row) in rows.iter().enumerate() {
-        if at == EVENTS_SHOWN && total > rows.len() {
+    for (index, row) in rows.iter().enumerate() {
+        if index == EVENTS_SHOWN && total > rows.len() {
             output::line("…");
         }
         output::line(&row.line());
@@ -127,7 +127,7 @@ fn description(finding: &pb::Finding) -> String {
     fields.extend(
         files.iter().take(EVENTS_SHOWN / 2).map(|file| ("file", one_line(file).into_owned())),
     );
-    let before = match Rule::named(&finding.rule) {
+    let restore_point = match Rule::named(&finding.rule) {
         Some(Rule::Encrypted) if finding.revision > 0 => Some(format!("@{}", finding.revision)),
         // A printed time covers its whole second, so go back one second.
         Some(Rule::MassChange) => {
@@ -135,6 +135,6 @@ fn description(finding: &pb::Finding) -> String {
         }
         _ => None,
     };
-    fields.extend(before.map(|before| ("undo", format!("coffer restore --at {before} DIRECTORY"))));
+    fields.extend(restore_point.map(|restore_point| ("undo", format!("coffer restore --at {restore_point} DIRECTORY"))));
     fields.iter().map(|(name, value)| format!("{name:<9} {value}")).collect::<Vec<_>>().join("\n")
 }

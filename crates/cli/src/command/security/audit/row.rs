@@ -50,11 +50,11 @@ impl Row {
         }
         let is_unexpect = (event.text("action"), event.text("detail"))
             == (Some("expect_finding"), Some(marks::ENDED));
-        let unknown = match event.text("action") {
+        let default_reason = match event.text("action") {
             Some("login_unfinished") => "wrong password or abandoned login",
             _ => "no reason given",
         };
-        let reason = || event.text("reason").or(event.text("code")).unwrap_or(unknown).to_owned();
+        let reason = || event.text("reason").or(event.text("code")).unwrap_or(default_reason).to_owned();
         Self {
             time_ms: event.time_ms(),
             who: event.user().or_else(|| event.text("principal").map(principal_label)),
@@ -143,8 +143,8 @@ pub(super) const fn is_administrator(principal: &str) -> bool {
 }
 
 fn principal_label(principal: &str) -> String {
-    let start = &principal[..principal.floor_char_boundary(8)];
-    if is_administrator(principal) { format!("admin {start}") } else { principal.to_owned() }
+    let prefix = &principal[..principal.floor_char_boundary(8)];
+    if is_administrator(principal) { format!("admin {prefix}") } else { principal.to_owned() }
 }
 
 /// Quotes a path that could be mistaken for several columns.
