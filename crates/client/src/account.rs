@@ -216,9 +216,9 @@ impl Engine {
         let clock = LogClock::default();
         clock.note(response.log_time_ms);
         let cluster = self.pinned.cluster;
-        let mark = self.signed_answers_mark(name).await?;
+        let signed_answers_flag = self.signed_answers_mark(name).await?;
         let registration =
-            Registration::new(cluster, name, (login_record, &export_key), mark, options)?;
+            Registration::new(cluster, name, (login_record, &export_key), signed_answers_flag, options)?;
         let signer = (name, registration.user.principal, &registration.opened.keyring.identity);
         let ops = std::slice::from_ref(&registration.op);
         let outcome = self.submit_as(signer, &clock, ops, Some(CheckPolicy::Warn)).await?;
@@ -318,7 +318,7 @@ impl Engine {
         name: &UserName,
         old: &str,
         new: &str,
-        open: OpenSessions,
+        open_sessions: OpenSessions,
     ) -> Result<(), ClientError> {
         let new = parse_password(new)?;
         let account = self.account(name, old).await?;
@@ -327,7 +327,7 @@ impl Engine {
         let cluster = self.pinned.cluster;
         let owner = KeyringOwner { cluster, principal: user.leaf.principal };
         let keyring = sealed.with_password(&owner, &opened, &export_key)?.encode();
-        self.replace_keyring((name, &user), &opened.keyring, keyring, login_record, &clock, open)
+        self.replace_keyring((name, &user), &opened.keyring, keyring, login_record, &clock, open_sessions)
             .await
     }
 
@@ -339,9 +339,9 @@ impl Engine {
         name: &UserName,
         code: &str,
         new: &str,
-        open: OpenSessions,
+        open_sessions: OpenSessions,
     ) -> Result<Registered, ClientError> {
-        self.recover_at(Custody::Local, name, code, new, open).await
+        self.recover_at(Custody::Local, name, code, new, open_sessions).await
     }
 
     /// Like [`Self::recover`], running on `host`. A gateway never unlocks the keys of a user in local custody.
@@ -352,7 +352,7 @@ impl Engine {
         name: &UserName,
         code: &str,
         new: &str,
-        open: OpenSessions,
+        open_sessions: OpenSessions,
     ) -> Result<Registered, ClientError> {
         let new = parse_password(new)?;
         let code = RecoveryCode::parse(code)?;
@@ -379,7 +379,7 @@ impl Engine {
         opened.verify(&user.leaf.identity, &HpkePublicKey::from_bytes(user.leaf.hpke))?;
         self.apply_signed_answers_mark(&sealed);
         let clock = LogClock::default();
-        self.reencrypt_keyring(name, &user, &opened.keyring, (new, open), &clock).await
+        self.reencrypt_keyring(name, &user, &opened.keyring, (new, open_sessions), &clock).await
     }
 
     /// Replaces the recovery code and invalidates the old one. The new code is to be shown once.
@@ -391,8 +391,8 @@ impl Engine {
     ) -> Result<Registered, ClientError> {
         let Account { user, opened, clock, .. } = self.account(name, password).await?;
         let password = parse_password(password)?;
-        let with = (password, OpenSessions::Keep);
-        self.reencrypt_keyring(name, &user, &opened.keyring, with, &clock).await
+        let password_and_sessions = (password, OpenSessions::Keep);
+        self.reencrypt_keyring(name, &user, &opened.keyring, password_and_sessions, &clock).await
     }
 
     /// Re-encrypts the keyring under a new key, wrapped for the password and a new recovery code. A leaked old key
@@ -402,7 +402,7 @@ impl Engine {
         name: &UserName,
         user: &Checked<UserLeaf>,
         keyring: &Keyring,
-        (password, open): (Password, OpenSessions),
+        (password, open_sessions): (Password, OpenSessions),
         clock: &LogClock,
     ) -> Result<Registered, ClientError> {
         let owner = KeyringOwner { cluster: self.pinned.cluster, principal: user.leaf.principal };
@@ -416,7 +416,7 @@ impl Engine {
         let wraps = wraps.into_iter().chain(self.signed_answers_mark(name).await?).collect();
         let epoch = user.leaf.keyring_epoch + 1;
         let sealed = SealedKeyring::seal(&owner, epoch, &key, keyring, wraps)?.encode();
-        self.replace_keyring((name, user), keyring, sealed, login_record, clock, open).await?;
+        self.replace_keyring((name, user), keyring, sealed, login_record, clock, open_sessions).await?;
         Ok(Registered { recovery_code })
     }
 
@@ -428,7 +428,7 @@ impl Engine {
         keyring: Vec<u8>,
         login_record: Vec<u8>,
         clock: &LogClock,
-        open: OpenSessions,
+        open_sessions: OpenSessions,
     ) -> Result<(), ClientError> {
         let leaf = UserLeaf {
             keyring: payload_hash(&keyring),
@@ -438,19 +438,19 @@ impl Engine {
         };
         let change = Change { key: name.clone(), expected: Some(user.hash), leaf };
         let op = PlannedOp::new(Op::UpdateUser { user: change }, vec![keyring, login_record]);
-        let (signer, need) =
+        let (signer, check_policy) =
             ((name, user.leaf.principal, &opened.identity), Some(CheckPolicy::Confirmation));
         let mut ops = vec![op];
-        if open == OpenSessions::End {
+        if open_sessions == OpenSessions::End {
             ops.push(PlannedOp::new(Op::EndSessions, Vec::new()));
         }
-        let submitted = match self.submit_as(signer, clock, &ops, need).await {
+        let submitted = match self.submit_as(signer, clock, &ops, check_policy).await {
             // Members of an earlier release do not support `EndSessions`, and reject both ops.
             Err(ClientError::Refused { .. }) if ops.len() > 1 && !self.pin.is_required() => {
                 tracing::warn!(
                     "existing sessions were not revoked because the cluster is being upgraded"
                 );
-                self.submit_as(signer, clock, &ops[..1], need).await
+                self.submit_as(signer, clock, &ops[..1], check_policy).await
             }
             submitted => submitted,
         };
@@ -565,7 +565,7 @@ impl Engine {
         clock: &LogClock,
     ) -> Result<SignedCertificate, ClientError> {
         let identity = &opened.keyring.identity;
-        let mut last = None;
+        let mut last_rejection = None;
         for _ in 0..SESSION_ATTEMPTS {
             let issued = clock.now();
             let certificate = Certificate {
@@ -587,7 +587,7 @@ impl Engine {
             match self.submit_as((name, user.principal, identity), clock, &ops, None).await? {
                 Ok(_) => return Ok(certificate),
                 // The certificate's validity period was off. The submission has updated the log clock, so retry.
-                Err(rejection @ Rejection::Invalid(_)) => last = Some(rejection),
+                Err(rejection @ Rejection::Invalid(_)) => last_rejection = Some(rejection),
                 // The op is signed by the user's own identity, so suspension is the only reason for a denial.
                 Err(Rejection::Denied) => {
                     let what = "an administrator has suspended this user".to_owned();
@@ -596,7 +596,7 @@ impl Engine {
                 Err(rejection) => return Err(ClientError::rejected(rejection, "the session")),
             }
         }
-        let rejection = last.unwrap_or(Rejection::Denied);
+        let rejection = last_rejection.unwrap_or(Rejection::Denied);
         Err(ClientError::rejected(rejection, "the session"))
     }
 
@@ -676,8 +676,8 @@ enum LoginError {
 
 impl LoginError {
     fn of_status(status: Status) -> Self {
-        let unknown = known_reason(&status) == Some(Reason::LoginExpired);
-        if unknown || matches!(status.code(), Code::NotFound | Code::Aborted) {
+        let is_expired = known_reason(&status) == Some(Reason::LoginExpired);
+        if is_expired || matches!(status.code(), Code::NotFound | Code::Aborted) {
             return Self::Restart(status);
         }
         // A wrong password and an unknown user are indistinguishable.

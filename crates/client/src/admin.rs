@@ -144,11 +144,11 @@ impl Administration {
     #[boxed]
     pub async fn propose_order(
         &self,
-        what: Decision,
+        decision: Decision,
         user: Option<&UserName>,
     ) -> Result<Proposal, ClientError> {
         let number = self.status().await?.order_number.saturating_add(1);
-        Ok(Proposal::of_order(self.cluster, &Order { number, what }, user))
+        Ok(Proposal::of_order(self.cluster, &Order { number, what: decision }, user))
     }
 
     /// Compares a proposal with the cluster's current state. As in [`Self::home_of`], the server is trusted to map the
@@ -203,13 +203,13 @@ impl Administration {
 
     /// Follows and pins later descriptors, so that this machine can hand them to a restored member.
     async fn follow(&mut self) -> Result<(), ClientError> {
-        let known = self.descriptor().clone();
-        let (_, more) = fetch_successors(&self.transport, &self.cluster, known).await?;
-        if more.is_empty() {
+        let current = self.descriptor().clone();
+        let (_, successors) = fetch_successors(&self.transport, &self.cluster, current).await?;
+        if successors.is_empty() {
             return Ok(());
         }
-        self.followed.follow(&self.cluster, &more)?;
-        self.pinned.successors.extend(more);
+        self.followed.follow(&self.cluster, &successors)?;
+        self.pinned.successors.extend(successors);
         self.pinned.save(&self.state_dir)
     }
 
@@ -223,7 +223,7 @@ impl Administration {
     async fn check_user(&self, review: &Review) -> Result<(), ClientError> {
         let Proposed::Order { order, user: Some(user) } = &review.proposed else { return Ok(()) };
         let matches_user = match order.what {
-            Decision::Quota { home: Some(named), .. } => self.home_of(user).await? == named,
+            Decision::Quota { home: Some(ordered_home), .. } => self.home_of(user).await? == ordered_home,
             Decision::Suspend { principal, .. } => self.principal_of(user).await? == principal,
             _ => true,
         };

@@ -768,13 +768,13 @@ impl Transport for FakeCluster {
         _: Option<&'a Credentials>,
         request: pb::GetDescriptorRequest,
     ) -> Answer<'a, pb::GetDescriptorResponse> {
-        let later = self
+        let new_descriptors = self
             .state()
             .successors
             .clone()
             .into_iter()
             .skip(request.known_number.try_into().unwrap());
-        let successors = later.map(Bytes::from).collect();
+        let successors = new_descriptors.map(Bytes::from).collect();
         Box::pin(async { Ok(pb::GetDescriptorResponse { successors, ..Default::default() }) })
     }
 

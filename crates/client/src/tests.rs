@@ -229,8 +229,8 @@ async fn mkdir_list_rename_remove_undelete() {
     assert!(matches!(rejected, Err(ClientError::NotADirectory { .. })));
     session.remove(&path("/ada/z"), true).await.unwrap();
     assert!(matches!(world.get("/ada/z/two").await, Err(ClientError::NotFound { .. })));
-    let gone = session.list(&path("/ada"), true).await.unwrap();
-    assert!(gone.iter().any(|entry| entry.deleted && entry.name.as_str() == "z"));
+    let with_deleted = session.list(&path("/ada"), true).await.unwrap();
+    assert!(with_deleted.iter().any(|entry| entry.deleted && entry.name.as_str() == "z"));
     session.undelete(&path("/ada/z")).await.unwrap();
     assert!(world.get("/ada/z/two").await.unwrap() == b"one");
     session.remove(&path("/ada/z/two"), false).await.unwrap();
@@ -238,8 +238,8 @@ async fn mkdir_list_rename_remove_undelete() {
     // The version is 3 because two earlier files had this name.
     assert_eq!(session.stat(&path("/ada/z/two")).await.unwrap().version, 3);
 
-    let other = session.list(&path("/bob"), false).await;
-    assert!(matches!(other, Err(ClientError::Denied { .. })));
+    let other_home = session.list(&path("/bob"), false).await;
+    assert!(matches!(other_home, Err(ClientError::Denied { .. })));
 }
 
 #[tokio::test]
@@ -253,10 +253,10 @@ async fn cached_path_takes_one_query() {
     assert_eq!(world.cluster.calls("read") - before, 1);
 
     // Another session replaces a directory on the path, which invalidates the cached keys.
-    let other = world.new_session("other").await;
-    other.rename(&path("/ada/a/b"), &path("/ada/a/old")).await.unwrap();
-    other.mkdir(&path("/ada/a/b/c/d"), true).await.unwrap();
-    put(&other, "/ada/a/b/c/d/file", b"new", &PutOptions::standard()).await.unwrap();
+    let other_session = world.new_session("other").await;
+    other_session.rename(&path("/ada/a/b"), &path("/ada/a/old")).await.unwrap();
+    other_session.mkdir(&path("/ada/a/b/c/d"), true).await.unwrap();
+    put(&other_session, "/ada/a/b/c/d/file", b"new", &PutOptions::standard()).await.unwrap();
     assert!(world.get("/ada/a/b/c/d/file").await.unwrap() == b"new");
     assert!(world.get("/ada/a/old/c/d/file").await.unwrap() == b"content");
 }
@@ -308,33 +308,33 @@ async fn cached_listing_fetches_only_changes() {
     assert_eq!(entry_count.load(Ordering::Relaxed), 0, "nothing has changed");
 
     // Another session makes a few changes.
-    let other = world.new_session("other").await;
-    put(&other, "/ada/07", b"longer", &PutOptions::standard()).await.unwrap();
-    put(&other, "/ada/new", b"new", &PutOptions::standard()).await.unwrap();
-    other.set_mode(&path("/ada/08"), 0o600).await.unwrap();
-    other.rename(&path("/ada/20"), &path("/ada/moved")).await.unwrap();
-    other.remove(&path("/ada/30"), false).await.unwrap();
-    let again = world.session.list(&home, false).await.unwrap();
+    let other_session = world.new_session("other").await;
+    put(&other_session, "/ada/07", b"longer", &PutOptions::standard()).await.unwrap();
+    put(&other_session, "/ada/new", b"new", &PutOptions::standard()).await.unwrap();
+    other_session.set_mode(&path("/ada/08"), 0o600).await.unwrap();
+    other_session.rename(&path("/ada/20"), &path("/ada/moved")).await.unwrap();
+    other_session.remove(&path("/ada/30"), false).await.unwrap();
+    let relisted = world.session.list(&home, false).await.unwrap();
     assert_eq!(
         entry_count.swap(0, Ordering::Relaxed),
         0,
         "changed entries are fetched individually"
     );
-    assert_eq!(again, other.list(&home, false).await.unwrap());
-    assert_ne!(again, first);
+    assert_eq!(relisted, other_session.list(&home, false).await.unwrap());
+    assert_ne!(relisted, first);
     // A listing with deleted entries is cached separately.
     let with_removed = world.session.list(&home, true).await.unwrap();
-    assert_eq!(with_removed, other.list(&home, true).await.unwrap());
-    assert_eq!(with_removed.len(), again.len() + 1);
+    assert_eq!(with_removed, other_session.list(&home, true).await.unwrap());
+    assert_eq!(with_removed.len(), relisted.len() + 1);
 
     // Too many changes for an incremental refresh.
     for number in 0..90 {
-        put(&other, &format!("/ada/many-{number}"), b"x", &PutOptions::standard()).await.unwrap();
+        put(&other_session, &format!("/ada/many-{number}"), b"x", &PutOptions::standard()).await.unwrap();
     }
     entry_count.store(0, Ordering::Relaxed);
-    let again = world.session.list(&home, false).await.unwrap();
+    let relisted = world.session.list(&home, false).await.unwrap();
     assert_eq!(entry_count.load(Ordering::Relaxed), 180);
-    assert_eq!(again, other.list(&home, false).await.unwrap());
+    assert_eq!(relisted, other_session.list(&home, false).await.unwrap());
 }
 
 /// Proves S5, S17 of docs/semantics.md.
@@ -353,11 +353,11 @@ async fn versions_are_kept_listed_and_restored() {
         let found = session.read_range(&path("/ada/file"), Some(number), 0, u64::MAX).await;
         assert!(found.unwrap() == *content);
     }
-    let none = session.read_range(&path("/ada/file"), Some(9), 0, 1).await;
-    assert!(matches!(none, Err(ClientError::NotFound { .. })));
-    for (version, becomes) in [(2, 4), (1, 5), (3, 6)] {
+    let missing_version = session.read_range(&path("/ada/file"), Some(9), 0, 1).await;
+    assert!(matches!(missing_version, Err(ClientError::NotFound { .. })));
+    for (version, new_version) in [(2, 4), (1, 5), (3, 6)] {
         let report = session.restore_version(&path("/ada/file"), version).await.unwrap();
-        assert_eq!(report.version, becomes);
+        assert_eq!(report.version, new_version);
         let content = &contents[usize::try_from(version).unwrap() - 1];
         assert!(world.get("/ada/file").await.unwrap() == *content);
     }
@@ -372,39 +372,39 @@ async fn overwrite_append_and_truncate_match_model() {
     let options = PutOptions { class: Some(ChunkClass::Small), ..PutOptions::standard() };
     let mut model = noise(300_000, 1);
     world.try_put("/ada/file", &model, &options).await.unwrap();
-    let plain = WriteOptions::standard();
+    let write_options = WriteOptions::standard();
     let check = |model: Vec<u8>| {
         let session = session.clone();
         async move { assert!(read(&session, "/ada/file").await.unwrap() == model) }
     };
 
-    let report = session.overwrite_range(&file, 70_000, b"changed", &plain).await.unwrap();
+    let report = session.overwrite_range(&file, 70_000, b"changed", &write_options).await.unwrap();
     model[70_000..70_007].copy_from_slice(b"changed");
     assert_eq!(report.transfer.slots_sent, 1);
     check(model.clone()).await;
 
     // Writing past the end leaves holes that read as zeros.
-    session.overwrite_range(&file, 1_000_000, b"far", &plain).await.unwrap();
+    session.overwrite_range(&file, 1_000_000, b"far", &write_options).await.unwrap();
     model.resize(1_000_000, 0);
     model.extend_from_slice(b"far");
     check(model.clone()).await;
 
-    session.append(&file, &noise(100_000, 2), &plain).await.unwrap();
+    session.append(&file, &noise(100_000, 2), &write_options).await.unwrap();
     model.extend_from_slice(&noise(100_000, 2));
     check(model.clone()).await;
 
     for length in [900_000u64, 131_072, 131_073, 140_000, 5_000, 4_096, 100, 100_000, 0, 10] {
-        session.truncate(&file, length, &plain).await.unwrap();
+        session.truncate(&file, length, &write_options).await.unwrap();
         model.resize(usize::try_from(length).unwrap(), 0);
         check(model.clone()).await;
     }
-    session.append(&file, b"tail", &plain).await.unwrap();
+    session.append(&file, b"tail", &write_options).await.unwrap();
     model.extend_from_slice(b"tail");
     check(model.clone()).await;
 
     // Appending after a full slot changes no existing slot, but does change the manifest pages above them.
-    session.truncate(&file, 2 << 16, &plain).await.unwrap();
-    session.append(&file, &noise(1 << 16, 3), &plain).await.unwrap();
+    session.truncate(&file, 2 << 16, &write_options).await.unwrap();
+    session.append(&file, &noise(1 << 16, 3), &write_options).await.unwrap();
     model.resize(2 << 16, 0);
     model.extend_from_slice(&noise(1 << 16, 3));
     check(model.clone()).await;
@@ -475,22 +475,22 @@ async fn put_with_stale_lookup(
 }
 
 /// A reader that blocks at offset `after` until it is signalled.
-struct Stalled {
+struct StallingReader {
     content: std::io::Cursor<Vec<u8>>,
     after: u64,
     resume: std::sync::mpsc::Receiver<()>,
 }
 
-impl std::io::Read for Stalled {
+impl std::io::Read for StallingReader {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         if self.content.position() == self.after {
             // If the sender is gone, the test has already failed.
             let _ = self.resume.recv();
             self.after = u64::MAX;
         }
-        let left = self.after.saturating_sub(self.content.position());
-        let most = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
-        self.content.read(&mut buffer[..most])
+        let remaining = self.after.saturating_sub(self.content.position());
+        let read_limit = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
+        self.content.read(&mut buffer[..read_limit])
     }
 }
 
@@ -508,8 +508,8 @@ async fn page_tokens_are_bound_to_their_listing() {
         assert!(page.items.len() <= 3);
         names.extend(page.items.into_iter().map(|item| item.name.to_string()));
         let Some(next) = page.next else { break };
-        let other = world.session.list_page(&path("/ada/other"), false, 3, Some(&next)).await;
-        assert!(matches!(other, Err(ClientError::WrongPageToken)), "{other:?}");
+        let other_listing = world.session.list_page(&path("/ada/other"), false, 3, Some(&next)).await;
+        assert!(matches!(other_listing, Err(ClientError::WrongPageToken)), "{other_listing:?}");
         let deleted = world.session.list_page(&home, true, 3, Some(&next)).await;
         assert!(matches!(deleted, Err(ClientError::WrongPageToken)), "{deleted:?}");
         token = Some(next);

@@ -25,10 +25,10 @@ impl Engine {
     async fn write_pins(&self, name: &UserName, account: &mut Account) -> Result<(), ClientError> {
         let (cluster, user) = (self.pinned.cluster, &account.user.leaf);
         let Some(dir) = self.state_dir.of_user(&cluster, name) else { return Ok(()) };
-        let own = (name, user.principal, user.identity);
-        let people =
-            KnownIdentities::load(Some(dir.join("people")), own, &account.opened.keyring.pins)?;
-        let pins = merge_pins(&account.opened.keyring.pins, people.pins(), name);
+        let own_identity = (name, user.principal, user.identity);
+        let identities =
+            KnownIdentities::load(Some(dir.join("people")), own_identity, &account.opened.keyring.pins)?;
+        let pins = merge_pins(&account.opened.keyring.pins, identities.pins(), name);
         let needs_mark = !account.sealed.requires_signed_answers()
             && self.signed_answers_mark(name).await?.is_some();
         if pins == account.opened.keyring.pins && !needs_mark {
@@ -54,9 +54,9 @@ impl Engine {
 }
 
 /// Returns the pins to store, sorted by name. If they exceed `PINS_MAX`, those already in the keyring have priority.
-fn merge_pins(stored: &[Pin], mut pins: Vec<Pin>, own: &UserName) -> Vec<Pin> {
+fn merge_pins(stored: &[Pin], mut pins: Vec<Pin>, own_name: &UserName) -> Vec<Pin> {
     let stored: BTreeSet<&UserName> = stored.iter().map(|pin| &pin.name).collect();
-    pins.retain(|pin| pin.name != *own);
+    pins.retain(|pin| pin.name != *own_name);
     pins.sort_by_key(|pin| !stored.contains(&pin.name));
     pins.truncate(PINS_MAX);
     pins.sort_by(|one, other| one.name.cmp(&other.name));
@@ -95,12 +95,12 @@ mod tests {
         let (ada, _) = (cluster.register("ada").await, cluster.register("bob").await);
         let state_dir = StateDir::at(dir.path());
         let session = cluster.login(&ada, &state_dir).await;
-        let known = session.fingerprint(&"bob".parse().unwrap()).await.unwrap();
+        let bob_identity = session.fingerprint(&"bob".parse().unwrap()).await.unwrap();
         let engine = Engine::over(Arc::clone(&cluster) as _, cluster.pinned(), state_dir);
         let mut first = account(&ada);
         engine.write_pins(&ada.name, &mut first).await.unwrap();
         let pins = &first.opened.keyring.pins;
-        assert_eq!(pins, &[Pin { name: "bob".parse().unwrap(), identity: known }]);
+        assert_eq!(pins, &[Pin { name: "bob".parse().unwrap(), identity: bob_identity }]);
         let calls = cluster.calls("submit");
         engine.write_pins(&ada.name, &mut first).await.unwrap();
         assert_eq!(cluster.calls("submit"), calls);
@@ -113,18 +113,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (ada, _) = (cluster.register("ada").await, cluster.register("bob").await);
         let (bob, state_dir) = ("bob".parse().unwrap(), StateDir::at(dir.path()));
-        let known = cluster.login(&ada, &state_dir).await.accept_key(&bob, None).await.unwrap();
+        let bob_identity = cluster.login(&ada, &state_dir).await.accept_key(&bob, None).await.unwrap();
         let engine = Engine::over(Arc::clone(&cluster) as _, cluster.pinned(), state_dir);
         let mut account = account(&ada);
-        let old = ada.leaf.identity;
+        let old_identity = ada.leaf.identity;
         let mut names: Vec<UserName> =
             (1..PINS_MAX).map(|number| format!("c{number}").parse().unwrap()).collect();
         names.push(bob.clone());
         account.opened.keyring.pins =
-            names.into_iter().map(|name| Pin { name, identity: old }).collect();
+            names.into_iter().map(|name| Pin { name, identity: old_identity }).collect();
         engine.write_pins(&ada.name, &mut account).await.unwrap();
         let pins = &account.opened.keyring.pins;
         assert_eq!(pins.len(), PINS_MAX);
-        assert!(pins.contains(&Pin { name: bob, identity: known }));
+        assert!(pins.contains(&Pin { name: bob, identity: bob_identity }));
     }
 }

@@ -75,24 +75,24 @@ impl Engine {
         (name, principal, identity): (&UserName, PrincipalId, &IdentityKey),
         clock: &LogClock,
         ops: &[PlannedOp],
-        need: Option<CheckPolicy>,
+        check_policy: Option<CheckPolicy>,
     ) -> Result<OpOutcome, ClientError> {
         let members = self.members(Some(name))?;
-        if need == Some(CheckPolicy::Confirmation) {
+        if check_policy == Some(CheckPolicy::Confirmation) {
             // Fail before writing if the write could not be confirmed afterwards.
             let _guard = members.guard();
             members.probe().await?;
             members.confirm(None, CheckPolicy::Confirmation).await?;
         }
-        let by = Signing {
+        let signing = Signing {
             members: &members,
             session: None,
             principal,
             author: Author::Identity,
             clock,
         };
-        let outcomes = submit(&by, identity, ops).await?.outcomes;
-        if need.is_some() {
+        let outcomes = submit(&signing, identity, ops).await?.outcomes;
+        if check_policy.is_some() {
             members.confirm(None, CheckPolicy::Warn).await?;
         }
         outcomes.into_iter().next().ok_or(ClientError::Stopped)

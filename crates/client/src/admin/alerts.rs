@@ -68,7 +68,7 @@ impl Session {
                 what: "a decoy must be in your home, or in the home of a group that you administer"
                     .to_owned(),
             }),
-            done => done.map(drop),
+            result => result.map(drop),
         }
     }
 }

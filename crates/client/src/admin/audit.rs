@@ -255,8 +255,8 @@ impl<'a> AuditEvents<'a> {
             cursors.collect::<Option<_>>().ok_or(ClientError::WrongPageToken)?;
         for cursor in &mut self.members {
             match cursors.get(&*cursor.member) {
-                Some((token, taken)) => {
-                    (cursor.token, cursor.last_digest) = ((*token).to_owned(), (*taken).to_owned())
+                Some((token, last_digest)) => {
+                    (cursor.token, cursor.last_digest) = ((*token).to_owned(), (*last_digest).to_owned())
                 }
                 None => cursor.is_exhausted = true,
             }
@@ -272,9 +272,9 @@ impl<'a> AuditEvents<'a> {
                     self.fill(index).await?;
                 }
             }
-            let first = self.members.iter_mut().filter(|cursor| !cursor.events.is_empty());
-            let first = first.min_by_key(|cursor| cursor.events.front().map(AuditEvent::time_ms));
-            let Some(event) = first.and_then(MemberCursor::take) else {
+            let earliest = self.members.iter_mut().filter(|cursor| !cursor.events.is_empty());
+            let earliest = earliest.min_by_key(|cursor| cursor.events.front().map(AuditEvent::time_ms));
+            let Some(event) = earliest.and_then(MemberCursor::take) else {
                 return Ok(None);
             };
             // After a leader change, two members may store the same event.
@@ -331,9 +331,9 @@ impl<'a> AuditEvents<'a> {
                     .filter_map(|it| AuditEvent::parse(it, &response.names, &response.member))
                     .collect();
                 if !cursor.last_digest.is_empty() {
-                    let taken =
+                    let last_consumed_index =
                         cursor.events.iter().position(|event| event.digest() == cursor.last_digest);
-                    cursor.events.drain(..taken.map_or(0, |index| index + 1));
+                    cursor.events.drain(..last_consumed_index.map_or(0, |index| index + 1));
                 }
                 if cursor.events.is_empty() {
                     cursor.last_digest.clear();

@@ -40,10 +40,10 @@ impl Manifest {
     /// Drops all pages except the right edge. Only appends may follow.
     pub(crate) fn keep_right_edge(&mut self) -> Result<(), ClientError> {
         let mut edge = BTreeMap::new();
-        let mut at = self.root;
-        while let Some(hash) = at {
+        let mut next_page = self.root;
+        while let Some(hash) = next_page {
             let Some(bytes) = self.pages.remove(&hash) else { break };
-            at = match Page::parse(&bytes).map_err(bad_page)? {
+            next_page = match Page::parse(&bytes).map_err(bad_page)? {
                 Page::Interior(children) => children.last().copied().flatten(),
                 Page::Leaf(_) => None,
             };
@@ -93,17 +93,17 @@ mod tests {
 
     #[test]
     fn sequential_write_needs_only_right_edge() {
-        let mut edge = Manifest::default();
+        let mut edge_only = Manifest::default();
         let mut full = Manifest::default();
-        let mut at = 0;
+        let mut slot_count = 0;
         for part in [1, 63, 64, 1, 4095, 8192, 5000] {
-            let changes: Vec<_> = (at..at + part).filter(|n| n % 7 != 3).map(slot).collect();
-            at += part;
-            edge.change(at, &changes).unwrap();
-            full.change(at, &changes).unwrap();
-            assert_eq!(edge.root, full.root);
-            edge.keep_right_edge().unwrap();
-            assert!(edge.pages.len() <= 4);
+            let changes: Vec<_> = (slot_count..slot_count + part).filter(|n| n % 7 != 3).map(slot).collect();
+            slot_count += part;
+            edge_only.change(slot_count, &changes).unwrap();
+            full.change(slot_count, &changes).unwrap();
+            assert_eq!(edge_only.root, full.root);
+            edge_only.keep_right_edge().unwrap();
+            assert!(edge_only.pages.len() <= 4);
         }
     }
 }

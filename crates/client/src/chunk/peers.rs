@@ -186,7 +186,7 @@ impl PeerPool {
     async fn connect_peer(&self, id: PeerId, source: &pb::Source) -> Option<Peer> {
         match self.links.lock().get(&id) {
             Some(PeerConnection::Open(peer)) => return Some(peer.clone()),
-            Some(PeerConnection::Failed(at)) if at.elapsed() < FAILED_PEER_BACKOFF => return None,
+            Some(PeerConnection::Failed(failed_at)) if failed_at.elapsed() < FAILED_PEER_BACKOFF => return None,
             _ => {}
         }
         let gateway_is_local =
@@ -212,8 +212,8 @@ impl PeerPool {
             })
         });
         let connecting: Vec<_> = connecting.collect();
-        let reached = if connecting.is_empty() { None } else { select_ok(connecting).await.ok() };
-        let peer = reached
+        let connected = if connecting.is_empty() { None } else { select_ok(connecting).await.ok() };
+        let peer = connected
             .map(|(channel, _)| Peer { channel, calls: Arc::new(Semaphore::new(CALLS_PER_PEER)) });
         let link = peer
             .clone()

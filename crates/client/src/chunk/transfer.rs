@@ -360,8 +360,8 @@ where
 {
     let (mut rejections, mut jitter) = (0, Jitter::random());
     loop {
-        let called = async { call(tickets.take(connection, bytes).await?).await };
-        match called.await {
+        let attempt = async { call(tickets.take(connection, bytes).await?).await };
+        match attempt.await {
             Ok(response) => return Ok(response),
             Err(status) if is_ticket_rejected(&status) => {
                 tickets.invalidate().await;
@@ -394,11 +394,11 @@ async fn verify_receipts(
         ));
     }
     let response: Arc<Vec<_>> = Arc::new(requested.into_iter().zip(stored).collect());
-    let known = connection.descriptors().get().number;
+    let descriptor_number = connection.descriptors().get().number;
     let verified = verify_receipts_once(connection, Arc::clone(&response), sent).await?;
     let is_invalid =
         |verified: &Result<_, ClientError>| matches!(verified, Err(ClientError::Tampered { .. }));
-    if verified.iter().any(is_invalid) && connection.descriptors().knows_later(known).await? {
+    if verified.iter().any(is_invalid) && connection.descriptors().knows_later(descriptor_number).await? {
         return verify_receipts_once(connection, response, sent).await;
     }
     Ok(verified)

@@ -85,8 +85,8 @@ impl Session {
         options: &WriteOptions,
     ) -> Result<Report, ClientError> {
         let file = File::open(local).map_err(|error| ClientError::local("read", local, error))?;
-        let found = file.metadata().map_err(|error| ClientError::local("stat", local, error))?;
-        if !found.is_file() {
+        let metadata = file.metadata().map_err(|error| ClientError::local("stat", local, error))?;
+        if !metadata.is_file() {
             return self.write_from(Box::new(file), local, path, offset, options).await;
         }
         self.write_source(Source::file(file, local)?, path, offset, options).await
@@ -99,11 +99,11 @@ impl Session {
         offset: Option<u64>,
         options: &WriteOptions,
     ) -> Result<Report, ClientError> {
-        let mut ahead = Bytes::from(source.read_at_offset(0, BUFFER_BYTES_MAX).await?);
-        if ahead.len() < BUFFER_BYTES_MAX {
+        let mut head_bytes = Bytes::from(source.read_at_offset(0, BUFFER_BYTES_MAX).await?);
+        if head_bytes.len() < BUFFER_BYTES_MAX {
             return match offset {
-                Some(offset) => self.overwrite_range(path, offset, &ahead, options).await,
-                None => self.append(path, &ahead, options).await,
+                Some(offset) => self.overwrite_range(path, offset, &head_bytes, options).await,
+                None => self.append(path, &head_bytes, options).await,
             };
         }
         let (what, counters) = (path.to_string(), TransferCounters::default());
@@ -117,9 +117,9 @@ impl Session {
             if options.if_version.is_some_and(|version| version != current) {
                 return Err(ClientError::Conflict { what });
             }
-            let (read, at) = (ahead.len() as u64, offset.unwrap_or(content.length));
-            let buffered = std::mem::take(&mut ahead);
-            let incoming = Incoming { source: source.clone(), ahead: buffered, read, at };
+            let (bytes_read, write_offset) = (head_bytes.len() as u64, offset.unwrap_or(content.length));
+            let buffered = std::mem::take(&mut head_bytes);
+            let incoming = Incoming { source: source.clone(), ahead: buffered, read: bytes_read, at: write_offset };
             let (write, prepared) = match stored.take() {
                 Some((etag, write, prepared)) if etag == found.etag() => (write, prepared),
                 Some(_) => return Err(ClientError::Conflict { what }),
@@ -163,13 +163,13 @@ impl Session {
         });
         let (mut changes, mut lease) = (Vec::new(), Lease::of(content.vault.inode()));
         // A partial last slot must be extended to full size once data follows it.
-        let edge = old_length / class.bytes();
-        if edge < offset / class.bytes() && !old_length.is_multiple_of(class.bytes()) {
+        let last_slot = old_length / class.bytes();
+        if last_slot < offset / class.bytes() && !old_length.is_multiple_of(class.bytes()) {
             let plan = EditPlan { old_length, length: offset, offset, bytes: &[] };
-            let (slot, entry, until) =
-                self.edit_slot(content, &plan, &encryptor, edge, counters).await?;
+            let (slot, entry, keep_until) =
+                self.edit_slot(content, &plan, &encryptor, last_slot, counters).await?;
             changes.push((slot, entry));
-            lease.add(self.connection().clock.now(), until);
+            lease.add(self.connection().clock.now(), keep_until);
         }
         let parts = stream::try_unfold(incoming, move |mut incoming| async move {
             let (at, slot) = (incoming.at, incoming.at / class.bytes());
@@ -201,12 +201,12 @@ impl Session {
                     continue;
                 }
             };
-            let Some(((slot, entry, until), end)) = next else { break };
+            let Some(((slot, entry, keep_until), end)) = next else { break };
             if changes.len() == CHANGES_MAX {
                 return Err(too_many_slots(class));
             }
             changes.push((slot, entry));
-            lease.add(self.connection().clock.now(), until);
+            lease.add(self.connection().clock.now(), keep_until);
             length = length.max(end);
         }
         drop(stored);

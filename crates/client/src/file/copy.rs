@@ -24,7 +24,7 @@ use crate::types::progress::{NoProgress, Progress};
 use crate::util::boxed;
 
 /// Entries listed per page. The small files of a page are copied concurrently.
-const PAGE: u32 = 64;
+const PAGE_SIZE: u32 = 64;
 /// Larger files are copied one by one, so that no copy waits for transfer buffers that another one holds.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
 
@@ -65,7 +65,7 @@ struct CopyTarget {
 }
 
 /// A directory whose entries are still to be copied.
-struct Pending {
+struct PendingDirectory {
     from: RemotePath,
     source: Arc<Directory>,
     to: RemotePath,
@@ -112,8 +112,8 @@ impl Session {
     ) -> Result<Effects, ClientError> {
         // Detect name conflicts with a dry run first, because a copy that fails halfway reports no effects.
         if !options.dry_run && self.stat(to).await.is_ok_and(|stat| stat.kind == Kind::Directory) {
-            let check = CopyOptions { dry_run: true, ..options.clone() };
-            Box::pin(self.copy_item(from, to, &check, Restrictions::Keep, &NoProgress)).await?;
+            let dry_run_options = CopyOptions { dry_run: true, ..options.clone() };
+            Box::pin(self.copy_item(from, to, &dry_run_options, Restrictions::Keep, &NoProgress)).await?;
         }
         Box::pin(self.copy_item(from, to, options, Restrictions::Keep, progress)).await
     }
@@ -164,9 +164,9 @@ impl Session {
         options: &PutOptions,
         progress: &dyn Progress,
     ) -> Result<(), ClientError> {
-        let (empty, new) = (Source::Memory([].into()), PutOptions::standard());
-        let new = PutOptions { if_version: Some(0), ..new };
-        let etag = self.put_source(found.kind(), empty, to, &new, false, &NoProgress).await?.etag;
+        let (empty, create_options) = (Source::Memory([].into()), PutOptions::standard());
+        let create_options = PutOptions { if_version: Some(0), ..create_options };
+        let etag = self.put_source(found.kind(), empty, to, &create_options, false, &NoProgress).await?.etag;
         let options = PutOptions { if_version: None, if_etag: etag.clone(), ..options.clone() };
         let copied = async {
             self.restrict(to).await?;
@@ -236,7 +236,7 @@ impl Session {
             };
             let attributes = (stat.mode, stat.mtime_ns);
             let target = job.enter(&source, attributes, to, existing, &target).await?;
-            job.tree(Pending { from: from.clone(), source, to: to.clone(), target }).await?;
+            job.tree(PendingDirectory { from: from.clone(), source, to: to.clone(), target }).await?;
         } else {
             if let Some(parent) = destination.missing.first() {
                 return Err(ClientError::not_found(parent));
@@ -252,11 +252,11 @@ impl Session {
 }
 
 impl CopyJob<'_> {
-    async fn tree(&mut self, root: Pending) -> Result<(), ClientError> {
+    async fn tree(&mut self, root: PendingDirectory) -> Result<(), ClientError> {
         let mut pending = vec![root];
         while let Some(directory) = pending.pop() {
             let source = Arc::clone(&directory.source);
-            let mut listing = Listing::of(source, attrs_and_head(), false, PAGE);
+            let mut listing = Listing::of(source, attrs_and_head(), false, PAGE_SIZE);
             while let Some(page) = listing.next_page_restarting(&self.snapshot.metadata).await? {
                 pending.extend(self.page(&directory, &page).await?);
             }
@@ -267,9 +267,9 @@ impl CopyJob<'_> {
     /// Copies a page of directory entries, and returns the subdirectories among them.
     async fn page(
         &mut self,
-        parent: &Pending,
+        parent: &PendingDirectory,
         page: &[Found],
-    ) -> Result<Vec<Pending>, ClientError> {
+    ) -> Result<Vec<PendingDirectory>, ClientError> {
         let CopyTarget { session, is_new, .. } = &parent.target;
         let look_up = |found: &Found| {
             let to = join(&parent.to, &found.name);
@@ -283,7 +283,7 @@ impl CopyJob<'_> {
             }
         };
         let targets = try_join_all(Vec::from_iter(page.iter().map(look_up))).await?;
-        let (mut directories, mut small) = (Vec::new(), Vec::new());
+        let (mut directories, mut small_files) = (Vec::new(), Vec::new());
         for (found, (to, current)) in page.iter().zip(targets) {
             let from = join(&parent.from, &found.name)?;
             if found.is_closed() {
@@ -295,7 +295,7 @@ impl CopyJob<'_> {
                 let existing = current.as_ref().map(|it| directory_of(it, &to)).transpose()?;
                 let attributes = (stat.mode, stat.mtime_ns);
                 let target = self.enter(&source, attributes, &to, existing, &parent.target).await?;
-                directories.push(Pending { from, source, to, target });
+                directories.push(PendingDirectory { from, source, to, target });
                 continue;
             }
             let restricts = self.place_file(found, &to, current.as_ref(), &parent.target).await?;
@@ -303,11 +303,11 @@ impl CopyJob<'_> {
             if restricts || if_etag.is_some() || stat.length > SMALL_BYTES_MAX {
                 self.file(&from, &to, session, if_etag, restricts).await?;
             } else {
-                small.push((from, to));
+                small_files.push((from, to));
             }
         }
         let mut copies = Vec::new();
-        for (from, to) in &small {
+        for (from, to) in &small_files {
             copies.push(self.file(from, to, session, None, false).boxed());
         }
         try_join_all(copies).await?;

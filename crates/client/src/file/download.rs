@@ -256,11 +256,11 @@ fn destination(local: &Path, overwrite: bool) -> Result<Destination, ClientError
     let (dir, name) = LocalDir::of_file(local)?;
     remove_expired_downloads(&dir);
     let name = spelling_in(&dir, name)?;
-    let compared = dir.try_stat(&name)?.map(|seen| seen.state);
-    if compared.is_some() && !overwrite {
+    let existing_state = dir.try_stat(&name)?.map(|seen| seen.state);
+    if existing_state.is_some() && !overwrite {
         return Err(ClientError::Exists { what: local.display().to_string() });
     }
-    Ok(Destination { dir: Arc::new(dir), name, compared })
+    Ok(Destination { dir: Arc::new(dir), name, compared: existing_state })
 }
 
 /// Identifies a download by version and local name, so that a retry finds the partial file.
@@ -293,7 +293,7 @@ pub(crate) async fn count_download(
     let Some(publication) = publication.filter(|_| path.home() != Some(session.name())) else {
         return Ok(());
     };
-    let counted = async {
+    let increment = async {
         let inode = session.stat(&publication).await?.inode.ok_or(ClientError::Stopped)?;
         session
             .metadata
@@ -301,7 +301,7 @@ pub(crate) async fn count_download(
             .apply(PlannedOp::new(Op::CountDownload { inode }, Vec::new()))
             .await
     };
-    match Box::pin(counted).await {
+    match Box::pin(increment).await {
         Ok(Ok(_)) => {}
         Err(error) if error.is_verification_failure() => return Err(error),
         Ok(Err(_)) | Err(_) => tracing::debug!("the download was not counted"),

@@ -84,35 +84,35 @@ impl<'a> Edit<'a> {
 impl EditPlan<'_> {
     /// The slots whose content or length changes: those written, and the partial slot at the old or new end. Other
     /// added slots are holes.
-    fn slots(&self, class: u64) -> BTreeSet<u64> {
+    fn slots(&self, slot_size: u64) -> BTreeSet<u64> {
         let mut slots = BTreeSet::new();
         let count = u64::try_from(self.bytes.len()).unwrap_or(u64::MAX);
         if count > 0 {
-            slots.extend(self.offset / class..=(self.offset + count - 1) / class);
+            slots.extend(self.offset / slot_size..=(self.offset + count - 1) / slot_size);
         }
-        let edge = self.old_length.min(self.length);
-        if self.old_length != self.length && !edge.is_multiple_of(class) {
-            slots.insert(edge / class);
+        let boundary = self.old_length.min(self.length);
+        if self.old_length != self.length && !boundary.is_multiple_of(slot_size) {
+            slots.insert(boundary / slot_size);
         }
         slots
     }
 
     /// Whether the edit replaces all of a slot's old content.
-    fn covers(&self, slot: u64, class: u64) -> bool {
-        let start = slot * class;
-        let end = (start + class).min(self.old_length).min(self.length);
+    fn covers(&self, slot: u64, slot_size: u64) -> bool {
+        let start = slot * slot_size;
+        let end = (start + slot_size).min(self.old_length).min(self.length);
         let count = u64::try_from(self.bytes.len()).unwrap_or(u64::MAX);
         end <= start || (self.offset <= start && end <= self.offset + count)
     }
 
     /// Applies the edit to a slot's old content.
-    fn content(&self, slot: u64, class: u64, old: &[u8]) -> Vec<u8> {
-        let start = slot * class;
-        let size = index(self.length.saturating_sub(start).min(class));
+    fn content(&self, slot: u64, slot_size: u64, old: &[u8]) -> Vec<u8> {
+        let start = slot * slot_size;
+        let size = index(self.length.saturating_sub(start).min(slot_size));
         let mut content = vec![0; size];
         let kept = old.len().min(size);
         content[..kept].copy_from_slice(&old[..kept]);
-        let end = start + class;
+        let end = start + slot_size;
         let bytes_end = self.offset + u64::try_from(self.bytes.len()).unwrap_or(u64::MAX);
         let (from, to) = (self.offset.max(start), bytes_end.min(end));
         if from < to {
@@ -306,15 +306,15 @@ impl Session {
         slot: u64,
         counters: &TransferCounters,
     ) -> Result<(u64, Slot, Option<LogTime>), ClientError> {
-        let class = encryptor.class.bytes();
+        let slot_size = encryptor.class.bytes();
         let old = match &content.inline {
             Some(inline) if slot == 0 => inline.to_vec(),
             Some(_) => Vec::new(),
-            None if plan.covers(slot, class) => Vec::new(),
+            None if plan.covers(slot, slot_size) => Vec::new(),
             None => self.old_slot(content, slot).await?,
         };
-        let permit = self.chunks().reserve_upload(class).await?;
-        let (bytes, worker_encryptor) = (plan.content(slot, class, &old), Arc::clone(encryptor));
+        let permit = self.chunks().reserve_upload(slot_size).await?;
+        let (bytes, worker_encryptor) = (plan.content(slot, slot_size, &old), Arc::clone(encryptor));
         let Some((chunk, entry)) =
             self.compute(move || worker_encryptor.slot(slot, bytes)).await??
         else {
@@ -328,8 +328,8 @@ impl Session {
     }
 
     async fn old_slot(&self, content: &Content, slot: u64) -> Result<Vec<u8>, ClientError> {
-        let class = content.head.class.bytes();
-        self.read_part(content, slot * class, (slot + 1) * class).await
+        let slot_size = content.head.class.bytes();
+        self.read_part(content, slot * slot_size, (slot + 1) * slot_size).await
     }
 
     /// The first `count` bytes of a version, inline or from slots.

@@ -91,12 +91,12 @@ impl Source {
         let metadata = file.metadata().map_err(|error| ClientError::local("stat", path, error))?;
         let length = metadata.len();
         if length == 0 {
-            let mut first = Vec::new();
-            let read = file.by_ref().take(PROBE_BYTES).read_to_end(&mut first);
+            let mut probe = Vec::new();
+            let read = file.by_ref().take(PROBE_BYTES).read_to_end(&mut probe);
             let read = read.map_err(|error| ClientError::local("read", path, error))?;
             return Ok(match u64::try_from(read) == Ok(PROBE_BYTES) {
-                true => Self::stream(Box::new(io::Cursor::new(first).chain(file)), path),
-                false => Self::Memory(first.into()),
+                true => Self::stream(Box::new(io::Cursor::new(probe).chain(file)), path),
+                false => Self::Memory(probe.into()),
             });
         }
         Ok(Self::File {
@@ -109,9 +109,9 @@ impl Source {
 
     /// Whether a local file's length or mtime has changed since it was opened. Blocks.
     pub(crate) fn has_changed(&self) -> bool {
-        let Self::File { file, length, mtime_ns: opened, .. } = self else { return false };
-        let now = file.metadata();
-        now.is_ok_and(|now| now.len() != *length || mtime_ns(&now) != *opened)
+        let Self::File { file, length, mtime_ns: opened_mtime_ns, .. } = self else { return false };
+        let metadata = file.metadata();
+        metadata.is_ok_and(|metadata| metadata.len() != *length || mtime_ns(&metadata) != *opened_mtime_ns)
     }
 
     /// Wraps a reader. `name` identifies it in errors.
@@ -140,8 +140,8 @@ impl Source {
     fn read(&self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
         match self {
             Self::File { file, path, length, .. } => {
-                let left = usize::try_from(length.saturating_sub(offset)).unwrap_or(usize::MAX);
-                let mut bytes = vec![0; count.min(left)];
+                let remaining = usize::try_from(length.saturating_sub(offset)).unwrap_or(usize::MAX);
+                let mut bytes = vec![0; count.min(remaining)];
                 match file.read_exact_at(&mut bytes, offset) {
                     Ok(()) => Ok(bytes),
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {

@@ -56,17 +56,17 @@ impl Lease {
 
     /// The time until the next renewal, or `None` if there is nothing to renew.
     pub(crate) fn due_in(&self, now: LogTime) -> Option<Duration> {
-        let left = self.until?.unix_ms().saturating_sub(now.unix_ms());
-        let due = Duration::from_millis(left.saturating_sub(self.lifetime_ms / RENEWAL_DIVISOR));
+        let remaining_ms = self.until?.unix_ms().saturating_sub(now.unix_ms());
+        let due = Duration::from_millis(remaining_ms.saturating_sub(self.lifetime_ms / RENEWAL_DIVISOR));
         let backoff = self.not_before.map(|at| at.saturating_duration_since(Instant::now()));
         Some(due.max(backoff.unwrap_or_default()))
     }
 }
 
 /// Sleeps until a renewal is due, or forever if none is.
-pub(crate) async fn due(after: Option<Duration>) {
-    match after {
-        Some(after) => tokio::time::sleep(after).await,
+pub(crate) async fn due(delay: Option<Duration>) {
+    match delay {
+        Some(delay) => tokio::time::sleep(delay).await,
         None => std::future::pending().await,
     }
 }

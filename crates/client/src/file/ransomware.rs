@@ -49,7 +49,7 @@ const SIGNATURES: [(usize, &[u8]); 24] = [
 pub(crate) fn looks_encrypted(content: &[u8]) -> bool {
     let sample = &content[..content.len().min(SAMPLE_BYTES)];
     if sample.len() < SAMPLE_BYTES_MIN
-        || SIGNATURES.iter().any(|(at, it)| sample[*at..].starts_with(it))
+        || SIGNATURES.iter().any(|(offset, signature)| sample[*offset..].starts_with(signature))
     {
         return false;
     }
@@ -86,11 +86,11 @@ impl Session {
 
     /// Counts the sample files that could be read and did not look encrypted at `revision`.
     async fn readable_at(&self, revision: u64, samples: &[String]) -> usize {
-        let Ok(past) = self.as_of(Moment::Revision(revision)).await else { return 0 };
+        let Ok(past_session) = self.as_of(Moment::Revision(revision)).await else { return 0 };
         let mut readable = 0;
         for path in samples.iter().filter_map(|path| path.parse().ok()) {
-            let start = past.read_range(&path, None, 0, SAMPLE_BYTES as u64).await;
-            readable += usize::from(start.is_ok_and(|start| !looks_encrypted(&start)));
+            let prefix = past_session.read_range(&path, None, 0, SAMPLE_BYTES as u64).await;
+            readable += usize::from(prefix.is_ok_and(|prefix| !looks_encrypted(&prefix)));
         }
         readable
     }

@@ -182,8 +182,8 @@ impl Range {
     }
 
     fn chunk(&self, slot: u64) -> Option<SlotChunk> {
-        let at = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
-        self.slots.get(at).map(|(_, chunk)| *chunk)
+        let position = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
+        self.slots.get(position).map(|(_, chunk)| *chunk)
     }
 }
 
@@ -480,13 +480,13 @@ fn strip_padding(
     plaintext: &mut Plaintext,
 ) -> Result<(), ClientError> {
     let content_len = usize::try_from(content.slot_bytes(slot)).unwrap_or(usize::MAX);
-    let last = slot + 1 == content.head.slots;
-    let fits = if last {
+    let is_last = slot + 1 == content.head.slots;
+    let has_valid_length = if is_last {
         plaintext.len() >= content_len && plaintext.len() <= class_bytes(content.head.class)
     } else {
         plaintext.len() == content_len
     };
-    if !fits {
+    if !has_valid_length {
         return Err(ClientError::tampered("a chunk's length does not match its slot"));
     }
     plaintext.truncate(content_len);
@@ -589,8 +589,8 @@ impl FileReader {
         let mut ahead = self.opened.take().unwrap_or_else(|| self.ahead());
         let next = ahead.try_next().await;
         self.opened = Some(ahead);
-        if let Some(suspicion) = next.as_ref().err().and_then(FailureKind::of) {
-            self.session.report(suspicion).await;
+        if let Some(failure_kind) = next.as_ref().err().and_then(FailureKind::of) {
+            self.session.report(failure_kind).await;
         }
         let Some(opened) = next? else { return Ok(None) };
         let class = self.content.head.class.bytes();

@@ -165,11 +165,11 @@ impl Session {
                     let version = self.version_at_departure(path, &period).await?;
                     return Ok(Item { parent: period.parent, found: period.found, version, label });
                 }
-                let past = match revision < history_since(self).await? {
+                let past_item = match revision < history_since(self).await? {
                     true => Err(ClientError::not_found(path)),
                     false => self.found_at(path, revision).await,
                 };
-                match past {
+                match past_item {
                     Ok((parent, found)) => {
                         let version = found.head.as_ref().map(|head| head.leaf.version);
                         Item { parent, found, version, label }
@@ -199,8 +199,8 @@ impl Session {
         // A file that still exists elsewhere may have had just that version purged.
         let has_moved =
             version.is_some() && period.gone.is_some_and(|gone| gone.how == DepartureKind::Moved);
-        if let Some(left) = period.to.filter(|_| has_moved)
-            && let Err(error) = self.found_at(path, left).await
+        if let Some(departure_revision) = period.to.filter(|_| has_moved)
+            && let Err(error) = self.found_at(path, departure_revision).await
             && (matches!(error, ClientError::Purged)
                 || error.is_verification_failure()
                 || error.is_temporary())
@@ -239,11 +239,11 @@ impl Session {
                 .filter(|found| found.inode() == item.found.inode())
             {
                 Some(found) => {
-                    let differs = wanted
+                    let differing_heads = wanted
                         .as_ref()
                         .zip(found.head.as_ref())
                         .filter(|(past, latest)| past.leaf.version != latest.leaf.version);
-                    let Some((past, latest)) = differs else { return Ok(()) };
+                    let Some((past, latest)) = differing_heads else { return Ok(()) };
                     match self
                         .metadata
                         .changes()?

@@ -150,16 +150,16 @@ impl Session {
             let options = PutOptions { write_id: Some(write), ..options.clone() };
             async move { self.put_source(Kind::File, source, remote, &options, resumed, progress).await }
         };
-        let mut done = put(upload.write, upload.resumed, source.clone()).await;
-        if upload.resumed && matches!(done, Err(ClientError::SourceChanged { .. })) {
+        let mut result = put(upload.write, upload.resumed, source.clone()).await;
+        if upload.resumed && matches!(result, Err(ClientError::SourceChanged { .. })) {
             // The staged parts do not match this content, although its length and mtime do. Start again.
             upload = blocking(move || upload.renew(stamp).map(|()| upload)).await?;
-            done = put(upload.write, false, source).await;
+            result = put(upload.write, false, source).await;
         }
-        if matches!(done, Ok(_) | Err(ClientError::IsADirectory { .. })) {
+        if matches!(result, Ok(_) | Err(ClientError::IsADirectory { .. })) {
             blocking(move || upload.finish()).await?;
         }
-        done
+        result
     }
 
     /// Uploads from a reader. `name` identifies it in errors.
@@ -226,7 +226,7 @@ impl Session {
             return Err(ClientError::IsADirectory { what: remote.to_string() });
         }
         let is_in_memory = matches!(source, Source::Memory(_));
-        let read = source.clone();
+        let checked_source = source.clone();
         let counters = TransferCounters::default();
         let path = remote.exact();
         progress.found(1, source.length().unwrap_or(0));
@@ -255,7 +255,7 @@ impl Session {
             path: &path,
         };
         let committed = self.put_content(target, content).await?;
-        if !is_in_memory && blocking(move || Ok(read.has_changed())).await? {
+        if !is_in_memory && blocking(move || Ok(checked_source.has_changed())).await? {
             progress.noted(&path, Note::ChangedDuringRead);
         }
         progress.done(&path);
@@ -273,8 +273,8 @@ impl Session {
         let mut attempt = UploadAttempt::new(self, target, content);
         loop {
             attempt.resolve().await?;
-            if let Some(done) = attempt.earlier_result().await? {
-                return Ok(done);
+            if let Some(committed) = attempt.earlier_result().await? {
+                return Ok(committed);
             }
             let destination = attempt.destination()?;
             let mut uploaded = match attempt.take_reusable(&destination) {
@@ -283,7 +283,7 @@ impl Session {
                 None => self.upload(&attempt.target, &destination, &attempt.content).await?,
             };
             match attempt.commit(&destination, &mut uploaded).await? {
-                Ok(done) => return attempt.finish(&destination, uploaded).await.map(|()| done),
+                Ok(committed) => return attempt.finish(&destination, uploaded).await.map(|()| committed),
                 Err(rejection) => attempt.recover(rejection, &destination, uploaded).await?,
             }
         }
@@ -306,8 +306,8 @@ impl Session {
         }
         let cluster = &self.connection().cluster;
         let info = crate::metadata::inode::open_version_info(cluster, found.inode(), key, head)?;
-        let same_time = !content.mtime_given || info.mtime_ns == content.mtime_ns;
-        if content.source.length() == Some(info.length) && same_time {
+        let mtime_matches = !content.mtime_given || info.mtime_ns == content.mtime_ns;
+        if content.source.length() == Some(info.length) && mtime_matches {
             let (version, etag) = (found.version(), Some(found.etag()));
             Ok(Some(Committed { version, length: info.length, etag }))
         } else {
@@ -339,21 +339,21 @@ impl Session {
         let create = commit_target.op(cluster, &temp_target, content, &uploaded)?;
         let Op::Create { entry, .. } = &create.op else { return Err(ClientError::Stopped) };
         let from_key = entry.key;
-        let created = LeafHash::of(
+        let created_hash = LeafHash::of(
             &cluster,
             &Object::Entry(from_key),
             None,
             &Leaf::Entry(entry.leaf.clone()),
         );
         let to_key = EntryKey { directory: parent.inode, tag: parent.secret.name_tag(target.name) };
-        let moved = EntryLeaf { state: EntryState::Moved { to: to_key }, ..entry.leaf.clone() };
+        let moved_tombstone = EntryLeaf { state: EntryState::Moved { to: to_key }, ..entry.leaf.clone() };
         let secret = ChildSecret::File(content.origin(parent).file_key_for(&content.write));
         let inode = (uploaded.inode, content.kind);
         let wrapped = Wrapped::Key(FIRST_KEY, &secret);
         let (leaf, sealed_name) = seal_entry(&cluster, parent, target.name, inode, &wrapped, 0);
         let expected = target.found.as_ref().map(|found| found.hash);
         let rename = Op::Rename {
-            from: Change { key: from_key, expected: Some(created), leaf: moved },
+            from: Change { key: from_key, expected: Some(created_hash), leaf: moved_tombstone },
             to: Change { key: to_key, expected, leaf },
         };
         let ops = vec![

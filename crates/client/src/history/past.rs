@@ -24,7 +24,7 @@ impl Session {
         };
         let revisions = self.metadata.revisions_at(time).await?;
         let now = revisions.now;
-        let at = match moment {
+        let target_revision = match moment {
             Moment::Time(_) => revisions.then,
             Moment::Revision(u64::MAX) => now,
             Moment::Revision(revision) if revision > now => {
@@ -38,12 +38,12 @@ impl Session {
             let what = "reading history before all metadata members have finished upgrading";
             return Err(ClientError::Unsupported { what: what.to_owned() });
         }
-        if at < revisions.first {
+        if target_revision < revisions.first {
             let what = "no history is available for that time: the cluster's history starts later"
                 .to_owned();
             return Err(ClientError::Invalid { what });
         }
-        Ok(self.at_revision(at))
+        Ok(self.at_revision(target_revision))
     }
 
     /// A session fixed at the current revision, so that a tree walk is unaffected by concurrent moves and removals.

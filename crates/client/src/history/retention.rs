@@ -61,10 +61,10 @@ pub(super) fn not_owner(path: &RemotePath) -> ClientError {
     ClientError::Denied { what }
 }
 
-fn accepted(outcome: OpOutcome, path: &RemotePath, missing: &str) -> Result<(), ClientError> {
+fn check_outcome(outcome: OpOutcome, path: &RemotePath, not_found_prefix: &str) -> Result<(), ClientError> {
     outcome.map(drop).map_err(|rejection| match rejection {
         Rejection::Denied => not_owner(path),
-        Rejection::NotFound => ClientError::not_found(format!("{missing}{path}")),
+        Rejection::NotFound => ClientError::not_found(format!("{not_found_prefix}{path}")),
         rejection => ClientError::rejected(rejection, &path.to_string()),
     })
 }
@@ -112,7 +112,7 @@ impl Session {
         for (index, purge) in purges.iter().enumerate() {
             if purges[..index].iter().all(|earlier| earlier.target != purge.target) {
                 let op = PlannedOp::new(Op::CancelPurge { target: purge.target }, Vec::new());
-                accepted(self.metadata.changes()?.apply(op).await?, &purge.path, MISSING)?;
+                check_outcome(self.metadata.changes()?.apply(op).await?, &purge.path, MISSING)?;
             }
         }
         Ok(purges)
@@ -191,9 +191,9 @@ impl Session {
         let Some((directory, tag)) = directory.zip(target.tag) else {
             return Ok(Some(traced.path));
         };
-        let held = self.metadata.name_history(directory, tag, u64::MAX).await?;
+        let name_periods = self.metadata.name_history(directory, tag, u64::MAX).await?;
         // A group member may not see items deleted before they joined.
-        held.first().map(|held| join(&traced.path, &held.found.name)).transpose()
+        name_periods.first().map(|name_periods| join(&traced.path, &name_periods.found.name)).transpose()
     }
 
     async fn apply_after_hold(
@@ -201,7 +201,7 @@ impl Session {
         key: &Unlocked,
         op: Op,
         path: &RemotePath,
-        missing: &str,
+        not_found_prefix: &str,
     ) -> Result<LogTime, ClientError> {
         let hold_ms = self.purge_hold_ms().await?;
         let connection = self.connection();
@@ -213,7 +213,7 @@ impl Session {
             clock: &connection.clock,
         };
         let mut submitted = submit(&signing, &key.0, &[PlannedOp::new(op, Vec::new())]).await?;
-        accepted(submitted.outcomes.pop().ok_or(ClientError::Stopped)?, path, missing)?;
+        check_outcome(submitted.outcomes.pop().ok_or(ClientError::Stopped)?, path, not_found_prefix)?;
         connection.admit_revision(submitted.revision, 0, &submitted.position).await?;
         Ok(connection.clock.now().plus_ms(hold_ms))
     }

@@ -16,7 +16,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-const IN_FLIGHT: usize = 32;
+const QUERIES_IN_FLIGHT: usize = 32;
 /// Maximum directories tracked, which takes about 200 MiB.
 const DIRECTORIES_MAX: usize = 2_000_000;
 
@@ -30,9 +30,9 @@ pub struct HistoryBytes {
 }
 
 impl AddAssign for HistoryBytes {
-    fn add_assign(&mut self, more: Self) {
-        self.versions = self.versions.saturating_add(more.versions);
-        self.trash = self.trash.saturating_add(more.trash);
+    fn add_assign(&mut self, other: Self) {
+        self.versions = self.versions.saturating_add(other.versions);
+        self.trash = self.trash.saturating_add(other.trash);
     }
 }
 
@@ -59,7 +59,7 @@ impl Session {
         // Each item is a page to request, and the existing directory that its bytes are attributed to.
         let mut pending = vec![(target, Bytes::new(), target.directory)];
         while !pending.is_empty() && seen.len() < DIRECTORIES_MAX && began.elapsed() < time_limit {
-            let batch = pending.split_off(pending.len().saturating_sub(IN_FLIGHT));
+            let batch = pending.split_off(pending.len().saturating_sub(QUERIES_IN_FLIGHT));
             let pages = batch.iter().map(|(target, after, _)| async {
                 match self.metadata.history_size(*target, after.clone()).await {
                     Err(ClientError::NotFound { .. }) => Ok(None),

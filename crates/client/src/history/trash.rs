@@ -14,7 +14,7 @@ use crate::util::boxed;
 use crate::session::Session;
 use crate::types::stat::TrashItem;
 
-const PAGE: u32 = 256;
+const PAGE_SIZE: u32 = 256;
 /// Type tag of a page token, so that tokens of other listings are rejected.
 const TRASH_TOKEN: u8 = 4;
 
@@ -36,7 +36,7 @@ impl Session {
     ) -> Result<Vec<TrashItem>, ClientError> {
         let (mut items, mut token) = (Vec::new(), None::<String>);
         loop {
-            let page = self.trash_page(path, replaced, PAGE, token.as_deref()).await?;
+            let page = self.trash_page(path, replaced, PAGE_SIZE, token.as_deref()).await?;
             items.extend(page.items);
             token = page.next;
             if token.is_none() {
@@ -78,7 +78,7 @@ impl Session {
         };
         let (mut items, next) = self
             .metadata
-            .trashed((&path, directory), replaced, (page_size.clamp(1, PAGE), after))
+            .trashed((&path, directory), replaced, (page_size.clamp(1, PAGE_SIZE), after))
             .await?;
         // Break ties by revision, because log time advances only in ticks.
         items.sort_by_key(|item| std::cmp::Reverse((item.deleted, item.revision)));

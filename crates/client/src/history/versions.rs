@@ -104,20 +104,20 @@ impl Session {
             (Place::Top, _) => return Err(ClientError::not_found(path)),
             (Place::ShareAncestor(_), _) => return Err(is_a_directory()),
         };
-        let (last, above) = path.names()[depth..].split_last().ok_or_else(is_a_directory)?;
+        let (file_name, ancestor_names) = path.names()[depth..].split_last().ok_or_else(is_a_directory)?;
         let (from, to, since, gone) = (0, None, LogTime::ZERO, None);
-        let mut at = vec![Ancestor { directory: root, from, to, since, gone, is_numbered: true }];
-        for name in above {
-            let periods = self.child_periods(&at, name, scope).await?;
+        let mut ancestors = vec![Ancestor { directory: root, from, to, since, gone, is_numbered: true }];
+        for name in ancestor_names {
+            let periods = self.child_periods(&ancestors, name, scope).await?;
             let directories = periods.into_iter().filter_map(|period| {
                 let directory = period.found.directory().cloned()?;
                 let Period { from, to, since, gone, is_numbered, .. } = period;
                 let is_numbered = is_numbered && to.is_none();
                 Some(Ancestor { directory, from, to, since, gone, is_numbered })
             });
-            at = directories.collect();
+            ancestors = directories.collect();
         }
-        let mut periods = self.child_periods(&at, last, scope).await?;
+        let mut periods = self.child_periods(&ancestors, file_name, scope).await?;
         if periods.is_empty() {
             return Err(ClientError::not_found(path));
         }
@@ -125,10 +125,10 @@ impl Session {
         // Only the successor keeps them.
         let mut newer: Option<(InodeId, u64)> = None;
         for period in periods.iter_mut().filter(|period| period.is_numbered) {
-            let (inode, before) = (period.found.inode(), period.found.versions_before);
-            period.is_numbered = newer.is_none_or(|(it, from)| it == inode || before < from);
+            let (inode, versions_before) = (period.found.inode(), period.found.versions_before);
+            period.is_numbered = newer.is_none_or(|(it, from)| it == inode || versions_before < from);
             if period.is_numbered {
-                newer = Some((inode, before));
+                newer = Some((inode, versions_before));
             }
         }
         Ok(periods)
@@ -146,7 +146,7 @@ impl Session {
             let with_trash = scope == Scope::WithTrash
                 && above.gone.is_none_or(|gone| gone.how != DepartureKind::Moved);
             let tag = above.directory.secret.name_tag(name);
-            let held = match self
+            let name_periods = match self
                 .metadata
                 .name_history(&above.directory, tag, if with_trash { 0 } else { above.from })
                 .await
@@ -154,9 +154,9 @@ impl Session {
                 // The directory was purged, or moved where the user has no access.
                 Err(ClientError::NotFound { .. }) => continue,
                 Err(ClientError::Denied { .. }) if above.to.is_some() => continue,
-                held => held?,
+                name_periods => name_periods?,
             };
-            for NamePeriod { parent, found, began, since, ended } in held {
+            for NamePeriod { parent, found, began, since, ended } in name_periods {
                 let begins_later = above.to.is_some_and(|to| began >= to);
                 let ended_before = ended.is_some_and(|(end, gone)| {
                     end < above.from && !(with_trash && gone.how != DepartureKind::Moved)
@@ -262,7 +262,7 @@ impl Session {
         if !periods.iter().any(is_file) && periods.len() == 1 && periods[0].to.is_none() {
             return Err(ClientError::IsADirectory { what: path.to_string() });
         }
-        let wanted = usize::try_from(page_size.max(1)).unwrap_or(usize::MAX);
+        let page_limit = usize::try_from(page_size.max(1)).unwrap_or(usize::MAX);
         let token = match token {
             Some(token) => Some(VersionsToken::decode(token).ok_or(ClientError::WrongPageToken)?),
             None => None,
@@ -284,14 +284,14 @@ impl Session {
                 continue;
             }
             loop {
-                if items.len() >= wanted {
+                if items.len() >= page_limit {
                     let (from, inode) = (period.from, period.found.inode());
                     let token = VersionsToken { from, inode, page_token, is_started };
                     return Ok(Page { items, next: Some(token.encode()) });
                 }
-                let left = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
+                let remaining = u32::try_from(page_limit - items.len()).unwrap_or(u32::MAX);
                 let token = std::mem::take(&mut page_token);
-                let result = self.versions_of(period, left, token, is_started).await;
+                let result = self.versions_of(period, remaining, token, is_started).await;
                 let (versions, next) = match result {
                     // The file was purged during the listing.
                     Err(ClientError::NotFound { .. }) => break,

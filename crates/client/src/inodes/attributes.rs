@@ -79,8 +79,8 @@ pub(crate) fn spelling_of(name: &FileName, attrs: &Attrs) -> Option<String> {
 pub type UserXattrs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 pub(crate) fn user_xattrs(xattrs: &Xattrs) -> UserXattrs {
-    let own = xattrs.iter().filter(|(name, _)| name.starts_with(USER_XATTR_PREFIX));
-    own.map(|(name, value)| (name.to_vec(), value.to_vec())).collect()
+    let user_entries = xattrs.iter().filter(|(name, _)| name.starts_with(USER_XATTR_PREFIX));
+    user_entries.map(|(name, value)| (name.to_vec(), value.to_vec())).collect()
 }
 
 /// A partial attribute update. It is applied to the latest attributes, so concurrent changes to other fields survive.

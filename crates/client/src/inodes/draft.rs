@@ -301,15 +301,15 @@ impl Draft {
 
     /// Reads a range that has no evicted slot.
     async fn read_buffered(&mut self, offset: u64, end: u64) -> Result<Vec<u8>, ClientError> {
-        let (mut bytes, class) = (Vec::with_capacity(index(end - offset)), self.class.bytes());
+        let (mut bytes, slot_size) = (Vec::with_capacity(index(end - offset)), self.class.bytes());
         for slot in self.slots_of(offset, end) {
-            let (from, to) = (offset.max(slot * class), end.min((slot + 1) * class));
+            let (from, to) = (offset.max(slot * slot_size), end.min((slot + 1) * slot_size));
             let source = if self.slots.get(slot).is_some() {
                 self.slots.get(slot).unwrap_or_default()
             } else {
                 self.base_slot(slot).await?
             };
-            let rest = source.get(index(from % class)..).unwrap_or_default();
+            let rest = source.get(index(from % slot_size)..).unwrap_or_default();
             bytes.extend_from_slice(&rest[..rest.len().min(index(to - from))]);
             bytes.resize(index(to - offset), 0);
         }
@@ -321,8 +321,8 @@ impl Draft {
     pub async fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), ClientError> {
         check_length(offset.saturating_add(bytes.len() as u64))?;
         let step = (STEP_SLOTS - 1) * index(ChunkClass::Small.bytes());
-        for (at, part) in (offset..).step_by(step).zip(bytes.chunks(step)) {
-            self.write_step(at, part).await?;
+        for (part_offset, part) in (offset..).step_by(step).zip(bytes.chunks(step)) {
+            self.write_step(part_offset, part).await?;
         }
         Ok(())
     }
@@ -343,16 +343,16 @@ impl Draft {
         for slot in self.partial_slots(offset, end) {
             self.load(slot).await?;
         }
-        let class = self.class.bytes();
+        let slot_size = self.class.bytes();
         self.resize(length).await?;
         for slot in self.slots_of(offset, end) {
-            let (from, to) = (offset.max(slot * class), end.min((slot + 1) * class));
-            let (part, at) =
-                (&bytes[index(from - offset)..index(to - offset)], index(from % class));
+            let (from, to) = (offset.max(slot * slot_size), end.min((slot + 1) * slot_size));
+            let (part, offset_in_slot) =
+                (&bytes[index(from - offset)..index(to - offset)], index(from % slot_size));
             let slot_length = self.slot_length(slot);
             self.slots.edit(slot, |content| {
                 content.resize(slot_length, 0);
-                content[at..at + part.len()].copy_from_slice(part);
+                content[offset_in_slot..offset_in_slot + part.len()].copy_from_slice(part);
             });
         }
         if offset < INLINE_BYTES_MAX as u64 {
@@ -388,7 +388,7 @@ impl Draft {
     async fn flush_and_evict(
         &mut self,
         is_sequential: bool,
-        current: u64,
+        current_slot: u64,
     ) -> Result<(), ClientError> {
         let is_exhausted = self.budget.is_exhausted();
         if self.is_unlinked {
@@ -399,7 +399,7 @@ impl Draft {
         let is_due = self.slots.pending() * self.class.bytes() >= pending_max || is_exhausted;
         // Inline content is part of the commit, and must stay in memory.
         if is_due && self.length > INLINE_BYTES_MAX as u64 {
-            self.upload(Some(current)).await?;
+            self.upload(Some(current_slot)).await?;
             self.slots.collect(&self.session, is_exhausted).await?;
             self.slots.evict(if is_exhausted { 0 } else { HELD_BYTES_MAX });
         }
@@ -407,11 +407,11 @@ impl Draft {
     }
 
     fn must_commit_to_resize(&self, length: u64) -> bool {
-        let edge = self.edge(length).is_some_and(|slot| self.slots.is_evicted(slot));
+        let is_boundary_evicted = self.boundary_slot(length).is_some_and(|slot| self.slots.is_evicted(slot));
         let holes = self.superseded(length);
-        let is_too_much = self.slots.len() > CHANGED_SLOTS_MAX
+        let exceeds_op_limit = self.slots.len() > CHANGED_SLOTS_MAX
             || holes.end.saturating_sub(holes.start) > HOLES_MAX as u64;
-        edge || is_too_much && !self.is_unlinked
+        is_boundary_evicted || exceeds_op_limit && !self.is_unlinked
     }
 
     async fn commit_early(&mut self) -> Result<(), ClientError> {
@@ -427,25 +427,25 @@ impl Draft {
     }
 
     /// The partial slot whose length changes when the file is resized to `length`.
-    fn edge(&self, length: u64) -> Option<u64> {
-        let (edge, class) = (length.min(self.length), self.class.bytes());
-        (length != self.length && !edge.is_multiple_of(class)).then_some(edge / class)
+    fn boundary_slot(&self, length: u64) -> Option<u64> {
+        let (edge, slot_size) = (length.min(self.length), self.class.bytes());
+        (length != self.length && !edge.is_multiple_of(slot_size)).then_some(edge / slot_size)
     }
 
     /// The base slots that were truncated away and would reappear, as holes, in a file of `length`.
     fn superseded(&self, length: u64) -> std::ops::Range<u64> {
-        let class = self.class.bytes();
+        let slot_size = self.class.bytes();
         let end = if self.base_valid_length == 0 {
             0
         } else {
-            length.min(self.base_length).div_ceil(class)
+            length.min(self.base_length).div_ceil(slot_size)
         };
-        self.base_valid_length.div_ceil(class)..end
+        self.base_valid_length.div_ceil(slot_size)..end
     }
 
     /// Resizes the file, keeping every changed slot at its exact length.
     async fn resize(&mut self, length: u64) -> Result<(), ClientError> {
-        let edge = self.edge(length);
+        let edge = self.boundary_slot(length);
         if let Some(slot) = edge {
             self.load(slot).await?;
         }
@@ -522,15 +522,15 @@ impl Draft {
     }
 
     fn slots_of(&self, from: u64, to: u64) -> std::ops::Range<u64> {
-        let class = self.class.bytes();
-        if from < to { from / class..to.div_ceil(class) } else { 0..0 }
+        let slot_size = self.class.bytes();
+        if from < to { from / slot_size..to.div_ceil(slot_size) } else { 0..0 }
     }
 
     /// The slots that a range covers only in part.
     fn partial_slots(&self, from: u64, to: u64) -> Vec<u64> {
-        let class = self.class.bytes();
+        let slot_size = self.class.bytes();
         self.slots_of(from, to)
-            .filter(|slot| from > slot * class || to < (slot + 1) * class)
+            .filter(|slot| from > slot * slot_size || to < (slot + 1) * slot_size)
             .collect()
     }
 

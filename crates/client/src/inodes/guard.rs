@@ -59,26 +59,26 @@ impl Session {
         if let Some(risk) = self.removal_risk(to) {
             return Ok(Some(risk));
         }
-        let (moved, path) = (source.current(), from.path.clone());
+        let (item, path) = (source.current(), from.path.clone());
         let leaves_home = from.path.home() != to.path.home();
-        match moved {
-            Some(moved) if leaves_home => {
-                if let Some(path) = self.list_within(moved, &path).await? {
+        match item {
+            Some(item) if leaves_home => {
+                if let Some(path) = self.list_within(item, &path).await? {
                     return Ok(Some(AccessRisk::LeavesHome(path)));
                 }
             }
             // Editors save by renaming the file to a backup and creating a new one, which would lose the access list.
-            Some(moved) if moved.kind() != Kind::Directory && self.has_access_list(moved) => {
+            Some(item) if item.kind() != Kind::Directory && self.has_access_list(item) => {
                 return Ok(Some(AccessRisk::EndsList(path)));
             }
-            Some(moved) if is_restricted_itself(moved) => return Ok(None),
+            Some(item) if is_restricted_itself(item) => return Ok(None),
             _ => {}
         }
-        let vault = moved.map_or(&source.parent.vault, |moved| &moved.vault);
-        let opens = vault.is_restricted()
+        let vault = item.map_or(&source.parent.vault, |item| &item.vault);
+        let adds_readers = vault.is_restricted()
             && !self.other_readers(&target.parent.vault).is_subset(&self.other_readers(vault));
         let risk = if leaves_home { AccessRisk::LeavesHome } else { AccessRisk::EndsRestriction };
-        Ok(opens.then(|| risk(path)))
+        Ok(adds_readers.then(|| risk(path)))
     }
 
     /// Whether an item has an access list that affects who can access it. A list remains after its last guest is
@@ -89,7 +89,7 @@ impl Session {
         };
         let now = self.connection().clock.now();
         let active = list.members.iter().filter(|member| member.is_active(now));
-        let is_ordinary = match Vec::from_iter(active.map(|member| member.principal))[..] {
+        let grants_nothing = match Vec::from_iter(active.map(|member| member.principal))[..] {
             [] => true,
             // In a restricted part of a group's home, a new list already contains its creator, which grants nothing
             // extra.
@@ -99,7 +99,7 @@ impl Session {
             }
             _ => false,
         };
-        is_restricted_itself(found) || !is_ordinary
+        is_restricted_itself(found) || !grants_nothing
     }
 
     /// The path of an item at or below `found` that has an access list.

@@ -11,7 +11,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 pub struct DirectoryEntry {
     /// The `readdir` offset: increases through the listing, and is stable while the name exists.
@@ -76,7 +76,7 @@ impl Session {
         }
         let directory = self.directory(path).await?;
         let id = Some(directory.inode);
-        let mut pages = Listing::of(directory, attrs_and_head(), false, PAGE);
+        let mut pages = Listing::of(directory, attrs_and_head(), false, PAGE_SIZE);
         pages.prefetches = true;
         Ok(DirectoryReader { session, id, pages: Some(pages), ready: None })
     }

@@ -173,7 +173,7 @@ impl Session {
         };
         let info =
             InodeInfo { mtime_ns, ..InodeInfo::bare(Some(parent.inode), Kind::Directory, mode) };
-        let inside = join(&path, &name).ok();
-        Ok((info, inside.map(|path| Vacancy { path, parent, tombstone: None, verified })))
+        let child_path = join(&path, &name).ok();
+        Ok((info, child_path.map(|path| Vacancy { path, parent, tombstone: None, verified })))
     }
 }

@@ -133,10 +133,10 @@ pub(crate) fn publish_all(batch: Vec<StagedEntry>) -> Vec<Result<(), ClientError
 }
 
 fn publish_with(batch: Vec<StagedEntry>, flush: &impl Flush) -> Vec<Result<(), ClientError>> {
-    let Some(any) = batch.first().map(|first| Arc::clone(&first.destination.dir)) else {
+    let Some(first_dir) = batch.first().map(|first| Arc::clone(&first.destination.dir)) else {
         return Vec::new();
     };
-    let is_worth_syncfs = |count| count > INDIVIDUAL_FLUSHES_MAX && any.disk().supports_syncfs;
+    let is_worth_syncfs = |count| count > INDIVIDUAL_FLUSHES_MAX && first_dir.disk().supports_syncfs;
 
     // syncfs reports the write errors since its descriptor was opened, so it is called on the oldest. After an error, flushing
     // each file shows which were affected.
@@ -156,7 +156,7 @@ fn publish_with(batch: Vec<StagedEntry>, flush: &impl Flush) -> Vec<Result<(), C
         .collect();
 
     let dirs: BTreeMap<_, _> = renamed.iter().flatten().map(|dir| (dir.path(), dir)).collect();
-    let is_flushed = is_worth_syncfs(dirs.len()) && flush(Scope::FileSystem, any.as_fd()).is_ok();
+    let is_flushed = is_worth_syncfs(dirs.len()) && flush(Scope::FileSystem, first_dir.as_fd()).is_ok();
     let failed: BTreeMap<_, _> = dirs
         .into_iter()
         .filter(|_| !is_flushed)
@@ -229,13 +229,13 @@ mod tests {
     /// Proves S10 of docs/semantics.md.
     #[test]
     fn flushes_data_then_renames_then_flushes_directory() {
-        let (file, all, posix) = (Scope::File, Scope::FileSystem, DiskProfile::POSIX);
+        let (file, file_system, posix) = (Scope::File, Scope::FileSystem, DiskProfile::POSIX);
         assert_eq!(publish(2, posix, 0), (vec![(file, 0), (file, 0), (file, 2)], 2));
-        assert_eq!(publish(20, posix, 0), (vec![(all, 0), (file, 20)], 20));
+        assert_eq!(publish(20, posix, 0), (vec![(file_system, 0), (file, 20)], 20));
         let singly = |renamed| [vec![(file, 0); 20], vec![(file, renamed)]].concat();
         let fuse = DiskProfile { supports_syncfs: false, ..posix };
         assert_eq!(publish(20, fuse, 0), (singly(20), 20));
         // A file whose flush fails is not renamed.
-        assert_eq!(publish(20, posix, 2), ([vec![(all, 0)], singly(19)].concat(), 19));
+        assert_eq!(publish(20, posix, 2), ([vec![(file_system, 0)], singly(19)].concat(), 19));
     }
 }

@@ -104,9 +104,9 @@ impl ChunkCache {
     /// Reserves `bytes` of free space, and returns whether they fit.
     fn try_reserve(&self, bytes: usize) -> bool {
         let mut free_space = self.free_space();
-        let rest = free_space.left.checked_sub(u64::try_from(bytes).unwrap_or(u64::MAX));
-        free_space.left = rest.unwrap_or(free_space.left);
-        rest.is_some()
+        let remaining = free_space.left.checked_sub(u64::try_from(bytes).unwrap_or(u64::MAX));
+        free_space.left = remaining.unwrap_or(free_space.left);
+        remaining.is_some()
     }
 
     pub(crate) fn fits(&self, bytes: u64) -> bool {
@@ -180,14 +180,14 @@ impl ChunkCache {
         let is_unwanted =
             |it: &mut CacheFile| parse_file(&it.name).is_some_and(|file| !is_wanted(file));
         let mut unused = HashSet::new();
-        for found in files.extract_if(.., is_unwanted) {
-            unused.extend(self.chunks_of(&found));
-            fs::remove_file(self.dir.join("files").join(&found.name))?;
+        for entry in files.extract_if(.., is_unwanted) {
+            unused.extend(self.chunks_of(&entry));
+            fs::remove_file(self.dir.join("files").join(&entry.name))?;
         }
         if unused.is_empty() {
             return Ok(());
         }
-        for id in files.iter().flat_map(|found| self.chunks_of(found)) {
+        for id in files.iter().flat_map(|entry| self.chunks_of(entry)) {
             unused.remove(&id);
         }
         for id in unused {
@@ -203,27 +203,27 @@ impl ChunkCache {
     }
 
     fn trim(&self, target: u64, limit: u64, now: SystemTime) -> io::Result<CacheState> {
-        let age = |found: &CacheFile| now.duration_since(found.changed).unwrap_or_default();
+        let age = |entry: &CacheFile| now.duration_since(entry.changed).unwrap_or_default();
         let files = list_files(&self.dir.join("files"))?;
         let mut chunks: BTreeMap<ChunkId, CacheFile> = BTreeMap::new();
-        for found in list_files(&self.dir.join("chunks"))? {
-            match found.name.parse() {
-                Ok(id) => drop(chunks.insert(id, found)),
-                Err(_) => self.remove_unfinished("chunks", &found, age(&found)),
+        for entry in list_files(&self.dir.join("chunks"))? {
+            match entry.name.parse() {
+                Ok(id) => drop(chunks.insert(id, entry)),
+                Err(_) => self.remove_unfinished("chunks", &entry, age(&entry)),
             }
         }
         let (mut state, mut kept) = (CacheState::default(), HashSet::new());
         let mut newest: Vec<&CacheFile> = files.iter().collect();
-        newest.sort_by_key(|found| std::cmp::Reverse(found.changed));
-        for found in newest {
-            let Some(file) = parse_file(&found.name) else {
-                self.remove_unfinished("files", found, age(found));
+        newest.sort_by_key(|entry| std::cmp::Reverse(entry.changed));
+        for entry in newest {
+            let Some(file) = parse_file(&entry.name) else {
+                self.remove_unfinished("files", entry, age(entry));
                 continue;
             };
-            let path = self.dir.join("files").join(&found.name);
-            let ids = self.chunks_of(found);
-            let new = ids.iter().filter(|id| !kept.contains(*id));
-            let bytes: Option<u64> = new.map(|id| chunks.get(id).map(|found| found.bytes)).sum();
+            let path = self.dir.join("files").join(&entry.name);
+            let ids = self.chunks_of(entry);
+            let new_chunks = ids.iter().filter(|id| !kept.contains(*id));
+            let bytes: Option<u64> = new_chunks.map(|id| chunks.get(id).map(|entry| entry.bytes)).sum();
             // A file with a missing chunk is incomplete, and is dropped.
             let fits = bytes.filter(|bytes| state.bytes + bytes <= target);
             match fits.filter(|_| !ids.is_empty()) {
@@ -235,12 +235,12 @@ impl ChunkCache {
                 None => drop(fs::remove_file(path)),
             }
         }
-        let mut others: Vec<(&ChunkId, &CacheFile)> =
+        let mut unlisted_chunks: Vec<(&ChunkId, &CacheFile)> =
             chunks.iter().filter(|(id, _)| !kept.contains(*id)).collect();
-        others.sort_by_key(|(_, found)| std::cmp::Reverse(found.changed));
-        for (id, found) in others {
-            if age(found) < UNLISTED_CHUNK_TTL && state.bytes + found.bytes <= target {
-                state.bytes += found.bytes;
+        unlisted_chunks.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.changed));
+        for (id, entry) in unlisted_chunks {
+            if age(entry) < UNLISTED_CHUNK_TTL && state.bytes + entry.bytes <= target {
+                state.bytes += entry.bytes;
             } else {
                 let _ = fs::remove_file(self.chunk(id));
             }

@@ -68,10 +68,10 @@ pub(crate) struct EntryState {
 
 impl EntryState {
     /// Whether the entry was neither replaced nor modified between the two states. A directory's contents are ignored.
-    fn is_unchanged_in(self, now: Self) -> bool {
-        let is_unchanged = (self.length, self.mtime_ns) == (now.length, now.mtime_ns)
-            && self.ctime_ns.zip(now.ctime_ns).is_none_or(|(then, now)| then == now);
-        self.kind == now.kind && (self.kind == Kind::Directory || is_unchanged)
+    fn is_unchanged_in(self, current: Self) -> bool {
+        let is_unchanged = (self.length, self.mtime_ns) == (current.length, current.mtime_ns)
+            && self.ctime_ns.zip(current.ctime_ns).is_none_or(|(earlier, current)| earlier == current);
+        self.kind == current.kind && (self.kind == Kind::Directory || is_unchanged)
     }
 }
 
@@ -270,26 +270,26 @@ impl LocalDir {
     /// directories are on different file systems.
     pub(crate) fn move_to(&self, name: &OsStr, into: &Self) -> Result<bool, ClientError> {
         let attempt = || {
-            let mut free = name.to_owned();
+            let mut candidate_name = name.to_owned();
             for number in 2..=NAME_SUFFIX_MAX {
-                match rename_no_replace(&self.fd, name, &into.fd, &free) {
+                match rename_no_replace(&self.fd, name, &into.fd, &candidate_name) {
                     Err(Errno::EXIST) => {
-                        free = name.to_owned();
-                        free.push(format!(" ({number})"));
+                        candidate_name = name.to_owned();
+                        candidate_name.push(format!(" ({number})"));
                     }
-                    moved => return moved,
+                    result => return result,
                 }
             }
             Err(Errno::EXIST)
         };
-        let mut moved = attempt();
+        let mut result = attempt();
         // Moving a directory rewrites its `..` entry, which needs write permission.
-        if moved == Err(Errno::ACCESS)
+        if result == Err(Errno::ACCESS)
             && let Ok(directory) = self.enter(name)
         {
-            moved = directory.edit(|_| Ok(attempt()))?;
+            result = directory.edit(|_| Ok(attempt()))?;
         }
-        match moved {
+        match result {
             Ok(()) => Ok(true),
             Err(Errno::XDEV) => Ok(false),
             Err(error) => Err(ClientError::local("move", &self.path.join(name), error)),
@@ -430,20 +430,20 @@ fn rename_no_replace(
     from: &OwnedFd,
     name: &OsStr,
     to: &OwnedFd,
-    free: &OsStr,
+    new_name: &OsStr,
 ) -> Result<(), Errno> {
-    match renameat_with(from, name, to, free, RenameFlags::NOREPLACE) {
+    match renameat_with(from, name, to, new_name, RenameFlags::NOREPLACE) {
         Err(Errno::INVAL | Errno::NOSYS) => {}
         renamed => return renamed,
     }
     // `RENAME_NOREPLACE` is unsupported. A hard link also fails if the target exists, but is unavailable for
     // directories and on FAT.
-    if linkat(from, name, to, free, AtFlags::empty()).is_ok() {
+    if linkat(from, name, to, new_name, AtFlags::empty()).is_ok() {
         return unlinkat(from, name, AtFlags::empty());
     }
-    match statat(to, free, AtFlags::SYMLINK_NOFOLLOW) {
+    match statat(to, new_name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(_) => Err(Errno::EXIST),
-        Err(Errno::NOENT) => renameat(from, name, to, free),
+        Err(Errno::NOENT) => renameat(from, name, to, new_name),
         Err(error) => Err(error),
     }
 }

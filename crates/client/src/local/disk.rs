@@ -74,13 +74,13 @@ impl DiskProfile {
         if let Some((_, profile)) = simulated::at(path, OsStr::new(".")) {
             return profile;
         }
-        let unknown = Self { supports_syncfs: false, ..Self::POSIX };
-        let (Ok(file_system), Ok(dir_stat)) = (fstatfs(dir), fstat(dir)) else { return unknown };
+        let default_profile = Self { supports_syncfs: false, ..Self::POSIX };
+        let (Ok(file_system), Ok(dir_stat)) = (fstatfs(dir), fstat(dir)) else { return default_profile };
         match u32::try_from(file_system.f_type).unwrap_or_default() {
             FAT => Self::FAT,
             EXFAT => Self { time_unit_ns: 10_000_000, ..Self::FAT },
-            NFS => unknown,
-            known if NATIVE.contains(&known) => Self {
+            NFS => default_profile,
+            fs_type if NATIVE.contains(&fs_type) => Self {
                 // Small ext4 inodes keep whole seconds. No program can set the change time, so it shows the unit.
                 time_unit_ns: if dir_stat.st_ctime_nsec == 0 { SECOND_NS } else { 1 },
                 folds_case: ioctl_getflags(dir)
@@ -90,15 +90,15 @@ impl DiskProfile {
             _ => Self::probe(dir, &dir_stat).unwrap_or_else(|_| {
                 // Drivers for FAT and NTFS show every entry with all permissions.
                 let is_posix = dir_stat.st_mode & 0o1777 != 0o777;
-                Self { keeps_modes: is_posix, has_symlinks: is_posix, ..unknown }
+                Self { keeps_modes: is_posix, has_symlinks: is_posix, ..default_profile }
             }),
         }
     }
 
     /// Tests each capability on a temporary file, and restores the directory's mtime.
-    fn probe(dir: BorrowedFd<'_>, before: &Stat) -> Result<Self, Errno> {
+    fn probe(dir: BorrowedFd<'_>, dir_stat: &Stat) -> Result<Self, Errno> {
         // Fail before touching the directory if its mtime could not be restored afterwards.
-        let time = timestamps(mtime_ns(before));
+        let time = timestamps(mtime_ns(dir_stat));
         futimens(dir, &time)?;
         let name = temp_name();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -106,7 +106,7 @@ impl DiskProfile {
         // Ignore errors: `statat` shows whether the calls took effect.
         let _ = chmodat(dir, &name, Mode::from_raw_mode(PROBE_MODE), AtFlags::empty());
         let _ = utimensat(dir, &name, &timestamps(PROBE_TIME_NS), AtFlags::SYMLINK_NOFOLLOW);
-        let found = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW);
+        let probe_stat = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW);
         let folds_case = statat(dir, name.to_uppercase(), AtFlags::SYMLINK_NOFOLLOW).is_ok();
         unlinkat(dir, &name, AtFlags::empty())?;
         let link = temp_name();
@@ -115,12 +115,12 @@ impl DiskProfile {
             unlinkat(dir, &link, AtFlags::empty())?;
         }
         futimens(dir, &time)?;
-        let found = found?;
-        let is_rounded_to = |unit: &i64| is_rounded(mtime_ns(&found), PROBE_TIME_NS, *unit);
+        let probe_stat = probe_stat?;
+        let is_rounded_to = |unit: &i64| is_rounded(mtime_ns(&probe_stat), PROBE_TIME_NS, *unit);
         Ok(Self {
             time_unit_ns: TIME_UNITS_NS.into_iter().find(is_rounded_to).unwrap_or(1),
             folds_case,
-            keeps_modes: found.st_mode & 0o777 == PROBE_MODE,
+            keeps_modes: probe_stat.st_mode & 0o777 == PROBE_MODE,
             has_symlinks: !matches!(linked, Err(Errno::PERM | Errno::NOSYS | Errno::NOTSUP)),
             supports_syncfs: false,
         })
@@ -137,8 +137,8 @@ const fn is_rounded(stored_ns: i64, exact_ns: i64, unit_ns: i64) -> bool {
 }
 
 /// The device of the entry `name` in the directory `dir`.
-pub(super) fn device_of(dir: &Path, name: &OsStr, found: &Stat) -> u64 {
-    simulated::at(dir, name).map_or(found.st_dev, |(device, _)| device)
+pub(super) fn device_of(dir: &Path, name: &OsStr, stat: &Stat) -> u64 {
+    simulated::at(dir, name).map_or(stat.st_dev, |(device, _)| device)
 }
 
 /// Lets a test treat a directory as a mounted disk with another profile.

@@ -8,13 +8,13 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
 use crate::local::state_dir::make_parent;
 
-const FOLDER: &str = "evidence";
+const EVIDENCE_DIR: &str = "evidence";
 /// Limit on evidence files, so that a dishonest member cannot fill the disk.
 const FILES_MAX: usize = 64;
 
 /// The evidence files of a user, sorted by name.
 pub(crate) fn saved(user_dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(user_dir.join(FOLDER)).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(user_dir.join(EVIDENCE_DIR)).into_iter().flatten().flatten();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     files.sort();
     files
@@ -23,7 +23,7 @@ pub(crate) fn saved(user_dir: &Path) -> Vec<PathBuf> {
 /// Saves evidence about the answer to `request`, and returns its path. The first file about an answer is kept.
 pub(crate) fn save(user_dir: &Path, request: &Hash, evidence: &Evidence) -> Option<PathBuf> {
     let name = format!("{}.evidence", hex::encode(&request.as_bytes()[..8]));
-    let path = user_dir.join(FOLDER).join(name);
+    let path = user_dir.join(EVIDENCE_DIR).join(name);
     let is_saved = path.exists()
         || saved(user_dir).len() < FILES_MAX
             && make_parent(&path).is_ok()

@@ -89,11 +89,11 @@ impl Inventory {
 
     /// Forgets a directory and everything below it. Returns whether anything was known.
     pub(crate) fn forget_tree(&self, directory: InodeId) -> Result<bool, ClientError> {
-        let (mut open, mut was_known) = (vec![directory], false);
-        while let Some(directory) = open.pop() {
+        let (mut pending, mut was_known) = (vec![directory], false);
+        while let Some(directory) = pending.pop() {
             let Some(path) = self.path(directory).filter(|path| path.exists()) else { continue };
             let records = self.read(directory)?.into_values();
-            open.extend(records.filter(|it| it.kind == Kind::Directory).map(|it| it.inode));
+            pending.extend(records.filter(|it| it.kind == Kind::Directory).map(|it| it.inode));
             std::fs::remove_file(&path)
                 .map_err(|error| ClientError::local("remove", &path, error))?;
             was_known = true;

@@ -117,21 +117,21 @@ mod tests {
         let first = journal.begin(local, &remote, stamp).unwrap();
         assert!(!first.resumed);
 
-        let again = journal.begin(local, &remote, stamp).unwrap();
-        assert!(again.resumed && again.write == first.write);
+        let resumed = journal.begin(local, &remote, stamp).unwrap();
+        assert!(resumed.resumed && resumed.write == first.write);
 
-        let elsewhere = journal.begin(local, &"/ada/other".parse().unwrap(), stamp).unwrap();
-        assert!(!elsewhere.resumed && elsewhere.write != first.write);
+        let other_destination = journal.begin(local, &"/ada/other".parse().unwrap(), stamp).unwrap();
+        assert!(!other_destination.resumed && other_destination.write != first.write);
 
         let changed = Stamp { mtime_ns: 18, ..stamp };
-        let mut fresh = journal.begin(local, &remote, changed).unwrap();
-        assert!(!fresh.resumed && fresh.write != first.write);
-        let before = fresh.write;
-        fresh.renew(changed).unwrap();
-        assert_ne!(fresh.write, before);
-        assert_eq!(journal.begin(local, &remote, changed).unwrap().write, fresh.write);
+        let mut restarted = journal.begin(local, &remote, changed).unwrap();
+        assert!(!restarted.resumed && restarted.write != first.write);
+        let old_write_id = restarted.write;
+        restarted.renew(changed).unwrap();
+        assert_ne!(restarted.write, old_write_id);
+        assert_eq!(journal.begin(local, &remote, changed).unwrap().write, restarted.write);
 
-        fresh.finish().unwrap();
+        restarted.finish().unwrap();
         assert!(!journal.begin(local, &remote, changed).unwrap().resumed);
     }
 

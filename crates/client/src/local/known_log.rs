@@ -92,10 +92,10 @@ impl KnownLog {
             self.pending_since_ms = now_ms;
         }
         self.pending.push(claim);
-        self.bound();
+        self.enforce_limit();
     }
 
-    fn bound(&mut self) {
+    fn enforce_limit(&mut self) {
         while self.pending.len() > PENDING_MAX {
             let write = self.pending.iter().position(|claim| claim.subject == Subject::Write);
             self.pending.remove(write.unwrap_or(0));
@@ -106,10 +106,10 @@ impl KnownLog {
     /// Merges the claims that other processes have added or resolved. `before` is the set that the file held when it
     /// was last read.
     pub(crate) fn merge(&mut self, stored: &Self, before: &BTreeSet<ClaimId>) {
-        let (now, own) = (stored.ids(), self.ids());
-        self.pending.retain(|claim| now.contains(&id_of(claim)) || !before.contains(&id_of(claim)));
+        let (stored_ids, own_ids) = (stored.ids(), self.ids());
+        self.pending.retain(|claim| stored_ids.contains(&id_of(claim)) || !before.contains(&id_of(claim)));
         let is_new =
-            |claim: &&Claim| !before.contains(&id_of(claim)) && !own.contains(&id_of(claim));
+            |claim: &&Claim| !before.contains(&id_of(claim)) && !own_ids.contains(&id_of(claim));
         let added: Vec<Claim> = stored.pending.iter().filter(is_new).cloned().collect();
         if self.pending.is_empty() {
             self.pending_since_ms = stored.pending_since_ms;
@@ -117,6 +117,6 @@ impl KnownLog {
         self.pending.splice(..0, added);
         self.dropped = self.dropped.max(stored.dropped);
         stored.confirmed.iter().for_each(|confirmed| self.confirm(confirmed));
-        self.bound();
+        self.enforce_limit();
     }
 }

@@ -72,8 +72,8 @@ pub(crate) struct Stamp(Option<(u64, u64, Option<SystemTime>)>);
 
 impl Stamp {
     pub(crate) fn has_changed(&mut self, path: &Path) -> bool {
-        let now = fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.modified().ok()));
-        std::mem::replace(&mut self.0, now) != now
+        let current = fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.modified().ok()));
+        std::mem::replace(&mut self.0, current) != current
     }
 }
 

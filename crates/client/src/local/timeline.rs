@@ -26,9 +26,9 @@ pub(crate) fn dir_of(user_dir: &Path, timeline: u64) -> PathBuf {
 /// The directory of each earlier timeline, with the number of entries that it shares with the current one; newest first.
 pub(crate) fn earlier(user_dir: &Path, recoveries: &Recoveries) -> Vec<(PathBuf, u64)> {
     let mut common = u64::MAX;
-    let timelines = (0..recoveries.len()).rev().map(|at| {
-        common = common.min(recoveries[at].1.common);
-        (dir_of(user_dir, at.checked_sub(1).map_or(0, |before| recoveries[before].0)), common)
+    let timelines = (0..recoveries.len()).rev().map(|index| {
+        common = common.min(recoveries[index].1.common);
+        (dir_of(user_dir, index.checked_sub(1).map_or(0, |previous_index| recoveries[previous_index].0)), common)
     });
     timelines.filter(|(dir, _)| dir.exists()).collect()
 }

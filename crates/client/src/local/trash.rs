@@ -143,28 +143,28 @@ mod tests {
         let trash = LocalTrash::of(Arc::clone(&root));
         assert!(trash.places().is_empty());
         let (docs, letter) = (root.enter(OsStr::new("docs")).unwrap(), OsStr::new("letter"));
-        let first = docs.seen(letter).unwrap().state;
-        trash.take(Path::new("docs"), letter, first).unwrap();
+        let first_state = docs.seen(letter).unwrap().state;
+        trash.take(Path::new("docs"), letter, first_state).unwrap();
         // Remove the same name again within one second.
         fs::write(temp_dir.path().join("docs/letter"), b"also mine").unwrap();
-        trash.take(Path::new("docs"), letter, first).unwrap_err();
+        trash.take(Path::new("docs"), letter, first_state).unwrap_err();
         trash.take(Path::new("docs"), letter, docs.seen(letter).unwrap().state).unwrap();
         let run = trash.places().remove(0);
-        let mut kept: Vec<_> = fs::read_dir(run.join("docs"))
+        let mut contents: Vec<_> = fs::read_dir(run.join("docs"))
             .unwrap()
             .map(|entry| fs::read(entry.unwrap().path()).unwrap())
             .collect();
-        kept.sort();
-        assert_eq!(kept, [b"also mine".to_vec(), b"mine".to_vec()]);
+        contents.sort();
+        assert_eq!(contents, [b"also mine".to_vec(), b"mine".to_vec()]);
 
-        let all = temp_dir.path().join(TRASH);
+        let trash_root = temp_dir.path().join(TRASH);
         let now = coffer_service::clock::since_epoch();
         let days = |days: u64| run_name(now - Duration::from_secs(days * 86_400));
         for name in [&days(31), &days(29), "notes", "2001"] {
-            fs::create_dir_all(all.join(name).join("sub")).unwrap();
+            fs::create_dir_all(trash_root.join(name).join("sub")).unwrap();
         }
         trash.expire().unwrap();
-        let left = |name: &str| all.join(name).exists();
+        let left = |name: &str| trash_root.join(name).exists();
         assert!(!left(&days(31)));
         assert!(left(&days(29)) && left("notes") && left("2001") && run.exists());
     }

@@ -95,12 +95,12 @@ impl PartialDownload {
         let opened = openat(&*dir, &name, flags, Mode::from_raw_mode(PRIVATE_FILE));
         let usable = opened.and_then(|fd| {
             flock(&fd, FlockOperation::NonBlockingLockExclusive)?;
-            let (found, named) = (fstat(&fd)?, statat(&*dir, &name, AtFlags::SYMLINK_NOFOLLOW)?);
-            let is_own = FileType::from_raw_mode(found.st_mode) == FileType::RegularFile
-                && found.st_uid == geteuid().as_raw()
-                && found.st_nlink == 1
-                && (found.st_dev, found.st_ino) == (named.st_dev, named.st_ino);
-            is_own.then_some((fd, found.st_size > 0)).ok_or(Errno::ACCESS)
+            let (fd_stat, path_stat) = (fstat(&fd)?, statat(&*dir, &name, AtFlags::SYMLINK_NOFOLLOW)?);
+            let is_own = FileType::from_raw_mode(fd_stat.st_mode) == FileType::RegularFile
+                && fd_stat.st_uid == geteuid().as_raw()
+                && fd_stat.st_nlink == 1
+                && (fd_stat.st_dev, fd_stat.st_ino) == (path_stat.st_dev, path_stat.st_ino);
+            is_own.then_some((fd, fd_stat.st_size > 0)).ok_or(Errno::ACCESS)
         });
         match usable {
             Ok((fd, has_data)) => Ok(Self::of(TempName::new(dir, name), File::from(fd), has_data)),

@@ -44,10 +44,10 @@ pub(crate) struct Watermarks {
 }
 
 #[derive(Clone, Copy)]
-struct Head {
+struct VersionWatermark {
     version: u64,
     revision: u64,
-    touched: u64,
+    last_used_tick: u64,
 }
 
 struct Marks {
@@ -58,8 +58,8 @@ struct Marks {
     is_signed: bool,
     /// Watermarks above this revision were found to be invalid, and must not be reloaded from the file.
     disproved_above: Option<u64>,
-    heads: HashMap<InodeId, Head>,
-    touches: u64,
+    heads: HashMap<InodeId, VersionWatermark>,
+    lru_tick: u64,
     changed: bool,
     saved: Instant,
 }
@@ -79,7 +79,7 @@ impl Marks {
             is_signed: false,
             disproved_above: None,
             heads: HashMap::new(),
-            touches: 0,
+            lru_tick: 0,
             changed: false,
             saved: Instant::now(),
         };
@@ -127,24 +127,24 @@ impl Marks {
     fn note(&mut self, inode: InodeId, version: u64, revision: u64) {
         // Clamp to the highest trusted revision.
         let revision = revision.min(self.revision);
-        self.touches += 1;
-        let touched = self.touches;
-        let head = self.heads.entry(inode).or_insert(Head { version: 0, revision, touched });
-        head.touched = touched;
+        self.lru_tick += 1;
+        let last_used_tick = self.lru_tick;
+        let head = self.heads.entry(inode).or_insert(VersionWatermark { version: 0, revision, last_used_tick });
+        head.last_used_tick = last_used_tick;
         if version > head.version {
             (head.version, head.revision) = (version, revision);
             self.changed = true;
         }
         if self.heads.len() > 2 * HEADS_MAX {
-            let oldest_kept = self.touches - u64::try_from(HEADS_MAX).unwrap_or(u64::MAX);
-            self.heads.retain(|_, head| head.touched > oldest_kept);
+            let oldest_kept = self.lru_tick - u64::try_from(HEADS_MAX).unwrap_or(u64::MAX);
+            self.heads.retain(|_, head| head.last_used_tick > oldest_kept);
         }
     }
 
     fn stored(&self) -> Stored {
         let mut heads: Vec<_> = self.heads.iter().collect();
         // Oldest first, so that reading it back keeps their order.
-        heads.sort_by_key(|(_, head)| head.touched);
+        heads.sort_by_key(|(_, head)| head.last_used_tick);
         let from = heads.len().saturating_sub(HEADS_MAX);
         let heads =
             heads[from..].iter().map(|(inode, head)| (**inode, head.version, head.revision));
@@ -240,7 +240,7 @@ impl Watermarks {
         revision: u64,
     ) -> Result<(), ClientError> {
         let check = |domain, value| {
-            self.check_head(mark_of(domain, vault), value, revision).map_err(|_| {
+            self.check_head(share_watermark_key(domain, vault), value, revision).map_err(|_| {
                 ClientError::RolledBack {
                     what: format!("got a superseded access list (epoch {epoch})"),
                 }
@@ -253,7 +253,7 @@ impl Watermarks {
     /// Whether this machine has seen that an inode had its own access list by `revision`. An inode never loses its
     /// list.
     pub(crate) fn is_vault(&self, inode: InodeId, revision: u64) -> bool {
-        let mark = mark_of(EPOCH_MARK, inode);
+        let mark = share_watermark_key(EPOCH_MARK, inode);
         self.lock().heads.get(&mark).is_some_and(|seen| seen.revision <= revision)
     }
 
@@ -289,15 +289,15 @@ impl Watermarks {
     }
 
     fn merge_from(&self, path: &Path) -> Result<(), ClientError> {
-        let others = read_if_exists(path)?.map(|bytes| parse(path, &bytes)).transpose()?;
+        let stored = read_if_exists(path)?.map(|bytes| parse(path, &bytes)).transpose()?;
         let position = read_position(path)?;
         let mut marks = self.lock();
         let changed = marks.changed;
         if let Some(position) = position {
             marks.raise_signed(position);
         }
-        if let Some(others) = others {
-            marks.merge(others);
+        if let Some(stored) = stored {
+            marks.merge(stored);
         }
         if let Some(revision) = marks.disproved_above {
             marks.set_back(revision);
@@ -342,13 +342,13 @@ impl Watermarks {
     }
 }
 
-fn position_path(seen: &Path) -> PathBuf {
-    seen.with_file_name("position")
+fn position_path(watermarks_path: &Path) -> PathBuf {
+    watermarks_path.with_file_name("position")
 }
 
 /// Reads the latest signed position, if any.
-fn read_position(seen: &Path) -> Result<Option<Position>, ClientError> {
-    let path = position_path(seen);
+fn read_position(watermarks_path: &Path) -> Result<Option<Position>, ClientError> {
+    let path = position_path(watermarks_path);
     let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
     match decode("position", &bytes) {
         Ok((FORMAT, position)) => Ok(Some(position)),
@@ -380,7 +380,7 @@ pub(super) fn damaged(
 
 /// Derives the map key of a share's watermark. It differs from the inode ID, because an individually shared file also
 /// has a version watermark.
-fn mark_of(domain: &'static str, vault: InodeId) -> InodeId {
+fn share_watermark_key(domain: &'static str, vault: InodeId) -> InodeId {
     let mark = Hash::of(domain, vault.as_bytes());
     mark.as_bytes().first_chunk().map_or(vault, |id| InodeId::from_bytes(*id))
 }
@@ -433,16 +433,16 @@ mod tests {
     #[test]
     fn only_one_concurrent_caller_saves() {
         let dir = tempfile::tempdir().unwrap();
-        let seen = Watermarks::load(Some(dir.path().join("marks"))).unwrap();
-        seen.check_revision(7, 0, None).unwrap();
-        assert!(!seen.is_due());
-        seen.lock().saved -= SAVE_EVERY;
-        assert!(seen.is_due());
+        let watermarks = Watermarks::load(Some(dir.path().join("marks"))).unwrap();
+        watermarks.check_revision(7, 0, None).unwrap();
+        assert!(!watermarks.is_due());
+        watermarks.lock().saved -= SAVE_EVERY;
+        assert!(watermarks.is_due());
         // The first caller has not saved yet.
-        assert!(!seen.is_due());
-        seen.save().unwrap();
-        seen.lock().saved -= SAVE_EVERY;
-        assert!(!seen.is_due(), "the marks are unchanged");
+        assert!(!watermarks.is_due());
+        watermarks.save().unwrap();
+        watermarks.lock().saved -= SAVE_EVERY;
+        assert!(!watermarks.is_due(), "the marks are unchanged");
     }
 
     #[test]

@@ -266,10 +266,10 @@ impl CommitQueue {
         ops: Vec<PlannedOp>,
     ) -> Result<Vec<OpOutcome>, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: ops.iter().map(PlannedOp::bytes).sum() };
-        let Some(need) = ops.iter().filter_map(PlannedOp::need).max() else {
+        let Some(check_policy) = ops.iter().filter_map(PlannedOp::need).max() else {
             return self.batcher.answer(weight, ops).await;
         };
-        self.connection.confirm(need).await?;
+        self.connection.confirm(check_policy).await?;
         let outcomes = self.batcher.answer(weight, ops).await?;
         self.connection.confirm(CheckPolicy::Warn).await?;
         Ok(outcomes)
@@ -349,32 +349,32 @@ async fn submit_with_current_records(
 ) -> Result<Submitted, ClientError> {
     let mut submitted = submit(signing, key, ops).await?;
     for _ in 0..RESUBMIT_ATTEMPTS {
-        let (mut numbers, mut retry_ops, mut current_records) =
+        let (mut op_indexes, mut retry_ops, mut current_records) =
             (Vec::new(), Vec::new(), BTreeMap::new());
         for item in resubmittable_items(ops, counts, &submitted.outcomes) {
-            let mut recited = Vec::with_capacity(item.len());
+            let mut updated_ops = Vec::with_capacity(item.len());
             for op in &ops[item.clone()] {
                 // A user who has lost access gets the error when the caller repeats its lookup.
                 let Ok(op) = cite_current_records(connection, op, &mut current_records).await
                 else {
                     break;
                 };
-                recited.push(op);
+                updated_ops.push(op);
             }
-            if recited.len() == item.len() && fits(&retry_ops, &recited) {
-                retry_ops.extend(recited);
-                numbers.extend(item);
+            if updated_ops.len() == item.len() && fits(&retry_ops, &updated_ops) {
+                retry_ops.extend(updated_ops);
+                op_indexes.extend(item);
             }
         }
         if retry_ops.is_empty() {
             break;
         }
-        let Ok(next) = submit(signing, key, &retry_ops).await else { break };
-        for (number, outcome) in numbers.into_iter().zip(next.outcomes) {
+        let Ok(resubmitted) = submit(signing, key, &retry_ops).await else { break };
+        for (number, outcome) in op_indexes.into_iter().zip(resubmitted.outcomes) {
             submitted.outcomes[number] = outcome;
         }
-        if next.revision > 0 {
-            (submitted.revision, submitted.position) = (next.revision, next.position);
+        if resubmitted.revision > 0 {
+            (submitted.revision, submitted.position) = (resubmitted.revision, resubmitted.position);
         }
     }
     Ok(submitted)
@@ -387,10 +387,10 @@ fn resubmittable_items(
     counts: &[usize],
     outcomes: &[OpOutcome],
 ) -> Vec<Range<usize>> {
-    let (mut stale, mut at) = (Vec::new(), 0);
+    let (mut stale, mut start) = (Vec::new(), 0);
     for count in counts {
-        let item = at..at + count;
-        at += count;
+        let item = start..start + count;
+        start += count;
         let outcomes = &outcomes[item.clone()];
         let is_stale = outcomes.contains(&Err(Rejection::AccessChanged))
             || !stale.is_empty() && outcomes.contains(&Err(Rejection::NotFound));
@@ -441,12 +441,12 @@ async fn cite_current_records(
 }
 
 /// Whether `more` fits in a bundle with `ops`.
-fn fits(ops: &[PlannedOp], more: &[PlannedOp]) -> bool {
-    let has_request_id = ops.iter().chain(more).any(|op| op.request.is_some());
+fn fits(ops: &[PlannedOp], added_ops: &[PlannedOp]) -> bool {
+    let has_request_id = ops.iter().chain(added_ops).any(|op| op.request.is_some());
     ops.is_empty()
         || !has_request_id
-            && ops.len() + more.len() <= BUNDLE_OPS_MAX
-            && vaults(ops.iter().chain(more)).len() <= VAULTS_RELIED_MAX
+            && ops.len() + added_ops.len() <= BUNDLE_OPS_MAX
+            && vaults(ops.iter().chain(added_ops)).len() <= VAULTS_RELIED_MAX
 }
 
 /// The access lists that ops rely on.
@@ -480,7 +480,7 @@ pub(crate) async fn submit(
     let request = planned.iter().find_map(|op| op.request).unwrap_or_else(request_id);
     let vaults: Vec<_> = vaults(planned).into_iter().collect();
     let (ops, mut payloads) = unpack(planned);
-    let (cluster, mut last) = (signing.members.cluster(), None);
+    let (cluster, mut last_rejection) = (signing.members.cluster(), None);
     let settled = |response: &pb::SubmitResponse| {
         let outcomes: Outcomes = decode("outcomes", &response.outcomes)?;
         if outcomes.len() != ops.len() {
@@ -531,10 +531,10 @@ pub(crate) async fn submit(
             // The estimate of log time was wrong. Correct it and retry.
             Some(BundleRejection::Expired(time)) => {
                 if !signing.clock.note(time.unix_ms()) {
-                    let differs = clock::differs(Some(time.unix_ms()));
-                    return Err(ClientError::Clock { differs });
+                    let clock_skew = clock::differs(Some(time.unix_ms()));
+                    return Err(ClientError::Clock { differs: clock_skew });
                 }
-                last = Some(BundleRejection::Expired(time));
+                last_rejection = Some(BundleRejection::Expired(time));
             }
             // Report it like a per-op access change, so that callers repeat their lookup.
             Some(BundleRejection::VaultChanged) => {
@@ -545,7 +545,7 @@ pub(crate) async fn submit(
             None => return Err(ClientError::of_status(&status)),
         }
     }
-    Err(rejection_error(last.unwrap_or(BundleRejection::Signature)))
+    Err(rejection_error(last_rejection.unwrap_or(BundleRejection::Signature)))
 }
 
 fn unpack(planned: &[PlannedOp]) -> (Vec<Op>, Payloads) {
@@ -563,11 +563,11 @@ fn unpack(planned: &[PlannedOp]) -> (Vec<Op>, Payloads) {
 /// Treats a conflict with the op's own leaf as success: an earlier attempt was applied, but its response was lost.
 fn resolve_replay(cluster: &ClusterId, op: &Op, outcome: OpOutcome) -> OpOutcome {
     if let Err(Rejection::Conflict { object, current: Some(current) }) = &outcome {
-        let ours = op
+        let is_own_write = op
             .changes()
             .iter()
             .any(|change| change.object == *object && change.leaf_hash(cluster) == *current);
-        if ours {
+        if is_own_write {
             return Ok(Outcome { charged_bytes: 0 });
         }
     }

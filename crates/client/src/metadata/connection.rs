@@ -60,14 +60,14 @@ impl Connection {
             return self.seen.check_revision(revision, at_least, None);
         }
         let position: Position = decode("position", position)?;
-        let known = self.descriptors().get();
-        if known.member_key(position.member).is_none() {
-            self.descriptors().knows_later(known.number).await?;
+        let descriptor = self.descriptors().get();
+        if descriptor.member_key(position.member).is_none() {
+            self.descriptors().knows_later(descriptor.number).await?;
         }
-        let signed = self.descriptors().get().member_key(position.member).is_some_and(|key| {
+        let is_signed = self.descriptors().get().member_key(position.member).is_some_and(|key| {
             position.revision == revision && position.verify(&self.cluster, &key).is_ok()
         });
-        if !signed {
+        if !is_signed {
             return Err(ClientError::tampered("the revision is not signed by any metadata member"));
         }
         self.seen.check_revision(revision, at_least, Some(position))
@@ -78,7 +78,7 @@ impl Connection {
     }
 
     /// Cross-checks the answers that a step relies on, or the write that it has made.
-    pub(crate) async fn confirm(&self, need: CheckPolicy) -> Result<(), ClientError> {
-        Box::pin(self.members.confirm(Some(&self.login().credentials), need)).await
+    pub(crate) async fn confirm(&self, check_policy: CheckPolicy) -> Result<(), ClientError> {
+        Box::pin(self.members.confirm(Some(&self.login().credentials), check_policy)).await
     }
 }

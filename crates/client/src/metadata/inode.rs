@@ -219,7 +219,7 @@ impl Secret {
         let commitment = |key: ObjectKey<'_>| key.commitment(cluster, &inode, generation);
         self.keys()
             .and_then(|keys| keys.of(generation))
-            .is_ok_and(|own| commitment(own) == commitment(key))
+            .is_ok_and(|own_key| commitment(own_key) == commitment(key))
     }
 
     /// The keys, or `Denied` if the user has none.

@@ -61,9 +61,9 @@ impl KnownIdentities {
         let mut loaded = self.loaded.lock();
         if let Some(path) = self.path.as_ref().filter(|path| loaded.has_changed(path)) {
             let stored = read(path).inspect_err(|_| *loaded = Stamp::default())?;
-            let others = stored.into_iter().filter(|(name, ..)| *name != self.own_name);
+            let other_users = stored.into_iter().filter(|(name, ..)| *name != self.own_name);
             known.extend(
-                others.map(|(name, principal, identity)| (name, (Some(principal), identity))),
+                other_users.map(|(name, principal, identity)| (name, (Some(principal), identity))),
             );
         }
         Ok(known)

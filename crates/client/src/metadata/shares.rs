@@ -45,10 +45,10 @@ impl Shares {
         slot: &Mutex<Option<Cached>>,
         fetch: impl Future<Output = Result<ShareList, ClientError>>,
     ) -> Result<ShareList, ClientError> {
-        let (needed, requested_at) = (self.generation.load(Ordering::SeqCst), Instant::now());
+        let (min_generation, requested_at) = (self.generation.load(Ordering::SeqCst), Instant::now());
         let mut slot = slot.lock().await;
         let is_fresh =
-            |it: &&Cached| it.generation >= needed && requested_at < it.at + SHARES_AGE_MAX;
+            |it: &&Cached| it.generation >= min_generation && requested_at < it.at + SHARES_AGE_MAX;
         if let Some(cached) = slot.as_ref().filter(is_fresh) {
             return Ok(cached.list.clone());
         }

@@ -129,8 +129,8 @@ impl Verifier {
 }
 
 /// Returns a tampering error described by `what` unless the condition is true.
-fn ensure(holds: bool, what: &str) -> Result<(), ClientError> {
-    if holds { Ok(()) } else { Err(ClientError::tampered(what)) }
+fn ensure(condition: bool, what: &str) -> Result<(), ClientError> {
+    if condition { Ok(()) } else { Err(ClientError::tampered(what)) }
 }
 
 fn wrong_answer() -> ClientError {

@@ -101,9 +101,9 @@ impl Session {
         if !found.entry.is_vault_root() {
             return parent_readers.clone();
         }
-        let own = self.listed_on(found.vault.effective_chain().take(1));
+        let own_readers = self.listed_on(found.vault.effective_chain().take(1));
         let inherits = found.vault.shared().is_some_and(|list| !list.leaf.restricted);
-        if inherits { own.with(parent_readers) } else { own }
+        if inherits { own_readers.with(parent_readers) } else { own_readers }
     }
 
     /// Whether the item would gain readers in a directory that `parent_readers` can read.

@@ -14,7 +14,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::Stat;
 
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// A file, directory or symbolic link.
 #[derive(Clone)]
@@ -92,7 +92,7 @@ pub(crate) async fn entries_in(
     path: &RemotePath,
     limit: usize,
 ) -> Result<Vec<Entry>, ClientError> {
-    let mut listing = Listing::of(Arc::clone(directory), attrs_and_head(), false, PAGE);
+    let mut listing = Listing::of(Arc::clone(directory), attrs_and_head(), false, PAGE_SIZE);
     let mut entries = Vec::new();
     while entries.len() < limit
         && let Some(page) = listing.next_page_restarting(&session.metadata).await?

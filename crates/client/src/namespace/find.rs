@@ -23,7 +23,7 @@ use crate::util::boxed;
 
 /// Type tag of a search token, so that tokens of other listings are rejected.
 const FIND_TOKEN: u8 = 5;
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// Limits on one page of a search.
 #[derive(Clone, Copy, Debug)]
@@ -46,22 +46,22 @@ impl Session {
     #[boxed]
     pub async fn find_page(
         &self,
-        below: &RemotePath,
+        root: &RemotePath,
         is_wanted: &(dyn Fn(&str) -> bool + Sync),
         limits: FindLimits,
         token: Option<&str>,
     ) -> Result<Page<Hit>, ClientError> {
         let mut search = match token {
-            Some(token) => Search::resumed(below, token).ok_or(ClientError::WrongPageToken)?,
-            None => Search { levels: vec![Level::of(below.clone(), Cursor::default())] },
+            Some(token) => Search::resumed(root, token).ok_or(ClientError::WrongPageToken)?,
+            None => Search { levels: vec![Level::of(root.clone(), Cursor::default())] },
         };
         let (mut items, mut visited) = (Vec::new(), 0);
         loop {
-            let (is_full, is_over) = (items.len() >= limits.found, visited >= limits.looked_at);
-            let next = (is_full || is_over).then(|| search.token());
+            let (is_full, is_budget_spent) = (items.len() >= limits.found, visited >= limits.looked_at);
+            let next = (is_full || is_budget_spent).then(|| search.token());
             let Some(hit) = search.next(self).await? else { return Ok(Page { items, next: None }) };
             let is_hit = is_wanted(hit.entry.name.as_str());
-            if is_over || is_full && is_hit {
+            if is_budget_spent || is_full && is_hit {
                 return Ok(Page { items, next });
             }
             visited += 1;
@@ -82,7 +82,7 @@ struct Level {
     path: RemotePath,
     /// The cursor of the current page.
     cursor: Cursor,
-    names: Names,
+    names: PageSource,
     page: VecDeque<(NameTag, EntryInfo)>,
 }
 
@@ -96,7 +96,7 @@ struct Cursor {
 }
 
 /// The source of a directory's remaining pages.
-enum Names {
+enum PageSource {
     Unopened,
     Pages(Box<Listing>),
     Nothing,
@@ -107,7 +107,7 @@ impl Search {
     /// user.
     async fn next(&mut self, session: &Session) -> Result<Option<Hit>, ClientError> {
         loop {
-            let is_below = self.levels.len() > 1;
+            let is_subdirectory = self.levels.len() > 1;
             let Some(level) = self.levels.last_mut() else { return Ok(None) };
             let entry = match level.next(session).await {
                 Ok(entry) => entry,
@@ -115,7 +115,7 @@ impl Search {
                     ClientError::NotFound { .. }
                     | ClientError::NotADirectory { .. }
                     | ClientError::Denied { .. },
-                ) if is_below => None,
+                ) if is_subdirectory => None,
                 Err(error) => return Err(error),
             };
             let Some(entry) = entry else {
@@ -155,7 +155,7 @@ impl Search {
 
 impl Level {
     fn of(path: RemotePath, cursor: Cursor) -> Self {
-        Self { path, cursor, names: Names::Unopened, page: VecDeque::new() }
+        Self { path, cursor, names: PageSource::Unopened, page: VecDeque::new() }
     }
 
     async fn next(&mut self, session: &Session) -> Result<Option<EntryInfo>, ClientError> {
@@ -165,9 +165,9 @@ impl Level {
                 return Ok(Some(entry));
             }
             match &mut self.names {
-                Names::Unopened => self.open(session).await?,
-                Names::Nothing => return Ok(None),
-                Names::Pages(listing) => {
+                PageSource::Unopened => self.open(session).await?,
+                PageSource::Nothing => return Ok(None),
+                PageSource::Pages(listing) => {
                     self.cursor.page = listing.position();
                     let Some(page) = listing.next_page_restarting(&session.metadata).await? else {
                         return Ok(None);
@@ -195,9 +195,9 @@ impl Level {
         if is_stored {
             let directory = session.directory(&self.path).await?;
             self.reset_cursor_unless(Some(directory.inode));
-            let mut listing = Listing::of(directory, attrs_and_head(), false, PAGE);
+            let mut listing = Listing::of(directory, attrs_and_head(), false, PAGE_SIZE);
             listing.resume(self.cursor.clone().page, self.cursor.last);
-            self.names = Names::Pages(Box::new(listing));
+            self.names = PageSource::Pages(Box::new(listing));
             return Ok(());
         }
         self.reset_cursor_unless(None);
@@ -211,7 +211,7 @@ impl Level {
         let mut page: Vec<_> = entries.into_iter().map(tagged).collect();
         page.retain(|(tag, _)| self.cursor.last.is_none_or(|last| *tag > last));
         page.sort_unstable_by_key(|(tag, _)| *tag);
-        (self.page, self.names) = (page.into(), Names::Nothing);
+        (self.page, self.names) = (page.into(), PageSource::Nothing);
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use crate::session::listings::{CachedEntry, CachedListing};
 use crate::types::error::ClientError;
 use crate::types::stat::EntryInfo;
 
-const LIST_PAGE: u32 = 500;
+const LIST_PAGE_SIZE: u32 = 500;
 /// If more entries than this have changed, the cached listing is discarded.
 const CHANGED_MAX: usize = QUERIES_PER_READ;
 
@@ -28,7 +28,7 @@ fn leaf_hashes(found: &Found) -> Bytes {
     hashes.flat_map(|hash| *hash.as_hash().as_bytes()).collect()
 }
 
-fn sorted(names: &CachedListing) -> Vec<EntryInfo> {
+fn sorted_entries(names: &CachedListing) -> Vec<EntryInfo> {
     let shown = names.values().filter(|listed| !listed.hidden);
     let mut entries: Vec<EntryInfo> = shown.map(|listed| listed.info.clone()).collect();
     entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
@@ -44,7 +44,7 @@ impl Session {
     ) -> Result<Vec<EntryInfo>, ClientError> {
         if self.metadata.at() > 0 {
             let names = self.list_uncached(directory, false).await?;
-            return Ok(sorted(&names));
+            return Ok(sorted_entries(&names));
         }
         let key = (directory.inode, deleted);
         let refreshed = match self.listing_cache().get(&key) {
@@ -55,7 +55,7 @@ impl Session {
             Some(names) => names,
             None => Arc::new(self.list_uncached(directory, deleted).await?),
         };
-        let entries = sorted(&names);
+        let entries = sorted_entries(&names);
         self.listing_cache().keep(key, names);
         Ok(entries)
     }
@@ -66,7 +66,7 @@ impl Session {
         deleted: bool,
     ) -> Result<CachedListing, ClientError> {
         let mut names = CachedListing::new();
-        let mut listing = Listing::of(directory, attrs_and_head(), deleted, LIST_PAGE);
+        let mut listing = Listing::of(directory, attrs_and_head(), deleted, LIST_PAGE_SIZE);
         listing.prefetches = true;
         let mut attempt = 1;
         loop {
@@ -82,7 +82,7 @@ impl Session {
                     names.clear();
                     listing.restart();
                 }
-                Err(stop) => return Err(stop.into()),
+                Err(error) => return Err(error.into()),
             }
         }
     }

@@ -290,10 +290,10 @@ impl Session {
             Err(ClientError::NotFound { .. }) if depth < path.names().len() => {}
             Err(error) => return Err(error),
         }
-        for at in path.prefixes().skip(depth + 1) {
-            let located = self.locate_to_link(&at, nothing()).await?;
-            let attributes = if at == *path { attributes } else { new_directory_attributes() };
-            self.make_directory(located, &at, true, attributes).await?;
+        for prefix in path.prefixes().skip(depth + 1) {
+            let located = self.locate_to_link(&prefix, nothing()).await?;
+            let attributes = if prefix == *path { attributes } else { new_directory_attributes() };
+            self.make_directory(located, &prefix, true, attributes).await?;
         }
         self.save_watermarks_if_due().await
     }
@@ -407,14 +407,14 @@ impl Session {
             let name = name.as_str();
             name.parse().map_err(|why| ClientError::invalid_name(name, why))
         };
-        let own = self.stat_root(self.metadata.own_home()).await?;
+        let own_home_stat = self.stat_root(self.metadata.own_home()).await?;
         let mut homes =
-            vec![EntryInfo { name: file_name(self.name())?, deleted: false, stat: own }];
+            vec![EntryInfo { name: file_name(self.name())?, deleted: false, stat: own_home_stat }];
         self.metadata.invalidate_shares();
         let roots = self.metadata.listed_roots().await?;
         let roots = roots.iter().filter(|root| !root.has_messages());
-        let others: BTreeSet<&UserName> = roots.map(|root| &root.owner).collect();
-        for owner in others {
+        let other_owners: BTreeSet<&UserName> = roots.map(|root| &root.owner).collect();
+        for owner in other_owners {
             homes.push(EntryInfo {
                 name: file_name(owner)?,
                 deleted: false,
@@ -433,9 +433,9 @@ impl Session {
     ) -> Result<Vec<EntryInfo>, ClientError> {
         let mut entries = Vec::with_capacity(names.len());
         for name in names {
-            let below = path.join(name.clone());
-            let below = below.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
-            let stat = match self.stat(&below).await {
+            let child_path = path.join(name.clone());
+            let child_path = child_path.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
+            let stat = match self.stat(&child_path).await {
                 // The path is ambiguous: two shares have it.
                 Err(ClientError::Denied { .. }) => virtual_directory_stat(),
                 stat => stat?,
@@ -555,12 +555,12 @@ pub(crate) fn check_etag(
     current: Option<&Found>,
     path: &impl ToString,
 ) -> Result<(), ClientError> {
-    let fits = match (guard, current) {
+    let is_match = match (guard, current) {
         (None, _) | (Some(""), None) => true,
         (Some(etag), Some(found)) => found.etag() == etag,
         (Some(_), None) => false,
     };
-    if fits { Ok(()) } else { Err(ClientError::Conflict { what: path.to_string() }) }
+    if is_match { Ok(()) } else { Err(ClientError::Conflict { what: path.to_string() }) }
 }
 
 /// Returns a guard op that fails if the file's head has changed. Directories need none: their entry hash is sufficient.

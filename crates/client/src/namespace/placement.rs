@@ -68,29 +68,29 @@ impl Session {
     }
 
     pub(crate) async fn destination(&self, path: &RemotePath) -> Result<Destination, ClientError> {
-        let (mut at, mut missing) = (path.clone(), Vec::new());
+        let (mut current_path, mut missing) = (path.clone(), Vec::new());
         let (directory, current, base) = loop {
-            let parent = at.split().map(|(parent, _)| parent);
-            match (self.place(&at, attrs_and_head()).await, parent) {
+            let parent = current_path.split().map(|(parent, _)| parent);
+            match (self.place(&current_path, attrs_and_head()).await, parent) {
                 (Err(ClientError::NotFound { .. }), Some(parent))
-                    if self.base_of(&at).is_none_or(|base| !parent.contains(&base.path)) =>
+                    if self.base_of(&current_path).is_none_or(|base| !parent.contains(&base.path)) =>
                 {
                     missing.insert(0, parent.clone());
-                    at = parent;
+                    current_path = parent;
                 }
                 (Err(error), _) => return Err(error),
                 (Ok(Place::Name(located)), Some(parent)) => {
                     let current = located.current().filter(|_| missing.is_empty()).cloned();
                     break (located.parent, current, parent);
                 }
-                (Ok(_), _) => break (self.directory(&at).await?, None, at),
+                (Ok(_), _) => break (self.directory(&current_path).await?, None, current_path),
             }
         };
         let is_root = base == *path;
         let session = match self.base_of(path) {
             // The user cannot access the parent of an individually shared file, so it cannot be the base.
             _ if directory.is_inaccessible() => self.clone(),
-            Some(own) if own.path == *path => self.clone(),
+            Some(session_base) if session_base.path == *path => self.clone(),
             _ => self.within_directory(&base, &directory),
         };
         Ok(Destination { session, directory, missing, current, is_root })
@@ -127,13 +127,13 @@ impl Session {
             // The existing directory has its own access list, which the caller has not accounted for.
             return Err(ClientError::Conflict { what: path.to_string() });
         }
-        let inside = self.within_directory(path, &directory);
-        if restricts && let Err(error) = inside.restrict(path).await {
+        let inner_session = self.within_directory(path, &directory);
+        if restricts && let Err(error) = inner_session.restrict(path).await {
             // Best-effort cleanup: report the original error.
-            let _ = inside.rmdir(path).await;
+            let _ = inner_session.rmdir(path).await;
             return Err(error);
         }
-        Ok(inside)
+        Ok(inner_session)
     }
 
     /// Restricts a new item to the user.

@@ -159,43 +159,43 @@ impl Session {
         &self,
         root: Arc<Directory>,
         path: &RemotePath,
-        mut done: usize,
+        mut resolved_count: usize,
         want: pb::Want,
     ) -> Result<(Arc<Directory>, Option<Found>), ClientError> {
         let names = path.names();
-        let mut at = root;
+        let mut directory = root;
         // Each iteration resolves at least one component.
         loop {
-            let guess = self.predict(&at, &names[done..]);
-            let complete = done + guess.tags.len() == names.len();
+            let guess = self.predict(&directory, &names[resolved_count..]);
+            let complete = resolved_count + guess.tags.len() == names.len();
             let wanted = if complete { want } else { nothing() };
             let mut steps = self
                 .metadata
-                .follow_tags(&at, &guess.tags, &guess.directories, wanted)
+                .follow_tags(&directory, &guess.tags, &guess.directories, wanted)
                 .await?
                 .into_iter();
             for number in 0..guess.tags.len() {
-                let last = done + 1 == names.len();
+                let is_last = resolved_count + 1 == names.len();
                 let Some((parent, found)) = steps.next() else {
-                    return if last { Ok((at, None)) } else { Err(missing(path, done)) };
+                    return if is_last { Ok((directory, None)) } else { Err(missing(path, resolved_count)) };
                 };
-                if last {
+                if is_last {
                     self.cache_directory(&found);
                     return Ok((parent, Some(found)));
                 }
                 if !found.is_live() {
-                    return Err(missing(path, done));
+                    return Err(missing(path, resolved_count));
                 }
                 let next = found.directory().cloned();
                 self.cache_directory(&found);
                 if matches!(found.secret, Secret::Closed) {
-                    let what = format!("{} is not shared with you", path_prefix(path, done));
+                    let what = format!("{} is not shared with you", path_prefix(path, resolved_count));
                     return Err(ClientError::Denied { what });
                 }
-                at = next
-                    .ok_or_else(|| ClientError::NotADirectory { what: path_prefix(path, done) })?;
-                done += 1;
-                if guess.directories.get(number).is_some_and(|guessed| *guessed != at.inode) {
+                directory = next
+                    .ok_or_else(|| ClientError::NotADirectory { what: path_prefix(path, resolved_count) })?;
+                resolved_count += 1;
+                if guess.directories.get(number).is_some_and(|guessed| *guessed != directory.inode) {
                     break;
                 }
             }
@@ -205,13 +205,13 @@ impl Session {
     /// Computes name tags as far as cached directory keys allow. Returns at least one.
     fn predict(&self, from: &Arc<Directory>, names: &[FileName]) -> PredictedPath {
         let mut guess = PredictedPath { tags: Vec::new(), directories: Vec::new() };
-        let mut at = Arc::clone(from);
+        let mut directory = Arc::clone(from);
         for name in names {
-            let tag = at.secret.name_tag(name);
+            let tag = directory.secret.name_tag(name);
             guess.tags.push(tag);
-            let Some(next) = self.cached_directory(at.inode, tag) else { break };
+            let Some(next) = self.cached_directory(directory.inode, tag) else { break };
             guess.directories.push(next.inode);
-            at = next;
+            directory = next;
         }
         guess
     }
@@ -233,6 +233,6 @@ fn path_prefix(path: &RemotePath, last: usize) -> String {
     text
 }
 
-fn missing(path: &RemotePath, at: usize) -> ClientError {
-    ClientError::not_found(path_prefix(path, at))
+fn missing(path: &RemotePath, component: usize) -> ClientError {
+    ClientError::not_found(path_prefix(path, component))
 }

@@ -44,9 +44,9 @@ impl Session {
     ) -> Result<(Visit, TreeWalk), ClientError> {
         let stat = self.stat(path).await?;
         let mut walk = TreeWalk { session: self.clone(), open: Vec::new(), max_depth };
-        let first = Visit { path: path.clone(), depth: 0, last: true, stat, is_denied: false };
-        walk.enter(&first).await?;
-        Ok((first, walk))
+        let root_visit = Visit { path: path.clone(), depth: 0, last: true, stat, is_denied: false };
+        walk.enter(&root_visit).await?;
+        Ok((root_visit, walk))
     }
 }
 

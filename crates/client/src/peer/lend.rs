@@ -44,7 +44,7 @@ pub struct LendOptions {
 }
 
 /// Whether a file fits into the cache.
-enum Space {
+enum SpaceCheck {
     Enough,
     /// `has_some` is set if some of the file's chunks are already cached.
     Insufficient {
@@ -147,7 +147,7 @@ impl Session {
         round.current.insert((content.inode, content.head.version));
         let (home, cache) = (found.vault.inode(), round.cache);
         let (mut ids, mut from) = (Vec::new(), 0);
-        if let Space::Insufficient { has_some } = self.check_space(&content, cache).await? {
+        if let SpaceCheck::Insufficient { has_some } = self.check_space(&content, cache).await? {
             if !has_some {
                 round.unfinished.remove(&content.inode);
             }
@@ -211,28 +211,28 @@ impl Session {
         &self,
         content: &Content,
         cache: &Arc<ChunkCache>,
-    ) -> Result<Space, ClientError> {
+    ) -> Result<SpaceCheck, ClientError> {
         if cache.fits(
             content.length.saturating_add(content.head.slots.saturating_mul(CHUNK_OVERHEAD_MAX)),
         ) {
-            return Ok(Space::Enough);
+            return Ok(SpaceCheck::Enough);
         }
-        let (mut missing, mut all, mut from) = (0u64, 0u64, 0);
+        let (mut missing_bytes, mut total_bytes, mut from) = (0u64, 0u64, 0);
         while from < content.head.slots {
             let (slots, to) = self.chunks_of(content, from).await?;
-            all += slots.iter().map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>();
+            total_bytes += slots.iter().map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>();
             let local_cache = Arc::clone(cache);
             let bytes = blocking(move || {
-                let others = slots.iter().filter(|(_, chunk)| !local_cache.has(&chunk.chunk));
-                Ok(others.map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>())
+                let uncached = slots.iter().filter(|(_, chunk)| !local_cache.has(&chunk.chunk));
+                Ok(uncached.map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>())
             });
-            missing = missing.saturating_add(bytes.await?);
+            missing_bytes = missing_bytes.saturating_add(bytes.await?);
             from = to;
         }
-        Ok(if cache.fits(missing) {
-            Space::Enough
+        Ok(if cache.fits(missing_bytes) {
+            SpaceCheck::Enough
         } else {
-            Space::Insufficient { has_some: missing < all }
+            SpaceCheck::Insufficient { has_some: missing_bytes < total_bytes }
         })
     }
 

@@ -151,13 +151,13 @@ fn number_of(name: &FileName) -> Option<u64> {
 impl Session {
     /// Returns the selected messages, and marks new ones as read.
     #[boxed]
-    pub async fn inbox(&self, wanted: &MessageFilter) -> Result<Inbox, ClientError> {
+    pub async fn inbox(&self, filter: &MessageFilter) -> Result<Inbox, ClientError> {
         let marks_path = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
         let mut attempts = self.attempts(marks_path.to_string());
         loop {
             let (mut marks, version) = read_marks(self, &marks_path).await?;
-            let mut inbox = gather(self, wanted, &mut marks).await?;
-            if wanted.is_all() || wanted.is_files() || inbox.messages.is_empty() {
+            let mut inbox = collect_messages(self, filter, &mut marks).await?;
+            if filter.is_all() || filter.is_files() || inbox.messages.is_empty() {
                 inbox.is_marked_read = true;
                 return Ok(inbox);
             }
@@ -214,7 +214,7 @@ impl Session {
             return Ok(());
         }
         self.change_marks(|marks| {
-            let read = marks.read.entry(key_of(from, group)).or_default();
+            let read = marks.read.entry(conversation_key(from, group)).or_default();
             *read = last.number.max(*read);
         })
         .await
@@ -223,7 +223,7 @@ impl Session {
     /// Marks a file message as received.
     #[boxed]
     pub async fn mark_received(&self, message: &Message) -> Result<(), ClientError> {
-        let key = key_of(&message.from, message.group.as_ref());
+        let key = conversation_key(&message.from, message.group.as_ref());
         self.change_marks(|marks| {
             let received = marks.received.entry(key.clone()).or_default();
             received.insert(message.number);
@@ -244,39 +244,39 @@ impl Session {
                 Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
                     attempts.next_attempt().await?;
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
 }
 
 /// The key of a conversation in the read marks.
-fn key_of(from: &UserName, group: Option<&UserName>) -> String {
+fn conversation_key(from: &UserName, group: Option<&UserName>) -> String {
     group.map_or_else(|| from.to_string(), |group| format!("{from}/{group}"))
 }
 
-async fn read_marks(session: &Session, at: &RemotePath) -> Result<(ReadMarks, u64), ClientError> {
-    let stat = match session.stat(at).await {
+async fn read_marks(session: &Session, marks_path: &RemotePath) -> Result<(ReadMarks, u64), ClientError> {
+    let stat = match session.stat(marks_path).await {
         Ok(stat) => stat,
         Err(ClientError::NotFound { .. }) => return Ok((ReadMarks::default(), 0)),
         Err(error) => return Err(error),
     };
-    let bytes = session.read_range(at, Some(stat.version), 0, stat.length).await?;
+    let bytes = session.read_range(marks_path, Some(stat.version), 0, stat.length).await?;
     Ok((serde_json::from_slice(&bytes).unwrap_or_default(), stat.version))
 }
 
 async fn write_marks(
     session: &Session,
-    at: &RemotePath,
+    marks_path: &RemotePath,
     marks: &ReadMarks,
     version: u64,
 ) -> Result<(), ClientError> {
     if version == 0
-        && let Some((top, _)) = at.split()
+        && let Some((parent, _)) = marks_path.split()
     {
-        match session.mkdir(&top, false).await {
+        match session.mkdir(&parent, false).await {
             Ok(()) => {
-                session.change_access(&top, &AccessChange::Restrict(true)).await?;
+                session.change_access(&parent, &AccessChange::Restrict(true)).await?;
             }
             Err(ClientError::Exists { .. }) => {}
             Err(error) => return Err(error),
@@ -284,20 +284,20 @@ async fn write_marks(
     }
     let bytes = serde_json::to_vec(marks).map_err(|_| ClientError::Stopped)?;
     let options = PutOptions { if_version: Some(version), ..PutOptions::standard() };
-    session.put_bytes(&bytes, at, &options).await.map(|_| ())
+    session.put_bytes(&bytes, marks_path, &options).await.map(|_| ())
 }
 
 /// Collects messages from all message directories shared with the user, and updates `marks` for those returned.
-async fn gather(
+async fn collect_messages(
     session: &Session,
-    wanted: &MessageFilter,
+    filter: &MessageFilter,
     marks: &mut ReadMarks,
 ) -> Result<Inbox, ClientError> {
     session.metadata.invalidate_shares();
     let roots = session.metadata.listed_roots().await?;
     let mut inbox = Inbox::default();
-    let own = parse_path(format!("/{}/{MESSAGES}/messages", session.name()))?;
-    let written_to = match session.list(&own, false).await {
+    let outbox_path = parse_path(format!("/{}/{MESSAGES}/messages", session.name()))?;
+    let written_to = match session.list(&outbox_path, false).await {
         Ok(entries) => entries.into_iter().map(|entry| entry.name.to_string()).collect(),
         Err(ClientError::NotFound { .. }) => Vec::new(),
         Err(error) => return Err(error),
@@ -311,19 +311,19 @@ async fn gather(
         if group.is_some() && group != root.group {
             continue;
         }
-        let key = key_of(&root.owner, group.as_ref());
-        let seen = marks.read.get(&key).copied().unwrap_or(0);
+        let key = conversation_key(&root.owner, group.as_ref());
+        let last_read = marks.read.get(&key).copied().unwrap_or(0);
         let received = marks.received.get(&key);
-        let is_wanted = |number: u64| match wanted {
-            MessageFilter::New | MessageFilter::From(_) => number > seen,
+        let is_wanted = |number: u64| match filter {
+            MessageFilter::New | MessageFilter::From(_) => number > last_read,
             MessageFilter::Files | MessageFilter::FilesFrom(_) => {
                 received.is_none_or(|received| !received.contains(&number))
             }
             MessageFilter::All | MessageFilter::AllFrom(_) => true,
         };
-        let found = messages_in(session, root, group, wanted, is_wanted).await;
+        let found = messages_in(session, root, group, filter, is_wanted).await;
         let mut found = or_omit(session, &root.path, found)?;
-        found.iter_mut().for_each(|message| message.is_read = message.number <= seen);
+        found.iter_mut().for_each(|message| message.is_read = message.number <= last_read);
         if found.is_empty() {
             continue;
         }
@@ -333,7 +333,7 @@ async fn gather(
             || unknown_senders < UNKNOWN_SENDERS_MAX
                 && or_omit(session, &root.path, shares_with(session, root).await)?;
         unknown_senders += usize::from(!is_known);
-        let is_asked_for = match wanted {
+        let is_asked_for = match filter {
             MessageFilter::From(from)
             | MessageFilter::AllFrom(from)
             | MessageFilter::FilesFrom(from) => *from == root.owner,
@@ -346,10 +346,10 @@ async fn gather(
             *inbox.unknown.entry(root.owner.clone()).or_default() += count;
         }
     }
-    truncate_inbox(&mut inbox, wanted.is_all());
-    if matches!(wanted, MessageFilter::New | MessageFilter::From(_)) {
+    truncate_inbox(&mut inbox, filter.is_all());
+    if matches!(filter, MessageFilter::New | MessageFilter::From(_)) {
         for message in &inbox.messages {
-            marks.read.insert(key_of(&message.from, message.group.as_ref()), message.number);
+            marks.read.insert(conversation_key(&message.from, message.group.as_ref()), message.number);
         }
     }
     Ok(inbox)
@@ -388,7 +388,7 @@ async fn messages_in(
     session: &Session,
     root: &SharedRoot,
     group: Option<UserName>,
-    wanted: &MessageFilter,
+    filter: &MessageFilter,
     is_wanted: impl Fn(u64) -> bool,
 ) -> Result<Vec<Message>, ClientError> {
     let Secret::Directory(directory) = &root.secret else { return Ok(Vec::new()) };
@@ -405,7 +405,7 @@ async fn messages_in(
                 chosen.insert(number, found);
             }
             if chosen.len() > RESULT_MESSAGES_MAX {
-                let _ = if wanted.is_all() { chosen.pop_first() } else { chosen.pop_last() };
+                let _ = if filter.is_all() { chosen.pop_first() } else { chosen.pop_last() };
             }
         }
     }
@@ -415,7 +415,7 @@ async fn messages_in(
         messages.extend(or_omit(session, &root.path, message)?);
     }
     let is_file = |message: &Message| matches!(message.content, Incoming::File { .. });
-    messages.retain(|message| !wanted.is_files() || is_file(message));
+    messages.retain(|message| !filter.is_files() || is_file(message));
     Ok(messages)
 }
 

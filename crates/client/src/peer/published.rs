@@ -160,15 +160,15 @@ async fn is_unchanged(
     now: &Session,
     path: &RemotePath,
 ) -> Result<bool, ClientError> {
-    let ((first, mut earlier), (second, mut later)) =
+    let ((old_root, mut old_walk), (new_root, mut new_walk)) =
         (before.walk_tree(path, usize::MAX).await?, now.walk_tree(path, usize::MAX).await?);
-    let (mut one, mut other) = (Some(first), Some(second));
+    let (mut old_entry, mut new_entry) = (Some(old_root), Some(new_root));
     let identity = |visit: Option<Visit>| visit.map(|visit| (visit.path, visit.stat.etag));
-    while one.is_some() || other.is_some() {
-        if identity(one) != identity(other) {
+    while old_entry.is_some() || new_entry.is_some() {
+        if identity(old_entry) != identity(new_entry) {
             return Ok(false);
         }
-        (one, other) = (earlier.next().await?, later.next().await?);
+        (old_entry, new_entry) = (old_walk.next().await?, new_walk.next().await?);
     }
     Ok(true)
 }
@@ -276,13 +276,13 @@ impl Plan {
         if values.is_empty() {
             return Ok(());
         }
-        let describe = |attrs: &mut Attrs| {
+        let set_attrs = |attrs: &mut Attrs| {
             for (name, value) in &values {
                 // A file whose own attributes leave no space is still published.
                 let _ = attrs.xattrs.insert(name, value.as_bytes());
             }
         };
-        session.set_attributes(&self.target, describe).await
+        session.set_attributes(&self.target, set_attrs).await
     }
 }
 

@@ -67,7 +67,7 @@ impl Session {
     /// inaccessible.
     pub(crate) fn within_parent(&self, path: &RemotePath, parent: &Arc<Directory>) -> Self {
         match path.split().filter(|_| !parent.is_inaccessible()) {
-            Some((above, _)) => self.within_directory(&above, parent),
+            Some((parent_path, _)) => self.within_directory(&parent_path, parent),
             None => self.clone(),
         }
     }

@@ -47,7 +47,7 @@ const DIRECTORY_CACHE_CAPACITY: usize = 16 * 1024;
 /// State shared by all clones of a session.
 pub(super) struct Shared {
     /// Hash of the home's access record, which changes when the user's keys are replaced.
-    home_list: LeafHash,
+    home_access_hash: LeafHash,
     directories: BoundedCache<(InodeId, NameTag), Arc<Directory>>,
     chunks: ChunkTransfer,
     listings: ListingCache,
@@ -58,7 +58,7 @@ pub(super) struct Shared {
     sources: Arc<PeerPool>,
     bursts: Bursts,
     /// When this session last moved something to another vault.
-    moved: Mutex<Option<Instant>>,
+    last_vault_move: Mutex<Option<Instant>>,
     pub(super) reported: Reported,
     _rounds: AbortOnDropHandle<()>,
 }
@@ -144,10 +144,10 @@ impl Session {
             listings: ListingCache::default(),
             conflicts: ConflictQueues::default(),
             bursts: Bursts::default(),
-            moved: Mutex::default(),
+            last_vault_move: Mutex::default(),
             reported: Reported::default(),
             _rounds: check_in_background(&connection),
-            home_list: vault_hash,
+            home_access_hash: vault_hash,
             directories: BoundedCache::new(DIRECTORY_CACHE_CAPACITY, None),
             cores: Arc::new(Semaphore::new(cores)),
             rotating: tokio::sync::Mutex::default(),
@@ -166,7 +166,7 @@ impl Session {
     pub fn continue_as(&self, state: SessionState) -> bool {
         let connection = self.connection();
         let is_same = (state.pinned.cluster, state.principal, state.vault_hash)
-            == (connection.cluster, connection.principal, self.shared.home_list)
+            == (connection.cluster, connection.principal, self.shared.home_access_hash)
             && state
                 .pinned
                 .followed()
@@ -184,9 +184,9 @@ impl Session {
     pub(crate) async fn keep(
         &self,
         token: &BearerToken,
-        kept: &GatewaySession,
+        gateway_session: &GatewaySession,
     ) -> Result<(), ClientError> {
-        let sealed = token.seal(&self.connection().cluster, kept);
+        let sealed = token.seal(&self.connection().cluster, gateway_session);
         let leaf = SealedSessionLeaf { payload: payload_hash(&sealed) };
         let sealed_session = Change { key: token.session(), expected: None, leaf };
         let op = PlannedOp::new(Op::SealSession { sealed: sealed_session }, vec![sealed]);
@@ -213,11 +213,11 @@ impl Session {
 
     /// Notes a move to another vault, which retires the keys of everything that was moved.
     pub(crate) fn note_move(&self) {
-        *self.shared.moved.lock() = Some(Instant::now());
+        *self.shared.last_vault_move.lock() = Some(Instant::now());
     }
 
-    pub(crate) fn has_moved_since(&self, then: Instant) -> bool {
-        *self.shared.moved.lock() >= Some(then)
+    pub(crate) fn has_moved_since(&self, since: Instant) -> bool {
+        *self.shared.last_vault_move.lock() >= Some(since)
     }
 
     pub(crate) fn bursts(&self) -> &Bursts {
@@ -260,12 +260,12 @@ impl Session {
     ) -> Result<T, ClientError> {
         let core = Arc::clone(&self.shared.cores).acquire_owned().await;
         let core = core.map_err(|_| ClientError::Stopped)?;
-        let done = tokio::task::spawn_blocking(move || {
-            let done = work();
+        let result = tokio::task::spawn_blocking(move || {
+            let result = work();
             drop(core);
-            done
+            result
         });
-        done.await.map_err(|_| ClientError::Stopped)
+        result.await.map_err(|_| ClientError::Stopped)
     }
 
     /// Caches the keys of a live directory, or evicts those of a removed one.

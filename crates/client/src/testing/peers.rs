@@ -196,9 +196,9 @@ impl FakeCluster {
         self.count_call("find_sources");
         let tables = &self.state().tables;
         let known = self.known_peers.lock();
-        let all: Vec<u32> = (0..).take(known.sources.len()).collect();
+        let all_source_indices: Vec<u32> = (0..).take(known.sources.len()).collect();
         let file = |file: pb::VersionOfFile| pb::SourcesOfFile {
-            whole: all.clone(),
+            whole: all_source_indices.clone(),
             fetching: Vec::new(),
             downloads: query::downloads(tables, &InodeId::try_from(&file.inode[..]).unwrap())
                 .unwrap(),

@@ -150,7 +150,7 @@ impl FakeCluster {
         &self,
         request: &Request,
         response: Result<R, Status>,
-        lie: Option<&Tamper<R>>,
+        tamper: Option<&Tamper<R>>,
     ) -> Relayed {
         let honest = match &response {
             Ok(response) => reply_with(response.clone()),
@@ -166,8 +166,8 @@ impl FakeCluster {
         self.signing().honest.lock().insert(request.hash(), hash);
         Ok(response
             .ok()
-            .zip(lie)
-            .map_or(honest, |(response, lie)| reply_with(tampered(lie, response))))
+            .zip(tamper)
+            .map_or(honest, |(response, tamper)| reply_with(tampered(tamper, response))))
     }
 
     fn verdict(&self, member: u64, claim: &Claim) -> Verdict {

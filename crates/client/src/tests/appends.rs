@@ -3,7 +3,7 @@
 use super::*;
 
 /// A stream length that exceeds the in-memory buffer.
-const LONG: usize = 17 * MIB + 5;
+const LONG_STREAM_BYTES: usize = 17 * MIB + 5;
 
 async fn write(
     session: &Session,
@@ -20,23 +20,23 @@ async fn write(
 #[tokio::test]
 async fn long_stream_writes_at_any_offset() {
     let world = World::new().await;
-    let long = noise(LONG, 1);
-    for (old, offset) in [
+    let long_content = noise(LONG_STREAM_BYTES, 1);
+    for (old_length, offset) in [
         (100, None),
         (100, Some(3 * MIB + 7)),
         (MIB + 9, None),
         (MIB + 9, Some(MIB / 2)),
         (19 * MIB + 9, Some(MIB + 1)),
     ] {
-        let mut expected = noise(old, 2);
+        let mut expected = noise(old_length, 2);
         world.put("/ada/file", &expected).await;
-        let at = offset.unwrap_or(old);
+        let start = offset.unwrap_or(old_length);
         let offset = offset.map(|offset| offset as u64);
-        let report = write(&world.session, long.clone(), "/ada/file", offset).await.unwrap();
-        expected.resize(expected.len().max(at + LONG), 0);
-        expected[at..at + LONG].copy_from_slice(&long);
+        let report = write(&world.session, long_content.clone(), "/ada/file", offset).await.unwrap();
+        expected.resize(expected.len().max(start + LONG_STREAM_BYTES), 0);
+        expected[start..start + LONG_STREAM_BYTES].copy_from_slice(&long_content);
         assert_eq!(report.length, expected.len() as u64);
-        assert!(world.get("/ada/file").await.unwrap() == expected, "{old} bytes, at {offset:?}");
+        assert!(world.get("/ada/file").await.unwrap() == expected, "{old_length} bytes, at {offset:?}");
     }
 }
 
@@ -45,32 +45,32 @@ async fn long_stream_writes_at_any_offset() {
 #[tokio::test]
 async fn racing_stream_append_returns_conflict() {
     let world = World::new().await;
-    let other = world.new_session("other").await;
+    let other_session = world.new_session("other").await;
     let local = world.dir.path().join("local");
-    fs::write(&local, noise(LONG, 1)).unwrap();
+    fs::write(&local, noise(LONG_STREAM_BYTES, 1)).unwrap();
     let options = WriteOptions::standard();
     for is_file in [true, false] {
         world.put("/ada/file", b"old ").await;
         // A rival appends once the first chunks are stored, so the commit conflicts.
-        let (other, cluster) = (other.clone(), Arc::clone(&world.cluster));
+        let (other_session, cluster) = (other_session.clone(), Arc::clone(&world.cluster));
         let puts = cluster.calls("put_chunks");
         let rival = tokio::spawn(async move {
             while cluster.calls("put_chunks") == puts {
                 tokio::task::yield_now().await;
             }
-            other.append(&path("/ada/file"), b"rival ", &WriteOptions::standard()).await.unwrap();
+            other_session.append(&path("/ada/file"), b"rival ", &WriteOptions::standard()).await.unwrap();
         });
         let target = path("/ada/file");
         let written = if is_file {
             world.session.write_from_file(&local, &target, None, &options).await
         } else {
-            write(&world.session, noise(LONG, 1), "/ada/file", None).await
+            write(&world.session, noise(LONG_STREAM_BYTES, 1), "/ada/file", None).await
         };
         rival.await.unwrap();
         let content = world.get("/ada/file").await.unwrap();
         if is_file {
             written.unwrap();
-            assert!(content == [b"old rival ", &noise(LONG, 1)[..]].concat());
+            assert!(content == [b"old rival ", &noise(LONG_STREAM_BYTES, 1)[..]].concat());
         } else {
             assert!(matches!(written, Err(ClientError::Conflict { .. })), "{written:?}");
             assert_eq!(content, b"old rival ");

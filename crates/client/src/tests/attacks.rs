@@ -86,9 +86,9 @@ async fn untampered_read_succeeds() {
 async fn rejects_proof_of_other_file() {
     let (world, _, two) = two_files().await;
     // Substitute the whole response for the other file.
-    let whole = two.clone();
+    let other_response = two.clone();
     assert!(is_tampered(
-        read_with(&world, "/ada/one", move |response| *response = whole.clone()).await
+        read_with(&world, "/ada/one", move |response| *response = other_response.clone()).await
     ));
     // Substitute only the other file's head, attributes or entry.
     for part in 0..3 {
@@ -144,16 +144,16 @@ async fn objects_with_proofs(session: &Session) -> Vec<(Object, Proof)> {
         Object::Session(session.connection().login().credentials.certificate()),
     ];
     for name in ["one", "two"] {
-        let at = path(&format!("/{}/{name}", session.name()));
-        put(session, &at.to_string(), b"the same", &PutOptions::standard()).await.unwrap();
-        let found = session.locate(&at, attrs_and_head()).await.unwrap().found.unwrap();
+        let file_path = path(&format!("/{}/{name}", session.name()));
+        put(session, &file_path.to_string(), b"the same", &PutOptions::standard()).await.unwrap();
+        let found = session.locate(&file_path, attrs_and_head()).await.unwrap().found.unwrap();
         let inode = found.entry.inode;
         objects.extend([Object::Entry(found.key), Object::Attrs(inode), Object::Head(inode)]);
     }
     let mut objects_with_proofs = Vec::new();
     for object in objects {
-        let reading = session.connection().read(vec![object_query(&object)]).await.unwrap();
-        let (proven, leaf) = reading.into_object().unwrap();
+        let response = session.connection().read(vec![object_query(&object)]).await.unwrap();
+        let (proven, leaf) = response.into_object().unwrap();
         objects_with_proofs.push((object, (proven, leaf.unwrap())));
     }
     objects_with_proofs
@@ -207,7 +207,7 @@ async fn rejects_bit_flips_in_proof() {
         proofs.ops[0].path.len(),
     ];
     for (field, length) in targets.into_iter().enumerate() {
-        for at in (0..length).step_by(7) {
+        for offset in (0..length).step_by(7) {
             let tamper = move |response: &mut pb::ReadResponse| {
                 let proofs = response.proofs.as_mut().unwrap();
                 let bytes = match field {
@@ -217,10 +217,10 @@ async fn rejects_bit_flips_in_proof() {
                     _ => &mut proofs.ops[0].path,
                 };
                 let mut changed = bytes.to_vec();
-                changed[at] ^= 1;
+                changed[offset] ^= 1;
                 *bytes = changed.into();
             };
-            assert!(is_tampered(read_with(&world, "/ada/one", tamper).await), "{field} {at}");
+            assert!(is_tampered(read_with(&world, "/ada/one", tamper).await), "{field} {offset}");
         }
     }
 }
@@ -353,9 +353,9 @@ async fn rejects_tampered_listings() {
     for (number, tamper) in tamperings.into_iter().enumerate() {
         *world.cluster.on_list.lock() = Some(Box::new(tamper));
         let rejected = world.session.list(&path("/ada"), false).await;
-        let typed =
+        let is_expected_error =
             matches!(rejected, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
-        assert!(typed, "{number}: {rejected:?}");
+        assert!(is_expected_error, "{number}: {rejected:?}");
     }
 }
 
@@ -389,9 +389,9 @@ async fn cached_listing_detects_rollback() {
     for (number, tamper) in tamperings.into_iter().enumerate() {
         *world.cluster.on_list.lock() = Some(Box::new(tamper));
         let rejected = world.session.list(&home, false).await;
-        let typed =
+        let is_expected_error =
             matches!(rejected, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
-        assert!(typed, "{number}: {rejected:?}");
+        assert!(is_expected_error, "{number}: {rejected:?}");
     }
     // Forged digests make the client fetch the entry, notice the mismatch and list everything again.
     *world.cluster.on_list.lock() = Some(Box::new(|response| {
@@ -493,8 +493,8 @@ async fn commit_requires_two_valid_receipts() {
                 let (node, key) = &cluster.nodes[0];
                 let length = usize::try_from(first.held.length).unwrap();
                 let id = first.held.shard.chunk;
-                let later = LogTime::from_unix_ms(1_800_000_000_000);
-                receipts[1] = cluster.receipt(*node, key, id, length, later);
+                let later_time = LogTime::from_unix_ms(1_800_000_000_000);
+                receipts[1] = cluster.receipt(*node, key, id, length, later_time);
             }),
             false,
         ),
@@ -527,12 +527,12 @@ async fn commit_requires_two_valid_receipts() {
             response.stored.iter_mut().for_each(|it| tamper(&mut it.receipts))
         }));
         let rejected = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
-        let typed = match rejected {
+        let is_expected_error = match rejected {
             Err(ClientError::Tampered { .. }) => forged,
             Err(ClientError::NotDurable { .. }) => !forged,
             _ => panic!("{number}: {rejected:?}"),
         };
-        assert!(typed, "{number}");
+        assert!(is_expected_error, "{number}");
     }
     // Valid receipts for a different chunk.
     let mut first = None;
@@ -585,16 +585,16 @@ async fn session_file_requires_private_tmpfs() {
     std::fs::set_permissions(dir, mode(0o755)).unwrap();
     assert!(cannot_load() && rejected(file.save(&state)));
     std::fs::set_permissions(dir, mode(0o700)).unwrap();
-    let aside = dir.join("aside");
-    std::fs::rename(file.path(), &aside).unwrap();
-    symlink(&aside, file.path()).unwrap();
+    let saved_path = dir.join("aside");
+    std::fs::rename(file.path(), &saved_path).unwrap();
+    symlink(&saved_path, file.path()).unwrap();
     assert!(cannot_load());
     std::fs::remove_file(file.path()).unwrap();
     std::fs::write(file.path(), b"\x01rubbish").unwrap();
     std::fs::set_permissions(file.path(), mode(0o600)).unwrap();
     assert!(cannot_load());
 
-    std::fs::rename(&aside, file.path()).unwrap();
+    std::fs::rename(&saved_path, file.path()).unwrap();
     file.wipe().unwrap();
     file.wipe().unwrap();
     assert!(matches!(file.load(), Err(ClientError::NotLoggedIn)));

@@ -8,22 +8,22 @@ use super::*;
 use crate::{AttrChange, Draft, MemoryBudget};
 
 /// Opens a file, or creates a draft of a new one if it does not exist.
-pub(super) async fn open(session: &Session, at: &RemotePath) -> Result<Draft, ClientError> {
-    let (lookup, budget) = (session.lookup(at, true).await?, MemoryBudget::default());
+pub(super) async fn open(session: &Session, file_path: &RemotePath) -> Result<Draft, ClientError> {
+    let (lookup, budget) = (session.lookup(file_path, true).await?, MemoryBudget::default());
     if lookup.info.is_some() {
         return session.open_draft(lookup, &budget);
     }
     session.create_draft(lookup.vacancy().unwrap(), Kind::File, false, &budget)
 }
 
-async fn written(session: &Session, at: &str, offset: usize, bytes: &[u8]) -> Draft {
-    let mut draft = open(session, &path(at)).await.unwrap();
+async fn draft_with_write(session: &Session, file_path: &str, offset: usize, bytes: &[u8]) -> Draft {
+    let mut draft = open(session, &path(file_path)).await.unwrap();
     draft.write(offset as u64, bytes).await.unwrap();
     draft
 }
 
-async fn generations(session: &Session, of: &str) -> Vec<u32> {
-    let (_, content) = session.content(&path(of), None).await.unwrap();
+async fn generations(session: &Session, file_path: &str) -> Vec<u32> {
+    let (_, content) = session.content(&path(file_path), None).await.unwrap();
     session.chunks_of(&content, 0).await.unwrap().0.iter().map(|(_, it)| it.generation).collect()
 }
 
@@ -42,22 +42,22 @@ async fn random_edits_match_a_vector() {
         let mut draft = open(&world.session, &path(&name)).await.unwrap();
         for step in 0..40 {
             let boundary = [1, 4096, 65_536, MIB][below(4)];
-            let (at, count) = (below(size) / boundary * boundary, 1 + below(size / 3));
+            let (offset, count) = (below(size) / boundary * boundary, 1 + below(size / 3));
             match below(10) {
                 0..4 => {
-                    let at = if below(3) == 0 { model.len().min(size) } else { at };
-                    model.resize(model.len().max(at + count), 0);
-                    model[at..at + count].copy_from_slice(&noise(count, step));
-                    draft.write(at as u64, &model[at..at + count]).await.unwrap();
+                    let offset = if below(3) == 0 { model.len().min(size) } else { offset };
+                    model.resize(model.len().max(offset + count), 0);
+                    model[offset..offset + count].copy_from_slice(&noise(count, step));
+                    draft.write(offset as u64, &model[offset..offset + count]).await.unwrap();
                 }
                 4..6 => {
-                    model.resize(at, 0);
-                    draft.set_length(at as u64).await.unwrap();
+                    model.resize(offset, 0);
+                    draft.set_length(offset as u64).await.unwrap();
                 }
                 6..8 => {
-                    let expected = &model[at.min(model.len())..(at + count).min(model.len())];
+                    let expected = &model[offset.min(model.len())..(offset + count).min(model.len())];
                     assert!(
-                        draft.read(at as u64, count).await.unwrap() == expected,
+                        draft.read(offset as u64, count).await.unwrap() == expected,
                         "{seed} {step}"
                     );
                 }
@@ -77,7 +77,7 @@ async fn random_edits_match_a_vector() {
 async fn new_file_commits_in_one_op() {
     let world = World::new().await;
     let before = world.cluster.calls("submit");
-    let mut draft = written(&world.session, "/ada/file", 0, &noise(9000, 1)).await;
+    let mut draft = draft_with_write(&world.session, "/ada/file", 0, &noise(9000, 1)).await;
     let change = AttrChange {
         mode: Some(0o600),
         mtime_ns: Some(7),
@@ -102,7 +102,7 @@ async fn new_file_commits_in_one_op() {
 async fn evicted_slots_can_be_read_and_rewritten() {
     let world = World::new().await;
     let mut model = noise(40 * MIB, 1);
-    let mut draft = written(&world.session, "/ada/large", 0, &model).await;
+    let mut draft = draft_with_write(&world.session, "/ada/large", 0, &model).await;
     assert!(draft.is_new() && world.cluster.chunk_count() > 16, "uploads start before the commit");
     model[5..8].copy_from_slice(b"new");
     draft.write(5, b"new").await.unwrap();
@@ -114,7 +114,7 @@ async fn evicted_slots_can_be_read_and_rewritten() {
 #[tokio::test]
 async fn small_edits_store_small_chunks() {
     let world = World::new().await;
-    let mut draft = written(&world.session, "/ada/db", 0, &noise(MIB, 1)).await;
+    let mut draft = draft_with_write(&world.session, "/ada/db", 0, &noise(MIB, 1)).await;
     for round in 0..3 {
         let before = world.cluster.chunk_bytes.load(Ordering::Relaxed);
         draft.write(70_000, &[round]).await.unwrap();
@@ -128,52 +128,52 @@ async fn small_edits_store_small_chunks() {
 #[tokio::test]
 async fn last_commit_wins_without_merging() {
     let world = World::new().await;
-    let (other, original) = (world.new_session("other").await, noise(3 * MIB, 1));
+    let (other_session, original) = (world.new_session("other").await, noise(3 * MIB, 1));
     world.put("/ada/file", &original).await;
-    let mut first = written(&world.session, "/ada/file", 0, b"first").await;
-    let mut second = written(&other, "/ada/file", 2 * MIB, b"second").await;
+    let mut first = draft_with_write(&world.session, "/ada/file", 0, b"first").await;
+    let mut second = draft_with_write(&other_session, "/ada/file", 2 * MIB, b"second").await;
     first.commit().await.unwrap();
     second.commit().await.unwrap();
     assert_eq!((first.take_conflict(), second.take_conflict()), (false, true));
     let expected = [&original[..2 * MIB], b"second", &original[2 * MIB + 6..]].concat();
     assert!(world.get("/ada/file").await.unwrap() == expected);
-    assert_eq!(other.read_range(&path("/ada/file"), Some(2), 0, 5).await.unwrap(), b"first");
+    assert_eq!(other_session.read_range(&path("/ada/file"), Some(2), 0, 5).await.unwrap(), b"first");
 
-    let mut first = written(&world.session, "/ada/new", 0, b"first").await;
-    let mut second = written(&other, "/ada/new", 0, &noise(9000, 2)).await;
-    let vacancy = other.lookup(&path("/ada/new"), false).await.unwrap().vacancy().unwrap();
+    let mut first = draft_with_write(&world.session, "/ada/new", 0, b"first").await;
+    let mut second = draft_with_write(&other_session, "/ada/new", 0, &noise(9000, 2)).await;
+    let vacancy = other_session.lookup(&path("/ada/new"), false).await.unwrap().vacancy().unwrap();
     let mut exclusive =
-        other.create_draft(vacancy, Kind::File, true, &MemoryBudget::default()).unwrap();
+        other_session.create_draft(vacancy, Kind::File, true, &MemoryBudget::default()).unwrap();
     first.commit().await.unwrap();
     second.commit().await.unwrap();
     assert!(matches!(exclusive.commit().await, Err(ClientError::Exists { .. })));
     assert!(world.get("/ada/new").await.unwrap() == noise(9000, 2));
-    assert_eq!(other.read_range(&path("/ada/new"), Some(1), 0, 5).await.unwrap(), b"first");
-    assert_eq!(names(&other, "/ada").await, ["file", "new"]);
+    assert_eq!(other_session.read_range(&path("/ada/new"), Some(1), 0, 5).await.unwrap(), b"first");
+    assert_eq!(names(&other_session, "/ada").await, ["file", "new"]);
 }
 
 /// Proves S71 of docs/semantics.md.
 #[tokio::test]
 async fn commit_follows_renames_and_preserves_successor() {
     let world = World::new().await;
-    let (session, other) = (&world.session, world.new_session("other").await);
+    let (session, other_session) = (&world.session, world.new_session("other").await);
     session.mkdir(&path("/ada/old"), false).await.unwrap();
     world.put("/ada/old/log", b"one ").await;
-    let mut log = written(session, "/ada/old/log", 4, b"two").await;
-    let mut new = written(session, "/ada/old/new", 0, b"new").await;
+    let mut log = draft_with_write(session, "/ada/old/log", 4, b"two").await;
+    let mut new = draft_with_write(session, "/ada/old/new", 0, b"new").await;
     log.commit().await.unwrap();
-    other.rename(&path("/ada/old"), &path("/ada/dir")).await.unwrap();
-    other.mkdir(&path("/ada/old"), false).await.unwrap();
-    write(&other, "/ada/old/log", b"successor").await.unwrap();
+    other_session.rename(&path("/ada/old"), &path("/ada/dir")).await.unwrap();
+    other_session.mkdir(&path("/ada/old"), false).await.unwrap();
+    write(&other_session, "/ada/old/log", b"successor").await.unwrap();
     log.write(7, b" three").await.unwrap();
     log.commit().await.unwrap();
     new.commit().await.unwrap();
     assert_eq!(world.get("/ada/dir/log").await.unwrap(), b"one two three");
-    assert_eq!(names(&other, "/ada/dir").await, ["log", "new"]);
+    assert_eq!(names(&other_session, "/ada/dir").await, ["log", "new"]);
 
     log.write(0, b"ONE").await.unwrap();
-    other.rename(&path("/ada/dir/log"), &path("/ada/log")).await.unwrap();
-    other.rename(&path("/ada/old/log"), &path("/ada/log")).await.unwrap();
+    other_session.rename(&path("/ada/dir/log"), &path("/ada/log")).await.unwrap();
+    other_session.rename(&path("/ada/old/log"), &path("/ada/log")).await.unwrap();
     log.commit().await.unwrap();
     assert_eq!(world.get("/ada/log").await.unwrap(), b"successor");
     let copy = log.path().to_string();
@@ -181,9 +181,9 @@ async fn commit_follows_renames_and_preserves_successor() {
     assert_eq!(world.get(&copy).await.unwrap(), b"ONE two three");
 
     new.write(0, b"NEW").await.unwrap();
-    other.remove(&path("/ada/dir"), true).await.unwrap();
+    other_session.remove(&path("/ada/dir"), true).await.unwrap();
     assert!(matches!(new.commit().await, Err(ClientError::NotFound { .. })));
-    assert!(!names(&other, "/ada").await.contains(&"dir".to_owned()));
+    assert!(!names(&other_session, "/ada").await.contains(&"dir".to_owned()));
 }
 
 #[tokio::test]
@@ -196,10 +196,10 @@ async fn commit_encrypts_with_current_keys() {
     }
     write(ada, "/ada/team/file", &noise(3 * MIB, 1)).await.unwrap();
     let old = generations(ada, "/ada/team/file").await[0];
-    let mut changed = written(&bob, "/ada/team/file", MIB + 1, b"secret").await;
-    let mut new = written(&bob, "/ada/team/new", 0, &noise(3 * MIB, 2)).await;
-    let mut revoked = written(&cy, "/ada/team/file", 0, b"late").await;
-    let mut large = written(&bob, "/ada/team/large", 0, &noise(36 * MIB, 3)).await;
+    let mut changed = draft_with_write(&bob, "/ada/team/file", MIB + 1, b"secret").await;
+    let mut new = draft_with_write(&bob, "/ada/team/new", 0, &noise(3 * MIB, 2)).await;
+    let mut revoked = draft_with_write(&cy, "/ada/team/file", 0, b"late").await;
+    let mut large = draft_with_write(&bob, "/ada/team/large", 0, &noise(36 * MIB, 3)).await;
     let first_id = new.info().id;
     // A server has seen the keys of the new files, encrypted under the directory's.
     *people.world.cluster.on_submit.lock() = Some(Box::new(|| Some(Status::internal("failed"))));
@@ -214,7 +214,7 @@ async fn commit_encrypts_with_current_keys() {
     assert_ne!(new.info().id, first_id, "its first key was sent under the exposed one");
     assert!(read(ada, "/ada/team/new").await.unwrap() == noise(3 * MIB, 2));
     large.commit().await.unwrap();
-    written(ada, "/ada/team/large", 0, b"later").await.commit().await.unwrap();
+    draft_with_write(ada, "/ada/team/large", 0, b"later").await.commit().await.unwrap();
     assert_eq!(
         generations(ada, "/ada/team/large").await[..2],
         [2, 1],
@@ -222,9 +222,9 @@ async fn commit_encrypts_with_current_keys() {
     );
 
     let vacancy = ada.lookup(&path("/ada/team/private"), false).await.unwrap().vacancy().unwrap();
-    let (_, inside) = ada.create_directory(vacancy, 0o755, 0).await.unwrap();
+    let (_, inner_vacancy) = ada.create_directory(vacancy, 0o755, 0).await.unwrap();
     ada.rename(&path("/ada/team/private"), &path("/ada/private")).await.unwrap();
-    let vacancy = inside.unwrap().at_any_age(path("/ada/private/secret"));
+    let vacancy = inner_vacancy.unwrap().at_any_age(path("/ada/private/secret"));
     let mut secret = ada.create_draft(vacancy, Kind::File, true, &MemoryBudget::default()).unwrap();
     let id = secret.info().id;
     secret.commit().await.unwrap();
@@ -238,27 +238,27 @@ async fn commit_encrypts_with_current_keys() {
 #[tokio::test]
 async fn only_writer_stays_pinned_to_its_version() {
     let world = World::new().await;
-    let other = world.new_session("other").await;
-    let mut writer = written(&world.session, "/ada/file", 0, b"head").await;
+    let other_session = world.new_session("other").await;
+    let mut writer = draft_with_write(&world.session, "/ada/file", 0, b"head").await;
     writer.commit().await.unwrap();
-    write(&other, "/ada/file", b"something else").await.unwrap();
+    write(&other_session, "/ada/file", b"something else").await.unwrap();
     writer.revalidate().await.unwrap();
     writer.write(4, b" tail").await.unwrap();
     writer.commit().await.unwrap();
     assert_eq!(world.get("/ada/file").await.unwrap(), b"head tail");
 
     writer.unpin();
-    write(&other, "/ada/file", b"newer").await.unwrap();
+    write(&other_session, "/ada/file", b"newer").await.unwrap();
     writer.change_attributes(AttrChange { mtime_ns: Some(7), ..Default::default() }).unwrap();
     writer.commit().await.unwrap();
     assert_eq!(world.get("/ada/file").await.unwrap(), b"newer");
-    assert_eq!(other.stat(&path("/ada/file")).await.unwrap().mtime_ns, 7);
+    assert_eq!(other_session.stat(&path("/ada/file")).await.unwrap().mtime_ns, 7);
 }
 
 #[tokio::test]
 async fn failed_commit_can_be_retried() {
     let world = World::new().await;
-    let mut draft = written(&world.session, "/ada/file", 0, &noise(2 * MIB, 1)).await;
+    let mut draft = draft_with_write(&world.session, "/ada/file", 0, &noise(2 * MIB, 1)).await;
     for hook in [&world.cluster.before_put, &world.cluster.on_submit] {
         *hook.lock() = Some(Box::new(|| Some(Status::internal("failed"))));
         assert!(draft.commit().await.is_err() && draft.is_dirty());
@@ -274,7 +274,7 @@ async fn failed_commit_can_be_retried() {
 async fn continue_as_requires_same_user() {
     let world = World::new().await;
     let dir = StateDir::at(world.dir.path().join("later"));
-    let mut draft = written(&world.session, "/ada/file", 0, &noise(9000, 1)).await;
+    let mut draft = draft_with_write(&world.session, "/ada/file", 0, &noise(9000, 1)).await;
     world.session.close().await.unwrap();
     assert!(matches!(draft.commit().await, Err(ClientError::SessionExpired)));
     let bob = world.cluster.register("bob").await;

@@ -16,17 +16,17 @@ async fn nfd_names_sync_without_duplicates() {
     fs::create_dir_all(local.join(decomposed)).unwrap();
     fs::write(local.join(decomposed).join("u\u{308}"), "1").unwrap();
     let remote = path("/ada/t");
-    let (session, silent) = (&world.session, Arc::new(NoProgress));
+    let (session, no_progress) = (&world.session, Arc::new(NoProgress));
     let put = async || {
         let options = PutTreeOptions::standard();
-        session.put_tree(&local, &remote, &options, silent.clone()).await.unwrap()
+        session.put_tree(&local, &remote, &options, no_progress.clone()).await.unwrap()
     };
     assert_eq!(put().await.failed, 0);
     for spelled in [format!("/ada/t/{decomposed}/u\u{308}"), format!("/ada/t//{composed}/ü")] {
         assert!(read(session, &spelled).await.unwrap() == b"1", "{spelled}");
     }
     put_second_version(session, &format!("/ada/t/{composed}/ü")).await;
-    let report = session.sync_to_local(&remote, &local, &APPLY, silent.clone()).await.unwrap();
+    let report = session.sync_to_local(&remote, &local, &APPLY, no_progress.clone()).await.unwrap();
     assert_eq!((report.added, report.changed, report.failed), (0, 1, 0));
     assert_eq!(fs::read(local.join(decomposed).join("u\u{308}")).unwrap(), b"2");
     assert_eq!(fs::read_dir(&local).unwrap().count(), 1);
@@ -63,9 +63,9 @@ async fn interrupted_download_resumes() {
     }));
     get().await.unwrap_err();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "a part is kept");
-    let silent = Arc::new(NoProgress);
+    let no_progress = Arc::new(NoProgress);
     let options = PutTreeOptions::standard();
-    let report = world.session.put_tree(&dir, &path("/ada/down"), &options, silent).await.unwrap();
+    let report = world.session.put_tree(&dir, &path("/ada/down"), &options, no_progress).await.unwrap();
     assert_eq!(report.files, 0, "the partial download is not uploaded");
 
     *world.cluster.before_get.lock() = None;

@@ -28,15 +28,15 @@ const LOOKUPS: [&str; 7] = ["shared", "vaults", "user", "record", "object", "pat
 
 /// The deduplication key of an alteration: only one alteration per key is run.
 fn key(it: &Alteration<'_>, lookups: &[&str]) -> Option<String> {
-    let (path, field, how) = (it.site.path.as_str(), it.site.name(), it.mutation);
+    let (path, field, mutation) = (it.site.path.as_str(), it.site.name(), it.mutation);
     // These fields select the encryption key, so they are altered in every operation.
     if matches!(
-        (field, how),
+        (field, mutation),
         ("Entry.vault", Mutation::Foreign | Mutation::Stale)
             | ("SharedVault.vault", Mutation::Stale)
     ) && it.is_present()
     {
-        return Some(format!("{} {field} {how:?}", it.scenario.operation.name));
+        return Some(format!("{} {field} {mutation:?}", it.scenario.operation.name));
     }
     let answer = path.split_once("/Answer.").and_then(|(_, rest)| rest.split_once('/'));
     if answer.is_some_and(|(answer, _)| LOOKUPS.contains(&answer) && !lookups.contains(&answer)) {
@@ -45,7 +45,7 @@ fn key(it: &Alteration<'_>, lookups: &[&str]) -> Option<String> {
     // These messages are verified by the same code wherever they occur, so they are deduplicated by field, not by path.
     let is_common =
         ["Proofs.", "Signed", "ProvenLeaf.", "FormerKey."].iter().any(|it| field.starts_with(it));
-    Some(format!("{} {how:?}", if is_common { field } else { path }))
+    Some(format!("{} {mutation:?}", if is_common { field } else { path }))
 }
 
 async fn check(fixture: &Fixture, family: &Family) {
@@ -60,11 +60,11 @@ async fn check(fixture: &Fixture, family: &Family) {
     for (number, scenario) in scenarios.iter().enumerate() {
         let mut seen = BTreeSet::new();
         for it in scenario.alterations() {
-            let alike = (&it.site.path, it.mutation, it.is_present());
-            if seen.contains(&alike) || !it.applies() {
+            let dedup_key = (&it.site.path, it.mutation, it.is_present());
+            if seen.contains(&dedup_key) || !it.applies() {
                 continue;
             }
-            seen.insert(alike);
+            seen.insert(dedup_key);
             let key = match spread.as_str() {
                 "all" => Some(format!("{number} {} {:?}", it.site.path, it.mutation)),
                 _ => key(&it, family.lookups),

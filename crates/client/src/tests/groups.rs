@@ -14,20 +14,20 @@ pub(super) fn user(name: &str) -> UserName {
 }
 
 pub(super) async fn add(
-    by: &Session,
+    actor: &Session,
     group: &str,
     name: &str,
     is_admin: bool,
 ) -> Result<(), ClientError> {
-    by.change_group(&user(group), &GroupChange::Add { user: user(name), is_admin }).await.map(drop)
+    actor.change_group(&user(group), &GroupChange::Add { user: user(name), is_admin }).await.map(drop)
 }
 
-pub(super) async fn remove(by: &Session, group: &str, name: &str) -> Result<(), ClientError> {
-    by.change_group(&user(group), &GroupChange::Remove { user: user(name) }).await.map(drop)
+pub(super) async fn remove(actor: &Session, group: &str, name: &str) -> Result<(), ClientError> {
+    actor.change_group(&user(group), &GroupChange::Remove { user: user(name) }).await.map(drop)
 }
 
-pub(super) async fn members(by: &Session, group: &str) -> Vec<(String, bool)> {
-    let members = by.group_members(&user(group)).await.unwrap();
+pub(super) async fn members(actor: &Session, group: &str) -> Vec<(String, bool)> {
+    let members = actor.group_members(&user(group)).await.unwrap();
     members.into_iter().map(|member| (member.user.to_string(), member.is_admin)).collect()
 }
 
@@ -63,13 +63,13 @@ async fn folder_access_follows_group_membership() {
         let groups = session.connection().groups.lock();
         groups.values().next().cloned()
     };
-    let known = home(&bob).unwrap();
+    let bobs_group_vault = home(&bob).unwrap();
     write(&carol, "/ada/plans/new", b"not for bob").await.unwrap();
     assert!(read(ada, "/ada/plans/new").await.unwrap() == b"not for bob");
     // The folder has a new key, encrypted to a group key that Bob's machine never had.
     assert_eq!(epoch(&*vault().await), before + 1);
-    let now = home(&carol).unwrap();
-    assert!(now.key(epoch(&now)).is_some() && known.key(epoch(&now)).is_none());
+    let current_group_vault = home(&carol).unwrap();
+    assert!(current_group_vault.key(epoch(&current_group_vault)).is_some() && bobs_group_vault.key(epoch(&current_group_vault)).is_none());
 
     assert_eq!(
         members(&carol, "team").await,

@@ -25,8 +25,8 @@ fn revision(world: &World) -> u64 {
     world.session.connection().seen.revision()
 }
 
-async fn restore(world: &World, of: &str, which: VersionSelector) {
-    world.session.restore(&path(of), which, &path(of)).await.unwrap();
+async fn restore(world: &World, of: &str, selector: VersionSelector) {
+    world.session.restore(&path(of), selector, &path(of)).await.unwrap();
 }
 
 /// A path has one history across removal, re-creation and a rename over it, and every version can be restored.
@@ -242,9 +242,9 @@ async fn past_is_readable_after_listing_trash() {
     let then = revision(&world);
     world.put("/ada/f", b"22").await;
     world.session.remove(&path("/ada/f"), false).await.unwrap();
-    let another = world.new_session("another machine").await;
-    assert_eq!(another.trash(&path("/ada"), false).await.unwrap()[0].stat.length, 2);
-    let then = another.as_of(Moment::Revision(then)).await.unwrap();
+    let other_machine = world.new_session("another machine").await;
+    assert_eq!(other_machine.trash(&path("/ada"), false).await.unwrap()[0].stat.length, 2);
+    let then = other_machine.as_of(Moment::Revision(then)).await.unwrap();
     assert_eq!(then.stat(&path("/ada/f")).await.unwrap().length, 1);
 }
 
@@ -392,8 +392,8 @@ enum Action {
 }
 
 /// Maps a byte to one of four top-level names, or to one of four names in each of the first two.
-fn path_for(of: u8) -> String {
-    match of % 12 {
+fn path_for(byte: u8) -> String {
+    match byte % 12 {
         top @ 0..4 => format!("/ada/{top}"),
         below => format!("/ada/{}/{}", below % 2, below / 2),
     }
@@ -448,10 +448,10 @@ async fn run_actions(actions: Vec<Action>) {
             Action::RollBack(when) => {
                 let (at, then) = &moments[pick(*when)];
                 let moment = Moment::Revision(*at);
-                let (home, silent) = (path("/ada"), Arc::new(NoProgress));
-                let back =
-                    session.restore_tree(&home, moment, RollbackMode::Apply, silent).await.unwrap();
-                assert!(back.failures.is_empty(), "{:?}", back.failures);
+                let (home, no_progress) = (path("/ada"), Arc::new(NoProgress));
+                let report =
+                    session.restore_tree(&home, moment, RollbackMode::Apply, no_progress).await.unwrap();
+                assert!(report.failures.is_empty(), "{:?}", report.failures);
                 assert_eq!(tree(session).await, *then, "back to {at}");
                 Ok(())
             }

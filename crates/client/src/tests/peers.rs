@@ -44,8 +44,8 @@ impl Network {
         let to = self.world.dir.path().join("film");
         let options = GetOptions { overwrite: true, ..GetOptions::standard() };
         let from = path("/ada/film");
-        let got = session.get_file(&from, &to, &options, &NoProgress);
-        timeout(Duration::from_secs(30), got).await.unwrap().unwrap();
+        let download = session.get_file(&from, &to, &options, &NoProgress);
+        timeout(Duration::from_secs(30), download).await.unwrap().unwrap();
         assert!(fs::read(&to).unwrap() == self.content);
         self.world.cluster.calls("get_chunk") - before
     }
@@ -64,7 +64,7 @@ async fn downloads_from_peers() {
 /// an honest peer.
 #[tokio::test]
 async fn faulty_peer_never_corrupts_download() {
-    let bad = [
+    let faulty_behaviours = [
         PeerBehaviour::Corrupt,
         PeerBehaviour::Stalls,
         PeerBehaviour::Rejects,
@@ -73,27 +73,27 @@ async fn faulty_peer_never_corrupts_download() {
     ];
     // Build all networks first: that work would delay the handshakes, which time out after a second.
     let mut networks = Vec::new();
-    for behaviour in bad {
+    for behaviour in faulty_behaviours {
         let alone = Network::new(&[behaviour]).await;
         networks.push((behaviour, alone, Network::new(&[behaviour, PeerBehaviour::Honest]).await));
     }
-    let tried = networks.into_iter().map(|(behaviour, alone, network)| async move {
+    let cases = networks.into_iter().map(|(behaviour, alone, network)| async move {
         assert!(alone.get(&alone.world.session).await >= 6, "{behaviour:?}");
         network.get(&network.world.session).await;
         if behaviour == PeerBehaviour::Corrupt {
-            let lies = network.peers[0].served();
+            let corrupt_chunks_served = network.peers[0].served();
             assert_eq!(
                 network.get(&network.world.session).await,
                 0,
                 "the honest peer serves all chunks"
             );
-            assert_eq!(network.peers[0].served(), lies, "the liar is not asked again");
+            assert_eq!(network.peers[0].served(), corrupt_chunks_served, "the liar is not asked again");
         }
         // Flaky in 1 of 256 runs: random certificates decide which peer serves which chunk, and all may go to the
         // faulty peer first.
         assert!(network.peers[1].served() > 0, "{behaviour:?}");
     });
-    futures_util::future::join_all(tried).await;
+    futures_util::future::join_all(cases).await;
 }
 
 /// A brief outage of the metadata members must not move the rest of the download to the storage nodes.
@@ -109,13 +109,13 @@ async fn peers_stay_in_use_after_leader_change() {
     let network = Network::new(&[PeerBehaviour::Honest]).await;
     let World { session, cluster, .. } = &network.world;
     session.limit_bandwidth(4 << 20);
-    let forgetting = async {
+    let clear_sources = async {
         while cluster.calls("find_sources") == 0 {
             tokio::task::yield_now().await;
         }
         cluster.known_peers.lock().sources.clear();
     };
-    assert_eq!(tokio::join!(network.get(session), forgetting).0, 0);
+    assert_eq!(tokio::join!(network.get(session), clear_sources).0, 0);
     assert!(cluster.calls("find_sources") > 1);
 }
 
@@ -182,9 +182,9 @@ async fn publications_are_readable_by_all_users() {
     write(ada, "/ada/diary", b"mine").await.unwrap();
     assert_eq!(bob.search("").await.unwrap(), []);
 
-    let at =
+    let published_path =
         ada.publish(&path("/ada/trips"), &about("From the North Sea"), &NoProgress).await.unwrap();
-    assert_eq!(at.to_string(), "/ada/public/trips");
+    assert_eq!(published_path.to_string(), "/ada/public/trips");
     write(ada, "/ada/poem", b"short").await.unwrap();
     ada.publish(&path("/ada/poem"), &PublishOptions::default(), &NoProgress).await.unwrap();
 
@@ -261,8 +261,8 @@ async fn messages_arrive_once_in_order() {
     assert_eq!(inbox.unknown.into_iter().collect::<Vec<_>>(), [("carol".parse().unwrap(), 1)]);
     assert_eq!(texts(&second.inbox(&MessageFilter::New).await.unwrap()), [""; 0]);
     assert_eq!(texts(&second.inbox(&MessageFilter::All).await.unwrap()), sent);
-    let hers = second.inbox(&MessageFilter::From("carol".parse().unwrap())).await.unwrap();
-    assert_eq!(texts(&hers), ["buy this"]);
+    let from_carol = second.inbox(&MessageFilter::From("carol".parse().unwrap())).await.unwrap();
+    assert_eq!(texts(&from_carol), ["buy this"]);
 
     let photo = noise(2 * MIB, 1);
     let local = people.world.dir.path().join("sea.jpg");

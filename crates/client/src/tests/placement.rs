@@ -35,16 +35,16 @@ impl Fixture {
         self.ada.rename(&path(from), &path(to)).await.unwrap();
     }
 
-    async fn remove(&self, at: &str) {
-        self.ada.remove(&path(at), true).await.unwrap();
+    async fn remove(&self, item_path: &str) {
+        self.ada.remove(&path(item_path), true).await.unwrap();
     }
 
-    async fn mkdir(&self, at: &str) {
-        self.ada.mkdir(&path(at), true).await.unwrap();
+    async fn mkdir(&self, item_path: &str) {
+        self.ada.mkdir(&path(item_path), true).await.unwrap();
     }
 
-    async fn id_of(&self, at: &str) -> DirectoryId {
-        *self.ada.stat(&path(at)).await.unwrap().directory.unwrap()
+    async fn id_of(&self, item_path: &str) -> DirectoryId {
+        *self.ada.stat(&path(item_path)).await.unwrap().directory.unwrap()
     }
 
     async fn revision(&self) -> u64 {
@@ -67,8 +67,8 @@ impl Fixture {
     }
 }
 
-async fn restrict(session: &Session, at: &str) {
-    session.change_access(&path(at), &AccessChange::Restrict(true)).await.unwrap();
+async fn restrict(session: &Session, item_path: &str) {
+    session.change_access(&path(item_path), &AccessChange::Restrict(true)).await.unwrap();
 }
 
 /// Copies a tree, after checking that a dry run creates nothing and reports the same effects.
@@ -85,15 +85,15 @@ async fn copy(session: &Session, from: &str, to: &str) -> Effects {
     planned
 }
 
-fn gain(at: &str, who: &str) -> AccessEffect {
-    AccessEffect { path: path(at), lost: Vec::new(), gained: vec![user(who)] }
+fn gain(item_path: &str, who: &str) -> AccessEffect {
+    AccessEffect { path: path(item_path), lost: Vec::new(), gained: vec![user(who)] }
 }
 
 #[tokio::test]
 async fn base_directory_is_followed_but_never_recreated() {
     let fixture = Fixture::new().await;
     let Fixture { people, ada, .. } = &fixture;
-    let inside = ada.within(&path("/ada/p/hr"), fixture.id_of("/ada/p/hr").await);
+    let bound_session = ada.within(&path("/ada/p/hr"), fixture.id_of("/ada/p/hr").await);
     fixture.rename("/ada/p/hr", "/ada/p/people").await;
     fixture.mkdir("/ada/p/hr").await;
     // The next write rotates keys at the new path.
@@ -101,9 +101,9 @@ async fn base_directory_is_followed_but_never_recreated() {
     people.give(ada, "/ada/p/people", "cy", Role::Reader).await;
     ada.mkdir(&path("/ada/p/people/a"), false).await.unwrap();
     people.take(ada, "/ada/p/people", "cy").await;
-    inside.mkdir(&path("/ada/p/hr/a/b"), true).await.unwrap();
-    write(&inside, "/ada/p/hr/a/b/f", b"deep").await.unwrap();
-    write(&inside, "/ada/p/hr/g", b"flat").await.unwrap();
+    bound_session.mkdir(&path("/ada/p/hr/a/b"), true).await.unwrap();
+    write(&bound_session, "/ada/p/hr/a/b/f", b"deep").await.unwrap();
+    write(&bound_session, "/ada/p/hr/g", b"flat").await.unwrap();
     assert_eq!(read(ada, "/ada/p/people/a/b/f").await.unwrap(), b"deep");
     assert_eq!(names(ada, "/ada/p/people").await, ["a", "g", "pay"]);
     assert!(is_denied(&read(&cy, "/ada/p/people/g").await));
@@ -111,10 +111,10 @@ async fn base_directory_is_followed_but_never_recreated() {
     fixture.mkdir("/ada/tree").await;
     fixture.remove("/ada/p/people").await;
     for result in [
-        inside.mkdir(&path("/ada/p/hr"), true).await,
-        inside.mkdir(&path("/ada/p/hr/c/d"), true).await,
-        write(&inside, "/ada/p/hr/h", b"lost").await,
-        inside.copy(&path("/ada/tree"), &path("/ada/p/hr/c/d"), true, &NoProgress).await,
+        bound_session.mkdir(&path("/ada/p/hr"), true).await,
+        bound_session.mkdir(&path("/ada/p/hr/c/d"), true).await,
+        write(&bound_session, "/ada/p/hr/h", b"lost").await,
+        bound_session.copy(&path("/ada/tree"), &path("/ada/p/hr/c/d"), true, &NoProgress).await,
     ] {
         assert!(matches!(result, Err(ClientError::NotFound { .. })), "{result:?}");
     }
@@ -137,7 +137,7 @@ async fn upload_never_targets_replaced_destination() {
             is_resumed.await.unwrap();
             Ok(Bytes::from_static(b"secret"))
         });
-        let meanwhile = async {
+        let concurrent_change = async {
             has_started.await.unwrap();
             if restricted == to {
                 fixture.remove(restricted).await;
@@ -150,7 +150,7 @@ async fn upload_never_targets_replaced_destination() {
             resume.send(()).unwrap();
         };
         let (target, options) = (path(to), PutOptions::standard());
-        let (put, ()) = tokio::join!(ada.put_pieces(pieces.boxed(), &target, &options), meanwhile);
+        let (put, ()) = tokio::join!(ada.put_pieces(pieces.boxed(), &target, &options), concurrent_change);
         assert!(read(bob, to).await.is_err(), "{to}");
         assert_eq!(put.is_ok(), read(ada, "/ada/p/people/new").await.is_ok(), "{put:?}");
         assert_eq!(put.is_ok(), restricted != to);
@@ -291,7 +291,7 @@ async fn rollback_never_exposes_restricted_writes() {
         }
         let planned = fixture.roll_back(then, RollbackMode::Preview).await;
         assert!(
-            ["/ada/p/f", "/ada/p/d"].iter().all(|at| planned.access.contains(&gain(at, "bob")))
+            ["/ada/p/f", "/ada/p/d"].iter().all(|item_path| planned.access.contains(&gain(item_path, "bob")))
         );
         assert_eq!(planned.removed, [path("/ada/p/d/new")]);
 
@@ -403,8 +403,8 @@ async fn base_rejects_same_inode_with_other_key() {
     let fixture = Fixture::new().await;
     let inode = fixture.id_of("/ada/p").await.inode;
     let id = DirectoryId { inode, ..fixture.id_of("/ada/p/hr").await };
-    let inside = fixture.ada.within(&path("/ada/p/hr"), id.to_string().parse().unwrap());
-    assert!(write(&inside, "/ada/p/hr/new", b"secret").await.is_err());
+    let bound_session = fixture.ada.within(&path("/ada/p/hr"), id.to_string().parse().unwrap());
+    assert!(write(&bound_session, "/ada/p/hr/new", b"secret").await.is_err());
     assert_eq!(names(&fixture.bob, "/ada/p").await, ["hr"]);
 }
 
@@ -413,9 +413,9 @@ async fn base_rejects_key_after_seeing_rotation() {
     let Fixture { ada, .. } = &Fixture::new().await;
     let (hr, cluster) = (path("/ada/p/hr"), ada.connection().cluster);
     let before = ada.directory(&hr).await.unwrap();
-    let inside = ada.within_directory(&hr, &before);
+    let bound_session = ada.within_directory(&hr, &before);
     ada.rotate_keys(&hr).await.unwrap();
-    assert!(inside.base_of(&hr).unwrap().admits(&cluster, &before));
-    write(&inside, "/ada/p/hr/new", b"secret").await.unwrap();
-    assert!(!inside.base_of(&hr).unwrap().admits(&cluster, &before));
+    assert!(bound_session.base_of(&hr).unwrap().admits(&cluster, &before));
+    write(&bound_session, "/ada/p/hr/new", b"secret").await.unwrap();
+    assert!(!bound_session.base_of(&hr).unwrap().admits(&cluster, &before));
 }

@@ -49,10 +49,10 @@ fn query_table(targets: &QueryTargets) -> Vec<(&'static str, Allowed, Vec<Query>
     ];
     let object = |object: &Object| Query::Object(pb::ObjectQuery { object: encode(object).into() });
     let want = Some(pb::Want { attrs: true, head: true, to_slot: 1, ..Default::default() });
-    let (tags, at) = (vec![tag.clone()], 0);
+    let (tags, dir) = (vec![tag.clone()], 0);
     let user =
         pb::UserQuery { without_keys: true, principal: targets.owner.clone(), name: String::new() };
-    let walk = Query::Walk(pb::WalkQuery { directory: directory.clone(), tags, want, at });
+    let walk = Query::Walk(pb::WalkQuery { directory: directory.clone(), tags, want, at: dir });
     let content = pb::ContentQuery { inode: file.clone(), version: 1, from_slot: 0, to_slot: 1 };
     let holdings = pb::HoldingsQuery { directory: directory.clone(), tag, before: None, limit: 0 };
     let trash =
@@ -140,14 +140,14 @@ fn kinds() -> BTreeSet<String> {
 
 impl QueryTargets {
     async fn of(session: &Session, directory: &str, file: &str) -> Self {
-        let at = session.directory(&path(directory)).await.unwrap();
+        let dir = session.directory(&path(directory)).await.unwrap();
         let found = session.locate(&path(&format!("{directory}/{file}")), attrs_and_head()).await;
         let found = found.unwrap().found.unwrap();
-        let record = Bytes::copy_from_slice(at.vault.hash().as_hash().as_bytes());
+        let record = Bytes::copy_from_slice(dir.vault.hash().as_hash().as_bytes());
         let owner = Bytes::copy_from_slice(session.principal().as_bytes());
         Self {
-            home: at.vault.home(),
-            directory: at.inode,
+            home: dir.vault.home(),
+            directory: dir.inode,
             file: found.inode(),
             name: found.key,
             record,
@@ -182,9 +182,9 @@ async fn queries_require_read_access() {
     people.take(ada, "/ada/team", "remy").await;
     let team = QueryTargets::of(ada, "/ada/team", "f").await;
     let private = QueryTargets::of(ada, "/ada/private", "f").await;
-    let named: BTreeSet<String> =
+    let covered_kinds: BTreeSet<String> =
         query_table(&team).iter().map(|(kind, ..)| (*kind).to_owned()).collect();
-    assert_eq!(named, kinds(), "every query needs a row");
+    assert_eq!(covered_kinds, kinds(), "every query needs a row");
 
     let callers =
         [("owner", ada), ("reader", &reader), ("removed", &removed), ("stranger", &stranger)];
@@ -227,9 +227,9 @@ async fn queries_require_read_access() {
                     transport.issue_write_ticket(Some(session), ticket).await.err(),
                 ),
             ];
-            for (call, may, failure) in answers {
+            for (call, is_allowed, failure) in answers {
                 let code = failure.as_ref().map(tonic::Status::code);
-                let expected = (!may).then_some(Code::PermissionDenied);
+                let expected = (!is_allowed).then_some(Code::PermissionDenied);
                 assert_eq!(code, expected, "{call} of {folder} by the {who}: {failure:?}");
             }
         }

@@ -28,23 +28,23 @@ async fn user_key_rotation_keeps_shares() {
     for place in ["/ada/d/1", "/team/1", "/bob/e/1", "/bob/1"] {
         write(&old, place, place.as_bytes()).await.unwrap();
     }
-    let known = ada.fingerprint(&"bob".parse().unwrap()).await.unwrap();
+    let old_fingerprint = ada.fingerprint(&"bob".parse().unwrap()).await.unwrap();
 
     let mut user = user;
-    for turn in 2..4 {
+    for round in 2..4 {
         user = cluster.renew(user, &place("old")).await;
         assert!(write(&old, "/bob/1", b"by a thief").await.is_err(), "the old session has ended");
         let new = cluster.login(&user, &place("new")).await;
         assert!(read(&new, "/bob/e/f/own").await.unwrap() == b"own");
         for directory in ["/ada/d", "/team", "/bob/e", "/bob"] {
-            for number in 1..turn {
+            for number in 1..round {
                 let place = format!("{directory}/{number}");
                 assert!(read(&new, &place).await.unwrap() == place.as_bytes(), "{place}");
                 if directory != "/bob" {
                     assert!(read(ada, &place).await.unwrap() == place.as_bytes(), "{place}");
                 }
             }
-            let place = format!("{directory}/{turn}");
+            let place = format!("{directory}/{round}");
             write(&new, &place, place.as_bytes()).await.unwrap();
         }
         // Ada writes to the shared folder, with keys encrypted to Bob's new ones.
@@ -52,12 +52,12 @@ async fn user_key_rotation_keeps_shares() {
         assert!(read(&new, "/ada/d/both").await.unwrap() == b"by ada");
         assert_eq!(new.renew_shares().await.unwrap(), 0);
         let epoch = new.metadata.own_home().generation;
-        assert_eq!(epoch, turn, "the home has a new root key");
+        assert_eq!(epoch, round, "the home has a new root key");
         let vault = ada.directory(&path("/ada/d")).await.unwrap().vault.clone();
-        assert!(vault.shared().unwrap().leaf.epoch >= turn, "the shared folder has a new key");
+        assert!(vault.shared().unwrap().leaf.epoch >= round, "the shared folder has a new key");
     }
-    let now = ada.fingerprint(&"bob".parse().unwrap()).await.unwrap();
-    assert_ne!(now, known);
+    let new_fingerprint = ada.fingerprint(&"bob".parse().unwrap()).await.unwrap();
+    assert_ne!(new_fingerprint, old_fingerprint);
     // A user who has never seen Bob verifies Ada's list, which has his first identity.
     let carol = people.join("carol").await;
     people.give(ada, "/ada/d", "carol", Role::Reader).await;

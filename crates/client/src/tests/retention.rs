@@ -33,7 +33,7 @@ async fn purge_frees_announced_bytes_and_reports_gaps() {
     for name in ["file", "moved", "old/below"] {
         put(&ada, &format!("/ada/docs/{name}"), &content).await;
     }
-    let then = ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().metadata.at();
+    let revision_before_changes = ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().metadata.at();
     ada.rename(&path("/ada/docs/moved"), &path("/ada/docs/here")).await.unwrap();
     put(&ada, "/ada/docs/here", b"later").await;
     content[0] ^= 1;
@@ -54,15 +54,15 @@ async fn purge_frees_announced_bytes_and_reports_gaps() {
     assert_eq!(listed.iter().map(|it| it.version).collect::<Vec<_>>(), [2]);
     assert!(matches!(ada.restore_version(&file, 1).await, Err(ClientError::NotFound { .. })));
     assert!(matches!(
-        ada.restore(&file, VersionSelector::Revision(then), &file).await,
+        ada.restore(&file, VersionSelector::Revision(revision_before_changes), &file).await,
         Err(ClientError::Purged)
     ));
     assert!(matches!(ada.undelete(&path("/ada/docs/moved")).await, Err(ClientError::Purged)));
-    let past = ada.as_of(Moment::Revision(then)).await.unwrap().tolerant();
+    let past = ada.as_of(Moment::Revision(revision_before_changes)).await.unwrap().tolerant();
     assert!(matches!(past.stat(&file).await, Err(ClientError::Purged)));
     assert!(past.list(&path("/ada/docs"), false).await.unwrap().is_empty());
     assert!(matches!(past.skipped()[..], [ClientError::Purged]));
-    let (home, moment) = (path("/ada"), Moment::Revision(then));
+    let (home, moment) = (path("/ada"), Moment::Revision(revision_before_changes));
     let report =
         ada.restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress)).await.unwrap();
     assert!(
@@ -126,9 +126,9 @@ async fn rollback_keeps_file_with_purged_predecessor() {
         Moment::Revision(ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().metadata.at())
     };
     put(&ada, "/ada/file", b"first").await;
-    let with_first = now(&ada).await;
+    let time_of_first_version = now(&ada).await;
     ada.remove(&file, false).await.unwrap();
-    let empty = now(&ada).await;
+    let time_without_file = now(&ada).await;
     put(&ada, "/ada/file", b"second").await;
     ada.request_purge(&user.unlock(), &home, ALL).await.unwrap();
     cluster.pass(HOLD_MS);
@@ -136,7 +136,7 @@ async fn rollback_keeps_file_with_purged_predecessor() {
     let ada = login(&cluster, &user).await;
     // Rolling back to the purged version reports two failures: the directory is incomplete, and the current file is
     // kept.
-    for (moment, failed_and_deleted) in [(with_first, (2, 0)), (empty, (0, 1))] {
+    for (moment, failed_and_deleted) in [(time_of_first_version, (2, 0)), (time_without_file, (0, 1))] {
         let report = ada
             .restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress))
             .await

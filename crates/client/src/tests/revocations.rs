@@ -25,13 +25,13 @@ async fn team() -> (People, Session, Session, Session) {
 }
 
 /// The generation of the key that the current version is encrypted with.
-async fn generation(session: &Session, of: &str) -> u32 {
-    let found = session.locate(&path(of), attrs_and_head()).await.unwrap().found.unwrap();
+async fn generation(session: &Session, item_path: &str) -> u32 {
+    let found = session.locate(&path(item_path), attrs_and_head()).await.unwrap().found.unwrap();
     found.head.unwrap().leaf.generation
 }
 
-async fn restrict(session: &Session, of: &str) {
-    session.change_access(&path(of), &AccessChange::Restrict(true)).await.unwrap();
+async fn restrict(session: &Session, item_path: &str) {
+    session.change_access(&path(item_path), &AccessChange::Restrict(true)).await.unwrap();
 }
 
 #[tokio::test]
@@ -150,20 +150,20 @@ async fn group_admin_revokes_without_read_access() {
     let remaining =
         ada.change_group(&user("team"), &GroupChange::Remove { user: user("bob") }).await.unwrap();
     assert_eq!(remaining.into_iter().map(|item| item.path).collect::<Vec<_>>(), [path("/team/hr")]);
-    let taken =
+    let revocation =
         ada.change_access(&path("/team/hr"), &AccessChange::Revoke { user: user("bob") }).await;
-    assert!(taken.unwrap().is_orphaned);
+    assert!(revocation.unwrap().is_orphaned);
     for session in [&ada, &bob] {
         assert!(is_denied(&read(session, "/team/hr/inner/pay").await));
     }
     assert_eq!(read(&dan, "/team/hr/inner/pay").await.unwrap(), b"1");
 
-    let herself = AccessChange::Grant { user: user("ada"), role: Role::Admin, until: None };
-    assert!(is_denied(&ada.change_access(&path("/team/hr"), &herself).await));
+    let grant_to_self = AccessChange::Grant { user: user("ada"), role: Role::Admin, until: None };
+    assert!(is_denied(&ada.change_access(&path("/team/hr"), &grant_to_self).await));
     let tomorrow = Some(LogTime::from_unix_ms(START_MS + 86_400_000));
     for (role, until) in [(Role::Reader, None), (Role::Admin, tomorrow)] {
-        let less = AccessChange::Grant { user: user("bob"), role, until };
-        assert!(is_denied(&ada.change_access(&path("/team/hr"), &less).await));
+        let weaker_grant = AccessChange::Grant { user: user("bob"), role, until };
+        assert!(is_denied(&ada.change_access(&path("/team/hr"), &weaker_grant).await));
     }
     people.give(&ada, "/team/hr", "bob", Role::Admin).await;
     bob.undelete(&path("/team/hr/old")).await.unwrap();
@@ -206,12 +206,12 @@ async fn incomplete_restore_removes_nothing() {
     people.take(&ada, "/ada/p", "bob").await;
     let mut failure = Some(tonic::Status::invalid_argument("rejected"));
     *people.world.cluster.on_submit.lock() = Some(Box::new(move || failure.take()));
-    for (failed, left) in [(2, "a.locked"), (0, "a")] {
+    for (failed, remaining_name) in [(2, "a.locked"), (0, "a")] {
         let report = ada
             .restore_tree(&path("/ada/p"), then, RollbackMode::Apply, Arc::new(NoProgress))
             .await;
         assert_eq!(report.unwrap().failed, failed);
-        assert_eq!(names(&ada, "/ada/p").await, [left]);
+        assert_eq!(names(&ada, "/ada/p").await, [remaining_name]);
     }
 }
 
@@ -242,8 +242,8 @@ fn hide_stale_keys(people: &People, log_time_ms: u64) {
     }));
 }
 
-async fn epoch(session: &Session, of: &str) -> u32 {
-    let found = session.locate(&path(of), attrs_and_head()).await.unwrap().found.unwrap();
+async fn epoch(session: &Session, item_path: &str) -> u32 {
+    let found = session.locate(&path(item_path), attrs_and_head()).await.unwrap().found.unwrap();
     found.vault.shared().unwrap().leaf.epoch
 }
 

@@ -12,25 +12,25 @@ use crate::namespace::find::FindLimits;
 /// number of pages. `between` runs between pages.
 async fn search(
     session: &Session,
-    below: &str,
+    root: &str,
     (found, looked_at): (usize, usize),
     mut between: impl AsyncFnMut(),
 ) -> (BTreeMap<String, u32>, usize) {
-    let (mut all, mut pages, mut token) = (BTreeMap::new(), 0, None::<String>);
+    let (mut hit_counts, mut pages, mut token) = (BTreeMap::new(), 0, None::<String>);
     loop {
         let limits = FindLimits { found, looked_at };
         let wanted = |name: &str| name.contains('x');
-        let page = session.find_page(&path(below), &wanted, limits, token.as_deref()).await;
+        let page = session.find_page(&path(root), &wanted, limits, token.as_deref()).await;
         let page = page.unwrap();
         assert!(page.items.len() <= found);
         for hit in page.items {
-            *all.entry(hit.directory.join(hit.entry.name).unwrap().exact()).or_default() += 1;
+            *hit_counts.entry(hit.directory.join(hit.entry.name).unwrap().exact()).or_default() += 1;
         }
         pages += 1;
         assert!(pages < 1_000, "the search does not terminate");
         token = page.next;
         if token.is_none() {
-            return (all, pages);
+            return (hit_counts, pages);
         }
         between().await;
     }
@@ -88,8 +88,8 @@ async fn search_survives_concurrent_changes() {
         }
     })
     .await;
-    for stays in ["/ada/b/x-0", "/ada/b/x-1", "/ada/b/x-2", "/ada/x-stays"] {
-        assert_eq!(found.get(stays), Some(&1), "{found:?}");
+    for surviving_path in ["/ada/b/x-0", "/ada/b/x-1", "/ada/b/x-2", "/ada/x-stays"] {
+        assert_eq!(found.get(surviving_path), Some(&1), "{found:?}");
     }
 }
 
@@ -138,9 +138,9 @@ async fn root_search_includes_shares() {
     let limits = FindLimits { found: 1, looked_at: 100 };
     let first = bob.find_page(&path("/ada/shared"), &|_| true, limits, None).await.unwrap();
     let token = first.next.unwrap();
-    for (below, token) in [("/bob", token.as_str()), ("/ada/shared", "rubbish"), ("/", &token)] {
-        let rejected = bob.find_page(&path(below), &|_| true, limits, Some(token)).await;
-        assert!(matches!(rejected, Err(ClientError::WrongPageToken)), "{below}: {rejected:?}");
+    for (root, token) in [("/bob", token.as_str()), ("/ada/shared", "rubbish"), ("/", &token)] {
+        let rejected = bob.find_page(&path(root), &|_| true, limits, Some(token)).await;
+        assert!(matches!(rejected, Err(ClientError::WrongPageToken)), "{root}: {rejected:?}");
     }
     let rejected = bob.list_page(&path("/"), false, 10, Some("rubbish")).await;
     assert!(matches!(rejected, Err(ClientError::WrongPageToken)), "{rejected:?}");

@@ -31,15 +31,15 @@ impl People {
         (login(name.to_owned()).await, login(format!("{name}-2")).await)
     }
 
-    pub(super) async fn give(&self, by: &Session, of: &str, to: &str, role: Role) {
+    pub(super) async fn give(&self, actor: &Session, item_path: &str, to: &str, role: Role) {
         let user = to.parse().unwrap();
         let change = AccessChange::Grant { user, role, until: None };
-        by.change_access(&path(of), &change).await.unwrap();
+        actor.change_access(&path(item_path), &change).await.unwrap();
     }
 
-    pub(super) async fn take(&self, by: &Session, of: &str, from: &str) {
+    pub(super) async fn take(&self, actor: &Session, item_path: &str, from: &str) {
         let change = AccessChange::Revoke { user: from.parse().unwrap() };
-        by.change_access(&path(of), &change).await.unwrap();
+        actor.change_access(&path(item_path), &change).await.unwrap();
     }
 }
 
@@ -47,8 +47,8 @@ pub(super) async fn write(session: &Session, to: &str, content: &[u8]) -> Result
     put(session, to, content, &PutOptions::standard()).await.map(|_| ())
 }
 
-pub(super) async fn names(session: &Session, of: &str) -> Vec<String> {
-    let names = session.list(&path(of), false).await.unwrap();
+pub(super) async fn names(session: &Session, item_path: &str) -> Vec<String> {
+    let names = session.list(&path(item_path), false).await.unwrap();
     names.into_iter().map(|entry| entry.name.to_string()).collect()
 }
 
@@ -141,7 +141,7 @@ async fn revoked_user_cannot_decrypt_new_data() {
     people.give(ada, "/ada/d", "bob", Role::Writer).await;
     people.give(ada, "/ada/d", "carol", Role::Writer).await;
     let f = path("/ada/d/sub/f");
-    let known = bob.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
+    let bobs_view = bob.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
     people.take(ada, "/ada/d", "bob").await;
     bob.metadata.invalidate_shares();
     assert!(is_denied(&read(&bob, "/ada/d/sub/f").await));
@@ -151,8 +151,8 @@ async fn revoked_user_cannot_decrypt_new_data() {
     write(&carol, "/ada/d/sub/f", b"new").await.unwrap();
     write(&carol, "/ada/d/sub/g", b"new too").await.unwrap();
     assert!(read(ada, "/ada/d/sub/f").await.unwrap() == b"new");
-    let now = carol.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
-    let (keys, head) = (known.found.unwrap(), now.found.unwrap().head.unwrap());
+    let carols_view = carol.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
+    let (keys, head) = (bobs_view.found.unwrap(), carols_view.found.unwrap().head.unwrap());
     let cluster = people.world.cluster.cluster;
     let file = keys.file_keys().unwrap();
     assert!(
@@ -161,7 +161,7 @@ async fn revoked_user_cannot_decrypt_new_data() {
     let old = keys.head.as_ref().unwrap();
     assert!(crate::metadata::inode::open_version_info(&cluster, keys.inode(), file, old).is_ok());
     let g = carol.locate(&path("/ada/d/sub/g"), crate::metadata::inode::nothing()).await.unwrap();
-    let (g, parent) = (g.found.unwrap(), &known.parent);
+    let (g, parent) = (g.found.unwrap(), &bobs_view.parent);
     let opened = crate::metadata::inode::child_secret(&cluster, parent, &g.entry);
     assert!(opened.is_err(), "the key of a new file");
 
@@ -224,8 +224,8 @@ async fn restricted_folder_denies_inherited_access() {
     write(&carol, "/ada/d/secret/f", b"t").await.unwrap();
     assert!(read(ada, "/ada/d/secret/f").await.unwrap() == b"t");
 
-    let who = async |of: &str| {
-        let list = ada.access(&path(of)).await.unwrap();
+    let who = async |item_path: &str| {
+        let list = ada.access(&path(item_path)).await.unwrap();
         let mut who: Vec<String> = list
             .iter()
             .map(|it| format!("{} {:?} {}", it.user, it.role, it.through.is_some()))
@@ -312,10 +312,10 @@ async fn invalid_access_changes_are_rejected() {
     let f = path("/ada/f");
     let missing = ada.change_access(&f, &give("nobody")).await.unwrap_err();
     assert!(missing.to_string().contains("the user nobody does not exist"), "{missing}");
-    let own = ada.change_access(&f, &give("ada")).await.unwrap_err();
-    assert!(own.to_string().contains("already belongs to ada"), "{own}");
-    let none = AccessChange::Revoke { user: "bob".parse().unwrap() };
-    assert!(matches!(ada.change_access(&f, &none).await, Err(ClientError::NotFound { .. })));
+    let self_share_error = ada.change_access(&f, &give("ada")).await.unwrap_err();
+    assert!(self_share_error.to_string().contains("already belongs to ada"), "{self_share_error}");
+    let revoke_nonmember = AccessChange::Revoke { user: "bob".parse().unwrap() };
+    assert!(matches!(ada.change_access(&f, &revoke_nonmember).await, Err(ClientError::NotFound { .. })));
     let home = ada.change_access(&path("/ada"), &give("bob")).await.unwrap_err();
     assert!(home.to_string().contains("share a directory in it"), "{home}");
     assert_eq!(ada.access(&f).await.unwrap().len(), 1);
@@ -354,21 +354,21 @@ async fn nested_shares_grant_access_independently() {
 async fn admin_keeps_access_after_list_change() {
     let people = People::new().await;
     let ada = &people.world.session;
-    let ((carol, elsewhere), dan) =
+    let ((carol, second_machine), dan) =
         (people.join_on_two_machines("carol").await, people.join("dan").await);
     ada.mkdir(&path("/ada/m"), true).await.unwrap();
     write(ada, "/ada/m/f", b"1").await.unwrap();
     people.give(ada, "/ada/m", "carol", Role::Admin).await;
     people.give(&carol, "/ada/m", "dan", Role::Writer).await;
-    for machine in [&carol, &elsewhere] {
+    for machine in [&carol, &second_machine] {
         assert!(read(machine, "/ada/m/f").await.unwrap() == b"1");
     }
     write(&dan, "/ada/m/f", b"2").await.unwrap();
     people.take(&carol, "/ada/m", "dan").await;
     write(&carol, "/ada/m/f", b"3").await.unwrap();
     assert!(read(ada, "/ada/m/f").await.unwrap() == b"3");
-    assert!(read(&elsewhere, "/ada/m/f").await.unwrap() == b"3");
-    assert_eq!(elsewhere.shared().await.unwrap().len(), 1);
+    assert!(read(&second_machine, "/ada/m/f").await.unwrap() == b"3");
+    assert_eq!(second_machine.shared().await.unwrap().len(), 1);
     // The admin who restricts a subfolder keeps access to it.
     carol.mkdir(&path("/ada/m/own"), false).await.unwrap();
     carol.change_access(&path("/ada/m/own"), &AccessChange::Restrict(true)).await.unwrap();
@@ -433,10 +433,10 @@ async fn tree_upload_survives_access_changes() {
     for name in others {
         people.join(name).await;
     }
-    for (by, to) in [(ada, "/ada/up/own"), (&writer, "/ada/up/wim")] {
+    for (actor, to) in [(ada, "/ada/up/own"), (&writer, "/ada/up/wim")] {
         let to = path(to);
         let options = crate::PutTreeOptions::standard();
-        let put = by.put_tree(tree.path(), &to, &options, Arc::new(NoProgress));
+        let put = actor.put_tree(tree.path(), &to, &options, Arc::new(NoProgress));
         let change = async {
             for name in others {
                 people.give(ada, "/ada/up", name, Role::Reader).await;
@@ -459,11 +459,11 @@ async fn revoked_share_fails_only_its_own_ops() {
     let bob = people.join("bob").await;
     ada.mkdir(&path("/ada/d"), false).await.unwrap();
     people.give(ada, "/ada/d", "bob", Role::Writer).await;
-    let own = bob.directory(&path("/bob")).await.unwrap();
+    let own_home = bob.directory(&path("/bob")).await.unwrap();
     let shared = bob.directory(&path("/ada/d")).await.unwrap();
     people.take(ada, "/ada/d", "bob").await;
     let mut pending = Vec::new();
-    for (directory, name) in [(&own, "a"), (&own, "b"), (&shared, "c"), (&own, "d")] {
+    for (directory, name) in [(&own_home, "a"), (&own_home, "b"), (&shared, "c"), (&own_home, "d")] {
         let (_, op) = bob.new_directory(directory, &name.parse().unwrap(), None, 0o755, 0);
         pending.push(bob.metadata.changes().unwrap().enqueue(op).await.unwrap());
     }
@@ -499,13 +499,13 @@ async fn share_inside_restricted_directory_stays_accessible() {
     let local = tempfile::tempdir().unwrap();
     let options = syncs::APPLY;
     let from = (path("/ada/h"), local.path().join("h"));
-    let silent: Arc<dyn crate::Progress> = Arc::new(crate::NoProgress);
-    let report = bob.sync_to_local(&from.0, &from.1, &options, Arc::clone(&silent)).await.unwrap();
+    let no_progress: Arc<dyn crate::Progress> = Arc::new(crate::NoProgress);
+    let report = bob.sync_to_local(&from.0, &from.1, &options, Arc::clone(&no_progress)).await.unwrap();
     assert_eq!((report.skipped, report.failed), (1, 0), "{report:?}");
     assert!(from.1.join("f").exists());
     std::fs::create_dir(from.1.join("i")).unwrap();
     std::fs::write(from.1.join("new"), b"new").unwrap();
-    let report = bob.sync_to_remote(&from.1, &from.0, &options, silent).await.unwrap();
+    let report = bob.sync_to_remote(&from.1, &from.0, &options, no_progress).await.unwrap();
     assert_eq!((report.skipped, report.failed), (1, 0), "{report:?}");
     assert!(read(ada, "/ada/h/new").await.unwrap() == b"new");
 }

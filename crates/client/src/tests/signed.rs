@@ -240,9 +240,9 @@ async fn member_hiding_file_is_identified_and_avoided() {
         .iter_mut()
         .for_each(|it| it.signed.statement.member = evidence.replies[0].signed.member);
     assert!(matches!(framed.verify(), Err(EvidenceError::Unsigned)));
-    let mut alone = evidence;
-    alone.replies.truncate(1);
-    assert_eq!(alone.verify().unwrap().suspects().len(), 2, "one word against another");
+    let mut single_reply = evidence;
+    single_reply.replies.truncate(1);
+    assert_eq!(single_reply.verify().unwrap().suspects().len(), 2, "one word against another");
 }
 
 #[tokio::test(start_paused = true)]
@@ -272,12 +272,12 @@ async fn false_accuser_is_only_suspect() {
             }
         }
         let answer = coffer_model::encoding::encode(&verdicts);
-        let lie = Statement {
+        let false_statement = Statement {
             answer: coffer_model::answer::answer_hash(false, &answer),
             ..statement(&reply)
         };
         Ok(pb::AskResponse {
-            statement: cluster.upgrade().unwrap().sign(lie),
+            statement: cluster.upgrade().unwrap().sign(false_statement),
             answer: answer.into(),
             ..reply
         })

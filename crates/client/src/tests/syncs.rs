@@ -209,8 +209,8 @@ async fn sync_to_remote_mirrors_local_tree() {
     assert_eq!(differences.sorted(), plan);
     assert_same(&world, &local).await;
     for options in [PLAN, MIRROR, SyncOptions { compare_content: true, ..MIRROR }] {
-        let again = sync(options).await;
-        assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
+        let second_run = sync(options).await;
+        assert_eq!((numbers(&second_run), second_run.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
     }
 
     // Without `delete`, extra entries stay, and entries of another kind are reported as failures.
@@ -254,8 +254,8 @@ async fn sync_to_local_mirrors_remote_tree() {
     assert_eq!(differences.sorted(), plan);
     assert_eq!(tree_state(&local), tree_state(&source));
     for options in [PLAN, MIRROR, SyncOptions { compare_content: true, ..MIRROR }] {
-        let again = sync(options).await;
-        assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
+        let second_run = sync(options).await;
+        assert_eq!((numbers(&second_run), second_run.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
     }
 
     // Change the remote tree in every way, leaving the local one behind.
@@ -325,8 +325,8 @@ async fn compares_content_on_request() {
     assert_eq!(differences.sorted(), ["~ sly (content)", "~ touched (time)"]);
     assert_eq!(world.cluster.chunk_count(), before + 1, "only one was sent");
     assert!(world.get("/ada/t/sly").await.unwrap() == noise(50_000, 2));
-    let again = session.sync_to_remote(&local, &remote, &options, differences).await.unwrap();
-    assert_eq!(numbers(&again), [0; 4]);
+    let second_run = session.sync_to_remote(&local, &remote, &options, differences).await.unwrap();
+    assert_eq!(numbers(&second_run), [0; 4]);
 }
 
 #[tokio::test]
@@ -365,8 +365,8 @@ async fn files_hidden_by_server_stay_in_trash() {
     // Neither a sync nor a put treats the trash as user files.
     let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     assert_eq!((done.deleted, done.trash), (0, None));
-    let again = session.sync_to_remote(&local, &home, &MIRROR, Arc::new(NoProgress)).await.unwrap();
-    assert_eq!(numbers(&again), [0; 4]);
+    let second_run = session.sync_to_remote(&local, &home, &MIRROR, Arc::new(NoProgress)).await.unwrap();
+    assert_eq!(numbers(&second_run), [0; 4]);
     let options = PutTreeOptions::standard();
     session.put_tree(&local, &path("/ada/copy"), &options, Arc::new(NoProgress)).await.unwrap();
     let trash = session.stat(&path("/ada/copy/.coffer-trash")).await;

@@ -22,8 +22,8 @@ use crate::types::progress::{NoProgress, Progress, TreeReport};
 /// The comparable state of a local tree: path, kind and mode, mtime and content. Excludes the sync trash.
 pub(super) fn tree_state(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
     let mut entries = Vec::new();
-    let mut open = vec![root.to_owned()];
-    while let Some(dir) = open.pop() {
+    let mut pending_dirs = vec![root.to_owned()];
+    while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(&dir).unwrap() {
             let entry = entry.unwrap();
             let (path, found) = (entry.path(), entry.metadata().unwrap());
@@ -31,7 +31,7 @@ pub(super) fn tree_state(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
                 continue;
             }
             let content = if found.is_dir() {
-                open.push(path.clone());
+                pending_dirs.push(path.clone());
                 Vec::new()
             } else if found.is_symlink() {
                 fs::read_link(&path).unwrap().as_os_str().as_bytes().to_vec()
@@ -80,10 +80,10 @@ async fn tree_round_trips() {
     let (local, copy) = (world.dir.path().join("local"), world.dir.path().join("copy"));
     create_sample_tree(&local);
     let remote = path("/ada/backups/one");
-    let silent = Arc::new(NoProgress);
+    let no_progress = Arc::new(NoProgress);
     let options = PutTreeOptions::standard();
     let before = world.cluster.calls("submit");
-    let put = world.session.put_tree(&local, &remote, &options, silent.clone()).await.unwrap();
+    let put = world.session.put_tree(&local, &remote, &options, no_progress.clone()).await.unwrap();
     assert_clean(&put);
     assert_eq!((put.files, put.directories, put.symlinks), (153, 5, 2));
     let bundles = world.cluster.calls("submit") - before;
@@ -91,26 +91,26 @@ async fn tree_round_trips() {
 
     let options = GetOptions::standard();
     let reader = world.new_session("reader").await;
-    let got = reader.get_tree(&remote, &copy, &options, silent.clone()).await.unwrap();
-    assert_clean(&got);
-    assert_eq!((got.files, got.directories, got.symlinks), (153, 5, 2));
-    assert_eq!(got.bytes, put.bytes);
+    let download = reader.get_tree(&remote, &copy, &options, no_progress.clone()).await.unwrap();
+    assert_clean(&download);
+    assert_eq!((download.files, download.directories, download.symlinks), (153, 5, 2));
+    assert_eq!(download.bytes, put.bytes);
     assert_eq!(tree_state(&copy), tree_state(&local));
 
     // A second download fetches what is missing, and overwrites only on request.
     fs::write(copy.join("deep/1"), b"changed").unwrap();
     fs::remove_file(copy.join("deep/2")).unwrap();
-    let again = reader.get_tree(&remote, &copy, &options, silent.clone()).await.unwrap();
-    assert_eq!((again.files, again.failed), (152, 1), "{:?}", again.failures);
-    assert!(matches!(again.failures[0].1, ClientError::Exists { .. }));
+    let second_get = reader.get_tree(&remote, &copy, &options, no_progress.clone()).await.unwrap();
+    assert_eq!((second_get.files, second_get.failed), (152, 1), "{:?}", second_get.failures);
+    assert!(matches!(second_get.failures[0].1, ClientError::Exists { .. }));
     let options = GetOptions { overwrite: true, ..options };
-    assert_clean(&reader.get_tree(&remote, &copy, &options, silent.clone()).await.unwrap());
+    assert_clean(&reader.get_tree(&remote, &copy, &options, no_progress.clone()).await.unwrap());
     assert_eq!(tree_state(&copy), tree_state(&local));
 
     // A second upload sends only the changed file.
     fs::write(local.join("deep/1"), b"changed").unwrap();
     let options = PutTreeOptions { skip_unchanged: true, ..PutTreeOptions::standard() };
-    let put = world.session.put_tree(&local, &remote, &options, silent).await.unwrap();
+    let put = world.session.put_tree(&local, &remote, &options, no_progress).await.unwrap();
     assert_clean(&put);
     assert_eq!((put.files, put.files_unchanged), (1, 152));
 }
@@ -161,13 +161,13 @@ async fn links_below_the_target_are_not_followed() {
     symlink(&outside, copy.join("dir")).unwrap();
     symlink(outside.join("file"), copy.join("file")).unwrap();
     let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-    let got = world
+    let download = world
         .session
         .get_tree(&path("/ada/t"), &copy, &options, Arc::new(NoProgress))
         .await
         .unwrap();
     // The directory fails. The file replaces the symlink, not its target.
-    assert_eq!((got.files, got.failed), (1, 1), "{:?}", got.failures);
+    assert_eq!((download.files, download.failed), (1, 1), "{:?}", download.failures);
     assert!(fs::read(copy.join("file")).unwrap() == b"theirs");
     assert!(!fs::symlink_metadata(copy.join("file")).unwrap().is_symlink());
     assert!(fs::read(outside.join("file")).unwrap() == b"mine");
@@ -182,30 +182,30 @@ async fn links_below_the_target_are_not_followed() {
     world.session.remove(&path("/ada/u/a"), false).await.unwrap();
     world.session.mkdir(&path("/ada/u/a"), false).await.unwrap();
     world.put("/ada/u/a/file", b"theirs").await;
-    let got = world.session.get_tree(&path("/ada/u"), &two, &options, dir).await.unwrap();
-    assert_eq!(got.failed, 1);
+    let download = world.session.get_tree(&path("/ada/u"), &two, &options, dir).await.unwrap();
+    assert_eq!(download.failed, 1);
     assert!(fs::read(outside.join("file")).unwrap() == b"mine");
 }
 
 #[test]
 fn abandoned_download_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
-    let open = Arc::new(LocalDir::open(dir.path()).unwrap());
-    let file = PartialDownload::create(Arc::clone(&open)).unwrap();
+    let local_dir = Arc::new(LocalDir::open(dir.path()).unwrap());
+    let file = PartialDownload::create(Arc::clone(&local_dir)).unwrap();
     file.write_at(5, b"x").unwrap();
     drop(file);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 
     fs::write(dir.path().join("there"), b"old").unwrap();
     let publish = |compared| {
-        let file = Arc::new(PartialDownload::create(Arc::clone(&open)).unwrap());
+        let file = Arc::new(PartialDownload::create(Arc::clone(&local_dir)).unwrap());
         file.write_at(0, b"new").unwrap();
-        let destination = Destination { dir: Arc::clone(&open), name: "there".into(), compared };
+        let destination = Destination { dir: Arc::clone(&local_dir), name: "there".into(), compared };
         StagedEntry::file(destination, file, 3, &plain_attrs(0o6755, -1))?.publish()
     };
     assert!(matches!(publish(None), Err(ClientError::Exists { .. })));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-    publish(Some(open.seen(OsStr::new("there")).unwrap().state)).unwrap();
+    publish(Some(local_dir.seen(OsStr::new("there")).unwrap().state)).unwrap();
     let found = fs::metadata(dir.path().join("there")).unwrap();
     assert_eq!((found.mode() & 0o7777, found.mtime()), (0o755, -1), "setuid is not taken over");
     assert!(fs::read(dir.path().join("there")).unwrap() == b"new");
@@ -248,16 +248,16 @@ async fn case_collisions_are_reported() {
         world.session.mkdir(&path(&format!("/ada/{dir}")), false).await.unwrap();
         world.put(&format!("/ada/{dir}/{file}"), b"z").await;
     }
-    for (folds_case, overwrite, got, failed) in
+    for (folds_case, overwrite, expected_files, failed) in
         [(false, false, 10, 0), (true, false, 5, 5), (true, true, 5, 5)]
     {
         let copy = tempfile::tempdir().unwrap();
         simulated::mount(copy.path(), DiskProfile { folds_case, ..DiskProfile::POSIX });
         let options = GetOptions { overwrite, ..GetOptions::standard() };
-        let silent = Arc::new(NoProgress);
+        let no_progress = Arc::new(NoProgress);
         let home = path("/ada");
-        let report = world.session.get_tree(&home, copy.path(), &options, silent).await.unwrap();
-        assert_eq!((report.files, report.failed), (got, failed), "{:?}", report.failures);
+        let report = world.session.get_tree(&home, copy.path(), &options, no_progress).await.unwrap();
+        assert_eq!((report.files, report.failed), (expected_files, failed), "{:?}", report.failures);
         for (name, error) in &report.failures {
             assert!(matches!(error, ClientError::Exists { .. }), "{name}: {error}");
             assert!(error.to_string().contains("only in case"), "{error}");
@@ -336,9 +336,9 @@ async fn private_folder_stays_private() {
     };
     set_mode(local.join("below"), 0o500);
     set_mode(local.clone(), 0o700);
-    let (remote, silent) = (path("/ada/one"), Arc::new(NoProgress));
+    let (remote, no_progress) = (path("/ada/one"), Arc::new(NoProgress));
     let options = PutTreeOptions::standard();
-    assert_clean(&world.session.put_tree(&local, &remote, &options, silent).await.unwrap());
+    assert_clean(&world.session.put_tree(&local, &remote, &options, no_progress).await.unwrap());
     let other = path("/ada/other");
     world.session.copy(&remote, &other, true, &NoProgress).await.unwrap();
 
@@ -357,9 +357,9 @@ async fn private_folder_stays_private() {
                 counted.fetch_add(1, Ordering::Relaxed);
             };
             let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-            let got =
+            let download =
                 world.session.get_tree(remote, &copy, &options, Arc::new(BeforeRead(check_mode)));
-            assert_clean(&got.await.unwrap());
+            assert_clean(&download.await.unwrap());
             assert_eq!(checks.load(Ordering::Relaxed), 2);
             assert_eq!((mode(&copy), mode(&copy.join("below"))), (0o700, 0o500));
             assert_eq!(tree_state(&copy), tree_state(&local));

@@ -13,7 +13,7 @@ async fn racing_put_becomes_next_version() {
         let reader = Box::new(std::io::Cursor::new(big.clone()));
         Source::stream(reader, Path::new("test"))
     };
-    let plain = PutOptions::standard();
+    let default_options = PutOptions::standard();
     // Both sessions put the same path. For a new file, the loser's re-readable source becomes version 2 of the winner's
     // file, and its stream takes over the name and history. For an existing file, either source becomes version 3.
     for (to, exists, source, version) in [
@@ -23,10 +23,10 @@ async fn racing_put_becomes_next_version() {
         ("/ada/d", true, from_stream(), 3),
     ] {
         if exists {
-            put(&other, to, b"first", &plain).await.unwrap();
+            put(&other, to, b"first", &default_options).await.unwrap();
         }
         let found = world.session.locate(&path(to), attrs_and_head()).await.unwrap();
-        put(&other, to, b"winner", &plain).await.unwrap();
+        put(&other, to, b"winner", &default_options).await.unwrap();
         let committed =
             put_with_stale_lookup(&world.session, to, found, source, None).await.unwrap();
         assert_eq!(committed.version, version, "{to}");
@@ -36,7 +36,7 @@ async fn racing_put_becomes_next_version() {
     assert_eq!(names.len(), 4, "the temporary name was removed");
 
     let found = world.session.locate(&path("/ada/a"), attrs_and_head()).await.unwrap();
-    put(&other, "/ada/a", b"winner", &plain).await.unwrap();
+    put(&other, "/ada/a", b"winner", &default_options).await.unwrap();
     let rejected =
         put_with_stale_lookup(&world.session, "/ada/a", found, from_memory(), Some(2)).await;
     assert!(matches!(rejected, Err(ClientError::Conflict { .. })));
@@ -89,9 +89,9 @@ async fn expired_receipts_resend_only_lost_chunks() {
 async fn stalled_stream_renews_receipts() {
     let world = World::new().await;
     world.cluster.keep_ms.store(300, Ordering::Relaxed);
-    let (resume, waits) = std::sync::mpsc::channel();
+    let (resume, resume_receiver) = std::sync::mpsc::channel();
     let content = std::io::Cursor::new(noise(3 * MIB, 1));
-    let source = Stalled { content, after: 2 * u64::try_from(MIB).unwrap(), resume: waits };
+    let source = StallingReader { content, after: 2 * u64::try_from(MIB).unwrap(), resume: resume_receiver };
     let (target, options) = (path("/ada/file"), PutOptions::standard());
     let put = world.session.put(Box::new(source), Path::new("-"), &target, &options, &NoProgress);
     let renewed = async {
@@ -158,12 +158,12 @@ async fn interrupted_upload_resumes() {
     world.cluster.lose_chunks(|_| !std::mem::replace(&mut lost, true));
 
     // Another process of the same user resumes the upload.
-    let again = world.new_session("state").await;
-    let report = again.put_file(&local, &target, &options, &NoProgress).await.unwrap();
+    let new_session = world.new_session("state").await;
+    let report = new_session.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     assert_eq!((report.transfer.slots_sent, report.transfer.chunks_skipped), (1, 7));
     assert!(world.get("/ada/file").await.unwrap() == noise(8 * MIB, 1));
     // The upload is complete, so the next put creates a new version.
-    let report = again.put_file(&local, &target, &options, &NoProgress).await.unwrap();
+    let report = new_session.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     let sent = (report.transfer.slots_sent, report.transfer.chunks_skipped);
     assert_eq!((report.version, sent), (2, (0, 8)), "its chunks are unchanged");
 }
@@ -208,19 +208,19 @@ async fn multipart_upload_resumes_between_parts() {
     world.session.put_file(&local, &target, &options, &NoProgress).await.unwrap_err();
     *world.cluster.on_submit.lock() = None;
 
-    let again = world.new_session("state").await;
+    let new_session = world.new_session("state").await;
     let before = world.cluster.calls("submit");
-    let report = again.put_file(&local, &target, &options, &NoProgress).await.unwrap();
+    let report = new_session.put_file(&local, &target, &options, &NoProgress).await.unwrap();
     assert_eq!(world.cluster.calls("submit") - before, 2, "one more part, and the version");
     assert!(report.transfer.chunks_skipped >= 2, "{report:?}");
     assert_eq!(report.transfer.chunks_skipped + report.transfer.slots_sent, 7);
     let found = path("/ada/large");
     for slot in marked {
-        let read = again.read_range(&found, None, slot * CLASS, 100).await.unwrap();
+        let read = new_session.read_range(&found, None, slot * CLASS, 100).await.unwrap();
         assert!(read == noise(100, 1), "{slot}");
     }
     let copy = world.dir.path().join("copy");
-    again.get_file(&found, &copy, &GetOptions::standard(), &NoProgress).await.unwrap();
+    new_session.get_file(&found, &copy, &GetOptions::standard(), &NoProgress).await.unwrap();
     let (one, other) = (fs::metadata(&local).unwrap(), fs::metadata(&copy).unwrap());
     assert_eq!((one.len(), one.mtime()), (other.len(), other.mtime()));
     assert!(other.blocks() < 10_000, "holes stay holes");
@@ -245,14 +245,14 @@ async fn multipart_upload_resumes_between_parts() {
 async fn wrong_log_time_estimate_is_corrected() {
     let world = World::new().await;
     world.put("/ada/file", b"x").await;
-    for later_ms in [3600, 7200, 7205] {
-        world.cluster.tick(START_MS + later_ms * 1000);
+    for elapsed_s in [3600, 7200, 7205] {
+        world.cluster.tick(START_MS + elapsed_s * 1000);
         let name = "dir".parse().unwrap();
         let home = Arc::clone(world.session.metadata.own_home());
         let (_, op) = world.session.new_directory(&home, &name, None, 0o755, 0);
         let outcome = world.session.metadata.changes().unwrap().apply(op.clone()).await.unwrap();
-        assert_eq!(outcome.is_ok(), later_ms == 3600, "afterwards the name is in use");
-        if later_ms == 3600 {
+        assert_eq!(outcome.is_ok(), elapsed_s == 3600, "afterwards the name is in use");
+        if elapsed_s == 3600 {
             // Resubmitting the same op succeeds, as after a lost response.
             assert!(world.session.metadata.changes().unwrap().apply(op).await.unwrap().is_ok());
         }
@@ -269,8 +269,8 @@ async fn closed_session_fails_but_its_writes_verify() {
     world.put("/ada/file", b"kept").await;
     world.session.close().await.unwrap();
     assert!(matches!(world.get("/ada/file").await, Err(ClientError::SessionExpired)));
-    let again = world.new_session("other").await;
-    assert!(read(&again, "/ada/file").await.unwrap() == b"kept");
+    let new_session = world.new_session("other").await;
+    assert!(read(&new_session, "/ada/file").await.unwrap() == b"kept");
 }
 
 #[tokio::test]

@@ -38,16 +38,16 @@ async fn world() -> World {
 #[tokio::test(start_paused = true)]
 async fn user_removals_and_purges_are_explained() {
     let world = world().await;
-    let other = world.new_session("other").await;
-    other.rotate_keys(&path("/ada/docs")).await.unwrap();
-    other.remove(&path("/ada/docs/a"), false).await.unwrap();
-    other.rename(&path("/ada/docs/b"), &path("/ada/docs/moved")).await.unwrap();
+    let other_session = world.new_session("other").await;
+    other_session.rotate_keys(&path("/ada/docs")).await.unwrap();
+    other_session.remove(&path("/ada/docs/a"), false).await.unwrap();
+    other_session.rename(&path("/ada/docs/b"), &path("/ada/docs/moved")).await.unwrap();
     assert_eq!(changes(&world.session, "/ada").await, ["/ada/docs/a Removed", "/ada/docs/b Moved"]);
     assert!(changes(&world.session, "/ada").await.is_empty());
 
-    other.remove(&path("/ada/docs/sub"), true).await.unwrap();
+    other_session.remove(&path("/ada/docs/sub"), true).await.unwrap();
     let trash = PurgeParts::selected(true, false);
-    other.request_purge(&world.user.unlock(), &path("/ada/docs"), trash).await.unwrap();
+    other_session.request_purge(&world.user.unlock(), &path("/ada/docs"), trash).await.unwrap();
     world.cluster.pass(HOLD_MS);
     world.cluster.remove_history();
     let session = world.new_session("state").await;
@@ -62,10 +62,10 @@ async fn user_removals_and_purges_are_explained() {
 #[tokio::test(start_paused = true)]
 async fn version_purge_explains_replaced_file() {
     let world = world().await;
-    let (other, file) = (world.new_session("other").await, path("/ada/docs/a"));
-    other.rename(&path("/ada/docs/b"), &file).await.unwrap();
+    let (other_session, file) = (world.new_session("other").await, path("/ada/docs/a"));
+    other_session.rename(&path("/ada/docs/b"), &file).await.unwrap();
     let versions = PurgeParts::selected(false, true);
-    other.request_purge(&world.user.unlock(), &file, versions).await.unwrap();
+    other_session.request_purge(&world.user.unlock(), &file, versions).await.unwrap();
     world.cluster.pass(HOLD_MS);
     world.cluster.remove_history();
     let session = world.new_session("state").await;

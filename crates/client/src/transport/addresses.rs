@@ -23,8 +23,8 @@ pub fn is_private_network(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
             let [first, second, ..] = address.octets();
-            let is_shared = first == 100 && (64..128).contains(&second);
-            address.is_private() || address.is_loopback() || is_shared
+            let is_carrier_nat = first == 100 && (64..128).contains(&second);
+            address.is_private() || address.is_loopback() || is_carrier_nat
         }
         IpAddr::V6(address) => address.is_unique_local() || address.is_loopback(),
     }
@@ -35,12 +35,12 @@ fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
             let [first, second, ..] = address.octets();
-            let is_shared = first == 100 && (64..128).contains(&second);
+            let is_carrier_nat = first == 100 && (64..128).contains(&second);
             let is_special = first == 0 || first >= 224;
             !(address.is_private()
                 || address.is_loopback()
                 || address.is_link_local()
-                || is_shared
+                || is_carrier_nat
                 || is_special)
         }
         IpAddr::V6(address) => {

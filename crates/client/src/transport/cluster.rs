@@ -111,14 +111,14 @@ impl ClusterTransport {
         G: Future<Output = Result<T, tonic::Status>>,
     {
         if self.route == ChunkRoute::Direct {
-            let only = || async {
+            let direct_attempt = || async {
                 match direct().await {
                     DirectOutcome::Done(response) => Ok(response),
                     DirectOutcome::Failed(failure) => Err(failure),
                     DirectOutcome::Unreachable => Err(Direct::unreachable_status()),
                 }
             };
-            let response = self.retry.call_with_timeout(CHUNK_TIMEOUT, only).await?;
+            let response = self.retry.call_with_timeout(CHUNK_TIMEOUT, direct_attempt).await?;
             self.counts.direct.add(bytes(&response));
             return Ok(response);
         }

@@ -37,7 +37,7 @@ use crate::transport::gateway::GatewayTransport;
 use crate::transport::{Credentials, Reach, Transport, addresses};
 
 /// Maximum time a call waits for node discovery before it uses the gateway.
-const WAIT_MAX: Duration = Duration::from_millis(150);
+const DISCOVERY_WAIT_MAX: Duration = Duration::from_millis(150);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for connecting to one node, including the TLS handshake.
@@ -53,14 +53,14 @@ const REDISCOVER_AFTER: Duration = Duration::from_secs(15);
 /// Discovery interval while some nodes are unreachable and there is no gateway fallback.
 const REDISCOVER_WITHOUT_FALLBACK: Duration = Duration::from_secs(1);
 /// Maximum doublings of the discovery backoff.
-const DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 const NODES_MAX: usize = 1024;
-const CONNECTIONS: usize = 2;
+const CONNECTIONS_PER_NODE: usize = 2;
 const NODE_IN_FLIGHT_BYTES: usize = 24 << 20;
 /// Maximum wait for background replica writes on exit.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
 /// The role in a storage node's certificate.
-const ROLE: &str = "storage";
+const STORAGE_ROLE: &str = "storage";
 
 /// How long a call waits for node discovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,8 +191,8 @@ impl Direct {
         let chunks: Vec<(ChunkId, Bytes)> =
             ids.iter().copied().zip(request.chunks.iter().cloned()).collect();
         let proof = proof_of(session);
-        let spread = Replicator { view: &discovered.view, proof: &proof };
-        let put = spread.put(&request.ticket, &chunks, &self.tasks, Arc::new(()));
+        let replicator = Replicator { view: &discovered.view, proof: &proof };
+        let put = replicator.put(&request.ticket, &chunks, &self.tasks, Arc::new(()));
         let stored = self.outcome(self.with_timeout(put).await);
         stored.map(|stored| pb::PutChunksResponse { stored })
     }
@@ -213,8 +213,8 @@ impl Direct {
         let must_verify = self.saw_corrupt_chunk.load(Ordering::Relaxed);
         let check = if must_verify { Check::Here } else { Check::ByCaller };
         let proof = proof_of(session);
-        let spread = Replicator { view: &discovered.view, proof: &proof };
-        let get = spread.get(&request.ticket, &ids, check);
+        let replicator = Replicator { view: &discovered.view, proof: &proof };
+        let get = replicator.get(&request.ticket, &ids, check);
         let data = match self.outcome(self.with_timeout(get).await) {
             DirectOutcome::Done(data) => data,
             DirectOutcome::Failed(failure) => return DirectOutcome::Failed(failure),
@@ -249,8 +249,8 @@ impl Direct {
             return DirectOutcome::Unreachable;
         }
         let proof = proof_of(session);
-        let spread = Replicator { view: &discovered.view, proof: &proof };
-        let renew = spread.renew(&request.ticket, &ids, &self.tasks, Arc::new(()));
+        let replicator = Replicator { view: &discovered.view, proof: &proof };
+        let renew = replicator.renew(&request.ticket, &ids, &self.tasks, Arc::new(()));
         match self.outcome(self.with_timeout(renew).await) {
             // A gateway may reach the nodes that did not respond.
             DirectOutcome::Done(response)
@@ -330,7 +330,7 @@ impl Direct {
         }
         let wait = match policy {
             WaitPolicy::Short => {
-                WAIT_MAX.saturating_sub(started.map_or(WAIT_MAX, |it| it.elapsed()))
+                DISCOVERY_WAIT_MAX.saturating_sub(started.map_or(DISCOVERY_WAIT_MAX, |it| it.elapsed()))
             }
             WaitPolicy::UntilKnown => DISCOVERY_TIMEOUT,
         };
@@ -354,7 +354,7 @@ impl Direct {
         let pause = match &state.discovered {
             Some(discovered) if discovered.all_reachable() => REFRESH_INTERVAL,
             _ if policy == WaitPolicy::UntilKnown => REDISCOVER_WITHOUT_FALLBACK,
-            _ => REDISCOVER_AFTER * (1 << state.misses.min(DOUBLINGS_MAX)),
+            _ => REDISCOVER_AFTER * (1 << state.misses.min(BACKOFF_DOUBLINGS_MAX)),
         };
         if state.is_discovering
             || state.last_discovery.is_some_and(|attempt| attempt.elapsed() < pause)
@@ -418,8 +418,8 @@ impl Direct {
         let verify = |signed: &[u8]| followed.verify_layout(signed, &self.cluster);
         let layout = verify(&records.layout).map_err(|error| text(&error))?;
         // Ignore an invalid previous layout: at worst, fewer chunks are found during a layout change.
-        let formers = records.former_layouts.iter().filter_map(|signed| verify(signed).ok());
-        let formers = formers.collect();
+        let previous_layouts = records.former_layouts.iter().filter_map(|signed| verify(signed).ok());
+        let previous_layouts = previous_layouts.collect();
         let authorities = self.authorities.iter().chain([&followed.descriptor.authority]);
         let authorities: Vec<CertificateDer<'static>> =
             authorities.map(|der| CertificateDer::from(der.clone())).collect();
@@ -427,7 +427,7 @@ impl Direct {
         let tls = Arc::new(tls);
         let mut unreachable = BTreeSet::new();
         // One address per node, so that a gateway cannot make the client dial arbitrarily many.
-        let mut open = BTreeMap::new();
+        let mut client_addresses = BTreeMap::new();
         for node in cluster_status.nodes.into_iter().take(NODES_MAX) {
             let Ok(id) = node.id.parse::<NodeId>() else { continue };
             if followed.descriptor.node_key(id).is_none() {
@@ -436,11 +436,11 @@ impl Direct {
             if !node.reachable {
                 unreachable.insert(id);
             } else if !node.client_address.is_empty() {
-                open.insert(id, node.client_address);
+                client_addresses.insert(id, node.client_address);
             }
         }
-        let (count, gateway) = (open.len(), self.gateway.address());
-        let reached = open.into_iter().map(async |(id, address)| {
+        let (count, gateway) = (client_addresses.len(), self.gateway.address());
+        let reached = client_addresses.into_iter().map(async |(id, address)| {
             let reusable = previous
                 .filter(|previous| previous.addresses.get(&id) == Some(&address))
                 .and_then(|previous| previous.view.node(id))
@@ -448,19 +448,19 @@ impl Direct {
             let node = match reusable {
                 Some(node) => node.clone(),
                 None => {
-                    let Some(at) = addresses::allowed(gateway, &address).await else {
+                    let Some(dial_address) = addresses::allowed(gateway, &address).await else {
                         tracing::debug!(node = %id, address = %one_line(&address), "not tried");
                         return None;
                     };
-                    reach(id, &address, &at, &tls).await?
+                    reach(id, &address, &dial_address, &tls).await?
                 }
             };
             Some((node, address))
         });
         let reached: Vec<(Node, String)> = join_all(reached).await.into_iter().flatten().collect();
         let addresses = reached.iter().map(|(node, address)| (node.id, address.clone())).collect();
-        tracing::debug!(open = count, reached = reached.len(), "discovered storage nodes");
-        let view = View::new(layout, formers, reached.into_iter().map(|(node, _)| node));
+        tracing::debug!(client_addresses = count, reached = reached.len(), "discovered storage nodes");
+        let view = View::new(layout, previous_layouts, reached.into_iter().map(|(node, _)| node));
         Ok((followed, Some(Discovered { view, addresses, unreachable, open: count })))
     }
 }
@@ -477,8 +477,8 @@ impl<T> DirectOutcome<T> {
 
 /// Connects to a node and verifies its ID. `address` is the advertised address, and `dial_address` the one to connect
 /// to.
-async fn reach(id: NodeId, address: &str, at: &str, tls: &Arc<ClientConfig>) -> Option<Node> {
-    let channels = connections(id, address, at, tls).await;
+async fn reach(id: NodeId, address: &str, dial_address: &str, tls: &Arc<ClientConfig>) -> Option<Node> {
+    let channels = connections(id, address, dial_address, tls).await;
     let (first, others) = channels
         .inspect_err(
             |error| tracing::debug!(node = %id, address, error, "storage node unreachable"),
@@ -492,11 +492,11 @@ async fn reach(id: NodeId, address: &str, at: &str, tls: &Arc<ClientConfig>) -> 
 async fn connections(
     id: NodeId,
     address: &str,
-    at: &str,
+    dial_address: &str,
     tls: &Arc<ClientConfig>,
 ) -> Result<(Channel, Vec<Channel>), String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
-    let peer = ProcessId::new(ROLE, *id.as_bytes()).map_err(|error| text(&error))?;
+    let peer = ProcessId::new(STORAGE_ROLE, *id.as_bytes()).map_err(|error| text(&error))?;
     let options = ChannelOptions {
         connect_timeout: CONNECT_TIMEOUT,
         request_timeout: Some(NODE_TIMEOUT),
@@ -504,9 +504,9 @@ async fn connections(
         slow: None,
     };
     let host = host_of(address);
-    let first = connect(at, host, Arc::clone(tls), &options).await;
+    let first = connect(dial_address, host, Arc::clone(tls), &options).await;
     let first = first.map_err(|error| text(&error))?;
-    let others = (1..CONNECTIONS).map(|_| connect_lazy(at, host, Arc::clone(tls), &options));
+    let others = (1..CONNECTIONS_PER_NODE).map(|_| connect_lazy(dial_address, host, Arc::clone(tls), &options));
     let others = others.collect::<Result<_, _>>().map_err(|error| text(&error))?;
     Ok((first, others))
 }

@@ -82,8 +82,8 @@ impl GatewayTransport {
     }
 
     fn chunks(&self, connections: &Connections) -> ChunkServiceClient<Channel> {
-        let at = self.next.fetch_add(1, Ordering::Relaxed) % connections.chunks.len();
-        ChunkServiceClient::new(connections.chunks[at].clone())
+        let index = self.next.fetch_add(1, Ordering::Relaxed) % connections.chunks.len();
+        ChunkServiceClient::new(connections.chunks[index].clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -102,8 +102,8 @@ impl GatewayTransport {
         let (last_server, skew_failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let (started, untrusted_count) = (Instant::now(), &AtomicUsize::new(0));
         let attempt = || {
-            let (number, connections) = self.servers.current();
-            last_server.store(number, Ordering::Relaxed);
+            let (server_index, connections) = self.servers.current();
+            last_server.store(server_index, Ordering::Relaxed);
             let response = send(&connections, with_proof(session, message.clone()));
             async move {
                 let response = self
@@ -112,16 +112,16 @@ impl GatewayTransport {
                     .await
                     .map(Response::into_inner);
                 response.map_err(|failure| {
-                    self.permanent_if_untrusted(number, untrusted_count, failure)
+                    self.permanent_if_untrusted(server_index, untrusted_count, failure)
                 })
             }
         };
         let fail_over = |failure: &Status| {
-            let number = last_server.load(Ordering::Relaxed);
+            let server_index = last_server.load(Ordering::Relaxed);
             if started.elapsed() > FIRST_NOTICE_AFTER {
-                diagnostics::notify_waiting(self.servers.address(number), failure);
+                diagnostics::notify_waiting(self.servers.address(server_index), failure);
             }
-            self.servers.failed(number, failure);
+            self.servers.failed(server_index, failure);
             is_clock_skew(failure)
                 && skew_failures.fetch_add(1, Ordering::Relaxed) + 1
                     < self.servers.skew_attempts_max()
@@ -144,11 +144,11 @@ impl GatewayTransport {
     /// verification.
     fn permanent_if_untrusted(
         &self,
-        number: usize,
+        server_index: usize,
         untrusted_count: &AtomicUsize,
         failure: Status,
     ) -> Status {
-        let Some(untrusted) = diagnostics::untrusted_error(self.servers.address(number), &failure)
+        let Some(untrusted) = diagnostics::untrusted_error(self.servers.address(server_index), &failure)
         else {
             untrusted_count.store(0, Ordering::Relaxed);
             return failure;
@@ -170,8 +170,8 @@ impl GatewayTransport {
         let (Ok(Ok(cluster)), Some(server)) = (cluster, server_time(&rejection)) else {
             return rejection;
         };
-        let own = coffer_service::clock::now_ms();
-        wrong_clock(address, server, own, cluster.log_time_ms).unwrap_or(rejection)
+        let local_time_ms = coffer_service::clock::now_ms();
+        wrong_clock(address, server, local_time_ms, cluster.log_time_ms).unwrap_or(rejection)
     }
 }
 
@@ -257,12 +257,12 @@ impl Transport for GatewayTransport {
             return Box::pin(self.call(session, CALL_TIMEOUT, request, send));
         }
         Box::pin(async move {
-            let (number, connections) = self.servers.current();
+            let (server_index, connections) = self.servers.current();
             let response =
                 catch_decode_panic(send(&connections, with_proof(session, request))).await;
             response
                 .map(Response::into_inner)
-                .inspect_err(|failure| self.servers.failed(number, failure))
+                .inspect_err(|failure| self.servers.failed(server_index, failure))
         })
     }
 

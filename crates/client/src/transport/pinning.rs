@@ -156,8 +156,8 @@ impl Pinned {
         let descriptor: SignedDescriptor = decode("cluster descriptor", &response.descriptor)?;
         let (cluster, first) = descriptor.verify_first(pinned)?;
         let latest = first.follow(&cluster, &successors)?;
-        let (latest, more) = fetch_successors(&transport, &cluster, latest).await?;
-        successors.extend(more);
+        let (latest, new_successors) = fetch_successors(&transport, &cluster, latest).await?;
+        successors.extend(new_successors);
         // Also trust the cluster's own CA, so that later connections need no PEM file.
         if !authorities.contains(&latest.authority) {
             authorities.push(latest.authority);
@@ -185,12 +185,12 @@ pub fn known_clusters(state_dir: &StateDir) -> Vec<Pinned> {
         .flatten()
         .filter_map(|entry| {
             let path = entry.ok()?.path();
-            let changed = path.metadata().and_then(|metadata| metadata.modified()).ok()?;
+            let modified_at = path.metadata().and_then(|metadata| metadata.modified()).ok()?;
             let pinned = parse(&path, &read_if_exists(&path).ok()??).ok()?;
-            Some((changed, pinned))
+            Some((modified_at, pinned))
         })
         .collect();
-    found.sort_by_key(|(changed, _)| std::cmp::Reverse(*changed));
+    found.sort_by_key(|(modified_at, _)| std::cmp::Reverse(*modified_at));
     found.into_iter().map(|(_, pinned)| pinned).collect()
 }
 
@@ -202,8 +202,8 @@ pub fn is_user_of(state_dir: &StateDir, cluster: &ClusterId, name: &UserName) ->
 /// Fetches the CA certificate of a cluster that is not pinned yet from an untrusted address, and verifies it against
 /// the cluster ID. The caller must still authenticate the server with it before sending anything.
 #[boxed]
-pub async fn fetch_authority(cluster: &ClusterId, at: &str) -> Result<Vec<u8>, ClientError> {
-    let transport = GatewayTransport::insecure(at)?;
+pub async fn fetch_authority(cluster: &ClusterId, address: &str) -> Result<Vec<u8>, ClientError> {
+    let transport = GatewayTransport::insecure(address)?;
     let response = get_descriptor(&transport, 0).await?;
     let descriptor: SignedDescriptor = decode("cluster descriptor", &response.descriptor)?;
     let (_, first) = descriptor.verify_first(Some(*cluster))?;
@@ -219,10 +219,10 @@ pub(crate) async fn fetch_successors(
 ) -> Result<(Descriptor, Vec<Vec<u8>>), ClientError> {
     let (mut latest, mut signed) = (known, Vec::new());
     for _ in 0..DESCRIPTOR_CALLS_MAX {
-        let before = latest.number;
-        let response = get_descriptor(transport, before).await?;
+        let previous_number = latest.number;
+        let response = get_descriptor(transport, previous_number).await?;
         latest = latest.follow(cluster, &response.successors)?;
-        if latest.number == before {
+        if latest.number == previous_number {
             break;
         }
         signed.extend(response.successors.into_iter().map(Vec::from));

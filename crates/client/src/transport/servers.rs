@@ -35,10 +35,10 @@ const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(super) struct Servers {
     servers: Vec<Server>,
-    at: AtomicUsize,
+    current_index: AtomicUsize,
     tls: Arc<ClientConfig>,
     /// When a call was last seen to be slow.
-    slow_call: Mutex<Option<Instant>>,
+    last_slow_call: Mutex<Option<Instant>>,
 }
 
 struct Server {
@@ -105,21 +105,21 @@ impl Servers {
         let servers: Vec<Server> = addresses.split(',').map(server).collect::<Result<_, _>>()?;
         // Start at a random server to spread the load of clients that share a list.
         let first = RandomState::new().hash_one(0) % servers.len() as u64;
-        let at = AtomicUsize::new(usize::try_from(first).unwrap_or(0));
-        Ok(Self { servers, at, tls, slow_call: Mutex::default() })
+        let index = AtomicUsize::new(usize::try_from(first).unwrap_or(0));
+        Ok(Self { servers, current_index: index, tls, last_slow_call: Mutex::default() })
     }
 
     /// Returns the current server's index and connections.
     pub(super) fn current(&self) -> (usize, Connections) {
-        let at = self.at.load(Ordering::Relaxed);
-        let connections = self.servers[at].connections.read();
-        (at, connections[usize::from(self.is_slow())].clone())
+        let index = self.current_index.load(Ordering::Relaxed);
+        let connections = self.servers[index].connections.read();
+        (index, connections[usize::from(self.is_slow())].clone())
     }
 
     /// Whether a call was slow within the last `SLOW_FOR`.
     pub(super) fn is_slow(&self) -> bool {
-        let ended = self.slow_call.lock();
-        ended.is_some_and(|ended| ended.elapsed() < SLOW_FOR)
+        let last_slow = self.last_slow_call.lock();
+        last_slow.is_some_and(|last_slow| last_slow.elapsed() < SLOW_FOR)
     }
 
     /// Awaits one attempt for at most `limit`, or on a slow link for as long as it makes progress.
@@ -129,7 +129,7 @@ impl Servers {
         limit: Duration,
         call: impl Future<Output = Result<R, Status>>,
     ) -> Result<R, Status> {
-        let note_slow = || *self.slow_call.lock() = Some(Instant::now());
+        let note_slow = || *self.last_slow_call.lock() = Some(Instant::now());
         let Some(progress) = &connections.progress else {
             let start = Instant::now();
             let result = timeout(limit, call).await.unwrap_or_else(|_| Err(timed_out()));
@@ -156,13 +156,13 @@ impl Servers {
     }
 
     /// A server's address and TLS server name.
-    pub(super) fn server(&self, number: usize) -> (&str, &str) {
-        let Server { address, name, .. } = &self.servers[number];
+    pub(super) fn server(&self, index: usize) -> (&str, &str) {
+        let Server { address, name, .. } = &self.servers[index];
         (address, name)
     }
 
-    pub(super) fn address(&self, number: usize) -> &str {
-        &self.servers[number].address
+    pub(super) fn address(&self, index: usize) -> &str {
+        &self.servers[index].address
     }
 
     pub(super) fn count(&self) -> usize {
@@ -180,22 +180,22 @@ impl Servers {
     }
 
     /// Records a failure, and fails over if another server may succeed.
-    pub(super) fn failed(&self, number: usize, failure: &Status) {
+    pub(super) fn failed(&self, index: usize, failure: &Status) {
         let is_skew = is_clock_skew(failure);
         if is_skew {
             // The same address may lead to another gateway.
-            self.servers[number].reconnect(&self.tls);
+            self.servers[index].reconnect(&self.tls);
         }
         if is_skew || is_retryable(failure) {
-            self.switch_from(number);
+            self.switch_from(index);
         }
     }
 
-    /// Switches from server `number` to the next.
-    pub(super) fn switch_from(&self, number: usize) {
-        let next = (number + 1) % self.servers.len();
+    /// Switches from server `index` to the next.
+    pub(super) fn switch_from(&self, index: usize) {
+        let next = (index + 1) % self.servers.len();
         // If another call has already failed over, its choice stays.
-        let _ = self.at.compare_exchange(number, next, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.current_index.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
@@ -211,9 +211,9 @@ pub(super) fn server_time(rejection: &Status) -> Option<u64> {
 
 /// Returns an error that blames the gateway's clock, if it is further from the cluster's time than this machine's. All
 /// times are in Unix milliseconds.
-pub(super) fn wrong_clock(address: &str, server: u64, own: u64, cluster: u64) -> Option<Status> {
+pub(super) fn wrong_clock(address: &str, server: u64, local_ms: u64, cluster: u64) -> Option<Status> {
     let skew = server.abs_diff(cluster);
-    if cluster == 0 || skew <= own.abs_diff(cluster) {
+    if cluster == 0 || skew <= local_ms.abs_diff(cluster) {
         return None;
     }
     let (minutes, direction) =

@@ -29,7 +29,7 @@ struct Frame {
     display_path: String,
     listing: Listing,
     ended: bool,
-    waiting: Vec<(Arc<Directory>, String)>,
+    subdirectories: Vec<(Arc<Directory>, String)>,
 }
 
 struct ReadResult {
@@ -68,12 +68,12 @@ impl Session {
             Ok(_) => check.walk(path).await?,
             Err(ClientError::NotADirectory { .. }) => {
                 let (found, _) = self.content(path, None).await?;
-                check.begin(found, path.exact()).await?;
+                check.start_read(found, path.exact()).await?;
             }
             Err(error) => return Err(error),
         }
         while let Some(read) = check.tasks.join_next().await {
-            check.count(read.map_err(|_| ClientError::Stopped)?)?;
+            check.record_result(read.map_err(|_| ClientError::Stopped)?)?;
         }
         self.save_watermarks().await?;
         Ok(check.report)
@@ -88,11 +88,11 @@ impl Check {
         self.session = snapshot;
         let mut frames = vec![Frame::new(root, path.exact())];
         while let Some(frame) = frames.last_mut() {
-            if !frame.ended && frame.waiting.len() < WAITING_MAX {
+            if !frame.ended && frame.subdirectories.len() < WAITING_MAX {
                 self.next_page(frame).await?;
                 continue;
             }
-            match frame.waiting.pop() {
+            match frame.subdirectories.pop() {
                 Some((directory, display_path)) => {
                     self.report.directories += 1;
                     frames.push(Frame::new(directory, display_path));
@@ -120,19 +120,19 @@ impl Check {
         for found in page {
             let display_path = format!("{}/{}", frame.display_path, found.name.as_str());
             match found.directory() {
-                Some(directory) => frame.waiting.push((Arc::clone(directory), display_path)),
-                None => self.begin(found, display_path).await?,
+                Some(directory) => frame.subdirectories.push((Arc::clone(directory), display_path)),
+                None => self.start_read(found, display_path).await?,
             }
         }
         Ok(())
     }
 
     /// Waits for a permit, then starts reading a file in the background.
-    async fn begin(&mut self, found: Found, display_path: String) -> Result<(), ClientError> {
+    async fn start_read(&mut self, found: Found, display_path: String) -> Result<(), ClientError> {
         let permit = Arc::clone(&self.files).acquire_owned().await;
         let permit = permit.map_err(|_| ClientError::Stopped)?;
         while let Some(read) = self.tasks.try_join_next() {
-            self.count(read.map_err(|_| ClientError::Stopped)?)?;
+            self.record_result(read.map_err(|_| ClientError::Stopped)?)?;
         }
         let (session, progress) = (self.session.clone(), Arc::clone(&self.progress));
         self.tasks.spawn(async move {
@@ -143,7 +143,7 @@ impl Check {
         Ok(())
     }
 
-    fn count(&mut self, read: ReadResult) -> Result<(), ClientError> {
+    fn record_result(&mut self, read: ReadResult) -> Result<(), ClientError> {
         let ReadResult { display_path, kind, bytes } = read;
         let bytes = match bytes {
             Ok(bytes) => bytes,
@@ -181,7 +181,7 @@ impl Check {
 impl Frame {
     fn new(directory: Arc<Directory>, display_path: String) -> Self {
         let listing = Listing::of(directory, want_small_file(), false, PAGE);
-        Self { display_path, listing, ended: false, waiting: Vec::new() }
+        Self { display_path, listing, ended: false, subdirectories: Vec::new() }
     }
 }
 

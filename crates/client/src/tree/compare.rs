@@ -129,34 +129,34 @@ mod tests {
     fn ignores_attributes_disk_cannot_store() {
         use Verdict::{Attributes, Content, OtherKind, Same};
         const SECOND: i64 = 1_000_000_000;
-        let any = LocalDir::open(".".as_ref()).unwrap().stat_self().unwrap().stat;
+        let template = LocalDir::open(".".as_ref()).unwrap().stat_self().unwrap().stat;
         let stat =
-            |kind, mode, mtime_ns, length| Stat { kind, mode, mtime_ns, length, ..any.clone() };
+            |kind, mode, mtime_ns, length| Stat { kind, mode, mtime_ns, length, ..template.clone() };
         let file = |mode, mtime_ns| stat(Kind::File, mode, mtime_ns, 10);
         let directory = |mode, mtime_ns| stat(Kind::Directory, mode, mtime_ns, 0);
         let link =
             |to: &str, time| Stat { target: Some(to.into()), ..stat(Kind::Symlink, 0, time, 1) };
-        let (up, down) = (
+        let (upload, download) = (
             Comparison::for_upload(DiskProfile::POSIX),
             Comparison::for_download(DiskProfile::POSIX),
         );
         let fat = Comparison::for_upload(DiskProfile::FAT);
         let rows = [
-            (up, file(0o644, 5), file(0o644, 5), None, Same),
-            (up, file(0o644, 5), file(0o644, 5), Some(true), Same),
-            (up, file(0o644, 5), file(0o644, 5), Some(false), Content("content")),
-            (up, file(0o644, 5), stat(Kind::File, 0o644, 5, 11), None, Content("size")),
-            (up, file(0o644, 5), file(0o644, 6), None, Content("time")),
-            (up, file(0o644, 5), file(0o644, 6), Some(true), Attributes("time")),
-            (up, file(0o644, 5), file(0o600, 5), None, Attributes("mode")),
-            (up, file(0o644, 5), directory(0o644, 5), None, OtherKind),
-            (up, link("a", 1), link("a", 9), None, Same),
-            (up, link("a", 1), link("b", 1), None, Content("target")),
-            (up, directory(0o755, 1), directory(0o755, 3), None, Attributes("time")),
-            (up, file(0o644, 4 * SECOND), file(0o644, 5 * SECOND), None, Content("time")),
-            (up, directory(0o2775, 1), directory(0o775, 1), None, Attributes("mode")),
-            (down, directory(0o2775, 1), directory(0o775, 1), None, Same),
-            (down, directory(0o775, 1), directory(0o2775, 1), None, Same),
+            (upload, file(0o644, 5), file(0o644, 5), None, Same),
+            (upload, file(0o644, 5), file(0o644, 5), Some(true), Same),
+            (upload, file(0o644, 5), file(0o644, 5), Some(false), Content("content")),
+            (upload, file(0o644, 5), stat(Kind::File, 0o644, 5, 11), None, Content("size")),
+            (upload, file(0o644, 5), file(0o644, 6), None, Content("time")),
+            (upload, file(0o644, 5), file(0o644, 6), Some(true), Attributes("time")),
+            (upload, file(0o644, 5), file(0o600, 5), None, Attributes("mode")),
+            (upload, file(0o644, 5), directory(0o644, 5), None, OtherKind),
+            (upload, link("a", 1), link("a", 9), None, Same),
+            (upload, link("a", 1), link("b", 1), None, Content("target")),
+            (upload, directory(0o755, 1), directory(0o755, 3), None, Attributes("time")),
+            (upload, file(0o644, 4 * SECOND), file(0o644, 5 * SECOND), None, Content("time")),
+            (upload, directory(0o2775, 1), directory(0o775, 1), None, Attributes("mode")),
+            (download, directory(0o2775, 1), directory(0o775, 1), None, Same),
+            (download, directory(0o775, 1), directory(0o2775, 1), None, Same),
             (fat, file(0o777, 4 * SECOND), file(0o600, 5 * SECOND + 7), None, Same),
             (fat, file(0o777, 6 * SECOND), file(0o600, 5 * SECOND + 7), None, Same),
             (fat, file(0o777, 2 * SECOND), file(0o600, 4 * SECOND), None, Content("time")),

@@ -93,14 +93,14 @@ impl TargetDir {
     }
 }
 
-type Waiting = (StagedEntry, oneshot::Sender<Result<(), ClientError>>);
+type PendingFlush = (StagedEntry, oneshot::Sender<Result<(), ClientError>>);
 
 /// State shared by the downloads of one tree.
 pub(super) struct Fetcher {
     session: Session,
     progress: Arc<dyn Progress>,
     /// Entries waiting for the next flush, by device. Each holds an open-file permit.
-    waiting: Mutex<BTreeMap<u64, Vec<Waiting>>>,
+    waiting: Mutex<BTreeMap<u64, Vec<PendingFlush>>>,
     /// The task that holds this lock publishes the next batch.
     batch_state: tokio::sync::Mutex<BatchState>,
     pause: Duration,
@@ -131,15 +131,15 @@ impl Fetcher {
     pub(super) async fn fetch(
         &self,
         (found, display_path): (&Found, &str),
-        (into, name): (&TargetDir, OsString),
+        (target_dir, name): (&TargetDir, OsString),
         compared: Option<EntryState>,
         mut permit: Permit,
     ) -> Result<u64, ClientError> {
         let content = Content::current(&self.session, found, display_path)?;
         let length = content.length;
         self.progress.found(1, length);
-        let destination = Destination { dir: Arc::clone(&into.dir), name, compared };
-        let mut arrival = match found.kind() {
+        let destination = Destination { dir: Arc::clone(&target_dir.dir), name, compared };
+        let mut staged = match found.kind() {
             Kind::File => {
                 self.session.fetch_to(found, content, destination, &*self.progress).await?
             }
@@ -156,27 +156,27 @@ impl Fetcher {
             }
             _ => return Err(ClientError::Unsupported { what: "a pipe or device".to_owned() }),
         };
-        if length >= FLUSHED_ALONE_BYTES_MIN || !into.disk.supports_syncfs {
-            arrival = blocking(move || arrival.flush().map(|()| arrival)).await?;
+        if length >= FLUSHED_ALONE_BYTES_MIN || !target_dir.disk.supports_syncfs {
+            staged = blocking(move || staged.flush().map(|()| staged)).await?;
         }
         permit.end_transfer();
-        self.publish(into, arrival).await.map(|()| length)
+        self.publish(target_dir, staged).await.map(|()| length)
     }
 
     /// Makes a new subdirectory durable.
     pub(super) async fn flush_directory(
         &self,
-        (into, name): (&TargetDir, OsString),
+        (target_dir, name): (&TargetDir, OsString),
         mut permit: Permit,
     ) -> Result<(), ClientError> {
         permit.end_transfer();
-        self.publish(into, StagedEntry::directory(Arc::clone(&into.dir), name)).await
+        self.publish(target_dir, StagedEntry::directory(Arc::clone(&target_dir.dir), name)).await
     }
 
-    async fn publish(&self, into: &TargetDir, arrival: StagedEntry) -> Result<(), ClientError> {
+    async fn publish(&self, target_dir: &TargetDir, staged: StagedEntry) -> Result<(), ClientError> {
         let (reply, mut result) = oneshot::channel();
         let waiting = || self.waiting.lock();
-        waiting().entry(into.dir.device()).or_default().push((arrival, reply));
+        waiting().entry(target_dir.dir.device()).or_default().push((staged, reply));
         let mut state = self.batch_state.lock().await;
         match result.try_recv() {
             Err(TryRecvError::Empty) => {}
@@ -189,8 +189,8 @@ impl Fetcher {
         state.published += batches.values().map(Vec::len).sum::<usize>();
         blocking(move || {
             for batch in batches.into_values() {
-                let (arrivals, replies): (_, Vec<_>) = batch.into_iter().unzip();
-                for (reply, published) in replies.into_iter().zip(publish_all(arrivals)) {
+                let (staged_entries, replies): (_, Vec<_>) = batch.into_iter().unzip();
+                for (reply, published) in replies.into_iter().zip(publish_all(staged_entries)) {
                     let _ = reply.send(published);
                 }
             }

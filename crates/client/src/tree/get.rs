@@ -39,7 +39,7 @@ struct Frame {
     display_path: String,
     /// The directory's scan; `None` after the last page.
     scan: Option<DownloadScan>,
-    waiting: Vec<(Found, LocalTarget, String)>,
+    subdirectories: Vec<(Found, LocalTarget, String)>,
     into: Arc<TargetDir>,
 }
 
@@ -70,7 +70,7 @@ impl Session {
         let make = move || {
             TargetDir::begin(LocalDir::make(&path, attributes.is_some())?, attributes, None)
         };
-        let top = Frame::begin(root, remote.exact(), blocking(make).await?).await?;
+        let root_frame = Frame::begin(root, remote.exact(), blocking(make).await?).await?;
         let in_flight = InFlight::new(FILES_IN_FLIGHT);
         let mut walk = Walk {
             fetcher: Arc::new(Fetcher::new(&snapshot, Arc::clone(&progress), &in_flight)),
@@ -82,7 +82,7 @@ impl Session {
             tasks: JoinSet::new(),
             fatal: None,
         };
-        walk.tree(top).await?;
+        walk.tree(root_frame).await?;
         walk.session.save_watermarks().await?;
         if walk.report.failed == 0 {
             count_download(self, remote).await?;
@@ -132,7 +132,7 @@ impl Frame {
         into: Arc<TargetDir>,
     ) -> Result<Self, ClientError> {
         let scan = DownloadScan::begin(remote, Some(Arc::clone(&into.dir)), None).await?;
-        Ok(Self { display_path, scan: Some(scan), waiting: Vec::new(), into })
+        Ok(Self { display_path, scan: Some(scan), subdirectories: Vec::new(), into })
     }
 }
 
@@ -149,10 +149,10 @@ struct Walk {
 }
 
 impl Walk {
-    async fn tree(&mut self, top: Frame) -> Result<(), ClientError> {
-        let mut frames = vec![top];
+    async fn tree(&mut self, root_frame: Frame) -> Result<(), ClientError> {
+        let mut frames = vec![root_frame];
         while let Some(mut frame) = frames.pop() {
-            if frame.waiting.len() < WAITING_MAX
+            if frame.subdirectories.len() < WAITING_MAX
                 && let Some(mut scan) = frame.scan.take()
             {
                 match scan.next_page(&self.session).await {
@@ -164,32 +164,32 @@ impl Walk {
                     Err(error) => self.fail(frame.display_path.clone(), error),
                 }
                 frames.push(frame);
-            } else if let Some((found, placed, display_path)) = frame.waiting.pop() {
-                let below = self.enter(&frame.into, &found, placed, &display_path).await;
+            } else if let Some((found, local_target, display_path)) = frame.subdirectories.pop() {
+                let child_frame = self.enter(&frame.into, &found, local_target, &display_path).await;
                 frames.push(frame);
-                frames.extend(below.map_err(|error| self.fail(display_path, error)));
+                frames.extend(child_frame.map_err(|error| self.fail(display_path, error)));
             } else if let Err(error) = frame.into.close().await {
                 self.fail(frame.display_path, error);
             }
             self.reap()?;
         }
         while let Some(done) = self.tasks.join_next().await {
-            self.count(done.map_err(|_| ClientError::Stopped)?);
+            self.record_result(done.map_err(|_| ClientError::Stopped)?);
         }
         Ok(())
     }
 
     /// Starts the downloads of a page, and queues its directories.
     async fn page(&mut self, frame: &mut Frame, page: Vec<Incoming>) -> Result<(), ClientError> {
-        for Incoming { found, placed } in page {
+        for Incoming { found, placed: local_target } in page {
             let display_path = format!("{}/{}", frame.display_path, found.name.as_str());
-            match placed {
+            match local_target {
                 Err(error) => self.fail(display_path, error),
-                Ok(placed) if found.kind() == Kind::Directory => {
-                    frame.waiting.push((found, placed, display_path))
+                Ok(local_target) if found.kind() == Kind::Directory => {
+                    frame.subdirectories.push((found, local_target, display_path))
                 }
-                Ok(placed) => {
-                    self.file(Arc::clone(&frame.into), found, placed, display_path).await?
+                Ok(local_target) => {
+                    self.file(Arc::clone(&frame.into), found, local_target, display_path).await?
                 }
             }
             self.reap()?;
@@ -201,20 +201,20 @@ impl Walk {
         &mut self,
         into: Arc<TargetDir>,
         found: Found,
-        placed: LocalTarget,
+        local_target: LocalTarget,
         display_path: String,
     ) -> Result<(), ClientError> {
         let permit = self.in_flight.admit(0).await?;
         let (session, fetcher) = (self.session.clone(), Arc::clone(&self.fetcher));
         let overwrite = self.overwrite;
         self.tasks.spawn(async move {
-            let fetched = match placed.seen.as_ref().map(|seen| seen.state) {
+            let fetched = match local_target.seen.as_ref().map(|seen| seen.state) {
                 Some(_) if !overwrite => {
-                    existing_copy_length(&session, &into.dir, &found, &placed).await
+                    existing_copy_length(&session, &into.dir, &found, &local_target).await
                 }
                 compared => {
                     fetcher
-                        .fetch((&found, &display_path), (&into, placed.spelling), compared, permit)
+                        .fetch((&found, &display_path), (&into, local_target.spelling), compared, permit)
                         .await
                 }
             };
@@ -252,12 +252,12 @@ impl Walk {
     /// Collects finished tasks. Returns an error if one has failed fatally.
     fn reap(&mut self) -> Result<(), ClientError> {
         while let Some(done) = self.tasks.try_join_next() {
-            self.count(done.map_err(|_| ClientError::Stopped)?);
+            self.record_result(done.map_err(|_| ClientError::Stopped)?);
         }
         self.fatal.take().map_or(Ok(()), Err)
     }
 
-    fn count(&mut self, (path, kind, fetched): Downloaded) {
+    fn record_result(&mut self, (path, kind, fetched): Downloaded) {
         match (kind, fetched) {
             (_, Err(error)) => return self.fail(path, error),
             (Kind::Directory, _) => return,
@@ -284,14 +284,14 @@ async fn existing_copy_length(
     session: &Session,
     dir: &Arc<LocalDir>,
     found: &Found,
-    placed: &LocalTarget,
+    local_target: &LocalTarget,
 ) -> Result<u64, ClientError> {
     found.secret.keys()?;
     let remote = session.metadata.describe(found)?;
-    match placed.compare(session, Some(dir), (&remote, found), false).await? {
+    match local_target.compare(session, Some(dir), (&remote, found), false).await? {
         Verdict::Same | Verdict::Attributes("time") => Ok(remote.length),
         _ => Err(ClientError::Exists {
-            what: dir.path().join(&placed.spelling).display().to_string(),
+            what: dir.path().join(&local_target.spelling).display().to_string(),
         }),
     }
 }

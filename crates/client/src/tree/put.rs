@@ -37,7 +37,7 @@ struct Frame {
     path: PathBuf,
     /// The path relative to the root of the tree.
     below: String,
-    at: RemotePath,
+    remote_path: RemotePath,
     remote: Remote,
     is_entered: bool,
 }
@@ -75,7 +75,7 @@ impl Session {
             uploader.update_attributes(remote, (&stat, disk), &existing).await?;
         }
         let directory = Remote::Existing(directory, is_new);
-        let (path, below, at) = (local.to_owned(), String::new(), remote.clone());
+        let (path, below, remote_path) = (local.to_owned(), String::new(), remote.clone());
         let mut walk = Walk {
             session,
             root,
@@ -83,20 +83,20 @@ impl Session {
             progress,
             uploader,
             in_flight: InFlight::new(FILES_IN_FLIGHT),
-            frames: [Frame { path, below, at, remote: directory, is_entered: true }].into(),
+            frames: [Frame { path, below, remote_path, remote: directory, is_entered: true }].into(),
             report: TreeReport::default(),
             tasks: JoinSet::new(),
             fatal: None,
         };
         while let Some(frame) = walk.next_frame() {
-            let display_path = frame.at.exact();
+            let display_path = frame.remote_path.exact();
             if let Err(error) = walk.directory(frame).await {
                 walk.fail(display_path, error);
             }
             walk.reap()?;
         }
         while let Some(done) = walk.tasks.join_next().await {
-            walk.count(done.map_err(|_| ClientError::Stopped)?);
+            walk.record_result(done.map_err(|_| ClientError::Stopped)?);
         }
         self.save_watermarks().await?;
         Ok(TreeReport { transfer: walk.uploader.tally.transfer(), ..walk.report })
@@ -147,7 +147,7 @@ impl Walk {
 
     /// Starts the uploads of one directory, and queues its subdirectories. Stops early after a fatal failure.
     async fn directory(&mut self, frame: Frame) -> Result<(), ClientError> {
-        let Frame { path, below, at, remote, is_entered } = frame;
+        let Frame { path, below, remote_path, remote, is_entered } = frame;
         let (parent, is_empty) = match remote {
             Remote::Existing(directory, is_empty) => (directory, is_empty),
             Remote::New(new) => self.uploader.finish_directory(new).await?,
@@ -164,8 +164,8 @@ impl Walk {
             let Page { entries, unusable } = scan.next_page(&self.session).await?;
             unusable.into_iter().for_each(|(path, error)| self.fail(path, error));
             for (local, existing) in entries {
-                let display_path = format!("{}/{}", at.exact(), local.name.as_str());
-                if let Err(error) = self.entry((&parent, &at, &below), local, existing).await {
+                let display_path = format!("{}/{}", remote_path.exact(), local.name.as_str());
+                if let Err(error) = self.entry((&parent, &remote_path, &below), local, existing).await {
                     self.fail(display_path, error);
                 }
                 self.count_finished()?;
@@ -179,35 +179,35 @@ impl Walk {
 
     async fn entry(
         &mut self,
-        (parent, parent_at, above): (&Arc<Directory>, &RemotePath, &str),
+        (parent, parent_path, parent_relative_path): (&Arc<Directory>, &RemotePath, &str),
         local: Local,
         existing: Option<Found>,
     ) -> Result<(), ClientError> {
         // An existing entry keeps the case of its name.
         let name = existing.as_ref().map_or(&local.name, |found| &found.name).clone();
-        let at = join(parent_at, &name)?;
+        let remote_path = join(parent_path, &name)?;
         let live = existing.as_ref().filter(|found| found.is_live());
         let kind = local.stat.kind;
         if kind == Kind::Directory {
             let remote = match live {
                 Some(found) => {
                     found.secret.keys()?;
-                    let not_a_directory = || ClientError::NotADirectory { what: at.exact() };
+                    let not_a_directory = || ClientError::NotADirectory { what: remote_path.exact() };
                     let directory = found.directory().cloned().ok_or_else(not_a_directory)?;
                     let stat = self.session.metadata.describe(found)?;
-                    self.uploader.update_attributes(&at, (&local.stat, local.disk), &stat).await?;
+                    self.uploader.update_attributes(&remote_path, (&local.stat, local.disk), &stat).await?;
                     Remote::Existing(directory, false)
                 }
                 None => Remote::New(
-                    self.uploader.begin_directory(parent, &local, &at, existing.as_ref()).await?,
+                    self.uploader.begin_directory(parent, &local, &remote_path, existing.as_ref()).await?,
                 ),
             };
-            let below = below(above, local.name.as_str());
+            let below = below(parent_relative_path, local.name.as_str());
             let Local { path, is_entered, .. } = local;
-            self.frames.push_back(Frame { path, below, at, remote, is_entered });
+            self.frames.push_back(Frame { path, below, remote_path, remote, is_entered });
             return Ok(());
         }
-        let display_path = at.exact();
+        let display_path = remote_path.exact();
         if !matches!(kind, Kind::File | Kind::Symlink) {
             self.progress.noted(&display_path, Note::SpecialFile);
             self.report.special_files += 1;
@@ -239,7 +239,7 @@ impl Walk {
 
     fn count_finished(&mut self) -> Result<(), ClientError> {
         while let Some(done) = self.tasks.try_join_next() {
-            self.count(done.map_err(|_| ClientError::Stopped)?);
+            self.record_result(done.map_err(|_| ClientError::Stopped)?);
         }
         Ok(())
     }
@@ -250,7 +250,7 @@ impl Walk {
         self.fatal.take().map_or(Ok(()), Err)
     }
 
-    fn count(&mut self, (path, kind, stored): Uploaded) {
+    fn record_result(&mut self, (path, kind, stored): Uploaded) {
         match stored {
             Ok(_) if kind == Kind::Symlink => self.report.symlinks += 1,
             Ok(bytes) => {

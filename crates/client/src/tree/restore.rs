@@ -31,7 +31,7 @@ use crate::util::boxed;
 /// Differences processed concurrently, so that their queries and ops are batched.
 const IN_FLIGHT: usize = 512;
 /// Prefix of the temporary name of an item that waits to be linked.
-const PARKED: &str = ".coffer-restore-";
+const TEMP_NAME_PREFIX: &str = ".coffer-restore-";
 
 /// The result of a directory rollback, or of its preview.
 #[derive(Clone, Debug, Default)]
@@ -147,67 +147,67 @@ impl Session {
         mode: RollbackMode,
         progress: Arc<dyn Progress>,
     ) -> Result<RollbackReport, ClientError> {
-        let then = self.as_of(moment).await?;
-        let before = self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
-        let now = self.at_revision(match mode {
+        let past_session = self.as_of(moment).await?;
+        let start_revision = self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
+        let current_session = self.at_revision(match mode {
             RollbackMode::ApplyPreviewed(revision) | RollbackMode::PreviewUntil(revision) => {
-                revision.min(before)
+                revision.min(start_revision)
             }
-            RollbackMode::Preview | RollbackMode::Apply => before,
+            RollbackMode::Preview | RollbackMode::Apply => start_revision,
         });
-        let report = RollbackReport { revision: before, ..RollbackReport::default() };
-        let mut tally = RollbackProgress {
+        let report = RollbackReport { revision: start_revision, ..RollbackReport::default() };
+        let mut rollback_progress = RollbackProgress {
             root: path.clone(),
             progress,
             report,
             kept: HashSet::new(),
             is_incomplete: false,
         };
-        let mut plan = Box::pin(compare::compare(&then, &now, &mut tally)).await?;
+        let mut plan = Box::pin(compare::compare(&past_session, &current_session, &mut rollback_progress)).await?;
         plan.missing.sort_by_key(|item| item.path.names().len());
-        if now.metadata.at() < before {
-            Box::pin(newer::mark_newer(self, &now, &mut plan)).await?;
+        if current_session.metadata.at() < start_revision {
+            Box::pin(newer::mark_newer(self, &current_session, &mut plan)).await?;
         }
         if matches!(mode, RollbackMode::Preview | RollbackMode::PreviewUntil(_)) {
-            preview(&plan, &mut tally);
+            preview(&plan, &mut rollback_progress);
         } else {
-            Box::pin(execute(self, &plan, &mut tally)).await?;
-            tally.report.revision_after =
+            Box::pin(execute(self, &plan, &mut rollback_progress)).await?;
+            rollback_progress.report.revision_after =
                 self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
         }
         self.save_watermarks().await?;
-        Ok(tally.report)
+        Ok(rollback_progress.report)
     }
 }
 
-fn preview(plan: &Plan, tally: &mut RollbackProgress) {
-    let is_incomplete = tally.is_incomplete;
+fn preview(plan: &Plan, rollback_progress: &mut RollbackProgress) {
+    let is_incomplete = rollback_progress.is_incomplete;
     let linked: HashSet<InodeId> = plan.missing.iter().map(|item| item.then.inode()).collect();
     for item in &plan.missing {
-        tally.count(Step::Add, &item.path, item.then.kind());
-        tally.note_access(item);
+        rollback_progress.count(Step::Add, &item.path, item.then.kind());
+        rollback_progress.note_access(item);
     }
     for item in plan.changed.iter().filter(|item| !linked.contains(&item.then.inode())) {
-        tally.count(Step::Change("then"), &item.path, item.then.kind());
+        rollback_progress.count(Step::Change("then"), &item.path, item.then.kind());
     }
     for item in plan.extra.iter().filter(|_| !is_incomplete) {
         if item.has_newer {
-            tally.record_failure(&item.path, concurrent_change(&item.path));
+            rollback_progress.record_failure(&item.path, concurrent_change(&item.path));
             continue;
         }
-        tally.count(Step::Delete, &item.path, item.found.kind());
-        tally.note_removal(item, &linked);
+        rollback_progress.count(Step::Delete, &item.path, item.found.kind());
+        rollback_progress.note_removal(item, &linked);
     }
 }
 
 async fn execute(
     session: &Session,
     plan: &Plan,
-    tally: &mut RollbackProgress,
+    rollback_progress: &mut RollbackProgress,
 ) -> Result<(), ClientError> {
     let mut execution = Execution {
         session,
-        tally,
+        tally: rollback_progress,
         extra: plan
             .extra
             .iter()
@@ -220,11 +220,11 @@ async fn execute(
         roots: &plan.roots,
     };
     let (early, mut changed, mut extra) = EarlyDifferences::of(plan);
-    let (held, free): (Vec<&Missing>, Vec<&Missing>) =
+    let (deferred, immediate): (Vec<&Missing>, Vec<&Missing>) =
         plan.missing.iter().partition(|item| early.holds_back(&item.path));
-    execution.link(&free).await?;
-    Box::pin(execution.prepare(&early, &held)).await?;
-    execution.link(&held).await?;
+    execution.link(&immediate).await?;
+    Box::pin(execution.prepare(&early, &deferred)).await?;
+    execution.link(&deferred).await?;
     changed.retain(|item| !execution.has_failed(&item.path));
     let changed = Vec::from_iter(changed.into_iter().map(|item| (item, item.path.clone())));
     execution.revert(&changed).await?;
@@ -238,7 +238,7 @@ impl Execution<'_> {
     async fn link(&mut self, missing: &[&Missing]) -> Result<(), ClientError> {
         let mut batches = Vec::new();
         for level in
-            missing.chunk_by(|one, other| one.path.names().len() == other.path.names().len())
+            missing.chunk_by(|left, right| left.path.names().len() == right.path.names().len())
         {
             batches.extend(level.chunks(IN_FLIGHT));
         }
@@ -273,8 +273,8 @@ impl Execution<'_> {
         let mut failed = Vec::new();
         for batch in changed.chunks(IN_FLIGHT) {
             let mut work = Vec::new();
-            for (item, at) in batch {
-                work.push(apply::revert(self.session, item, at).boxed());
+            for (item, current_path) in batch {
+                work.push(apply::revert(self.session, item, current_path).boxed());
             }
             for ((item, _), result) in batch.iter().zip(join_all(work).await) {
                 if !self.tally.record_step(
@@ -299,9 +299,9 @@ impl Execution<'_> {
         let (is_incomplete, mut failed) = (self.tally.is_incomplete, Vec::new());
         for batch in extra.chunks(IN_FLIGHT) {
             let mut work = Vec::new();
-            for (item, at) in batch {
+            for (item, current_path) in batch {
                 let is_kept = is_incomplete || self.tally.kept.contains(&item.found.inode());
-                work.push(apply::remove(self.session, item, at, &self.linked, is_kept).boxed());
+                work.push(apply::remove(self.session, item, current_path, &self.linked, is_kept).boxed());
             }
             let results = join_all(work).await;
             for ((item, _), result) in batch.iter().zip(results) {
@@ -323,7 +323,7 @@ impl Execution<'_> {
 
     /// Whether a path is at or below one that could not be linked.
     fn has_failed(&self, path: &RemotePath) -> bool {
-        !self.failed.is_empty() && path.prefixes().any(|at| self.failed.contains(&at.exact()))
+        !self.failed.is_empty() && path.prefixes().any(|prefix| self.failed.contains(&prefix.exact()))
     }
 }
 
@@ -405,8 +405,8 @@ impl RollbackProgress {
 
 /// Whether a rollback may move an item: it is in the trash, below one of the `roots`, or was set aside by a rollback.
 fn is_movable(item: &Current, roots: &[InodeId]) -> bool {
-    item.live_in.as_ref().is_none_or(|above| above.iter().any(|it| roots.contains(it)))
-        || item.found.name.as_str().starts_with(PARKED)
+    item.live_in.as_ref().is_none_or(|ancestors| ancestors.iter().any(|it| roots.contains(it)))
+        || item.found.name.as_str().starts_with(TEMP_NAME_PREFIX)
 }
 
 fn concurrent_change(path: &RemotePath) -> ClientError {

@@ -43,7 +43,7 @@ pub(super) struct Uploader {
 /// A directory whose creation has been requested.
 pub(super) struct NewDirectory {
     parent: Arc<Directory>,
-    at: RemotePath,
+    remote_path: RemotePath,
     attributes: (u32, i64),
     /// The directory and its pending op; `None` if the parent's key must be rotated first.
     requested: Option<(Arc<Directory>, PendingOp)>,
@@ -79,7 +79,7 @@ impl Uploader {
             }
             _ => None,
         };
-        let (read, shown) = (source.clone(), target.path);
+        let (source_to_recheck, display_path) = (source.clone(), target.path);
         let content = NewContent {
             kind: local.stat.kind,
             source,
@@ -98,8 +98,8 @@ impl Uploader {
             progress: self.progress.as_ref(),
         };
         let length = self.session.put_content(target, content).await?.length;
-        if blocking(move || Ok(read.has_changed())).await? {
-            self.progress.noted(shown, Note::ChangedDuringRead);
+        if blocking(move || Ok(source_to_recheck.has_changed())).await? {
+            self.progress.noted(display_path, Note::ChangedDuringRead);
         }
         Ok(length)
     }
@@ -109,12 +109,12 @@ impl Uploader {
         &self,
         parent: &Arc<Directory>,
         local: &Local,
-        at: &RemotePath,
+        remote_path: &RemotePath,
         tombstone: Option<&Found>,
     ) -> Result<NewDirectory, ClientError> {
         let (mode, mtime_ns) = attributes_of(&local.stat, local.disk);
         let mut requested = None;
-        if let Some(name) = at.names().last().filter(|_| !self.session.must_resolve(parent, None)) {
+        if let Some(name) = remote_path.names().last().filter(|_| !self.session.must_resolve(parent, None)) {
             let previous = tombstone.map(|tombstone| tombstone.hash);
             let (directory, op) =
                 self.session.new_directory(parent, name, previous, mode, mtime_ns);
@@ -122,7 +122,7 @@ impl Uploader {
         }
         Ok(NewDirectory {
             parent: Arc::clone(parent),
-            at: at.clone(),
+            remote_path: remote_path.clone(),
             attributes: (mode, mtime_ns),
             requested,
         })
@@ -131,7 +131,7 @@ impl Uploader {
     /// Waits until a requested directory exists. Also returns whether it is certainly empty.
     pub(super) async fn finish_directory(
         &self,
-        NewDirectory { parent, at, attributes, requested }: NewDirectory,
+        NewDirectory { parent, remote_path, attributes, requested }: NewDirectory,
     ) -> Result<(Arc<Directory>, bool), ClientError> {
         if let Some((directory, pending)) = requested {
             match pending.outcome().await? {
@@ -139,20 +139,20 @@ impl Uploader {
                 Err(
                     Rejection::Conflict { .. } | Rejection::AccessChanged | Rejection::KeysStale,
                 ) => {}
-                Err(rejection) => return Err(ClientError::rejected(rejection, &at.exact())),
+                Err(rejection) => return Err(ClientError::rejected(rejection, &remote_path.exact())),
             }
         }
         // Falls back to the regular `mkdir` path, which rotates keys as needed.
         let located =
-            self.session.within_parent(&at, &parent).locate_to_link(&at, nothing()).await?;
-        Ok((self.session.make_directory(located, &at, true, attributes).await?, false))
+            self.session.within_parent(&remote_path, &parent).locate_to_link(&remote_path, nothing()).await?;
+        Ok((self.session.make_directory(located, &remote_path, true, attributes).await?, false))
     }
 
     /// Returns the attributes of an existing root directory, or `None` for a home or share root, whose attributes are
     /// left unchanged.
-    pub(super) async fn root_stat(&self, at: &RemotePath) -> Result<Option<Stat>, ClientError> {
-        match self.session.place(at, attrs_and_head()).await? {
-            Place::Name(located) => self.session.metadata.describe(&located.live(at)?).map(Some),
+    pub(super) async fn root_stat(&self, remote_path: &RemotePath) -> Result<Option<Stat>, ClientError> {
+        match self.session.place(remote_path, attrs_and_head()).await? {
+            Place::Name(located) => self.session.metadata.describe(&located.live(remote_path)?).map(Some),
             _ => Ok(None),
         }
     }
@@ -161,7 +161,7 @@ impl Uploader {
     /// `remote` was read.
     pub(super) async fn update_attributes(
         &self,
-        at: &RemotePath,
+        remote_path: &RemotePath,
         (local, disk): (&Stat, DiskProfile),
         remote: &Stat,
     ) -> Result<(), ClientError> {
@@ -171,21 +171,21 @@ impl Uploader {
         }
         let mode = (!comparison.is_same_mode(local, remote)).then(|| Mode::from_bits(local.mode));
         let mtime_ns = (!comparison.is_same_time(local, remote)).then_some(local.mtime_ns);
-        let now = self.session.stat(at).await?;
+        let current_stat = self.session.stat(remote_path).await?;
         let is_directory = remote.kind == Kind::Directory;
-        if now.inode != remote.inode || !is_directory && now.etag != remote.etag {
-            return Err(ClientError::Conflict { what: at.to_string() });
+        if current_stat.inode != remote.inode || !is_directory && current_stat.etag != remote.etag {
+            return Err(ClientError::Conflict { what: remote_path.to_string() });
         }
         if is_directory || mode.is_some() {
             let set = |attrs: &mut Attrs| {
                 attrs.mode = mode.unwrap_or(attrs.mode);
                 attrs.mtime_ns = mtime_ns.filter(|_| is_directory).unwrap_or(attrs.mtime_ns);
             };
-            self.session.set_attributes(at, set).await?;
+            self.session.set_attributes(remote_path, set).await?;
         }
         // A file's time is part of its version.
         match mtime_ns.filter(|_| !is_directory) {
-            Some(mtime_ns) => self.session.set_mtime(at, mtime_ns).await,
+            Some(mtime_ns) => self.session.set_mtime(remote_path, mtime_ns).await,
             None => Ok(()),
         }
     }
@@ -194,14 +194,14 @@ impl Uploader {
 /// Creates the top directory of an upload with the attributes of the local one, and any missing parents.
 pub(super) async fn create_root(
     session: &Session,
-    at: &RemotePath,
+    remote_path: &RemotePath,
     (local, disk): (&Stat, DiskProfile),
 ) -> Result<Arc<Directory>, ClientError> {
-    if let Some((above, _)) = at.split() {
-        session.mkdir(&above, true).await?;
+    if let Some((parent_path, _)) = remote_path.split() {
+        session.mkdir(&parent_path, true).await?;
     }
-    let located = session.locate_to_link(at, nothing()).await?;
-    session.make_directory(located, at, true, attributes_of(local, disk)).await
+    let located = session.locate_to_link(remote_path, nothing()).await?;
+    session.make_directory(located, remote_path, true, attributes_of(local, disk)).await
 }
 
 const fn attributes_of(local: &Stat, disk: DiskProfile) -> (u32, i64) {

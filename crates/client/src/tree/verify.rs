@@ -199,19 +199,19 @@ impl Verification {
     async fn compare(
         &mut self,
         folder: &Folder,
-        only: Option<NameTag>,
+        only_tag: Option<NameTag>,
     ) -> Result<Vec<Folder>, ClientError> {
         let (inventory, inode) = (self.inventory.clone(), folder.directory.inode);
-        let before = blocking(move || inventory.read(inode)).await?;
+        let stored_records = blocking(move || inventory.read(inode)).await?;
         let connection = self.session.connection();
         let (revision, time_ms) = (connection.seen.revision(), connection.transport.local_ms());
         let seen = Observation { revision, time_ms, retention_ms: self.retention_ms };
-        let (mut after, mut below, mut listed) = (before.clone(), Vec::new(), BTreeSet::new());
+        let (mut updated_records, mut subfolders, mut listed) = (stored_records.clone(), Vec::new(), BTreeSet::new());
         let mut listing = Listing::of(Arc::clone(&folder.directory), attrs_and_head(), false, PAGE);
         let mut started = Instant::now();
         loop {
             let metadata = &self.session.metadata;
-            let page = match only {
+            let page = match only_tag {
                 Some(tag) => metadata
                     .look_up_tags(&folder.directory, &[tag])
                     .await?
@@ -221,12 +221,12 @@ impl Verification {
                 None => listing.next_page_restarting(metadata).await?.unwrap_or_default(),
             };
             for found in page.iter().filter(|found| found.is_live()) {
-                if before.get(&found.key.tag).is_none_or(|known| known.inode == found.inode()) {
+                if stored_records.get(&found.key.tag).is_none_or(|known| known.inode == found.inode()) {
                     listed.insert(found.key.tag);
                 }
-                below.extend(self.compare_entry(folder, found, seen, &mut after).await?);
+                subfolders.extend(self.compare_entry(folder, found, seen, &mut updated_records).await?);
             }
-            if only.is_some() || listing.ended {
+            if only_tag.is_some() || listing.ended {
                 break;
             }
             if let Some(last) = page.last().filter(|_| started.elapsed() > LISTING_AGE_MAX) {
@@ -234,19 +234,19 @@ impl Verification {
                 started = Instant::now();
             }
         }
-        let is_gone = |tag: &NameTag| !listed.contains(tag) && only.is_none_or(|only| only == *tag);
-        for (tag, record) in before.iter().filter(|(tag, _)| is_gone(tag)) {
+        let is_gone = |tag: &NameTag| !listed.contains(tag) && only_tag.is_none_or(|only_tag| only_tag == *tag);
+        for (tag, record) in stored_records.iter().filter(|(tag, _)| is_gone(tag)) {
             // A replacement is recorded only once the loss of its predecessor is explained.
             let replacement =
-                after.insert(*tag, record.clone()).filter(|it| it.inode != record.inode);
+                updated_records.insert(*tag, record.clone()).filter(|it| it.inode != record.inode);
             self.vanished.push(Vanished::new(folder.clone(), *tag, record.clone(), replacement));
         }
-        if after != before {
+        if updated_records != stored_records {
             let inventory = self.inventory.clone();
-            blocking(move || inventory.write(inode, &after)).await?;
+            blocking(move || inventory.write(inode, &updated_records)).await?;
         }
         self.explain_if_many().await?;
-        Ok(below)
+        Ok(subfolders)
     }
 
     async fn compare_entry(

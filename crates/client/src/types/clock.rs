@@ -45,9 +45,9 @@ impl LogClock {
 /// Describes the skew from a server's clock, such as "3 minutes ahead of".
 pub(crate) fn differs(server_unix_ms: Option<u64>) -> String {
     let Some(server) = server_unix_ms else { return "far from".to_owned() };
-    let own = wall_clock_ms();
-    let direction = if own > server { "ahead of" } else { "behind" };
-    format!("{} minutes {direction}", own.abs_diff(server).div_ceil(60_000))
+    let local_ms = wall_clock_ms();
+    let direction = if local_ms > server { "ahead of" } else { "behind" };
+    format!("{} minutes {direction}", local_ms.abs_diff(server).div_ceil(60_000))
 }
 
 /// This machine's wall clock, in Unix milliseconds.
@@ -72,15 +72,15 @@ mod tests {
     #[test]
     fn ignores_future_log_time() {
         let clock = LogClock::default();
-        let own = wall_clock_ms();
-        assert!(clock.note(own - 3_600_000));
+        let local_ms = wall_clock_ms();
+        assert!(clock.note(local_ms - 3_600_000));
         let before = clock.now();
-        for ahead in [CLOCK_SKEW_MS_MAX + 60_000, 365 * 86_400_000, u64::MAX - own] {
-            assert!(!clock.note(own + ahead));
+        for ahead in [CLOCK_SKEW_MS_MAX + 60_000, 365 * 86_400_000, u64::MAX - local_ms] {
+            assert!(!clock.note(local_ms + ahead));
         }
         assert!(!clock.note(0));
         assert!(clock.now() < before.plus_ms(60_000));
-        assert!(clock.note(own + CLOCK_SKEW_MS_MAX / 2));
-        assert!(clock.now() >= LogTime::from_unix_ms(own + CLOCK_SKEW_MS_MAX / 2));
+        assert!(clock.note(local_ms + CLOCK_SKEW_MS_MAX / 2));
+        assert!(clock.now() >= LogTime::from_unix_ms(local_ms + CLOCK_SKEW_MS_MAX / 2));
     }
 }

@@ -334,9 +334,9 @@ impl ClientError {
         let reason = reason_of(status);
         match reason.as_ref().and_then(|reason| Reason::parse(&reason.code)) {
             Some(Reason::SessionProofExpired) => {
-                let servers =
+                let server_time_ms =
                     reason.as_ref().and_then(|it| it.metadata.get(SERVER_TIME)?.parse().ok());
-                return Self::Clock { differs: clock::differs(servers) };
+                return Self::Clock { differs: clock::differs(server_time_ms) };
             }
             Some(Reason::Behind) => return Self::RolledBack { what: detail },
             Some(Reason::TooManyAttempts) => return Self::TooManyAttempts,

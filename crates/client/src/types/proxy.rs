@@ -44,7 +44,7 @@ mod tests {
             explain_proxy_error("received fatal alert: ProtocolVersion".to_owned())
                 .contains("TLS 1.3")
         );
-        let other = "received message with invalid compression flag: 7".to_owned();
-        assert_eq!(explain_proxy_error(other.clone()), other);
+        let unrelated_error = "received message with invalid compression flag: 7".to_owned();
+        assert_eq!(explain_proxy_error(unrelated_error.clone()), unrelated_error);
     }
 }

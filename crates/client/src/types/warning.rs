@@ -38,7 +38,7 @@ impl Warning {
     /// Passes the warning to the listener, or logs it.
     pub(crate) fn raise(self) {
         let mut raised = RAISED.lock();
-        raised.retain(|(_, at)| at.elapsed() < REPEAT_AFTER);
+        raised.retain(|(_, raised_at)| raised_at.elapsed() < REPEAT_AFTER);
         if raised.iter().any(|(name, _)| *name == self.name()) {
             return;
         }

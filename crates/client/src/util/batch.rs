@@ -43,7 +43,7 @@ pub(crate) fn plan(limits: &Limits, queue: &[&Weight], calls: usize) -> Vec<usiz
         return Vec::new();
     }
     let (mut taken, mut bytes, mut full) = (Vec::new(), 0, false);
-    for (at, weight) in queue.iter().enumerate() {
+    for (index, weight) in queue.iter().enumerate() {
         if weight.group != first.group {
             continue;
         }
@@ -52,14 +52,14 @@ pub(crate) fn plan(limits: &Limits, queue: &[&Weight], calls: usize) -> Vec<usiz
             full = true;
             break;
         }
-        taken.push(at);
+        taken.push(index);
         bytes += weight.bytes;
     }
     let should_send = full || calls == 0 || bytes >= limits.eager_bytes;
     if should_send { taken } else { Vec::new() }
 }
 
-struct Waiting<I, O> {
+struct QueuedItem<I, O> {
     weight: Weight,
     item: I,
     /// On a gateway, the API user that the audit log should name.
@@ -78,7 +78,7 @@ impl<O> Pending<O> {
 
 /// Batches items of type `I` into calls that return an `O` for each.
 pub(crate) struct Batcher<I, O> {
-    queue: mpsc::Sender<Waiting<I, O>>,
+    queue: mpsc::Sender<QueuedItem<I, O>>,
 }
 
 impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
@@ -107,7 +107,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
     /// Enqueues an item. Items are batched in the order in which they were enqueued.
     pub(crate) async fn enqueue(&self, weight: Weight, item: I) -> Result<Pending<O>, ClientError> {
         let (reply, response) = oneshot::channel();
-        let waiting = Waiting { weight, item, caller: CapturedCaller::current(), reply };
+        let waiting = QueuedItem { weight, item, caller: CapturedCaller::current(), reply };
         self.queue.send(waiting).await.map_err(|_| ClientError::Stopped)?;
         Ok(Pending(response))
     }
@@ -120,7 +120,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
 
 async fn run<I, O, C, F>(
     limits: Limits,
-    mut items: mpsc::Receiver<Waiting<I, O>>,
+    mut items: mpsc::Receiver<QueuedItem<I, O>>,
     has_bytes: fn(&O) -> bool,
     call: C,
 ) where
@@ -129,11 +129,11 @@ async fn run<I, O, C, F>(
     C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
     F: Future<Output = Result<Vec<Result<O, ClientError>>, ClientError>> + Send + 'static,
 {
-    let mut queue: VecDeque<Waiting<I, O>> = VecDeque::new();
+    let mut queue: VecDeque<QueuedItem<I, O>> = VecDeque::new();
     let mut calls = JoinSet::new();
     let mut window = Window::new();
-    let mut open = true;
-    while open || !queue.is_empty() || !calls.is_empty() {
+    let mut is_channel_open = true;
+    while is_channel_open || !queue.is_empty() || !calls.is_empty() {
         while let Some(capacity) =
             queue.front().and_then(|first| window.budget_for(first.weight.bytes))
         {
@@ -143,7 +143,7 @@ async fn run<I, O, C, F>(
             let mut batch = take(&mut queue, &next);
             let Some(first) = batch.first_mut() else { break };
             let (group, caller) = (first.weight.group.clone(), std::mem::take(&mut first.caller));
-            let begun = window.begin(batch.iter().map(|waiting| waiting.weight.bytes).sum());
+            let started_call = window.begin(batch.iter().map(|waiting| waiting.weight.bytes).sum());
             let (items, replies): (Vec<I>, Vec<_>) =
                 batch.into_iter().map(|waiting| (waiting.item, waiting.reply)).unzip();
             let responses = caller.scope(call(group, items));
@@ -152,13 +152,13 @@ async fn run<I, O, C, F>(
                 let has_all = |all: &Vec<Result<O, _>>| all.iter().flatten().all(has_bytes);
                 let delivered = responses.as_ref().map(has_all).map_err(Clone::clone);
                 reply_all(replies, responses);
-                (begun, delivered)
+                (started_call, delivered)
             });
         }
         let is_held_back =
             queue.front().is_some_and(|first| window.budget_for(first.weight.bytes).is_none());
         tokio::select! {
-            item = items.recv(), if open && queue.len() < QUEUE_MAX => match item {
+            item = items.recv(), if is_channel_open && queue.len() < QUEUE_MAX => match item {
                 Some(item) => {
                     queue.push_back(item);
                     // Drain the channel, so that items that arrived together share a batch.
@@ -166,7 +166,7 @@ async fn run<I, O, C, F>(
                         queue.push_back(item);
                     }
                 }
-                None => open = false,
+                None => is_channel_open = false,
             },
             Some(ended) = calls.join_next(), if !calls.is_empty() => match ended {
                 Ok((call, Ok(true))) => window.succeeded(&call),
@@ -185,14 +185,14 @@ async fn run<I, O, C, F>(
 
 /// Takes the items at these ascending positions out of the queue.
 fn take<T>(queue: &mut VecDeque<T>, positions: &[usize]) -> Vec<T> {
-    let in_front = positions.iter().enumerate().all(|(at, position)| at == *position);
-    if in_front {
+    let is_prefix = positions.iter().enumerate().all(|(index, position)| index == *position);
+    if is_prefix {
         return queue.drain(..positions.len()).collect();
     }
     let mut taken = Vec::with_capacity(positions.len());
     let mut rest = VecDeque::with_capacity(queue.len());
-    for (at, item) in queue.drain(..).enumerate() {
-        if positions.binary_search(&at).is_ok() {
+    for (index, item) in queue.drain(..).enumerate() {
+        if positions.binary_search(&index).is_ok() {
             taken.push(item);
         } else {
             rest.push_back(item);
@@ -252,8 +252,8 @@ mod tests {
                 }
                 items.into_iter().map(Ok).collect()
             };
-            let late = ClientError::Unavailable { detail: "no answer in time".to_owned() };
-            async { timeout(Duration::from_secs(20), delivered).await.or(Err(late)) }
+            let timeout_error = ClientError::Unavailable { detail: "no answer in time".to_owned() };
+            async { timeout(Duration::from_secs(20), delivered).await.or(Err(timeout_error)) }
         });
         let started = Instant::now();
         let responses = join_all((0..24).map(|_| batcher.answer(weight("a", 1 << 20), ()))).await;

@@ -16,7 +16,7 @@ const QUEUES: usize = 64;
 /// How long an operation retries conflicts before it gives up.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 /// Maximum retries after the file was not found. It may have been replaced under the same name, or purged.
-const MISSING_MAX: u32 = 12;
+const NOT_FOUND_RETRIES_MAX: u32 = 12;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(4), max: Duration::from_millis(250), attempts: 1000 };
 
@@ -35,8 +35,8 @@ impl ConflictQueues {
     /// Creates the retry state for one operation on `what`. It joins a queue only after its first conflict.
     pub(crate) fn attempts(&self, what: impl Into<String>) -> ConflictRetry {
         let what = what.into();
-        let at = self.hasher.hash_one(&what) % QUEUES as u64;
-        let queue = &self.queues[usize::try_from(at).unwrap_or_default()];
+        let queue_index = self.hasher.hash_one(&what) % QUEUES as u64;
+        let queue = &self.queues[usize::try_from(queue_index).unwrap_or_default()];
         let (queue, jitter) = (Arc::clone(queue), Jitter::random());
         ConflictRetry {
             what,
@@ -65,7 +65,7 @@ impl ConflictRetry {
     /// Counts an attempt that did not find its file; returns whether another is allowed.
     pub(crate) const fn allows_missing(&mut self) -> bool {
         self.missing += 1;
-        self.missing <= MISSING_MAX
+        self.missing <= NOT_FOUND_RETRIES_MAX
     }
 
     /// Waits before the next attempt. Fails once the deadline or the attempt limit is reached.
@@ -97,8 +97,8 @@ mod tests {
         let mut first = queues.attempts("name");
         first.next_attempt().await.unwrap();
         let mut second = queues.attempts("name");
-        let waits = tokio::time::timeout(Duration::from_secs(1), second.next_attempt()).await;
-        assert!(waits.is_err());
+        let wait_result = tokio::time::timeout(Duration::from_secs(1), second.next_attempt()).await;
+        assert!(wait_result.is_err());
         first.next_attempt().await.unwrap();
         drop(first);
         second.next_attempt().await.unwrap();

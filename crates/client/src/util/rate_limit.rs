@@ -11,13 +11,13 @@ use tokio::time::{Instant, sleep_until};
 #[derive(Debug, Default)]
 pub struct RateLimit {
     bytes_per_second: AtomicU64,
-    next: Mutex<Option<Instant>>,
+    next_start: Mutex<Option<Instant>>,
 }
 
 impl RateLimit {
     /// Creates a limit. 0 is unlimited.
     pub fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: bytes_per_second.into(), next: Mutex::default() }
+        Self { bytes_per_second: bytes_per_second.into(), next_start: Mutex::default() }
     }
 
     pub(crate) fn set(&self, bytes_per_second: u64) {
@@ -34,7 +34,7 @@ impl RateLimit {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let Some(nanos) = (u64::from(bytes) * 1_000_000_000).checked_div(rate) else { return true };
         let start = {
-            let mut next = self.next.lock();
+            let mut next = self.next_start.lock();
             let now = Instant::now();
             let start = next.map_or(now, |next| next.max(now));
             if start - now > max_wait {

@@ -28,14 +28,14 @@ impl Session {
     /// The inodes that a path has referred to, as a filter for an audit query. Keeps only the latest if there are more
     /// than servers accept.
     #[boxed]
-    pub async fn audited_inodes(&self, of: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
-        let mut inodes = match of.home() {
-            Some(_) if of.names().is_empty() => self.stat(of).await?.inode.into_iter().collect(),
-            _ => self.inodes_of(of).await?,
+    pub async fn audited_inodes(&self, remote_path: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
+        let mut inodes = match remote_path.home() {
+            Some(_) if remote_path.names().is_empty() => self.stat(remote_path).await?.inode.into_iter().collect(),
+            _ => self.inodes_of(remote_path).await?,
         };
         inodes.truncate(coffer_proto::EVENT_FILTERS_MAX);
         // An empty filter would select every event.
-        if inodes.is_empty() { Err(ClientError::not_found(of)) } else { Ok(inodes) }
+        if inodes.is_empty() { Err(ClientError::not_found(remote_path)) } else { Ok(inodes) }
     }
 
     /// The paths of each event's directory and of its first `per_event` files.
@@ -45,11 +45,11 @@ impl Session {
         events: &[AuditEvent],
         per_event: usize,
     ) -> Result<BTreeMap<InodeId, RemotePath>, ClientError> {
-        let (home, me) = (self.home().to_string(), self.principal().to_string());
+        let (home, own_principal) = (self.home().to_string(), self.principal().to_string());
         // Skip the user's own denied requests outside their home: the path lookup would be denied too.
         let readable = events.iter().filter(|event| {
             let is_own_denial =
-                event.text("principal") == Some(&me) && event.text("decision") == Some("denied");
+                event.text("principal") == Some(&own_principal) && event.text("decision") == Some("denied");
             event.text("home").is_some_and(|it| it == home || !is_own_denial)
         });
         let inodes =

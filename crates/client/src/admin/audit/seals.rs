@@ -55,16 +55,16 @@ impl LogCheck {
     pub fn add(&mut self, member: &str, series: u32, line: &str, fields: &Value) {
         self.report.lines += 1;
         let text = |field: &str| fields[field].as_str().unwrap_or_default();
-        let of = SERIES.iter().find(|(number, _)| *number == series).map_or("", |(_, name)| name);
+        let series_name = SERIES.iter().find(|(number, _)| *number == series).map_or("", |(_, name)| name);
         match text("action") {
             "seal" => {
-                let (sealed, by) = (text("series").to_owned(), member_of(text("instance")));
+                let (sealed_series, sealing_member) = (text("series").to_owned(), member_of(text("instance")));
                 let hash = text("hash");
-                if by != member {
-                    let at = format!("member {member}");
-                    self.held.entry((by, sealed)).or_default().insert(hash.to_owned(), at);
-                } else if sealed == of {
-                    self.seal(member, of, hash, fields);
+                if sealing_member != member {
+                    let holder = format!("member {member}");
+                    self.held.entry((sealing_member, sealed_series)).or_default().insert(hash.to_owned(), holder);
+                } else if sealed_series == series_name {
+                    self.seal(member, series_name, hash, fields);
                     return;
                 }
             }
@@ -103,8 +103,8 @@ impl LogCheck {
     /// Returns the report. Call this after adding the lines of all members.
     pub fn finish(mut self) -> LogReport {
         for ((member, series), seals) in &self.held {
-            let Some(own) = self.own.get(&(member.clone(), series.clone())) else { continue };
-            for (seal, holder) in seals.iter().filter(|(seal, _)| !own.contains(*seal)) {
+            let Some(own_seals) = self.own.get(&(member.clone(), series.clone())) else { continue };
+            for (seal, holder) in seals.iter().filter(|(seal, _)| !own_seals.contains(*seal)) {
                 self.report.faults.push(format!(
                     "series {series} on member {member} was rewritten: {holder} holds a seal, {}…, that the \
                      series no longer contains",
@@ -205,21 +205,21 @@ mod tests {
     #[test]
     fn tampering_is_detected() {
         let stored = log(MEMBERS[0], 1..=9);
-        let held: Vec<String> =
+        let seal_copies: Vec<String> =
             stored.iter().filter(|line| line.contains("\"seal\"")).cloned().collect();
-        let good = check(&stored, &held);
-        assert_eq!((good.seals, good.faults.len()), (3, 0), "{good:?}");
+        let clean_report = check(&stored, &seal_copies);
+        assert_eq!((clean_report.seals, clean_report.faults.len()), (3, 0), "{clean_report:?}");
 
         let mut changed = stored.clone();
         changed[2] = changed[2].replace("remove", "create");
-        assert_eq!(check(&changed, &held).faults.len(), 1);
+        assert_eq!(check(&changed, &seal_copies).faults.len(), 1);
         let mut shorter = stored.clone();
         shorter.remove(2);
-        let faults = check(&shorter, &held).faults;
+        let faults = check(&shorter, &seal_copies).faults;
         assert_eq!(faults.len(), 2, "expected a broken chain and a gap: {faults:?}");
 
         let rewritten = log(MEMBERS[0], (1..=9).filter(|number| *number != 2));
-        let faults = check(&rewritten, &held).faults;
+        let faults = check(&rewritten, &seal_copies).faults;
         assert!(faults.iter().any(|fault| fault.contains("was rewritten")), "{faults:?}");
         assert!(faults.iter().any(|fault| fault.contains("1 lines of coffer://gateway/07")));
     }

@@ -36,8 +36,8 @@ impl ChunkAssignment {
             return slots;
         }
         let is_own = |slot: &T| chunk(slot).is_none_or(|chunk| self.remote_owner(&chunk).is_none());
-        let (own, others): (Vec<T>, Vec<T>) = slots.into_iter().partition(is_own);
-        own.into_iter().chain(others).collect()
+        let (own_slots, other_slots): (Vec<T>, Vec<T>) = slots.into_iter().partition(is_own);
+        own_slots.into_iter().chain(other_slots).collect()
     }
 }
 
@@ -101,15 +101,15 @@ mod tests {
         let assignment = ChunkAssignment { own: Some(peer(0)), others: (1..4).map(peer).collect() };
         let slots: VecDeque<u32> = (0..100).collect();
         let order = assignment.order(slots.clone(), |slot| Some(chunk(*slot)));
-        let own = order
+        let own_count = order
             .iter()
             .take_while(|slot| assignment.remote_owner(&chunk(**slot)).is_none())
             .count();
-        assert!((10..45).contains(&own), "{own}");
+        assert!((10..45).contains(&own_count), "{own_count}");
         assert!(
-            order.iter().skip(own).all(|slot| assignment.remote_owner(&chunk(*slot)).is_some())
+            order.iter().skip(own_count).all(|slot| assignment.remote_owner(&chunk(*slot)).is_some())
         );
-        let alone = ChunkAssignment::default();
-        assert_eq!(alone.order(slots.clone(), |slot| Some(chunk(*slot))), slots);
+        let without_peers = ChunkAssignment::default();
+        assert_eq!(without_peers.order(slots.clone(), |slot| Some(chunk(*slot))), slots);
     }
 }

@@ -60,13 +60,13 @@ impl PeerPool {
             tokio::task::spawn_blocking(move || sources.cache()).await.ok()?
         };
         let (sources, state) = (Arc::clone(self), Mutex::default());
-        let found = Arc::new(FileSources { sources, inode, version, cache, waits, state });
-        found.refresh().await;
-        if waits && length >= RENDEZVOUS_BYTES_MIN && found.state().assignment.own.is_some() {
+        let file_sources = Arc::new(FileSources { sources, inode, version, cache, waits, state });
+        file_sources.refresh().await;
+        if waits && length >= RENDEZVOUS_BYTES_MIN && file_sources.state().assignment.own.is_some() {
             sleep(RENDEZVOUS_WAIT).await;
-            found.refresh().await;
+            file_sources.refresh().await;
         }
-        Some(found)
+        Some(file_sources)
     }
 }
 
@@ -208,35 +208,35 @@ impl FileSources {
             complete.extend(state.whole.get(id));
         }
         let is_active = |id: &PeerId| connected.contains_key(id) && !state.dropped.contains(id);
-        let own = <[u8; 32]>::try_from(&response.own[..]).ok().map(PeerId::from_bytes);
-        let own = own.or(state.assignment.own);
+        let own_peer_id = <[u8; 32]>::try_from(&response.own[..]).ok().map(PeerId::from_bytes);
+        let own_peer_id = own_peer_id.or(state.assignment.own);
         let others = connected.keys().copied().filter(is_active);
-        let others = match own {
+        let others = match own_peer_id {
             // Prefer peers with the complete file to those still downloading it.
             None if complete.iter().any(is_active) => {
                 complete.iter().copied().filter(is_active).collect()
             }
             _ => others.collect(),
         };
-        if (state.assignment.own, &state.assignment.others) != (own, &others) {
+        if (state.assignment.own, &state.assignment.others) != (own_peer_id, &others) {
             state.changes += 1;
         }
-        state.assignment = ChunkAssignment { own, others };
+        state.assignment = ChunkAssignment { own: own_peer_id, others };
         (state.peers, state.whole) = (connected, complete);
     }
 
     /// Refreshes the sources in the background, if a refresh is due.
     fn refresh_if_due(self: &Arc<Self>) {
         let mut state = self.state();
-        let age = state.began.get_or_insert_with(Instant::now).elapsed();
-        let pause = REFRESH_INTERVAL.min(RENDEZVOUS_WAIT + age / 2);
+        let elapsed = state.began.get_or_insert_with(Instant::now).elapsed();
+        let pause = REFRESH_INTERVAL.min(RENDEZVOUS_WAIT + elapsed / 2);
         if state.refreshed_at.is_some_and(|at| at.elapsed() < pause) {
             return;
         }
         state.refreshed_at = Some(Instant::now());
         drop(state);
-        let own = Arc::clone(self);
-        tokio::spawn(async move { own.refresh().await });
+        let sources = Arc::clone(self);
+        tokio::spawn(async move { sources.refresh().await });
     }
 
     /// A counter that increases whenever the set of peers changes.
@@ -250,8 +250,8 @@ impl FileSources {
         slots: VecDeque<T>,
         chunk: impl Fn(&T) -> Option<ChunkId>,
     ) -> VecDeque<T> {
-        let division = self.state().assignment.clone();
-        division.order(slots, chunk)
+        let assignment = self.state().assignment.clone();
+        assignment.order(slots, chunk)
     }
 
     /// Fetches a chunk from the local cache or a peer, and returns the peer's ID if one supplied it. `None` means that
@@ -262,9 +262,9 @@ impl FileSources {
         chunk: ChunkId,
     ) -> Option<(Option<PeerId>, Bytes)> {
         if let Some(cache) = self.cache.clone() {
-            let own = tokio::task::spawn_blocking(move || cache.get(&chunk)).await.ok().flatten();
-            if let Some(own) = own {
-                return Some((None, own.into()));
+            let cached = tokio::task::spawn_blocking(move || cache.get(&chunk)).await.ok().flatten();
+            if let Some(cached) = cached {
+                return Some((None, cached.into()));
             }
         }
         let reply = self.fetch_from_peers(ticket, chunk).await;

@@ -39,7 +39,7 @@ pub(super) struct UploadAttempt<'t, 'c> {
 
 /// The facts about an upload that determine the next step after a rejection.
 #[derive(Clone, Copy, Default)]
-struct Situation {
+struct RetryContext {
     /// The caller expects a certain version or etag.
     is_guarded: bool,
     /// The source can be read and encrypted again.
@@ -63,17 +63,17 @@ enum NextStep {
     Fail,
 }
 
-fn next_step(rejection: &Rejection, at: Situation) -> NextStep {
+fn next_step(rejection: &Rejection, context: RetryContext) -> NextStep {
     match rejection {
-        Rejection::Conflict { .. } if at.is_guarded => NextStep::ReportConflict,
+        Rejection::Conflict { .. } if context.is_guarded => NextStep::ReportConflict,
         // A concurrent write won.
         Rejection::Conflict { .. } => NextStep::LookUp,
         // The file was removed, and another may have taken its name.
-        Rejection::NotFound if at.is_overwrite => NextStep::LookUp,
+        Rejection::NotFound if context.is_overwrite => NextStep::LookUp,
         // The same upload was committed at another path.
-        Rejection::InodeExists if at.is_repeatable => NextStep::Reencrypt,
+        Rejection::InodeExists if context.is_repeatable => NextStep::Reencrypt,
         // Another file has claimed one of the chunk IDs.
-        Rejection::Manifest if at.is_repeatable && !at.had_chunk_clash => NextStep::Reencrypt,
+        Rejection::Manifest if context.is_repeatable && !context.had_chunk_clash => NextStep::Reencrypt,
         Rejection::ReceiptsExpired => NextStep::RenewReceipts,
         Rejection::AccessChanged | Rejection::KeysStale => NextStep::RefreshKeys,
         _ => NextStep::Fail,
@@ -203,8 +203,8 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
             blocking(move || Ok(cache.finish(inode, version, &chunks))).await?;
         }
         let is_overwrite = matches!(destination, CommitTarget::Existing(_));
-        let random_after = uploaded.is_random.then_some(revision);
-        session.bursts().wrote(target.path, target.parent.inode, random_after, is_overwrite);
+        let encrypted_since = uploaded.is_random.then_some(revision);
+        session.bursts().wrote(target.path, target.parent.inode, encrypted_since, is_overwrite);
         session.check_for_ransomware(false).await;
         Ok(())
     }
@@ -216,13 +216,13 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
         destination: &CommitTarget,
         uploaded: Uploaded,
     ) -> Result<(), ClientError> {
-        let situation = Situation {
+        let context = RetryContext {
             is_guarded: self.content.is_guarded(),
             is_repeatable: self.content.source.is_repeatable(),
             is_overwrite: matches!(destination, CommitTarget::Existing(_)),
             had_chunk_clash: self.had_chunk_clash,
         };
-        match next_step(&rejection, situation) {
+        match next_step(&rejection, context) {
             NextStep::ReportConflict => return Err(self.conflict()),
             NextStep::Fail => return Err(ClientError::rejected(rejection, self.target.path)),
             NextStep::LookUp => self.reusable = Some(uploaded),
@@ -232,7 +232,7 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
             }
             NextStep::RenewReceipts => self.renew_receipts(uploaded).await?,
             NextStep::RefreshKeys => {
-                if uploaded.inline.is_some() || !situation.is_repeatable {
+                if uploaded.inline.is_some() || !context.is_repeatable {
                     self.reusable = Some(uploaded);
                 } else {
                     self.restart();
@@ -245,7 +245,7 @@ impl<'t, 'c> UploadAttempt<'t, 'c> {
         self.retry
             .next_attempt()
             .await
-            .map_err(|lost| self.renewal_error.take().unwrap_or(lost))?;
+            .map_err(|exhausted| self.renewal_error.take().unwrap_or(exhausted))?;
         self.target.found =
             self.session.metadata.look_up(&self.target.parent, self.target.name).await?;
         Ok(())
@@ -280,14 +280,14 @@ mod tests {
 
     #[test]
     fn content_is_reencrypted_only_if_possible_and_once_per_clash() {
-        let stream = Situation::default();
-        let file = Situation { is_repeatable: true, ..stream };
+        let stream = RetryContext::default();
+        let file = RetryContext { is_repeatable: true, ..stream };
         for (rejection, situation, step) in [
             (Rejection::InodeExists, file, NextStep::Reencrypt),
             (Rejection::InodeExists, stream, NextStep::Fail),
             (Rejection::Manifest, file, NextStep::Reencrypt),
             (Rejection::Manifest, stream, NextStep::Fail),
-            (Rejection::Manifest, Situation { had_chunk_clash: true, ..file }, NextStep::Fail),
+            (Rejection::Manifest, RetryContext { had_chunk_clash: true, ..file }, NextStep::Fail),
         ] {
             assert_eq!(next_step(&rejection, situation), step, "{rejection:?}");
         }

@@ -80,9 +80,9 @@ impl Session {
         let mut staging = self.staging(target, &encryptor, content).await?;
         let previous = commit_target.previous(class);
         staging.first_base = previous.as_ref().map_or(Base::Empty, PreviousChunks::base);
-        let long = content.source.length().is_none_or(|length| length >= FILE_BYTES_MIN);
-        let cache = if long { self.sources().cache() } else { None };
-        let (mut cached, mut is_random) = (Vec::new(), false);
+        let is_large = content.source.length().is_none_or(|length| length >= FILE_BYTES_MIN);
+        let cache = if is_large { self.sources().cache() } else { None };
+        let (mut cached_chunks, mut is_random) = (Vec::new(), false);
         let slots = self.read_slots(content.source.clone(), class, first, previous);
         let staged_slots = staging.found;
         let mut stored = slots
@@ -99,15 +99,15 @@ impl Session {
                     continue;
                 }
             };
-            let Some(done) = next else { break };
-            if done.slot > 0 && done.slot.is_multiple_of(PART_SLOTS) {
-                self.stage(&mut staging, done.slot, &encryptor, target, content).await?;
+            let Some(stored_slot) = next else { break };
+            if stored_slot.slot > 0 && stored_slot.slot.is_multiple_of(PART_SLOTS) {
+                self.stage(&mut staging, stored_slot.slot, &encryptor, target, content).await?;
             }
-            if let (Some(_), Some(Slot::Chunk(entry))) = (&cache, done.entry) {
-                cached.push(entry.chunk);
+            if let (Some(_), Some(Slot::Chunk(entry))) = (&cache, stored_slot.entry) {
+                cached_chunks.push(entry.chunk);
             }
-            is_random |= done.is_random;
-            staging.take(done, self.connection().clock.now());
+            is_random |= stored_slot.is_random;
+            staging.take(stored_slot, self.connection().clock.now());
         }
         drop(stored);
         let slots = staging.length.div_ceil(class.bytes());
@@ -123,7 +123,7 @@ impl Session {
             changes: staging.changes,
             found: staging.found,
             lease: staging.lease,
-            cached: cache.map(|cache| (cache, cached)),
+            cached: cache.map(|cache| (cache, cached_chunks)),
             is_random,
         })
     }
@@ -163,7 +163,7 @@ impl Session {
             if reader.ended || is_past_end {
                 return Ok(None);
             }
-            let left = reader.source.length().map_or(u64::MAX, |length| length - offset);
+            let remaining = reader.source.length().map_or(u64::MAX, |length| length - offset);
             let mut bytes = reader.first.take();
             if bytes.is_none() && matches!(reader.source, Source::Pieces(_)) {
                 // A stream may stall, so read before reserving budget that other uploads need.
@@ -173,7 +173,7 @@ impl Session {
                 Some(chunks) => chunks.at(self, reader.slot).await?,
                 None => None,
             };
-            let permit = self.chunks().reserve_upload(class.bytes().min(left)).await?;
+            let permit = self.chunks().reserve_upload(class.bytes().min(remaining)).await?;
             let bytes = match bytes {
                 Some(bytes) => bytes,
                 None => reader.source.read_at_offset(offset, class_bytes(class)).await?,
@@ -241,16 +241,16 @@ impl Session {
         content: &NewContent<'_>,
     ) -> Result<Staging, ClientError> {
         let mut staging = Staging::of(encryptor.vault.inode());
-        let long =
-            content.source.length().is_none_or(|all| all > PART_SLOTS * encryptor.class.bytes());
-        if !content.resumed || !long {
+        let is_multipart =
+            content.source.length().is_none_or(|length| length > PART_SLOTS * encryptor.class.bytes());
+        if !content.resumed || !is_multipart {
             return Ok(staging);
         }
         let key = StagedKey { inode: encryptor.inode, write: encryptor.write };
         if let Some(staged) = self.metadata.staged(key, &encryptor.vault).await? {
-            let fits = staged.leaf.class == encryptor.class
+            let is_compatible = staged.leaf.class == encryptor.class
                 && staged.leaf.directory == target.parent.inode;
-            if !fits || !staged.leaf.slots.is_multiple_of(PART_SLOTS) {
+            if !is_compatible || !staged.leaf.slots.is_multiple_of(PART_SLOTS) {
                 return Err(source_changed(target.path));
             }
             staging.found = staged.leaf.slots;

@@ -69,11 +69,11 @@ impl ChangedSlots {
 
     /// The slots that are not holes.
     pub(super) fn with_data(&self) -> impl Iterator<Item = u64> {
-        let held = self.plaintext.iter().filter(|(slot, bytes)| {
+        let in_memory = self.plaintext.iter().filter(|(slot, bytes)| {
             !self.stored.contains_key(slot) && bytes.iter().any(|byte| *byte != 0)
         });
         let stored = self.stored.iter().filter(|(_, content)| matches!(content, Slot::Chunk(_)));
-        held.map(|(slot, _)| *slot).chain(stored.map(|(slot, _)| *slot))
+        in_memory.map(|(slot, _)| *slot).chain(stored.map(|(slot, _)| *slot))
     }
 
     pub(super) fn is_evicted(&self, slot: u64) -> bool {
@@ -170,9 +170,9 @@ impl ChangedSlots {
 
     /// Marks matching stored slots as pending again, if their plaintext is still in memory.
     pub(super) fn requeue(&mut self, matches: impl Fn(&Slot) -> bool) {
-        let again =
+        let should_requeue =
             |slot: &u64, content: &mut Slot| matches(content) && self.plaintext.contains_key(slot);
-        self.pending.extend(self.stored.extract_if(.., again).map(|(slot, _)| slot));
+        self.pending.extend(self.stored.extract_if(.., should_requeue).map(|(slot, _)| slot));
     }
 
     /// Drops the plaintext of stored slots until at most `bytes` are held.

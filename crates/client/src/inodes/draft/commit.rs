@@ -57,7 +57,7 @@ impl Draft {
         let session = self.session.clone();
         let revision = session.begin_change();
         let mut attempts = session.attempts(self.file.path.to_string());
-        let (head, attrs, sent) = loop {
+        let (head, attrs, sent_at) = loop {
             self.prepare().await?;
             // An attribute-only change must not revert the content to the draft's base.
             if let Some(found) =
@@ -68,11 +68,11 @@ impl Draft {
             let version = if self.is_modified { Some(self.new_version().await?) } else { None };
             let head = version.as_ref().map(|version| version.head.change.clone());
             let op = self.op(version)?;
-            let (attrs, sent) = (self.placeholder_attrs(&op.op), Instant::now());
+            let (attrs, sent_at) = (self.placeholder_attrs(&op.op), Instant::now());
             // Whatever the outcome, the file has to be looked up before it is changed again.
             self.file.verified = None;
             match session.metadata.changes()?.apply(op).await? {
-                Ok(_) => break (head, attrs, sent),
+                Ok(_) => break (head, attrs, sent_at),
                 Err(rejection) => {
                     if rejection == Rejection::ReceiptsExpired {
                         self.renew_receipts().await?;
@@ -86,8 +86,8 @@ impl Draft {
         self.is_placeholder = attrs.is_some();
         (self.file.state, self.attr_change) = (State::Outdated, AttrChange::default());
         let Some(Change { key, expected, leaf }) = head else { return Ok(()) };
-        let replaced = expected.as_ref().map_or(0, version_tag);
-        self.file.had_conflict |= self.version_tag != 0 && replaced != self.version_tag;
+        let replaced_tag = expected.as_ref().map_or(0, version_tag);
+        self.file.had_conflict |= self.version_tag != 0 && replaced_tag != self.version_tag;
         (self.base, self.class) = (Base::Committed(leaf.version), leaf.class);
         let hash = LeafHash::of(
             &session.connection().cluster,
@@ -102,17 +102,17 @@ impl Draft {
         if let Some(attrs) = attrs {
             // The accepted op proves that the keys are current, so the next commit needs no lookup.
             (self.file.state, self.file.verified) =
-                (State::Reserved { head: hash, attrs }, Some(sent));
+                (State::Reserved { head: hash, attrs }, Some(sent_at));
             self.base = Base::Empty;
         }
         self.file.rotate_if_exposed(&session).await?;
         // If this fails, the content stays in the conflict copy.
         Box::pin(self.file.displace(&session)).await?;
-        let random_after = std::mem::take(&mut self.is_random).then_some(revision);
+        let encrypted_since = std::mem::take(&mut self.is_random).then_some(revision);
         session.bursts().wrote(
             &self.file.path.exact(),
             self.file.parent.inode,
-            random_after,
+            encrypted_since,
             is_overwrite,
         );
         session.check_for_ransomware(false).await;

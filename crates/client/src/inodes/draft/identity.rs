@@ -245,13 +245,13 @@ impl Identity {
         attempt: u32,
     ) -> Result<bool, ClientError> {
         let State::New(new) = &mut self.state else { return Ok(false) };
-        if let Some(other) = located.current() {
-            if new.is_exclusive || other.kind() != self.kind || is_restricted_itself(other) {
+        if let Some(existing) = located.current() {
+            if new.is_exclusive || existing.kind() != self.kind || is_restricted_itself(existing) {
                 return Err(ClientError::Exists { what: self.path.to_string() });
             }
             self.had_conflict = true;
-            let wanted = self.displaces.get_or_insert_with(|| self.path.clone());
-            let conflict_copy = conflict_name(last_name(wanted)?, now_ns(), attempt)?;
+            let intended_path = self.displaces.get_or_insert_with(|| self.path.clone());
+            let conflict_copy = conflict_name(last_name(intended_path)?, now_ns(), attempt)?;
             self.path = sibling(&self.path, &conflict_copy)?;
             return Ok(false);
         }
@@ -287,20 +287,20 @@ impl Identity {
     /// Restores a file that another machine removed or replaced from the trash, as a conflict copy. A file with its own
     /// access list stays removed, because the list would be restored too.
     async fn restore(&mut self, session: &Session) -> Result<(), ClientError> {
-        let gone = ClientError::not_found(&self.path);
+        let not_found = ClientError::not_found(&self.path);
         let Some(found) = self.found().filter(|found| !session.has_access_list(found)) else {
-            return Err(gone);
+            return Err(not_found);
         };
         let source = session.metadata.current(&self.parent, found).await?;
         let mut copies = 0..COPIES_MAX;
         let (path, located) = loop {
-            let Some(copy) = copies.next() else { return Err(gone) };
+            let Some(copy) = copies.next() else { return Err(not_found) };
             let name = conflict_name(last_name(&self.path)?, now_ns(), copy)?;
             let path = sibling(&self.path, &name)?;
             let located = session.locate_to_link(&path, attrs_and_head()).await?;
             // Another directory at that path may have more readers.
             if !self.is_parent(session, &located.parent) {
-                return Err(gone);
+                return Err(not_found);
             }
             if located.current().is_none() {
                 break (path, located);
@@ -310,7 +310,7 @@ impl Identity {
             session.link(&source, Target { path: &path, located: &located }, Vec::new()).await?;
         linked.map_err(|rejection| ClientError::rejected(rejection, &path.to_string()))?;
         (self.path, self.had_conflict) = (path, true);
-        if self.follow(session, true).await? { Ok(()) } else { Err(gone) }
+        if self.follow(session, true).await? { Ok(()) } else { Err(not_found) }
     }
 
     /// Rotates a stored file's key if it was exposed and could not be replaced before creation. Returns whether it
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn conflict_name_has_extension_and_timestamp() {
-        let (long, cut) = (format!("{}.odt", "é".repeat(125)), "é".repeat(111));
+        let (long_name, truncated_stem) = (format!("{}.odt", "é".repeat(125)), "é".repeat(111));
         for (name, copy, expected) in [
             ("r.odt", 0, "r.conflict-2023-11-14-221320Z.odt"),
             ("r.odt", 1, "r.conflict-2023-11-14-221320Z-2.odt"),
@@ -398,7 +398,7 @@ mod tests {
                 0,
                 "1. Minutes of the meeting.conflict-2023-11-14-221320Z",
             ),
-            (&long, 0, &format!("{cut}.conflict-2023-11-14-221320Z.odt")),
+            (&long_name, 0, &format!("{truncated_stem}.conflict-2023-11-14-221320Z.odt")),
         ] {
             let actual = conflict_name(&name.parse().unwrap(), 1_700_000_000_000_000_000, copy);
             assert_eq!(actual.unwrap().as_str(), expected);

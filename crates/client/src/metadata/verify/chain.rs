@@ -28,7 +28,7 @@ const RECORDS_PER_READ: usize = 16;
 const CHECKPOINT_INTERVAL: usize = 64;
 
 /// An access record that is fetched but not yet verified.
-struct Fetched {
+struct UnverifiedRecord {
     proven: Arc<Proven>,
     vault: InodeId,
     leaf: pb::ProvenLeaf,
@@ -57,10 +57,10 @@ impl Connection {
 
     async fn admit_records(&self, wanted: &BTreeSet<LeafHash>) -> Result<(), ClientError> {
         let (history, mut verified) = self.fetch_history(wanted).await?;
-        let session_of = |it: &Fetched| self.needed_session(it.proven.op(&it.leaf).ok()?);
+        let session_of = |it: &UnverifiedRecord| self.needed_session(it.proven.op(&it.leaf).ok()?);
         let sessions = self.fetch_sessions(history.iter().filter_map(session_of).collect()).await?;
-        let mut kept = Vec::new();
-        for (number, Fetched { proven, vault, leaf, replaced }) in (1..).zip(&history) {
+        let mut wanted_records = Vec::new();
+        for (number, UnverifiedRecord { proven, vault, leaf, replaced }) in (1..).zip(&history) {
             let op = proven.op(leaf)?;
             self.fetch_owner(proven.owner(leaf, *vault)?).await?;
             // The author's identity is known by now, from the earlier records.
@@ -84,13 +84,13 @@ impl Connection {
                 }
             };
             if wanted.contains(&record.hash) {
-                kept.push((op, Arc::clone(&record)));
+                wanted_records.push((op, Arc::clone(&record)));
             } else if number % CHECKPOINT_INTERVAL == 0 {
                 self.verifier.remember_record(op, &record);
             }
             verified.insert(record.hash, record);
         }
-        for (op, record) in kept {
+        for (op, record) in wanted_records {
             self.verifier.remember_record(op, &record);
         }
         Ok(())
@@ -101,10 +101,10 @@ impl Connection {
     async fn fetch_history(
         &self,
         wanted: &BTreeSet<LeafHash>,
-    ) -> Result<(Vec<Fetched>, Verified), ClientError> {
+    ) -> Result<(Vec<UnverifiedRecord>, Verified), ClientError> {
         let (mut history, mut verified, mut bytes) = (Vec::new(), Verified::new(), 0);
         let (mut queue, mut seen) = (Vec::from_iter(wanted.iter().copied()), wanted.clone());
-        let mut fetched: BTreeMap<LeafHash, Fetched> = BTreeMap::new();
+        let mut fetched: BTreeMap<LeafHash, UnverifiedRecord> = BTreeMap::new();
         loop {
             let mut missing = Vec::new();
             while let Some(hash) = queue.pop() {
@@ -123,9 +123,9 @@ impl Connection {
                 return Ok((history, verified));
             }
             // Prefetch more records as the chain grows.
-            let earlier = (history.len() * 4).min(EARLIER_RECORDS_MAX as usize) / missing.len();
+            let prefetch_count = (history.len() * 4).min(EARLIER_RECORDS_MAX as usize) / missing.len();
             for batch in missing.chunks(RECORDS_PER_READ) {
-                for (hash, record) in self.fetch_records(batch, earlier).await? {
+                for (hash, record) in self.fetch_records(batch, prefetch_count).await? {
                     bytes += RECORD_BYTES + record.leaf.payload.len();
                     fetched.insert(hash, record);
                 }
@@ -151,7 +151,7 @@ impl Connection {
         &self,
         hashes: &[LeafHash],
         earlier: usize,
-    ) -> Result<Vec<(LeafHash, Fetched)>, ClientError> {
+    ) -> Result<Vec<(LeafHash, UnverifiedRecord)>, ClientError> {
         let earlier = u32::try_from(earlier).unwrap_or_default();
         let query = |hash: &LeafHash| {
             Query::Record(pb::RecordQuery {
@@ -159,16 +159,16 @@ impl Connection {
                 earlier,
             })
         };
-        let reading = self.ask(hashes.iter().map(query).collect()).await?;
+        let response = self.ask(hashes.iter().map(query).collect()).await?;
         let mut records = Vec::new();
-        for answer in reading.answers {
+        for answer in response.answers {
             let Answer::Record(mut answer) = answer else { return Err(wrong_answer()) };
             for answer in std::mem::take(&mut answer.earlier).into_iter().chain([answer]) {
                 let Some(leaf) = answer.record else { continue };
-                let (proven, vault) = (Arc::clone(&reading.proven), inode_id(&answer.vault)?);
+                let (proven, vault) = (Arc::clone(&response.proven), inode_id(&answer.vault)?);
                 let hash = proven.op(&leaf)?.leaf(&Object::Vault(vault))?.hash;
                 let replaced = Some(answer.replaced).filter(|replaced| *replaced > 0);
-                records.push((hash, Fetched { proven, vault, leaf, replaced }));
+                records.push((hash, UnverifiedRecord { proven, vault, leaf, replaced }));
             }
         }
         Ok(records)
@@ -185,12 +185,12 @@ impl Connection {
         let mut sessions = Sessions::new();
         for batch in Vec::from_iter(hashes).chunks(QUERIES_PER_READ) {
             let queries = batch.iter().map(|hash| object_query(&Object::Session(*hash))).collect();
-            let reading = self.ask(queries).await?;
-            for (hash, answer) in batch.iter().zip(reading.answers) {
+            let response = self.ask(queries).await?;
+            for (hash, answer) in batch.iter().zip(response.answers) {
                 let Answer::Object(pb::ObjectAnswer { leaf: Some(leaf) }) = answer else {
                     return Err(ClientError::tampered("the session that signed an op is withheld"));
                 };
-                sessions.insert(*hash, (Arc::clone(&reading.proven), leaf));
+                sessions.insert(*hash, (Arc::clone(&response.proven), leaf));
             }
         }
         Ok(sessions)

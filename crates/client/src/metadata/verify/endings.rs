@@ -58,21 +58,21 @@ impl Metadata {
                 directory: id_bytes(directory.inode),
                 leaf: Bytes::copy_from_slice(leaf.as_hash().as_bytes()),
             };
-        let (verifier, mut found) = (&self.connection().verifier, Endings::default());
+        let (verifier, mut endings) = (&self.connection().verifier, Endings::default());
         loop {
             let query = pb::EndingsQuery { entries: entries.iter().map(known).collect(), from };
-            let mut reading = self.connection().read(vec![Query::Endings(query)]).await?;
-            let Some(Answer::Endings(answer)) = reading.answers.pop() else {
+            let mut response = self.connection().read(vec![Query::Endings(query)]).await?;
+            let Some(Answer::Endings(answer)) = response.answers.pop() else {
                 return Err(wrong_answer());
             };
             for pb::RetentionOp { op, log_time_ms } in &answer.ops {
                 let leaf = op.as_ref().ok_or_else(wrong_answer)?;
                 let (proven, at) =
-                    (reading.proven.op(leaf)?, reading.proven.time(leaf, *log_time_ms)?);
+                    (response.proven.op(leaf)?, response.proven.time(leaf, *log_time_ms)?);
                 if let Op::RequestPurge { target, parts } = proven.op {
                     verifier.check_author(proven)?;
                     let author = proven.header.principal;
-                    found.purges.push(SignedPurge { target, parts, author, at });
+                    endings.purges.push(SignedPurge { target, parts, author, at });
                     continue;
                 }
                 let mut is_related = false;
@@ -84,24 +84,24 @@ impl Metadata {
                     };
                     let key = EntryKey { directory: directory.inode, tag: *tag };
                     ensure(change.object == Object::Entry(key), "a change of a different name")?;
-                    let (_, next) =
-                        verifier.entry_change(&reading.proven, leaf, key, &directory.vault)?;
-                    let how = match next.leaf.state {
+                    let (_, successor) =
+                        verifier.entry_change(&response.proven, leaf, key, &directory.vault)?;
+                    let how = match successor.leaf.state {
                         EntryState::Deleted => DepartureKind::Removed,
                         EntryState::Moved { .. } => DepartureKind::Moved,
                         EntryState::Live => DepartureKind::Replaced,
                     };
-                    let gone = Departure { how, at, by: next.author };
-                    found.replaced.insert(*replaced, (next, gone));
+                    let departure = Departure { how, at, by: successor.author };
+                    endings.replaced.insert(*replaced, (successor, departure));
                     is_related = true;
                 }
                 ensure(is_related, "an unrelated op as the end of a name")?;
             }
             if answer.next == 0 {
-                return Ok(found);
+                return Ok(endings);
             }
             ensure(
-                (from + 1..=reading.revision).contains(&answer.next),
+                (from + 1..=response.revision).contains(&answer.next),
                 "a search that does not advance",
             )?;
             from = answer.next;

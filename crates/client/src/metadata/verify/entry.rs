@@ -75,10 +75,10 @@ impl Metadata {
         let (mut parent, want) = (Arc::clone(parent), attrs_and_head());
         let queries =
             tags.iter().map(|tag| walk_query(parent.inode, &[*tag], want, self.at())).collect();
-        let reading = self.connection().read(queries).await?;
-        let context = self.context(&reading.proven, reading.revision, want);
+        let response = self.connection().read(queries).await?;
+        let context = self.context(&response.proven, response.revision, want);
         let mut found = Vec::with_capacity(tags.len());
-        for (tag, answer) in tags.iter().zip(reading.answers) {
+        for (tag, answer) in tags.iter().zip(response.answers) {
             found.push(match walked(answer, self.at())?.pop() {
                 Some(step) => Some(
                     self.open_entry(&mut parent, &step, Context { tag: Some(*tag), ..context })
@@ -99,26 +99,26 @@ impl Metadata {
         guessed: &[InodeId],
         want: pb::Want,
     ) -> Result<Vec<(Arc<Directory>, Found)>, ClientError> {
-        let mut reading = self.queries().ask(walk_query(from.inode, tags, want, self.at())).await?;
-        let steps = walked(reading.answers.pop().ok_or_else(wrong_answer)?, self.at())?;
+        let mut response = self.queries().ask(walk_query(from.inode, tags, want, self.at())).await?;
+        let steps = walked(response.answers.pop().ok_or_else(wrong_answer)?, self.at())?;
         if steps.len() > tags.len() {
             return Err(wrong_answer());
         }
-        let (mut at, mut entries) = (Arc::clone(from), Vec::new());
+        let (mut directory, mut entries) = (Arc::clone(from), Vec::new());
         for (number, (tag, step)) in tags.iter().zip(&steps).enumerate() {
             let want = if number + 1 == tags.len() { want } else { nothing() };
             let context = Context {
                 tag: Some(*tag),
-                ..self.context(&reading.proven, reading.revision, want)
+                ..self.context(&response.proven, response.revision, want)
             };
-            let found = self.open_entry(&mut at, step, context).await?;
+            let found = self.open_entry(&mut directory, step, context).await?;
             let next = found
                 .directory()
                 .filter(|next| found.is_live() && guessed.get(number) == Some(&next.inode))
                 .cloned();
-            entries.push((at, found));
+            entries.push((directory, found));
             let Some(next) = next else { break };
-            at = next;
+            directory = next;
         }
         Ok(entries)
     }
@@ -370,10 +370,10 @@ impl Connection {
         &self,
         inode: InodeId,
         (generation, latest): (u32, ChildSecret),
-        given: &[pb::FormerKey],
+        included_keys: &[pb::FormerKey],
     ) -> Result<DecryptedKeys, ClientError> {
         let mut opened = DecryptedKeys { generation, latest, previous: Vec::new() };
-        let mut oldest = self.decrypt_previous(inode, &mut opened, given);
+        let mut oldest = self.decrypt_previous(inode, &mut opened, included_keys);
         while oldest > FIRST_KEY {
             let page = Box::pin(self.earlier_keys(inode, oldest)).await?;
             match self.decrypt_previous(inode, &mut opened, &page) {
@@ -415,7 +415,7 @@ impl Connection {
             return Ok(page);
         }
         let query = Query::EarlierKeys(pb::EarlierKeysQuery { inode: id_bytes(inode), before });
-        match self.ask(vec![query]).await.map(|mut reading| reading.answers.pop()) {
+        match self.ask(vec![query]).await.map(|mut response| response.answers.pop()) {
             Ok(Some(Answer::EarlierKeys(answer))) => Ok(answer.keys.into()),
             Ok(_) => Err(wrong_answer()),
             // A past entry may refer to a file that is purged or inaccessible.

@@ -44,11 +44,11 @@ type TrashCursor = (u64, InodeId);
 
 impl Metadata {
     pub(crate) async fn revisions_at(&self, time_ms: u64) -> Result<Revisions, ClientError> {
-        let mut reading = self.queries().ask(Query::Moment(pb::MomentQuery { time_ms })).await?;
-        let Some(Answer::Moment(answer)) = reading.answers.pop() else {
+        let mut response = self.queries().ask(Query::Moment(pb::MomentQuery { time_ms })).await?;
+        let Some(Answer::Moment(answer)) = response.answers.pop() else {
             return Err(wrong_answer());
         };
-        let now = reading.revision;
+        let now = response.revision;
         Ok(Revisions { then: answer.revision.min(now), now, first: answer.history_since })
     }
 
@@ -59,7 +59,7 @@ impl Metadata {
         tag: NameTag,
         from: u64,
     ) -> Result<Vec<NamePeriod>, ClientError> {
-        let (mut all, mut before, mut directory) =
+        let (mut periods, mut before, mut directory) =
             (Vec::<NamePeriod>::new(), None, Arc::clone(directory));
         loop {
             let query = Query::Holdings(pb::HoldingsQuery {
@@ -68,22 +68,22 @@ impl Metadata {
                 before: before.take(),
                 limit: 0,
             });
-            let mut reading = self.queries().ask(query).await?;
-            let Some(Answer::Holdings(answer)) = reading.answers.pop() else {
+            let mut response = self.queries().ask(query).await?;
+            let Some(Answer::Holdings(answer)) = response.answers.pop() else {
                 return Err(wrong_answer());
             };
             let context = Context {
                 tag: Some(tag),
                 past: Some(0),
-                ..self.context(&reading.proven, reading.revision, nothing())
+                ..self.context(&response.proven, response.revision, nothing())
             };
             for holding in &answer.holdings {
-                let newer = all.last().map(|newer| newer.began);
-                let (mut period, place) =
-                    match self.open_holding(&directory, holding, context, newer).await {
+                let newer = periods.last().map(|newer| newer.began);
+                let (mut period, position) =
+                    match self.open_name_period(&directory, holding, context, newer).await {
                         Err(error) => {
                             directory = Box::pin(self.reopen(&directory, error)).await?;
-                            self.open_holding(&directory, holding, context, newer)
+                            self.open_name_period(&directory, holding, context, newer)
                                 .await
                                 .map_err(withheld_key)?
                         }
@@ -92,7 +92,7 @@ impl Metadata {
                                 .reopen_for_share(&mut directory, &period.found, context)
                                 .await? =>
                         {
-                            self.open_holding(&directory, holding, context, newer).await?
+                            self.open_name_period(&directory, holding, context, newer).await?
                         }
                         period => period?,
                     };
@@ -102,14 +102,14 @@ impl Metadata {
                 if newer.is_some_and(|newer| newer < period.began) {
                     return Err(ClientError::tampered("a history out of order"));
                 }
-                before = Some(place);
-                all.push(period);
-                if place.sequence <= from || all.len() >= PERIODS_MAX {
-                    return Ok(all);
+                before = Some(position);
+                periods.push(period);
+                if position.sequence <= from || periods.len() >= PERIODS_MAX {
+                    return Ok(periods);
                 }
             }
             if !answer.more || before.is_none() {
-                return Ok(all);
+                return Ok(periods);
             }
         }
     }
@@ -141,7 +141,7 @@ impl Metadata {
         Ok(())
     }
 
-    async fn open_holding(
+    async fn open_name_period(
         &self,
         directory: &Arc<Directory>,
         holding: &pb::Holding,
@@ -160,12 +160,12 @@ impl Metadata {
         ensure(holding.ended.is_some() || newer.is_none(), "a name that holds two files at once")?;
         let mut ended = None;
         if let Some(leaf) = &holding.ended {
-            let (end, gone) =
-                self.ending(proven, (leaf, holding.ended_ms), &found, &directory.vault)?;
+            let (end, departure) =
+                self.verify_departure(proven, (leaf, holding.ended_ms), &found, &directory.vault)?;
             // For an entry replaced before history was kept, only the start is known.
-            let is_unknown = gone.how == DepartureKind::Replaced
+            let is_unknown = departure.how == DepartureKind::Replaced
                 && proven.place(leaf)? == proven.place(first)?;
-            ended = Some((newer.filter(|_| is_unknown).unwrap_or(end), gone));
+            ended = Some((newer.filter(|_| is_unknown).unwrap_or(end), departure));
         }
         let since = proven.time(first, holding.began_ms)?;
         Ok((
@@ -181,7 +181,7 @@ impl Metadata {
     }
 
     /// Verifies the op that removed, moved or replaced the entry `found`, whose directory is in `vault`.
-    fn ending(
+    fn verify_departure(
         &self,
         proven: &Proven,
         (leaf, time_ms): (&pb::ProvenLeaf, u64),
@@ -268,12 +268,12 @@ impl Metadata {
             limit,
             replaced,
         });
-        let mut reading = self.queries().ask(query).await?;
-        let Some(Answer::Trash(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
+        let mut response = self.queries().ask(query).await?;
+        let Some(Answer::Trash(answer)) = response.answers.pop() else { return Err(wrong_answer()) };
         let mut items = Vec::with_capacity(answer.items.len());
         for item in &answer.items {
             let open = |directory| {
-                self.open_trashed((path, directory), item, &reading, answer.retention_ms)
+                self.open_trashed((path, directory), item, &response, answer.retention_ms)
             };
             items.extend(match open(Arc::clone(&directory)).await {
                 Err(error) => {
@@ -286,7 +286,7 @@ impl Metadata {
         let next =
             answer.next.map(|next| inode_id(&next.inode).map(|inode| (next.since_ms, inode)));
         let next = next.transpose()?;
-        ensure(advances(start, &items, next), "a page of the trash that repeats rows")?;
+        ensure(is_page_ordered(start, &items, next), "a page of the trash that repeats rows")?;
         Ok((items, next))
     }
 
@@ -295,18 +295,18 @@ impl Metadata {
         &self,
         (path, directory): (&RemotePath, Arc<Directory>),
         item: &pb::Trashed,
-        reading: &QueryResult,
+        response: &QueryResult,
         retention_ms: u64,
     ) -> Result<Option<TrashItem>, ClientError> {
         let root = (directory.inode, path.clone(), Secret::Directory(directory));
-        let traced = self.follow_steps(root, &item.steps, reading).await?;
+        let traced = self.follow_steps(root, &item.steps, response).await?;
         if traced.inodes.len() <= item.steps.len() {
             return Ok(None);
         }
         let ((parent, found), ended) =
             traced.entry.zip(item.ended.as_ref()).ok_or_else(wrong_answer)?;
         let (revision, Departure { how, at, by }) =
-            self.ending(&reading.proven, (ended, item.since_ms), &found, &parent.vault)?;
+            self.verify_departure(&response.proven, (ended, item.since_ms), &found, &parent.vault)?;
         let (stat, kept_until) = (self.describe(&found)?, at.plus_ms(retention_ms));
         let how = if how == DepartureKind::Replaced { how } else { DepartureKind::Removed };
         Ok(Some(TrashItem { path: traced.path, stat, how, deleted: at, by, kept_until, revision }))
@@ -332,7 +332,7 @@ impl Metadata {
 }
 
 /// Whether the rows of a page are in order between its two cursors: newest first, then by inode.
-fn advances(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashCursor>) -> bool {
+fn is_page_ordered(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashCursor>) -> bool {
     let order = |(since_ms, inode): TrashCursor| (Reverse(since_ms), inode);
     let rows = items.iter().filter_map(|item| Some((item.deleted.unix_ms(), item.stat.inode?)));
     // The cursor is the last row, or a later one that the server has left out.

@@ -184,14 +184,14 @@ impl Verifier {
     pub(crate) fn admit_identities(
         &self,
         principal: PrincipalId,
-        all: Vec<Identity>,
+        identity_chain: Vec<Identity>,
     ) -> Result<(), ClientError> {
         let mut identities = self.identities.lock();
         let known = identities.entry(principal).or_default();
-        if !known.iter().all(|known| all.iter().any(|it| it.key == known.key)) {
+        if !known.iter().all(|known| identity_chain.iter().any(|it| it.key == known.key)) {
             return Err(ClientError::tampered(format!("the user {principal} has two identities")));
         }
-        *known = all;
+        *known = identity_chain;
         Ok(())
     }
 
@@ -201,19 +201,19 @@ impl Verifier {
         proven: &Proven,
         renewals: &[pb::ProvenLeaf],
     ) -> Result<(), ClientError> {
-        for (principal, identities) in self.renewed(proven, renewals)? {
+        for (principal, identities) in self.identity_chains(proven, renewals)? {
             self.admit_identities(principal, identities)?;
         }
         Ok(())
     }
 
     /// Builds each user's identity chain from their key rotation records, oldest first.
-    fn renewed(
+    fn identity_chains(
         &self,
         proven: &Proven,
         renewals: &[pb::ProvenLeaf],
     ) -> Result<BTreeMap<PrincipalId, Vec<Identity>>, ClientError> {
-        let mut all: BTreeMap<PrincipalId, Vec<Identity>> = BTreeMap::new();
+        let mut chains: BTreeMap<PrincipalId, Vec<Identity>> = BTreeMap::new();
         for renewal in renewals {
             let op = proven.op(renewal)?;
             let Op::RenewUser { user: Change { key: name, .. }, .. } = &op.op else {
@@ -221,7 +221,7 @@ impl Verifier {
             };
             let user = user_of(op, &self.cluster, name)?.leaf;
             let (previous, until) = (op.header.key, Some(op.header.not_after));
-            let identities = all.entry(user.principal).or_default();
+            let identities = chains.entry(user.principal).or_default();
             match identities.last_mut() {
                 Some(last) if last.key == previous => last.until = until,
                 Some(_) => {
@@ -231,7 +231,7 @@ impl Verifier {
             }
             identities.push(Identity::of(user.identity));
         }
-        Ok(all)
+        Ok(chains)
     }
 
     /// Takes the users who appeared with an unknown key. Their identity chains must be fetched before their records are
@@ -250,7 +250,7 @@ impl Verifier {
         renewals: &[pb::ProvenLeaf],
     ) -> Result<(UserLeaf, Vec<Identity>), ClientError> {
         let user = user_of(proven.op(leaf)?, &self.cluster, name)?.leaf;
-        let mut renewed = self.renewed(proven, renewals)?;
+        let mut renewed = self.identity_chains(proven, renewals)?;
         let identities = renewed.remove(&user.principal);
         let identities = identities.unwrap_or_else(|| vec![Identity::of(user.identity)]);
         if identities.last().is_none_or(|last| last.key != user.identity) {

@@ -40,7 +40,7 @@ impl Verifier {
         vault: &Vault,
     ) -> Result<(Option<LeafHash>, Checked<EntryLeaf>), ClientError> {
         let (op, object) = (proven.op(leaf)?, Object::Entry(key));
-        let (found, hash) = self.authored(proven, leaf, &object, vault)?;
+        let (found, hash) = self.authorised_leaf(proven, leaf, &object, vault)?;
         let Leaf::Entry(entry) = found else {
             return Err(ClientError::tampered("another object than was asked for"));
         };
@@ -86,7 +86,7 @@ impl Verifier {
         vault: &Vault,
     ) -> Result<Checked<StagedLeaf>, ClientError> {
         let (op, sequence) = (proven.op(leaf)?, proven.sequence(leaf)?);
-        let (leaf, hash) = self.authored(proven, leaf, &Object::Staged(key), vault)?;
+        let (leaf, hash) = self.authorised_leaf(proven, leaf, &Object::Staged(key), vault)?;
         let Leaf::Staged(leaf) = leaf else {
             return Err(ClientError::tampered("another object than was asked for"));
         };
@@ -99,20 +99,20 @@ impl Verifier {
         proven: &Proven,
         leaf: &pb::ProvenLeaf,
         home: InodeId,
-        own: PrincipalId,
+        own_principal: PrincipalId,
     ) -> Result<Checked<VaultLeaf>, ClientError> {
         let invalid = |why: &str| ClientError::tampered(format!("the home's access list: {why}"));
         let (op, sequence) = (proven.op(leaf)?, proven.sequence(leaf)?);
         self.check_author(op)?;
-        if op.header.principal != own {
+        if op.header.principal != own_principal {
             return Err(invalid("not set by its owner"));
         }
         let found = op.leaf(&Object::Vault(home))?;
         let Leaf::Vault(vault) = found.leaf else { return Err(invalid("another object")) };
-        if vault.home != home || vault.role_of(own) != Some(Role::Admin) {
+        if vault.home != home || vault.role_of(own_principal) != Some(Role::Admin) {
             return Err(invalid("its owner is not its administrator"));
         }
-        Ok(Checked { leaf: vault, hash: found.hash, payload: Bytes::new(), author: own, sequence })
+        Ok(Checked { leaf: vault, hash: found.hash, payload: Bytes::new(), author: own_principal, sequence })
     }
 
     fn tree_leaf<L>(
@@ -124,7 +124,7 @@ impl Verifier {
         of_kind: impl FnOnce(Leaf) -> Option<(Hash, L)>,
     ) -> Result<Checked<L>, ClientError> {
         let (op, sequence) = (proven.op(leaf)?, proven.sequence(leaf)?);
-        let (found, hash) = self.authored(proven, leaf, object, vault)?;
+        let (found, hash) = self.authorised_leaf(proven, leaf, object, vault)?;
         let (expected_hash, typed) = of_kind(found)
             .ok_or_else(|| ClientError::tampered("another object than was asked for"))?;
         if payload_hash(&leaf.payload) != expected_hash {
@@ -135,7 +135,7 @@ impl Verifier {
     }
 
     /// The leaf that an op set for `object`, if its author was authorised in `vault`.
-    fn authored(
+    fn authorised_leaf(
         &self,
         proven: &Proven,
         leaf: &pb::ProvenLeaf,
@@ -146,7 +146,7 @@ impl Verifier {
         self.check_author(op)?;
         let found = op.leaf(object)?;
         // A home's first leaves are set by the registration of its owner, who is its admin.
-        let needed = Some(required_role(&op.op).unwrap_or(Role::Admin));
+        let required = Some(required_role(&op.op).unwrap_or(Role::Admin));
         let author = op.header.principal;
         let created_group = matches!(op.op, Op::CreateGroup { .. })
             && *object == Object::Attrs(vault.home())
@@ -156,13 +156,13 @@ impl Verifier {
             let of_home = || cited.iter().filter(|record| vault.shares_home_with(record));
             let is_authorised = if sequence < vault.since() {
                 // The leaf predates the file's move into this share, so any access list of the home may authorise it.
-                of_home().any(|record| role_by(&cited, &[record], op) >= needed)
+                of_home().any(|record| role_by(&cited, &[record], op) >= required)
             } else {
                 let list = |vault: &Vault| {
                     of_home().find(|record| record.vault == vault.inode() && vault.explains(record))
                 };
                 role_by(&cited, &vault.effective_chain().map_while(list).collect::<Vec<_>>(), op)
-                    >= needed
+                    >= required
             };
             ensure(is_authorised, "a change signed by a user who lacks the role for it")?;
         }

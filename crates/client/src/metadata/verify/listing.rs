@@ -60,8 +60,8 @@ impl From<ClientError> for ListError {
 }
 
 impl From<ListError> for ClientError {
-    fn from(error_kind: ListError) -> Self {
-        match error_kind {
+    fn from(list_error: ListError) -> Self {
+        match list_error {
             ListError::SnapshotGone => {
                 Self::Unavailable { detail: "the listing was interrupted too often".to_owned() }
             }

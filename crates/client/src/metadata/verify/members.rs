@@ -195,7 +195,7 @@ impl Members {
         let claim = logged.map(|_| Claim { signed, subject: Subject::Write });
         match claim {
             _ if !is_by_member => self.confirm_previous(session, claim, None).await?,
-            Some(claim) if self.can_cross_check() => self.note(|it| it.add_write(claim)),
+            Some(claim) if self.can_cross_check() => self.update_ledger(|it| it.add_write(claim)),
             _ => {}
         }
         Ok(response)
@@ -331,7 +331,7 @@ impl Members {
         if !call.is_later_page {
             self.seen.admit_signed(signed.head.size);
         }
-        let must_wait = self.note(|ledger| {
+        let must_wait = self.update_ledger(|ledger| {
             if !call.is_later_page {
                 ledger.advance(signed, !can_cross_check);
             }
@@ -345,8 +345,8 @@ impl Members {
 
     /// Omits the minimum revision if answers are signed. A member that lacks the revision would make the client wait
     /// and retry, whereas a signed head reveals a rollback at once.
-    fn min_revision(&self, seen: u64) -> u64 {
-        if self.signs() { 0 } else { seen }
+    fn min_revision(&self, watermark: u64) -> u64 {
+        if self.signs() { 0 } else { watermark }
     }
 
     fn other_than(&self, avoided: MemberId) -> Option<MemberId> {
@@ -368,7 +368,7 @@ impl Members {
     }
 
     /// Updates the ledger and schedules a cross-check round.
-    fn note<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
+    fn update_ledger<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
         let mut ledger = self.ledger();
         let result = change(&mut ledger);
         self.wake.schedule(ledger.is_full());

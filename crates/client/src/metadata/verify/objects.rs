@@ -47,16 +47,16 @@ impl Metadata {
         to_slot: u64,
     ) -> Result<Option<(Checked<HeadLeaf>, Pages)>, ClientError> {
         let query = pb::ContentQuery { inode: id_bytes(inode), version, from_slot: 0, to_slot };
-        let mut reading = self.queries().ask(Query::Content(query)).await?;
+        let mut response = self.queries().ask(Query::Content(query)).await?;
         let Some(Answer::Content(pb::ContentAnswer { head, pages, ticket })) =
-            reading.answers.pop()
+            response.answers.pop()
         else {
             return Err(wrong_answer());
         };
         let Some(head) = head else { return Ok(None) };
-        let head = self.connection().verifier.head(&reading.proven, &head, inode, vault)?;
+        let head = self.connection().verifier.head(&response.proven, &head, inode, vault)?;
         match version {
-            0 => self.connection().seen.check_head(inode, head.leaf.version, reading.revision)?,
+            0 => self.connection().seen.check_head(inode, head.leaf.version, response.revision)?,
             _ => ensure(head.leaf.version == version, "a different version than was requested")?,
         }
         Ok(Some((head, Pages { pages, ticket })))

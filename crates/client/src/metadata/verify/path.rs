@@ -46,13 +46,13 @@ pub(crate) struct Current {
 impl Metadata {
     /// Finds an inode in the current tree or its trash.
     pub(crate) async fn trace(&self, inode: InodeId) -> Result<Traced, ClientError> {
-        let mut reading =
+        let mut response =
             self.queries().ask(Query::Path(pb::PathQuery { inode: id_bytes(inode) })).await?;
-        let Some(Answer::Path(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
+        let Some(Answer::Path(answer)) = response.answers.pop() else { return Err(wrong_answer()) };
         let follow = || async {
             let root = inode_id(&answer.root)?;
             let (path, secret) = self.root(root).await?;
-            self.follow_steps((root, path, secret), &answer.steps, &reading).await
+            self.follow_steps((root, path, secret), &answer.steps, &response).await
         };
         let traced = match follow().await {
             Err(error) if may_be_outdated(&error) => {
@@ -100,7 +100,7 @@ impl Metadata {
         &self,
         (root, path, secret): (InodeId, RemotePath, Secret),
         steps: &[pb::Entry],
-        reading: &QueryResult,
+        response: &QueryResult,
     ) -> Result<Traced, ClientError> {
         let mut traced = Traced {
             path,
@@ -119,7 +119,7 @@ impl Metadata {
             };
             let want = if number == steps.len() { attrs_and_head() } else { nothing() };
             let context =
-                Context { past: None, ..self.context(&reading.proven, reading.revision, want) };
+                Context { past: None, ..self.context(&response.proven, response.revision, want) };
             let found = self.connection().open_found(&directory, step, context).await?;
             traced.path = join(&traced.path, &found.name)?;
             if directory.inode == directory.vault.inode() {
@@ -137,15 +137,15 @@ impl Metadata {
     pub(crate) async fn current(
         &self,
         parent: &Arc<Directory>,
-        past: &Found,
+        past_entry: &Found,
     ) -> Result<Current, ClientError> {
         let Traced { entry, mut inodes, is_linked, is_live, .. } =
-            match self.retrace(past.inode(), &past.vault, past.secret.keys().ok()).await {
-                Err(ClientError::ReleaseMismatch) => return self.whereabouts(parent, past).await,
+            match self.retrace(past_entry.inode(), &past_entry.vault, past_entry.secret.keys().ok()).await {
+                Err(ClientError::ReleaseMismatch) => return self.whereabouts(parent, past_entry).await,
                 traced => traced?,
             };
-        let Some((parent, found)) = entry.filter(|(_, found)| found.inode() == past.inode()) else {
-            let what = format!("{} is in a folder that is not shared with you", past.name);
+        let Some((parent, found)) = entry.filter(|(_, found)| found.inode() == past_entry.inode()) else {
+            let what = format!("{} is in a folder that is not shared with you", past_entry.name);
             return Err(ClientError::Denied { what });
         };
         inodes.pop();
@@ -158,24 +158,24 @@ impl Metadata {
     async fn whereabouts(
         &self,
         parent: &Arc<Directory>,
-        past: &Found,
+        past_entry: &Found,
     ) -> Result<Current, ClientError> {
-        let (inode, mut found) = (past.inode(), past.clone());
-        let mut reading = self
+        let (inode, mut found) = (past_entry.inode(), past_entry.clone());
+        let mut response = self
             .queries()
             .ask(Query::Whereabouts(pb::WhereaboutsQuery { inode: id_bytes(inode) }))
             .await?;
-        let Some(Answer::Whereabouts(answer)) = reading.answers.pop() else {
+        let Some(Answer::Whereabouts(answer)) = response.answers.pop() else {
             return Err(wrong_answer());
         };
-        let above = answer.above.iter().map(|id| inode_id(id)).collect::<Result<Vec<_>, _>>()?;
+        let ancestors = answer.above.iter().map(|id| inode_id(id)).collect::<Result<Vec<_>, _>>()?;
         let mut name = None;
         if let Some(leaf) = &answer.entry {
-            let key = above.first().copied().zip(NameTag::try_from(&answer.tag[..]).ok());
+            let key = ancestors.first().copied().zip(NameTag::try_from(&answer.tag[..]).ok());
             let key =
                 key.map(|(directory, tag)| EntryKey { directory, tag }).ok_or_else(wrong_answer)?;
             let (_, entry) = self.connection().verifier.entry_change(
-                &reading.proven,
+                &response.proven,
                 leaf,
                 key,
                 &parent.vault,
@@ -185,13 +185,13 @@ impl Metadata {
             }
             name = Some((key, entry.leaf, entry.hash));
         }
-        found.attrs = Some(self.attrs_of(inode, &past.vault).await?);
-        found.head = self.head_of(inode, &past.vault, 0, 0).await?.map(|(head, _)| head);
+        found.attrs = Some(self.attrs_of(inode, &past_entry.vault).await?);
+        found.head = self.head_of(inode, &past_entry.vault, 0, 0).await?.map(|(head, _)| head);
         Ok(Current {
             parent: Arc::clone(parent),
             found,
             name,
-            live_in: answer.is_live.then_some(above),
+            live_in: answer.is_live.then_some(ancestors),
         })
     }
 

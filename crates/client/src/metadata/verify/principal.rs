@@ -101,17 +101,17 @@ impl Connection {
         &self,
         name: &UserName,
     ) -> Result<(PrincipalId, PublicKey), ClientError> {
-        let mut reading = self.ask(vec![Query::User(by_name(name))]).await?;
-        let Some(Answer::User(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
+        let mut response = self.ask(vec![Query::User(by_name(name))]).await?;
+        let Some(Answer::User(answer)) = response.answers.pop() else { return Err(wrong_answer()) };
         let leaf = answer
             .user
             .as_ref()
             .ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
         if answer.home.is_some() {
-            let (group, identity) = group_of(reading.proven.op(leaf)?, name)?;
+            let (group, identity) = group_of(response.proven.op(leaf)?, name)?;
             return Ok((group.principal, identity));
         }
-        let (user, _) = self.verifier.user(&reading.proven, leaf, name, &answer.renewals)?;
+        let (user, _) = self.verifier.user(&response.proven, leaf, name, &answer.renewals)?;
         Ok((user.principal, user.identity))
     }
 
@@ -148,15 +148,15 @@ impl Connection {
     ) -> Result<Vec<Option<Principal>>, ClientError> {
         let mut found = Vec::with_capacity(queries.len());
         for batch in queries.chunks(QUERIES_PER_READ) {
-            let reading = self.ask(batch.iter().cloned().map(Query::User).collect()).await?;
-            for (query, answer) in batch.iter().zip(reading.answers) {
+            let response = self.ask(batch.iter().cloned().map(Query::User).collect()).await?;
+            for (query, answer) in batch.iter().zip(response.answers) {
                 let Answer::User(answer) = answer else { return Err(wrong_answer()) };
                 found.push(match &answer.home {
                     Some(home) => Some(
-                        self.group(query, &reading.proven, &answer, home, reading.revision).await?,
+                        self.group(query, &response.proven, &answer, home, response.revision).await?,
                     ),
                     None if answer.user.is_some() => {
-                        Some(self.user(query, &reading.proven, &answer)?)
+                        Some(self.user(query, &response.proven, &answer)?)
                     }
                     None if *query == by_id(&EVERYBODY) => {
                         Some(Principal::everybody(&self.cluster)?)
@@ -177,7 +177,7 @@ impl Connection {
         let (name, leaf) = record_of(answer)?;
         let (user, identities) = self.verifier.user(proven, leaf, &name, &answer.renewals)?;
         let user = Principal::of_user(name, &user, identities);
-        self.bind(query, &user.name, user.id, |key| user.has_identity(key))?;
+        self.check_requested_and_pinned(query, &user.name, user.id, |key| user.has_identity(key))?;
         Ok(user)
     }
 
@@ -210,7 +210,7 @@ impl Connection {
     }
 
     /// Checks that a record is the requested one, and that its identities include the pinned one.
-    fn bind(
+    fn check_requested_and_pinned(
         &self,
         query: &pb::UserQuery,
         name: &UserName,
@@ -231,12 +231,12 @@ impl Connection {
             return Ok(());
         }
         let query = by_id(&owner);
-        let mut reading = self.ask(vec![Query::User(query.clone())]).await?;
-        let Some(Answer::User(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
+        let mut response = self.ask(vec![Query::User(query.clone())]).await?;
+        let Some(Answer::User(answer)) = response.answers.pop() else { return Err(wrong_answer()) };
         if answer.home.is_some() {
-            return self.admit_group(&query, &reading.proven, &answer);
+            return self.admit_group(&query, &response.proven, &answer);
         }
-        self.verifier.admit_principal(&self.user(&query, &reading.proven, &answer)?)
+        self.verifier.admit_principal(&self.user(&query, &response.proven, &answer)?)
     }
 
     /// Fetches the identity chains of users who appeared with an unknown key. The caller then retries the failed
@@ -247,12 +247,12 @@ impl Connection {
         let unproven: Vec<PrincipalId> = self.verifier.take_unproven().into_iter().collect();
         for batch in unproven.chunks(QUERIES_PER_READ) {
             let queries = batch.iter().map(|id| Query::User(by_id(id))).collect();
-            let reading = self.ask(queries).await?;
-            for answer in reading.answers {
+            let response = self.ask(queries).await?;
+            for answer in response.answers {
                 let Answer::User(answer) = answer else {
                     return Err(wrong_answer());
                 };
-                self.verifier.admit_renewals(&reading.proven, &answer.renewals)?;
+                self.verifier.admit_renewals(&response.proven, &answer.renewals)?;
             }
         }
         Ok(())
@@ -267,7 +267,7 @@ impl Connection {
         let (name, leaf) = record_of(answer)?;
         self.verifier.admit_renewals(proven, &answer.renewals)?;
         self.verifier.admit_group(proven, leaf, &name, |id, identity| {
-            self.bind(query, &name, id, |key| *key == identity)
+            self.check_requested_and_pinned(query, &name, id, |key| *key == identity)
         })
     }
 }

@@ -38,8 +38,8 @@ impl Verifier {
 
     fn prove_op(&self, proofs: &pb::Proofs, op: &pb::SignedOp) -> Result<ProvenOp, ClientError> {
         let malformed = || ClientError::tampered("the proofs of an answer are malformed");
-        let at = usize::try_from(op.header).map_err(|_| malformed())?;
-        let header = proofs.headers.get(at).ok_or_else(malformed)?;
+        let index = usize::try_from(op.header).map_err(|_| malformed())?;
+        let header = proofs.headers.get(index).ok_or_else(malformed)?;
         let signature = header.signature.as_ref().try_into().map_err(|_| malformed())?;
         let (path, rest) = op.path.as_chunks::<32>();
         if !rest.is_empty() {
@@ -54,9 +54,9 @@ impl Verifier {
         };
         let signed = [header.header.as_ref(), header.signature.as_ref()].concat();
         let key = Hash::of("coffer/v1/client/known-header", &signed);
-        let known = self.headers.get(&key).is_some();
-        let proven = proof.verify(&self.cluster, |_, _| known)?;
-        if !known {
+        let is_cached = self.headers.get(&key).is_some();
+        let proven = proof.verify(&self.cluster, |_, _| is_cached)?;
+        if !is_cached {
             self.headers.insert(key, ());
         }
         Ok(proven.into_inner())
@@ -96,15 +96,15 @@ impl Proven {
 
     /// A ticket that entries of the answer share, by its 1-based index.
     pub(super) fn shared_ticket(&self, number: u32) -> Result<Bytes, ClientError> {
-        let at = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
-        at.and_then(|at| self.tickets.get(at).cloned())
+        let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
+        index.and_then(|index| self.tickets.get(index).cloned())
             .ok_or_else(|| ClientError::tampered("an entry names a ticket that its answer lacks"))
     }
 
     /// The log position of the op that set a leaf (unverified).
     pub(super) fn place(&self, leaf: &pb::ProvenLeaf) -> Result<pb::OpPlace, ClientError> {
-        let at = usize::try_from(leaf.op).ok();
-        at.and_then(|at| self.places.get(at).copied())
+        let index = usize::try_from(leaf.op).ok();
+        index.and_then(|index| self.places.get(index).copied())
             .ok_or_else(|| ClientError::tampered("an answer names an op that it does not carry"))
     }
 
@@ -114,8 +114,8 @@ impl Proven {
     }
 
     pub(super) fn op(&self, leaf: &pb::ProvenLeaf) -> Result<&ProvenOp, ClientError> {
-        let at = usize::try_from(leaf.op).ok();
-        at.and_then(|at| self.ops.get(at))
+        let index = usize::try_from(leaf.op).ok();
+        index.and_then(|index| self.ops.get(index))
             .ok_or_else(|| ClientError::tampered("an answer names an op that it does not carry"))
     }
 

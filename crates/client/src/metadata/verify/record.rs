@@ -51,8 +51,8 @@ pub(crate) struct KnownRecord {
 
 impl KnownRecord {
     /// Looks up a member, ignoring revoked ones.
-    pub(crate) fn member(&self, who: PrincipalId) -> Option<&Member> {
-        self.members.iter().find(|member| member.principal == who && !member.is_revoked())
+    pub(crate) fn member(&self, principal: PrincipalId) -> Option<&Member> {
+        self.members.iter().find(|member| member.principal == principal && !member.is_revoked())
     }
 }
 
@@ -114,7 +114,7 @@ impl Verifier {
         replaced: Option<u64>,
         verified: impl Fn(&LeafHash) -> Option<Arc<KnownRecord>>,
     ) -> Result<Arc<KnownRecord>, ClientError> {
-        let (op, set) = (proven.op(leaf)?, proven.sequence(leaf)?);
+        let (op, set_at) = (proven.op(leaf)?, proven.sequence(leaf)?);
         let found = op.leaf(&Object::Vault(vault))?;
         let Leaf::Access(access) = found.leaf else { return Err(wrong_answer()) };
         ensure(
@@ -138,7 +138,7 @@ impl Verifier {
             leaf: access,
             signed_after: earliest(op),
             delegations: Delegations::new(),
-            set,
+            set: set_at,
             replaced,
         };
         // Trust the owner's and the user's own records, whose authors verified the earlier ones when signing.
@@ -151,7 +151,7 @@ impl Verifier {
                 self.check_author(op)?;
                 if !is_trusted {
                     (record.delegations, record.revoked_holders) =
-                        authorize(op, &record, &cited(op, set, verified), founder)?;
+                        authorize(op, &record, &cited(op, set_at, verified), founder)?;
                 }
             }
         }
@@ -190,7 +190,7 @@ fn authorize(
         )?;
         Ok::<_, ClientError>(previous)
     };
-    let granted = |start, needed| grant(op, record, cited, start, needed);
+    let granted = |start, needed| delegations_for_role(op, record, cited, start, needed);
     let mut holders = Vec::new();
     let delegations = match &op.op {
         Op::CreateGroup { .. } => {
@@ -209,7 +209,7 @@ fn authorize(
             of_home()
                 .filter(is_parent)
                 .filter_map(|parent| granted(parent, Role::Admin))
-                .reduce(either)
+                .reduce(merge_alternatives)
         }
         Op::Share { vault, entry: None } => {
             let previous = previous(vault.expected)?;
@@ -246,14 +246,14 @@ fn authorize(
             };
             holders.clone_from(&previous.revoked_holders);
             match revocation {
-                Some(Revocation::Revokes(who)) => holders.extend(
+                Some(Revocation::Revokes(principal)) => holders.extend(
                     previous
-                        .member(who)
+                        .member(principal)
                         .filter(|it| it.is_active(previous.signed_after))
-                        .map(|_| who),
+                        .map(|_| principal),
                 ),
-                Some(Revocation::Reinstates(who)) => {
-                    ensure(holders.contains(&who), "a reinstated member who lacks the key")?
+                Some(Revocation::Reinstates(principal)) => {
+                    ensure(holders.contains(&principal), "a reinstated member who lacks the key")?
                 }
                 None => {}
             }
@@ -272,7 +272,7 @@ fn authorize(
 
 /// Checks that the author has the `needed` role on the access list `start` or one of its signed parents. If so, returns
 /// the shares that this authority depends on.
-fn grant(
+fn delegations_for_role(
     op: &ProvenOp,
     record: &KnownRecord,
     cited: &[Arc<KnownRecord>],
@@ -301,16 +301,16 @@ fn grant(
 }
 
 /// Merges two alternatives: the result is satisfied if `one` or `other` is.
-fn either(one: Delegations, other: Delegations) -> Delegations {
+fn merge_alternatives(one: Delegations, other: Delegations) -> Delegations {
     if one.len() * other.len() > DELEGATIONS_MAX {
         return one;
     }
     let mut merged = Delegations::new();
-    for ((these, first), (those, second)) in
+    for ((one_vaults, one_sequence), (other_vaults, other_sequence)) in
         one.iter().flat_map(|it| other.iter().map(move |other| (it, other)))
     {
-        let latest = merged.entry(these | those).or_default();
-        *latest = (*latest).max(*first.min(second));
+        let latest = merged.entry(one_vaults | other_vaults).or_default();
+        *latest = (*latest).max(*one_sequence.min(other_sequence));
     }
     merged
 }
@@ -338,7 +338,7 @@ pub(super) fn role_by(
 
 /// The role of a user at a time, directly or through one of `groups`.
 pub(super) fn role_of(
-    who: PrincipalId,
+    principal: PrincipalId,
     groups: &[Arc<KnownRecord>],
     lists: &[&Arc<KnownRecord>],
     time: LogTime,
@@ -346,8 +346,8 @@ pub(super) fn role_of(
     let listed = |member: &Member| {
         let group =
             groups.iter().find(|group| group.is_group && group.leaf.owner == member.principal);
-        match group.and_then(|group| group.member(who)) {
-            Some(joined) => AccessEntry::from(member).through_group(who, joined.role),
+        match group.and_then(|group| group.member(principal)) {
+            Some(joined) => AccessEntry::from(member).through_group(principal, joined.role),
             None => AccessEntry::from(member),
         }
     };
@@ -356,5 +356,5 @@ pub(super) fn role_of(
         listed: record.members.iter().map(listed).collect(),
         restricted: record.leaf.restricted,
     };
-    highest_role(&access(who, &lists.iter().map(list).collect::<Vec<_>>(), time))
+    highest_role(&access(principal, &lists.iter().map(list).collect::<Vec<_>>(), time))
 }

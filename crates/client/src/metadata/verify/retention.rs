@@ -40,13 +40,13 @@ impl Metadata {
         let (mut ops, mut after) = (Vec::new(), Bytes::new());
         loop {
             let query = pb::RetentionQuery { home: id_bytes(home), after: after.clone() };
-            let mut reading = self.queries().ask(Query::Retention(query)).await?;
-            let Some(Answer::Retention(answer)) = reading.answers.pop() else {
+            let mut response = self.queries().ask(Query::Retention(query)).await?;
+            let Some(Answer::Retention(answer)) = response.answers.pop() else {
                 return Err(wrong_answer());
             };
             for pb::RetentionOp { op, log_time_ms } in &answer.ops {
                 let leaf = op.as_ref().ok_or_else(wrong_answer)?;
-                let proven = reading.proven.op(leaf)?;
+                let proven = response.proven.op(leaf)?;
                 self.connection().verifier.check_author(proven)?;
                 let author = proven.header.principal;
                 ensure(
@@ -57,7 +57,7 @@ impl Metadata {
                     home != self.home() || author == self.principal(),
                     "another user's rule for your home",
                 )?;
-                let effective = reading.proven.time(leaf, *log_time_ms)?.plus_ms(answer.hold_ms);
+                let effective = response.proven.time(leaf, *log_time_ms)?.plus_ms(answer.hold_ms);
                 ops.push(RetentionOp { op: proven.op.clone(), author, effective });
             }
             if answer.next.is_empty() {

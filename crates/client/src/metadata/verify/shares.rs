@@ -60,19 +60,19 @@ impl Metadata {
             let principal = listed.as_bytes().to_vec().into();
             let query =
                 Query::Shared(pb::SharedQuery { after: after.clone(), limit: 0, principal });
-            let mut reading = match self.connection().ask(vec![query]).await {
+            let mut response = match self.connection().ask(vec![query]).await {
                 // The cluster runs a release without sharing.
                 Err(ClientError::ReleaseMismatch) => return Ok(ShareList::default()),
-                reading => reading?,
+                response => response?,
             };
-            let Some(Answer::Shared(answer)) = reading.answers.pop() else {
+            let Some(Answer::Shared(answer)) = response.answers.pop() else {
                 return Err(wrong_answer());
             };
             for shared in &answer.shared {
-                let (home, opened) = match self.owner_of(&reading, shared, &mut owners).await {
+                let (home, opened) = match self.owner_of(&response, shared, &mut owners).await {
                     Ok(owner) => (
                         Some(owner.name.clone()),
-                        Box::pin(self.open_share(&reading, shared, &owner, listed)).await,
+                        Box::pin(self.open_share(&response, shared, &owner, listed)).await,
                     ),
                     Err(error) => (None, Err(error)),
                 };
@@ -107,12 +107,12 @@ impl Metadata {
 
     async fn owner_of(
         &self,
-        reading: &QueryResult,
+        response: &QueryResult,
         shared: &pb::SharedVault,
         owners: &mut BTreeMap<PrincipalId, Principal>,
     ) -> Result<Principal, ClientError> {
-        let (vault, leaf) = parts(shared)?;
-        let id = reading.proven.owner(leaf, inode_id(&vault.inode)?)?;
+        let (vault, leaf) = vault_and_record(shared)?;
+        let id = response.proven.owner(leaf, inode_id(&vault.inode)?)?;
         if let Some(known) = owners.get(&id) {
             return Ok(known.clone());
         }
@@ -123,17 +123,17 @@ impl Metadata {
 
     async fn open_share(
         &self,
-        reading: &QueryResult,
+        response: &QueryResult,
         shared: &pb::SharedVault,
         owner: &Principal,
         listed: PrincipalId,
     ) -> Result<SharedRoot, ClientError> {
-        let (connection, proven) = (self.connection(), &reading.proven);
-        let (answer, leaf) = parts(shared)?;
+        let (connection, proven) = (self.connection(), &response.proven);
+        let (answer, leaf) = vault_and_record(shared)?;
         let inode = inode_id(&answer.inode)?;
         connection.admit_authors(std::slice::from_ref(proven.op(leaf)?)).await?;
         let record =
-            connection.current_record(proven, answer, (inode, owner.home), reading.revision)?;
+            connection.current_record(proven, answer, (inode, owner.home), response.revision)?;
         let member = record.members.iter().find(|member| member.principal == listed);
         let member = member.ok_or_else(|| ClientError::tampered("a share of a different user"))?;
         let kind = match answer.kind {
@@ -156,9 +156,9 @@ impl Metadata {
                 key.ok_or_else(|| ClientError::tampered("a path under an unknown key"))?;
             let context = PathContext { cluster: connection.cluster, vault: inode };
             path = open_path(key.object_key(), &context, &record.leaf.path)?;
-            let fits = path.home() == Some(&owner.name)
+            let is_valid_path = path.home() == Some(&owner.name)
                 && path.names().is_empty() == (inode == owner.home);
-            ensure(fits, "a share with a path that it cannot have")?;
+            ensure(is_valid_path, "a share with a path that it cannot have")?;
             secret = keys_of(inode, kind, keys, &vault, !vault.is_current())?;
         }
         let (owner, since) = (owner.name.clone(), LogTime::from_unix_ms(shared.since_ms));
@@ -176,7 +176,7 @@ impl Metadata {
     }
 }
 
-fn parts(shared: &pb::SharedVault) -> Result<(&pb::Vault, &pb::ProvenLeaf), ClientError> {
+fn vault_and_record(shared: &pb::SharedVault) -> Result<(&pb::Vault, &pb::ProvenLeaf), ClientError> {
     let parts = shared.vault.as_ref().and_then(|vault| Some((vault, vault.record.as_ref()?)));
     parts.ok_or_else(|| ClientError::tampered("a share without its record"))
 }

@@ -80,16 +80,16 @@ mod tests {
         let (ada, bob) = (cluster.register("ada").await, cluster.register("bob").await);
         let (eve, state) = (cluster.register("eve").await, StateDir::at(dir.path()));
         let (console, cli) = (cluster.login(&ada, &state).await, cluster.login(&ada, &state).await);
-        let (first, second) = (PublicKey::from_bytes([7; 32]), bob.leaf.identity);
-        cli.metadata.people().accept(&bob.name, (PrincipalId::from_bytes([7; 16]), first)).unwrap();
+        let (old_key, new_key) = (PublicKey::from_bytes([7; 32]), bob.leaf.identity);
+        cli.metadata.people().accept(&bob.name, (PrincipalId::from_bytes([7; 16]), old_key)).unwrap();
         console.fingerprint(&eve.name).await.unwrap();
         for session in [&console, &cluster.login(&ada, &state).await] {
-            assert_eq!(session.reported_key(&bob.name).await.unwrap(), (second, Some(first)));
+            assert_eq!(session.reported_key(&bob.name).await.unwrap(), (new_key, Some(old_key)));
         }
-        let wrong = console.accept_key(&bob.name, Some(&eve.leaf.identity)).await;
-        assert!(matches!(wrong, Err(ClientError::KeyChanged { .. })));
+        let mismatch = console.accept_key(&bob.name, Some(&eve.leaf.identity)).await;
+        assert!(matches!(mismatch, Err(ClientError::KeyChanged { .. })));
         assert!(matches!(cli.fingerprint(&bob.name).await, Err(ClientError::KeyChanged { .. })));
-        console.accept_key(&bob.name, Some(&second)).await.unwrap();
-        assert_eq!(cli.reported_key(&bob.name).await.unwrap(), (second, None));
+        console.accept_key(&bob.name, Some(&new_key)).await.unwrap();
+        assert_eq!(cli.reported_key(&bob.name).await.unwrap(), (new_key, None));
     }
 }

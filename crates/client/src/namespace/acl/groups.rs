@@ -117,9 +117,9 @@ impl Session {
         let _guard = self.connection().members.guard();
         // This also checks that `name` is a group.
         let group = self.group_members(name).await?;
-        let own = group.iter().find(|member| member.user == *self.name());
+        let own_membership = group.iter().find(|member| member.user == *self.name());
         let is_leaving = *change == GroupChange::Remove { user: self.name().clone() };
-        if !own.is_some_and(|own| own.is_admin || is_leaving) {
+        if !own_membership.is_some_and(|own_membership| own_membership.is_admin || is_leaving) {
             let what = format!("only the admins of {name} can change its members");
             return Err(ClientError::Denied { what });
         }
@@ -149,8 +149,8 @@ impl Session {
             let inode = self.metadata.meet(name).await?.home;
             match self.revoke((inode, inode), Revocation::Revokes(self.principal()), &home).await {
                 // A cluster that is not yet upgraded supports only removal by an admin.
-                Err(ClientError::Refused { .. }) if own.is_some_and(|own| own.is_admin) => {}
-                left => is_done = left.map(|_| true)?,
+                Err(ClientError::Refused { .. }) if own_membership.is_some_and(|own_membership| own_membership.is_admin) => {}
+                result => is_done = result.map(|_| true)?,
             }
         }
         if !is_done {

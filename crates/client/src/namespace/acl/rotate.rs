@@ -35,7 +35,7 @@ impl Session {
         let _guard = self.connection().members.guard();
         self.metadata.invalidate_shares();
         self.rotate_groups().await?;
-        self.confirm_place(path).await?;
+        self.adopt_moved_share(path).await?;
         let (secret, vault) = self.place(path, nothing()).await?.opened(path)?;
         let mut paths = Vec::new();
         let mut rotation = Rotation::default();
@@ -84,7 +84,7 @@ impl Session {
                     if let Some(found) = it.current()
                         && !found.entry.is_vault_root() =>
                 {
-                    self.metadata.changes()?.apply(self.renewal(&it.parent, found)?).await?
+                    self.metadata.changes()?.apply(self.rotation_op(&it.parent, found)?).await?
                 }
                 _ => self.rotate_share(&place, path).await?,
             };
@@ -176,12 +176,12 @@ impl Session {
         if let Some(root) = self.group_needing_rotation(&vault).or(root) {
             return self.rotate_root(root, path).await;
         }
-        let Secret::Directory(mut at) = secret else { return Ok(()) };
+        let Secret::Directory(mut parent) = secret else { return Ok(()) };
         // The authors of the entries below the nearest share.
         let mut authors = Vec::new();
         for name in &path.names()[depth..] {
             let lookup = || async {
-                self.metadata.look_up(&at, name).await.map(|found| found.filter(Found::is_live))
+                self.metadata.look_up(&parent, name).await.map(|found| found.filter(Found::is_live))
             };
             let is_due = |found: &Found| {
                 found.is_exposed && !found.is_closed() && self.may_write(&found.vault)
@@ -193,11 +193,11 @@ impl Session {
             authors.push(found.author);
             if is_due(&found) {
                 if found.directory().is_none() {
-                    return self.rotate_entry(&at, &found, &authors, path).await;
+                    return self.rotate_entry(&parent, &found, &authors, path).await;
                 }
                 let _rotation_lock = self.rotating().lock().await;
                 if let Some(found) = lookup().await?.filter(is_due) {
-                    self.rotate_entry(&at, &found, &authors, path).await?;
+                    self.rotate_entry(&parent, &found, &authors, path).await?;
                 }
                 let Some(rotated) = lookup().await?.filter(|it| !it.is_exposed) else {
                     return Ok(());
@@ -208,7 +208,7 @@ impl Session {
                 authors.clear();
             }
             let Some(directory) = found.directory() else { return Ok(()) };
-            at = Arc::clone(directory);
+            parent = Arc::clone(directory);
         }
         Ok(())
     }
@@ -224,7 +224,7 @@ impl Session {
         };
         let outcome = self.rekey(&root.vault, &root.secret, root.vault.enclosing()?).await?;
         self.metadata.invalidate_shares();
-        self.after_rotation(outcome, &root.vault, path)
+        self.handle_rotation_outcome(outcome, &root.vault, path)
     }
 
     async fn rotate_entry(
@@ -244,12 +244,12 @@ impl Session {
             self.rekey(&found.vault, &found.secret, Some(&directory.vault)).await?
         } else if !is_root && !directory.is_exposed && found.entry.generation < directory.generation
         {
-            self.metadata.changes()?.apply(self.renewal(directory, found)?).await?
+            self.metadata.changes()?.apply(self.rotation_op(directory, found)?).await?
         } else {
             // The directory has changed since it was opened.
             Err(Rejection::KeysStale)
         };
-        self.after_rotation(outcome, &found.vault, path)
+        self.handle_rotation_outcome(outcome, &found.vault, path)
     }
 
     /// Rotates a share that the user has just moved from directly inside `from` to inside `into`. The caller has
@@ -279,7 +279,7 @@ impl Session {
 
     /// Re-encrypts a moved share's key to its new parent. By naming the path, the user confirms that the share belongs
     /// there.
-    async fn confirm_place(&self, path: &RemotePath) -> Result<(), ClientError> {
+    async fn adopt_moved_share(&self, path: &RemotePath) -> Result<(), ClientError> {
         let Place::Name(located) = self.place(path, nothing()).await? else { return Ok(()) };
         let is_moved = |found: &Found| {
             found.entry.is_vault_root()
@@ -295,10 +295,10 @@ impl Session {
         found.vault.enclosing()?;
         let (_, enclosing) = self.place_to_change(&above, nothing()).await?.opened(&above)?;
         let outcome = self.rekey(&found.vault, &found.secret, Some(&enclosing)).await?;
-        self.after_rotation(outcome, &found.vault, path)
+        self.handle_rotation_outcome(outcome, &found.vault, path)
     }
 
-    fn after_rotation(
+    fn handle_rotation_outcome(
         &self,
         outcome: OpOutcome,
         vault: &Vault,
@@ -322,15 +322,15 @@ impl Session {
     }
 
     /// Builds the op that rotates a file's or directory's key.
-    fn renewal(&self, directory: &Directory, found: &Found) -> Result<PlannedOp, ClientError> {
+    fn rotation_op(&self, directory: &Directory, found: &Found) -> Result<PlannedOp, ClientError> {
         let cluster = self.connection().cluster;
-        let (generation, old) = child_secret(&cluster, directory, &found.entry)?;
-        let new = old.object_key().renewed();
-        let next = generation.saturating_add(1);
-        let context = PreviousContext { cluster, inode: found.inode(), generation: next };
-        let sealed = new.wrap_previous(&context, old.object_key())?;
+        let (generation, old_key) = child_secret(&cluster, directory, &found.entry)?;
+        let new_key = old_key.object_key().renewed();
+        let next_generation = generation.saturating_add(1);
+        let context = PreviousContext { cluster, inode: found.inode(), generation: next_generation };
+        let sealed = new_key.wrap_previous(&context, old_key.object_key())?;
         let inode = (found.inode(), found.kind());
-        let wrapped = Wrapped::Key(next, &new);
+        let wrapped = Wrapped::Key(next_generation, &new_key);
         let adopted_at = found.entry.adopted_at;
         let (leaf, sealed_name) =
             seal_entry(&cluster, directory, &found.name, inode, &wrapped, adopted_at);

@@ -72,12 +72,12 @@ impl List {
         self.vault.shared().filter(|_| self.first.is_none())
     }
 
-    fn get(&self, who: PrincipalId) -> Option<&Member> {
-        self.members.iter().find(|member| member.principal == who)
+    fn get(&self, principal: PrincipalId) -> Option<&Member> {
+        self.members.iter().find(|member| member.principal == principal)
     }
 
-    fn remove(&mut self, who: PrincipalId) {
-        self.members.retain(|member| member.principal != who);
+    fn remove(&mut self, principal: PrincipalId) {
+        self.members.retain(|member| member.principal != principal);
     }
 
     fn set(&mut self, member: Member) {
@@ -401,10 +401,10 @@ impl Session {
         let (leaf, blobs) = self.encrypt_record(draft).await?;
         let change = Change { key: inode, expected: list.record().map(|record| record.hash), leaf };
         let op = Op::Share { vault: change, entry: list.first.clone() };
-        let had_access = |who: PrincipalId| {
+        let had_access = |principal: PrincipalId| {
             let mut before = list.record().into_iter().flat_map(|record| record.members.iter());
-            [owner, self.principal()].contains(&who)
-                || before.any(|member| member.principal == who && !member.is_revoked())
+            [owner, self.principal()].contains(&principal)
+                || before.any(|member| member.principal == principal && !member.is_revoked())
         };
         let is_grant = !members.iter().all(|member| had_access(member.principal));
         let op = PlannedOp::citing(vault.cited(), op, blobs).granting(is_grant);
@@ -426,8 +426,8 @@ impl Session {
     }
 }
 
-const fn member(who: &Principal, role: Role, until: Option<LogTime>) -> Member {
-    Member { principal: who.id, identity: who.identity, role, until }
+const fn member(principal: &Principal, role: Role, until: Option<LogTime>) -> Member {
+    Member { principal: principal.id, identity: principal.identity, role, until }
 }
 
 const fn invalid(what: String) -> ClientError {

@@ -29,8 +29,8 @@ impl Session {
             return Ok(Place::Name(located));
         }
         for _ in 0..FOLLOW_ATTEMPTS {
-            let at = base.current();
-            let place = self.probe(&at, if depth == 0 { want } else { nothing() }).await?;
+            let base_path = base.current();
+            let place = self.probe(&base_path, if depth == 0 { want } else { nothing() }).await?;
             let directory = match &place {
                 Some(Place::Home(root)) => Some(root),
                 Some(Place::Name(located)) => located.current().and_then(Found::directory),
@@ -39,8 +39,8 @@ impl Session {
             let directory = directory.filter(|it| self.is_base(base, it)).cloned();
             match (place.zip(directory), path.names().last()) {
                 (Some((_, directory)), Some(name)) if depth > 0 => {
-                    let (done, real) = (at.names().len(), rebased(path, &base.path, at)?);
-                    match self.walk(directory, &real, done, want).await {
+                    let (resolved_count, real_path) = (base_path.names().len(), rebased(path, &base.path, base_path)?);
+                    match self.walk(directory, &real_path, resolved_count, want).await {
                         // The directory's key was rotated after it was opened.
                         Err(ClientError::Conflict { .. }) => self.metadata.invalidate_shares(),
                         walked => {

@@ -35,14 +35,14 @@ impl Session {
                 _ => Err(ClientError::NotADirectory { what: root.path.to_string() }),
             };
         }
-        let below: BTreeSet<FileName> =
+        let child_names: BTreeSet<FileName> =
             roots.iter().filter_map(|root| root.path.names().get(names.len()).cloned()).collect();
-        if below.is_empty() {
+        if child_names.is_empty() {
             let what = format!("{path} is not shared with {}, whose home is /{0}", self.name());
             return Err(failure.unwrap_or(ClientError::Denied { what }));
         }
         failure.map_or(Ok(()), |failure| self.metadata.skip(failure))?;
-        Ok((Place::ShareAncestor(below), names.len()))
+        Ok((Place::ShareAncestor(child_names), names.len()))
     }
 
     /// Returns the shares above, at and below `path`, outermost first, and any verification error of a share in that
@@ -55,8 +55,8 @@ impl Session {
         let mut failure = None;
         let mut along = |list: ShareList| -> Vec<SharedRoot> {
             let mut failures = list.failures.into_iter();
-            let here = failures.find(|(home, _)| home.is_none() || home.as_ref() == path.home());
-            failure = failure.take().or(here.map(|(_, error)| error));
+            let home_failure = failures.find(|(home, _)| home.is_none() || home.as_ref() == path.home());
+            failure = failure.take().or(home_failure.map(|(_, error)| error));
             let is_along = |root: &&SharedRoot| {
                 root.vault.is_open()
                     && (wants_messages || !root.has_messages())

@@ -25,9 +25,9 @@ const RETENTION_NS: i64 = 30 * 24 * 3600 * 1_000_000_000;
 /// Maximum expired messages removed per message sent.
 const EXPIRED_PER_SEND_MAX: usize = 64;
 /// Maximum message numbers tried when racing with the user's other machines.
-const ATTEMPTS: u64 = 32;
+const DELIVERY_ATTEMPTS_MAX: u64 = 32;
 /// A directory that is being sent is named `partial-TIME-ID`.
-const PARTIAL: &str = "partial-";
+const STAGING_PREFIX: &str = "partial-";
 
 /// The content of a message.
 #[derive(Clone, Copy, Debug)]
@@ -120,7 +120,7 @@ impl<'a> Outbox<'a> {
     }
 
     fn staging_path(&self) -> Result<RemotePath, ClientError> {
-        parse_path(format!("{}/{PARTIAL}{}-{}", self.folder, now_ns(), write_id()))
+        parse_path(format!("{}/{STAGING_PREFIX}{}-{}", self.folder, now_ns(), write_id()))
     }
 
     /// Delivers a staged directory, or removes it if it could not be `stored` completely.
@@ -140,14 +140,14 @@ impl<'a> Outbox<'a> {
         }
         let (bytes, _) = tree_size(session, staged).await?;
         let xattrs = [(NAME, name.to_owned()), (BYTES, bytes.to_string())];
-        let describe = |attrs: &mut Attrs| {
+        let set_attrs = |attrs: &mut Attrs| {
             attrs.mtime_ns = now_ns();
             for (name, value) in &xattrs {
                 // Cannot fail: both attributes fit in a new directory.
                 let _ = attrs.xattrs.insert(name, value.as_bytes());
             }
         };
-        session.set_attributes(staged, describe).await?;
+        session.set_attributes(staged, set_attrs).await?;
         // The number must be above those of messages sent during the upload.
         self.entries = session.list(&self.folder, false).await?;
         let guards = &Guards { source: None, target: Some(String::new()) };
@@ -172,7 +172,7 @@ impl<'a> Outbox<'a> {
                     ClientError::Exists { .. }
                     | ClientError::Conflict { .. }
                     | ClientError::IsADirectory { .. },
-                ) if number < first + ATTEMPTS => number += 1,
+                ) if number < first + DELIVERY_ATTEMPTS_MAX => number += 1,
                 Err(error) => return Err(error),
             }
         }
@@ -188,16 +188,16 @@ impl<'a> Outbox<'a> {
     }
 
     fn expired(&self) -> Vec<&FileName> {
-        let oldest = now_ns().saturating_sub(RETENTION_NS);
+        let cutoff_ns = now_ns().saturating_sub(RETENTION_NS);
         let (messages, others): (Vec<_>, Vec<_>) =
             self.entries.iter().partition(|entry| number_of(&entry.name).is_some());
         let (excess, kept) = messages.split_at(messages.len().saturating_sub(RETAINED_MAX));
-        let old = kept.iter().filter(|entry| entry.stat.mtime_ns < oldest);
+        let old = kept.iter().filter(|entry| entry.stat.mtime_ns < cutoff_ns);
         let staged_at =
-            |name: &str| name.strip_prefix(PARTIAL)?.split('-').next()?.parse::<i64>().ok();
+            |name: &str| name.strip_prefix(STAGING_PREFIX)?.split('-').next()?.parse::<i64>().ok();
         let abandoned = others
             .iter()
-            .filter(|entry| staged_at(entry.name.as_str()).is_some_and(|time| time < oldest));
+            .filter(|entry| staged_at(entry.name.as_str()).is_some_and(|time| time < cutoff_ns));
         excess
             .iter()
             .chain(old)
@@ -214,12 +214,12 @@ async fn put(
     content: Outgoing<'_>,
     progress: &dyn Progress,
 ) -> Result<(), ClientError> {
-    let new =
+    let create_options =
         PutOptions { mtime_ns: Some(now_ns()), if_version: Some(0), ..PutOptions::standard() };
     let named =
-        |name: &str| PutOptions { xattrs: Some(vec![(NAME.to_vec(), name.into())]), ..new.clone() };
+        |name: &str| PutOptions { xattrs: Some(vec![(NAME.to_vec(), name.into())]), ..create_options.clone() };
     match content {
-        Outgoing::Text(text) => session.put_bytes(text.as_bytes(), &path, &new).await.map(drop),
+        Outgoing::Text(text) => session.put_bytes(text.as_bytes(), &path, &create_options).await.map(drop),
         Outgoing::Local(file) => {
             session.put_file(file, &path, &named(&local_name(file)), progress).await.map(drop)
         }
@@ -245,19 +245,19 @@ fn stored_name(path: &RemotePath) -> &str {
 async fn prepare(session: &Session, to: &UserName, folder: &RemotePath) -> Result<(), ClientError> {
     // Nothing is created for an unknown recipient.
     session.metadata.meet(to).await?;
-    let top = parse_path(format!("/{}/{MESSAGES}", session.name()))?;
-    match session.list(&top, false).await {
+    let messages_root = parse_path(format!("/{}/{MESSAGES}", session.name()))?;
+    match session.list(&messages_root, false).await {
         Ok(entries) => {
             let is_ours = |name: &str| matches!(name, "messages" | "read");
             if !entries.iter().all(|entry| is_ours(entry.name.as_str())) {
-                let what = format!("{top} (not a messages directory; rename it)");
+                let what = format!("{messages_root} (not a messages directory; rename it)");
                 return Err(ClientError::Exists { what });
             }
         }
-        Err(ClientError::NotFound { .. }) => session.mkdir(&top, true).await?,
+        Err(ClientError::NotFound { .. }) => session.mkdir(&messages_root, true).await?,
         Err(error) => return Err(error),
     }
-    session.change_access(&top, &AccessChange::Restrict(true)).await?;
+    session.change_access(&messages_root, &AccessChange::Restrict(true)).await?;
     session.mkdir(folder, true).await?;
     let change = AccessChange::Grant { user: to.clone(), role: Role::Reader, until: None };
     session.change_access(folder, &change).await.map(drop)

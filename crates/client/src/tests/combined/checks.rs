@@ -35,7 +35,7 @@ impl<'a> Checks<'a> {
         let roots = self.now.roots(self.user);
         let clashes = roots.iter().any(|(path, _)| self.now.start(self.user, path).is_none());
         let result = self.session.verify(&remote(&[])).await;
-        let Some(report) = judge("verify", "/", between(!clashes, true), result)? else {
+        let Some(report) = judge("verify", "/", expect_from_bounds(!clashes, true), result)? else {
             return Ok(());
         };
         let is_clean =
@@ -52,7 +52,7 @@ impl<'a> Checks<'a> {
             match now.resolve(user, path) {
                 Place::Root(id) | Place::Entry(id) => {
                     let is_open = now.can(user, Role::Reader, id);
-                    self.read(self.session, now, path, id, between(is_open, is_open)).await?;
+                    self.read(self.session, now, path, id, expect_from_bounds(is_open, is_open)).await?;
                     if (is_open || now.owns(user, id))
                         && (now.list(id).is_some() || !now.is_folder(id))
                     {
@@ -100,8 +100,8 @@ impl<'a> Checks<'a> {
             if roots.iter().any(|(outer, id)| *id != root && base.starts_with(outer)) {
                 continue;
             }
-            let mut open = vec![(base.to_vec(), root)];
-            while let Some((path, id)) = open.pop() {
+            let mut pending = vec![(base.to_vec(), root)];
+            while let Some((path, id)) = pending.pop() {
                 let must = self.history.must_find(self.user, root, id, then);
                 // A grant also reveals the state just before it.
                 let next = self.now.time.min(self.time_of(session.metadata.at() + 1));
@@ -112,8 +112,8 @@ impl<'a> Checks<'a> {
                 let may = may
                     || version
                         .is_some_and(|index| self.history.may_see_version(self.user, id, index));
-                if self.read(&session, then, &path, id, between(must, may)).await? {
-                    open.extend(then.children(id).map(|id| (join(&path, then.items[id].name), id)));
+                if self.read(&session, then, &path, id, expect_from_bounds(must, may)).await? {
+                    pending.extend(then.children(id).map(|id| (join(&path, then.items[id].name), id)));
                 }
             }
         }
@@ -200,12 +200,12 @@ impl<'a> Checks<'a> {
             let version = &now.items[id].versions[index];
             (version.time, history.states[version.time].actor, version.content.len() as u64)
         };
-        let mut may = Vec::from_iter(history.versions_held(root, names));
-        if may.is_empty() {
+        let mut permitted = Vec::from_iter(history.versions_held(root, names));
+        if permitted.is_empty() {
             return Ok(());
         }
-        may.retain(|(id, index)| history.may_see_version(user, *id, *index));
-        let mut must = Vec::new();
+        permitted.retain(|(id, index)| history.may_see_version(user, *id, *index));
+        let mut required = Vec::new();
         for (id, then) in history.holders(root, names) {
             let versions = &then.items[id].versions;
             for index in (0..versions.len()).rev() {
@@ -213,7 +213,7 @@ impl<'a> Checks<'a> {
                 if history.must_find(user, root, id, then)
                     && history.must_see(user, id, last_current)
                 {
-                    must.push(row(id, index));
+                    required.push(row(id, index));
                 }
             }
         }
@@ -221,23 +221,23 @@ impl<'a> Checks<'a> {
         if now.is_expired
             || now.descend(root, names).is_some_and(|id| !now.can(user, Role::Reader, id))
         {
-            must.clear();
+            required.clear();
         }
         let result = self.session.versions(&remote(path)).await;
-        let mut listed = judge("versions", show(path), between(!must.is_empty(), true), result)?
+        let mut listed = judge("versions", show(path), expect_from_bounds(!required.is_empty(), true), result)?
             .unwrap_or_default();
         listed.retain(|version| version.kind == Kind::File);
         let found: Vec<_> = listed
             .iter()
             .map(|it| (self.time_of(it.revision), self.name_of(it.author), it.length))
             .collect();
-        let allowed: Vec<_> = may.iter().map(|(id, index)| row(*id, *index)).collect();
-        check_bounded("versions", path, &must, &found, &allowed)?;
+        let allowed: Vec<_> = permitted.iter().map(|(id, index)| row(*id, *index)).collect();
+        check_bounded("versions", path, &required, &found, &allowed)?;
         for (version, found) in listed.iter().zip(found).filter(|(it, _)| it.version > 0) {
             let result =
                 self.session.read_range(&remote(path), Some(version.version), 0, u64::MAX).await;
             let bytes = succeeds("read --version", path, result)?;
-            let (id, index) = may[allowed.iter().position(|row| *row == found).unwrap()];
+            let (id, index) = permitted[allowed.iter().position(|row| *row == found).unwrap()];
             check_same(
                 "read --version",
                 path,
@@ -251,7 +251,7 @@ impl<'a> Checks<'a> {
     /// Checks the trash of a folder, compared as (path, time, remover, is a folder).
     async fn trash(&self, path: &[Name], folder: Id) -> Result<(), Failure> {
         let Self { history, now, user, .. } = *self;
-        let (mut must, mut may) = (Vec::new(), Vec::new());
+        let (mut required, mut permitted) = (Vec::new(), Vec::new());
         for id in now.ids().filter(|id| now.is_within(*id, folder)) {
             let Some((time, parent)) = now.items[id].removed.zip(now.items[id].parent) else {
                 continue;
@@ -263,12 +263,12 @@ impl<'a> Checks<'a> {
                 now.is_folder(id),
             );
             if !now.is_expired && history.must_list_in_trash(user, folder, id) {
-                must.push(row.clone());
+                required.push(row.clone());
             }
             if now.reaches(user, folder, parent)
                 && [id, parent].iter().any(|id| history.may_see(user, *id, time))
             {
-                may.push(row);
+                permitted.push(row);
             }
         }
         let rows = succeeds("trash", path, self.session.trash(&remote(path), true).await)?;
@@ -280,14 +280,14 @@ impl<'a> Checks<'a> {
                 row.stat.kind == Kind::Directory,
             )
         });
-        check_bounded("trash", path, &must, &found.collect::<Vec<_>>(), &may)
+        check_bounded("trash", path, &required, &found.collect::<Vec<_>>(), &permitted)
     }
 
     /// Checks an item's grants, compared as (principal, role, granting folder). Guests may not know that folder's path.
     async fn access(&self, path: &[Name], id: Id) -> Result<(), Failure> {
         let (now, owner) = (self.now, path[0]);
-        let is_real = now.start(self.user, path).is_some_and(|(base, _)| base.len() == 1);
-        let known = |path: String| if is_real { path } else { String::new() };
+        let knows_real_path = now.start(self.user, path).is_some_and(|(base, _)| base.len() == 1);
+        let known = |path: String| if knows_real_path { path } else { String::new() };
         let is_personal = USERS.contains(&owner);
         let mut expected = Vec::from_iter(is_personal.then_some((owner, Role::Admin, None)));
         for (at, list) in now.lists(id) {
@@ -323,8 +323,8 @@ impl<'a> Checks<'a> {
     /// Checks `shared --by-me` and `access --user`: exactly for the user's home, and as a lower bound for group homes.
     async fn outgoing_shares(&self) -> Result<(), Failure> {
         let Self { now, user, .. } = *self;
-        let other =
-            USERS.into_iter().filter(|other| *other != user).cycle().nth(now.label).unwrap();
+        let other_user =
+            USERS.into_iter().filter(|other_user| *other_user != user).cycle().nth(now.label).unwrap();
         let (mut by_me, mut with_other) = (Vec::new(), Vec::new());
         for id in now
             .ids()
@@ -341,9 +341,9 @@ impl<'a> Checks<'a> {
                     members(list).filter(|(who, _)| is_indexed && ![user, path[0]].contains(who));
                 by_me.extend(guests.map(|(who, role)| (show(&path), who, role)));
                 let grants = now
-                    .grants(other, id)
+                    .grants(other_user, id)
                     .into_iter()
-                    .filter(|it| is_indexed || it.principal == other);
+                    .filter(|it| is_indexed || it.principal == other_user);
                 let listed = grants.filter(|it| {
                     it.list == id && (it.principal != path[0] || now.is_restricted(id))
                 });
@@ -361,11 +361,11 @@ impl<'a> Checks<'a> {
         check_same("shared --by-me", &[], found, by_me)?;
 
         let items =
-            succeeds("access --user", &[other], self.session.shared_with(&principal(other)).await)?;
+            succeeds("access --user", &[other_user], self.session.shared_with(&principal(other_user)).await)?;
         let found = items.iter().map(|it| (it.path.to_string(), it.role));
         let found: BTreeSet<_> =
             found.filter(|row| row.0.starts_with(&home) || with_other.contains(row)).collect();
-        check_same("access --user", &[other], found, with_other)
+        check_same("access --user", &[other_user], found, with_other)
     }
 
     async fn groups(&self) -> Result<(), Failure> {
@@ -391,7 +391,7 @@ fn members(list: &List) -> impl Iterator<Item = (Name, Role)> {
     list.members.clone().into_iter().chain(list.public.then_some(("everybody", Role::Reader)))
 }
 
-fn between(must: bool, may: bool) -> Expect {
+fn expect_from_bounds(must: bool, may: bool) -> Expect {
     match (must, may) {
         (true, _) => Expect::Success,
         (false, true) => Expect::Either,
@@ -422,13 +422,13 @@ fn check_same<T: PartialEq + Debug>(
 fn check_bounded<T: PartialEq + Debug>(
     call: &str,
     path: &[Name],
-    must: &[T],
+    required: &[T],
     found: &[T],
-    may: &[T],
+    permitted: &[T],
 ) -> Result<(), Failure> {
     let count = |rows: &[T], row: &T| rows.iter().filter(|it| *it == row).count();
-    for (problem, part, whole) in [("lacks a row", must, found), ("has an extra row", found, may)] {
-        if let Some(row) = part.iter().find(|row| count(part, row) > count(whole, row)) {
+    for (problem, subset, superset) in [("lacks a row", required, found), ("has an extra row", found, permitted)] {
+        if let Some(row) = subset.iter().find(|row| count(subset, row) > count(superset, row)) {
             return Err(Failure::new(
                 call,
                 problem,

@@ -68,7 +68,7 @@ impl Cluster {
         self.servers.tick(START_MS + 1000 * history.states.len() as u64);
         self.announced.clear();
         let result = match &step.operation {
-            Operation::Lose(lost) => Box::pin(self.lose(history, lost)).await,
+            Operation::Lose(lost) => Box::pin(self.run_then_recover(history, lost)).await,
             _ => Box::pin(self.call(history, step)).await,
         };
         self.note_revision(step.user).await;
@@ -88,7 +88,7 @@ impl Cluster {
 
     /// Runs a step, then recovers the cluster from a backup taken before it. Only the acting machine may report new
     /// lost changes, and none may raise an alarm.
-    async fn lose(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {
+    async fn run_then_recover(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {
         let (backup, before) = (self.servers.snapshot(), self.losses().await?);
         let result = Box::pin(self.call(history, step)).await;
         let has_changed = result.is_ok() && self.servers.snapshot() != backup;

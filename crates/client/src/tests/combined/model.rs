@@ -175,7 +175,7 @@ impl State {
 
     pub(super) fn descend(&self, from: Id, names: &[Name]) -> Option<Id> {
         self.items.get(from)?;
-        names.iter().try_fold(from, |at, name| self.child(at, name))
+        names.iter().try_fold(from, |current, name| self.child(current, name))
     }
 
     /// The item and everything in it, parents first.
@@ -229,7 +229,7 @@ impl State {
         let mut grants = Vec::new();
         for (list, List { members, .. }) in self.lists(id) {
             for (&principal, &role) in members {
-                let role = self.membership(user, principal).map(|most| role.min(most));
+                let role = self.membership(user, principal).map(|group_role| role.min(group_role));
                 grants.extend(role.map(|role| Grant { list, principal, role }));
             }
         }
@@ -282,7 +282,7 @@ impl State {
         let mut roots = self.roots(user);
         roots.retain(|(stored, _)| path.starts_with(stored));
         let mut start: Option<(&[Name], Id)> = None;
-        for same_path in roots.chunk_by(|one, other| one.0 == other.0) {
+        for same_path in roots.chunk_by(|left, right| left.0 == right.0) {
             let mut usable = same_path.to_vec();
             if let Some((base, outer)) = start {
                 usable.retain(|(stored, id)| {
@@ -310,17 +310,17 @@ impl State {
         if names.is_empty() || clashes { Place::Blocked } else { Place::ShareAncestor(names) }
     }
 
-    fn walk(&self, user: Name, mut at: Id, names: &[Name]) -> Place {
+    fn walk(&self, user: Name, mut current: Id, names: &[Name]) -> Place {
         for (depth, name) in names.iter().enumerate() {
-            if !self.is_folder(at) || !self.can(user, Role::Reader, at) {
+            if !self.is_folder(current) || !self.can(user, Role::Reader, current) {
                 return Place::Blocked;
             }
-            match self.child(at, name) {
-                Some(child) => at = child,
-                None => return Place::Missing(at, names[depth..].to_vec()),
+            match self.child(current, name) {
+                Some(child) => current = child,
+                None => return Place::Missing(current, names[depth..].to_vec()),
             }
         }
-        if names.is_empty() { Place::Root(at) } else { Place::Entry(at) }
+        if names.is_empty() { Place::Root(current) } else { Place::Entry(current) }
     }
 
     /// Every live item's real path, and its paths through the user's shares.

@@ -136,11 +136,11 @@ impl Step {
         let words: Vec<&str> = line.split(' ').collect();
         let after = |word: &str| After(word[1..].parse().unwrap());
         let operation = match words[2..] {
-            ["mkdir", at] => Operation::Mkdir(path(at)),
-            ["put", at] => Operation::Put(path(at)),
-            ["edit", at] => Operation::Edit(path(at)),
-            ["save", at] => Operation::Save(path(at)),
-            ["patch", at] => Operation::Patch(path(at)),
+            ["mkdir", path_arg] => Operation::Mkdir(path(path_arg)),
+            ["put", path_arg] => Operation::Put(path(path_arg)),
+            ["edit", path_arg] => Operation::Edit(path(path_arg)),
+            ["save", path_arg] => Operation::Save(path(path_arg)),
+            ["patch", path_arg] => Operation::Patch(path(path_arg)),
             ["mv", from, to] => Operation::Move(path(from), path(to)),
             ["cp", from, to] => Operation::Copy(path(from), path(to), None),
             ["cp-mv", from, to, new] => {
@@ -149,32 +149,32 @@ impl Step {
             ["cp-rm", from, to] => {
                 Operation::Copy(path(from), path(to), Some(ConcurrentChange::Remove))
             }
-            ["rm", at] => Operation::Remove(path(at)),
-            ["share", at, who, it] => {
-                Operation::List(path(at), ListChange::Share(name(who), role(it)))
+            ["rm", path_arg] => Operation::Remove(path(path_arg)),
+            ["share", path_arg, who, it] => {
+                Operation::List(path(path_arg), ListChange::Share(name(who), role(it)))
             }
-            ["unshare", at, who] => Operation::List(path(at), ListChange::Unshare(name(who))),
-            ["restrict", at] => Operation::List(path(at), ListChange::Restrict(true)),
-            ["unrestrict", at] => Operation::List(path(at), ListChange::Restrict(false)),
+            ["unshare", path_arg, who] => Operation::List(path(path_arg), ListChange::Unshare(name(who))),
+            ["restrict", path_arg] => Operation::List(path(path_arg), ListChange::Restrict(true)),
+            ["unrestrict", path_arg] => Operation::List(path(path_arg), ListChange::Restrict(false)),
             ["create", group] => Operation::CreateGroup(name(group)),
             ["add", group, who, it] => {
                 Operation::Membership(name(group), name(who), Some(role(it)))
             }
             ["remove", group, who] => Operation::Membership(name(group), name(who), None),
             ["leave", group] => Operation::Membership(name(group), name(words[1]), None),
-            ["rotate", at] => Operation::RotateKeys(path(at)),
-            ["sync", at, files] => Operation::Sync(path(at), files.split(',').map(path).collect()),
-            ["pull", at] => Operation::Pull(path(at)),
-            ["publish", at] => Operation::Publish(path(at)),
+            ["rotate", path_arg] => Operation::RotateKeys(path(path_arg)),
+            ["sync", path_arg, files] => Operation::Sync(path(path_arg), files.split(',').map(path).collect()),
+            ["pull", path_arg] => Operation::Pull(path(path_arg)),
+            ["publish", path_arg] => Operation::Publish(path(path_arg)),
             ["unpublish", item] => Operation::Unpublish(name(item)),
-            ["undelete", at] => Operation::Undelete(path(at)),
-            ["untrash", at, step] => Operation::Untrash(path(at), after(step), path(at)),
-            ["untrash", at, step, to] => Operation::Untrash(path(at), after(step), path(to)),
-            ["revert", at] => Operation::Revert(path(at)),
-            ["restore", at, step] => Operation::Restore(path(at), after(step)),
-            ["rollback", at, step] => Operation::Rollback(path(at), after(step)),
-            ["purge", at] => Operation::Purge(path(at)),
-            ["keep", at] => Operation::Keep(path(at)),
+            ["undelete", path_arg] => Operation::Undelete(path(path_arg)),
+            ["untrash", path_arg, step] => Operation::Untrash(path(path_arg), after(step), path(path_arg)),
+            ["untrash", path_arg, step, to] => Operation::Untrash(path(path_arg), after(step), path(to)),
+            ["revert", path_arg] => Operation::Revert(path(path_arg)),
+            ["restore", path_arg, step] => Operation::Restore(path(path_arg), after(step)),
+            ["rollback", path_arg, step] => Operation::Rollback(path(path_arg), after(step)),
+            ["purge", path_arg] => Operation::Purge(path(path_arg)),
+            ["keep", path_arg] => Operation::Keep(path(path_arg)),
             ["expire"] => Operation::Expire,
             ["lose", ..] => Operation::Lose(Box::new(Self::parse(&line.replacen(" lose", "", 1)))),
             ["login"] => Operation::Login,

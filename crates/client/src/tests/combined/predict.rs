@@ -58,7 +58,7 @@ impl Change<'_> {
             }
             Operation::Move(from, to) if from == to => return Some(Expect::Either),
             Operation::Move(from, to) => self.rename(from, to)?,
-            Operation::Copy(from, to, meanwhile) => return self.copy_path(from, to, *meanwhile),
+            Operation::Copy(from, to, concurrent_change) => return self.copy_path(from, to, *concurrent_change),
             Operation::Remove(path) => self.state.remove(self.removable(path)?),
             Operation::List(path, change) => return self.change_list(path, *change),
             Operation::CreateGroup(group) => self.state.create_home(group, user),
@@ -164,10 +164,10 @@ impl Change<'_> {
     }
 
     fn create_parents(&mut self, path: &[Name]) -> Option<()> {
-        if let Place::Missing(mut at, names) = self.state.resolve(self.user, path) {
-            require(self.state.can(self.user, Role::Writer, at))?;
+        if let Place::Missing(mut current, names) = self.state.resolve(self.user, path) {
+            require(self.state.can(self.user, Role::Writer, current))?;
             for name in &names[..names.len() - 1] {
-                at = self.state.create(at, name);
+                current = self.state.create(current, name);
             }
         }
         Some(())
@@ -198,7 +198,7 @@ impl Change<'_> {
     fn change_list(&mut self, path: &[Name], change: ListChange) -> Option<Expect> {
         require(path.len() > 1)?;
         let (now, owner) = (self.history.now(), path[0]);
-        let Some(id) = self.open(path, Role::Admin) else { return self.overrule(path, change) };
+        let Some(id) = self.open(path, Role::Admin) else { return self.change_list_as_group_admin(path, change) };
         let excludes_group = GROUPS.contains(&owner) && now.is_restricted(id);
         let admin = if excludes_group { self.user } else { owner };
         let first = || List { members: [(admin, Role::Admin)].into(), ..List::default() };
@@ -241,7 +241,7 @@ impl Change<'_> {
     }
 
     /// A group's admin can revoke access to a restricted folder in its home, and undo that until the key is rotated (S64).
-    fn overrule(&mut self, path: &[Name], change: ListChange) -> Option<Expect> {
+    fn change_list_as_group_admin(&mut self, path: &[Name], change: ListChange) -> Option<Expect> {
         let now = self.history.now();
         let id = now.resolve(self.user, path).item()?;
         require(now.owns(self.user, id) && now.list(id).is_some())?;
@@ -299,16 +299,16 @@ impl Change<'_> {
         }
         let (mut kept, mut updated) = (vec![root], self.state.clone());
         for (index, file) in files.iter().enumerate() {
-            let mut at = root;
+            let mut current = root;
             for (depth, name) in file.iter().enumerate() {
                 let fits = |id: &Id| self.state.is_folder(*id) == (depth + 1 < file.len());
-                let existing = self.state.child(at, name).filter(fits);
-                at = existing.unwrap_or_else(|| self.state.create(at, name));
-                kept.push(at);
+                let existing = self.state.child(current, name).filter(fits);
+                current = existing.unwrap_or_else(|| self.state.create(current, name));
+                kept.push(current);
             }
-            self.state.write(at, step.content(index).into());
-            if updated.subtree(root).contains(&at) {
-                updated.write(at, step.content(index).into());
+            self.state.write(current, step.content(index).into());
+            if updated.subtree(root).contains(&current) {
+                updated.write(current, step.content(index).into());
             }
         }
         // While the source lacks a restricted or shared item, only existing files change.
@@ -358,7 +358,7 @@ impl Change<'_> {
         {
             self.state.write(copy, content.to_vec().into());
         }
-        let below = now.children(source).flat_map(|id| self.copy(id, copy, now.items[id].name));
-        below.chain([copy]).collect()
+        let child_copies = now.children(source).flat_map(|id| self.copy(id, copy, now.items[id].name));
+        child_copies.chain([copy]).collect()
     }
 }

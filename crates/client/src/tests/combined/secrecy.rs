@@ -29,13 +29,13 @@ pub(super) async fn check(
         _ => return Ok(()),
     };
     let now = history.now();
-    let all = lengths(now, |_| true);
+    let all_lengths = lengths(now, |_| true);
     for user in USERS.into_iter().filter(|user| *user != step.user) {
-        let mut open = BTreeSet::from([0]);
+        let mut allowed_lengths = BTreeSet::from([0]);
         for state in &history.states {
-            open.extend(lengths(state, |id| state.can(user, Role::Reader, id)));
+            allowed_lengths.extend(lengths(state, |id| state.can(user, Role::Reader, id)));
         }
-        if all.is_subset(&open) {
+        if all_lengths.is_subset(&allowed_lengths) {
             continue;
         }
         let is_named = |name: &str| {
@@ -43,21 +43,21 @@ pub(super) async fn check(
                 || name == user
                 || GROUPS.iter().any(|it| *it == name && now.membership(user, it).is_some())
         };
-        let mut is_gainer = false;
+        let mut gains_access = false;
         for effect in &cluster.announced {
             if effect.gained.iter().any(|name| is_named(name.as_str())) {
                 let files = readable(&cluster.sessions[step.user], &effect.path, false).await;
-                open.extend(files.into_iter().map(|(_, length)| length));
-                is_gainer = true;
+                allowed_lengths.extend(files.into_iter().map(|(_, length)| length));
+                gains_access = true;
             }
         }
         // A group's admins see the whole history of the items that they gain access to (S61).
         let with_past =
-            is_restore && !(is_gainer && now.membership(user, home) == Some(Role::Admin));
+            is_restore && !(gains_access && now.membership(user, home) == Some(Role::Admin));
         let session = &cluster.sessions[user];
         session.metadata.invalidate_shares();
         for (path, length) in readable(session, &remote(&[home]), with_past).await {
-            if !open.contains(&length) {
+            if !allowed_lengths.contains(&length) {
                 let detail = format!("{user} reads {length} bytes at {path} after `{}`", step.line);
                 return Err(Failure::new(step.verb(), "exposes content unannounced", detail));
             }

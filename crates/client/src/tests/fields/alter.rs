@@ -76,8 +76,8 @@ impl Responses {
         let (mut all, mut kinds) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         for (call, response, count) in transcript {
             let (proofs, sites) = (Arc::new(response.proofs()), response.sites());
-            for (at, site) in sites.iter().enumerate() {
-                kinds.entry(site.kind().to_owned()).or_default().push((all.len(), at));
+            for (site_index, site) in sites.iter().enumerate() {
+                kinds.entry(site.kind().to_owned()).or_default().push((all.len(), site_index));
             }
             all.push(Recorded { call, response, count, proofs, sites });
         }
@@ -86,10 +86,10 @@ impl Responses {
 
     /// Finds the latest value of the site's type that differs from `honest`, preferably from the same field. Ignores
     /// responses after the first write, which differ between runs.
-    fn other(&self, site: &Site, honest: Option<&Value>) -> Option<(&Value, &Recorded)> {
+    fn find_replacement(&self, site: &Site, honest: Option<&Value>) -> Option<(&Value, &Recorded)> {
         let candidates = self.kinds.get(site.kind())?.iter().rev();
         let candidates = candidates
-            .map(|(response, at)| (&self.all[*response], &self.all[*response].sites[*at]));
+            .map(|(response, site_index)| (&self.all[*response], &self.all[*response].sites[*site_index]));
         let preferred = candidates.clone().filter(|(_, it)| it.name() == site.name());
         preferred.chain(candidates).filter(|(from, _)| from.call.phase == 0).find_map(
             |(from, site)| {
@@ -178,8 +178,8 @@ impl Alteration<'_> {
             (Mutation::Swap, _) if honest.is_none() => return None,
             // A new machine cannot recognise stale state.
             (Mutation::Stale, _) if !scenario.actor.remembers => return None,
-            (Mutation::Foreign, _) => scenario.foreign.other(site, honest)?,
-            (Mutation::Swap, _) => scenario.present.other(site, honest)?,
+            (Mutation::Foreign, _) => scenario.foreign.find_replacement(site, honest)?,
+            (Mutation::Swap, _) => scenario.present.find_replacement(site, honest)?,
             (Mutation::Stale, _) => {
                 let from = scenario
                     .stale
@@ -196,10 +196,10 @@ impl Alteration<'_> {
     pub(super) async fn run(&self, fixture: &Fixture) -> Option<(Option<Effect>, Run)> {
         let (values, from) = self.values()?;
         let (target, site) = (self.target.call.clone(), self.site.clone());
-        let (proofs, mut left) =
+        let (proofs, mut remaining) =
             (from.map(|it| it.proofs.clone()), self.target.count + RETRIES_ALTERED);
         let hook: Hook = Box::new(move |call, response| {
-            left = left.checked_sub(1).filter(|_| *call == target)?;
+            remaining = remaining.checked_sub(1).filter(|_| *call == target)?;
             let (mut response, mut values) = (response(), values.clone());
             if let ([Value::Message(value)], Some(proofs)) = (&mut values[..], &proofs) {
                 response.adopt(value, proofs);

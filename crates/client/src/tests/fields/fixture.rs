@@ -64,29 +64,29 @@ impl Fixture {
         let (cluster, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
         let (gateway, keys) = (Gateway::honest(&cluster), Keys::new(cluster.cluster));
         let (states, unshared, earlier, present) = Default::default();
-        let mut it = Self { cluster, gateway, keys, states, dir, unshared, earlier, present };
-        let (nowhere, mut users) = (StateDir::in_memory(), BTreeMap::new());
+        let mut fixture = Self { cluster, gateway, keys, states, dir, unshared, earlier, present };
+        let (state_dir, mut users) = (StateDir::in_memory(), BTreeMap::new());
         for user in ["ada", "bob", "cy", "dan", "eve", "fay"] {
-            users.insert(user, it.cluster.register(user).await);
-            it.add_user(user, it.cluster.login_state(&users[user], &nowhere).await);
+            users.insert(user, fixture.cluster.register(user).await);
+            fixture.add_user(user, fixture.cluster.login_state(&users[user], &state_dir).await);
         }
-        Box::pin(it.create_and_share()).await;
+        Box::pin(fixture.create_and_share()).await;
         for root in [OWNER.root, MEMBER.root] {
-            let (ada, key) = (it.session("ada"), users["ada"].unlock());
+            let (ada, key) = (fixture.session("ada"), users["ada"].unlock());
             ada.set_retention(&key, &path(root), "daily:1y".parse().ok()).await.unwrap();
             let (file, parts) = (path(&format!("{root}/file")), PurgeParts::selected(true, true));
             ada.request_purge(&key, &file, parts).await.unwrap();
         }
-        it.earlier = it.cluster.snapshot();
-        it.keys.prepare(&it.gateway.log.lock().submitted);
-        it.cluster.tick(START_MS + 2000);
-        let dan = it.cluster.renew(users.remove("dan").unwrap(), &nowhere).await;
-        it.add_user("dan", it.cluster.login_state(&dan, &nowhere).await);
-        Box::pin(it.revoke_and_edit()).await;
-        fs::create_dir_all(it.dir.path().join("source/new")).unwrap();
-        fs::write(it.dir.path().join("source/new/file"), b"local").unwrap();
-        Box::pin(it.freeze()).await;
-        it
+        fixture.earlier = fixture.cluster.snapshot();
+        fixture.keys.prepare(&fixture.gateway.log.lock().submitted);
+        fixture.cluster.tick(START_MS + 2000);
+        let dan = fixture.cluster.renew(users.remove("dan").unwrap(), &state_dir).await;
+        fixture.add_user("dan", fixture.cluster.login_state(&dan, &state_dir).await);
+        Box::pin(fixture.revoke_and_edit()).await;
+        fs::create_dir_all(fixture.dir.path().join("source/new")).unwrap();
+        fs::write(fixture.dir.path().join("source/new/file"), b"local").unwrap();
+        Box::pin(fixture.freeze()).await;
+        fixture
     }
 
     async fn create_and_share(&mut self) {

@@ -28,7 +28,7 @@ use crate::tests::path;
 
 /// A vault's current record, to be edited and signed as its successor.
 #[derive(Clone)]
-struct Draft<'a> {
+struct ForgedRecord<'a> {
     fixture: &'a Fixture,
     inode: InodeId,
     hash: LeafHash,
@@ -39,7 +39,7 @@ struct Draft<'a> {
 #[derive(Clone, Copy)]
 enum Verb<'a> {
     /// A first share, using the directory entry of the given vault.
-    FirstShare(&'a Draft<'a>),
+    FirstShare(&'a ForgedRecord<'a>),
     Share,
     Rekey,
     Revoke,
@@ -82,18 +82,18 @@ impl Fixture {
         }
     }
 
-    async fn draft(&self, of: &str) -> Draft<'_> {
+    async fn draft(&self, of: &str) -> ForgedRecord<'_> {
         let inode = self.inode(of).await;
         let change =
             self.changes().into_iter().rfind(|it| it.object == Object::Vault(inode)).unwrap();
         let hash = change.leaf_hash(&self.cluster.cluster);
         let Leaf::Access(leaf) = change.leaf else { panic!("{of} is not shared") };
         let members = decode("members", &self.keys.blobs[&leaf.members]).unwrap();
-        Draft { fixture: self, inode, hash, leaf, members }
+        ForgedRecord { fixture: self, inode, hash, leaf, members }
     }
 }
 
-impl Draft<'_> {
+impl ForgedRecord<'_> {
     fn with(&self, edit: impl FnOnce(&mut Self)) -> Self {
         let mut edited = self.clone();
         edit(&mut edited);
@@ -204,7 +204,7 @@ impl Draft<'_> {
 }
 
 /// (description, forged record, (author, op, cited records), (victim's operation, victim)).
-type Case<'a> = (&'a str, Draft<'a>, (&'a str, Verb<'a>, &'a [&'a Draft<'a>]), (&'a str, Actor));
+type Case<'a> = (&'a str, ForgedRecord<'a>, (&'a str, Verb<'a>, &'a [&'a ForgedRecord<'a>]), (&'a str, Actor));
 
 #[tokio::test(start_paused = true)]
 async fn rejects_unauthorised_access_records() {
@@ -225,12 +225,12 @@ async fn rejects_unauthorised_access_records() {
     fixture.freeze().await;
     let orphaned = &fixture.draft(orphan.root).await;
     let (work, sub) = (&fixture.draft("/ada/work").await, &fixture.draft("/ada/work/sub").await);
-    let (other, eves) = (&fixture.draft("/ada/other").await, &fixture.draft("/eve/work").await);
-    let (team, closed) = (&fixture.draft("/team").await, &fixture.draft("/team/work/sub").await);
+    let (unrelated_share, eve_work) = (&fixture.draft("/ada/other").await, &fixture.draft("/eve/work").await);
+    let (team, restricted_sub) = (&fixture.draft("/team").await, &fixture.draft("/team/work/sub").await);
     let (rotated, with_eve) =
         (work.with(|it| it.leaf.epoch += 1), sub.listing("eve", Role::Admin, None));
     let in_eves_home =
-        |it: &mut Draft<'_>| (it.leaf.home, it.leaf.owner) = (eves.leaf.home, eves.leaf.owner);
+        |it: &mut ForgedRecord<'_>| (it.leaf.home, it.leaf.owner) = (eve_work.leaf.home, eve_work.leaf.owner);
     let (stat, access, shared) = (("stat", OWNER), ("access", OWNER), ("shared", GUEST));
     let (members, to_group, inside) =
         (("members", MEMBER), ("share with group", GUEST), ("access", MEMBER));
@@ -242,43 +242,43 @@ async fn rejects_unauthorised_access_records() {
         ("rotation by a writer", rotated.clone(), ("dan", Rekey, &[work]), stat),
         ("change by an admin", with_eve.clone(), ("fay", Share, &[sub]), access),
         ("first share by the parent's admin", with_eve.clone(), ("bob", FirstShare(sub), &[work]), access),
-        ("new stored path", eves.at("/eve/new"), ("eve", Share, &[eves]), shared),
+        ("new stored path", eve_work.at("/eve/new"), ("eve", Share, &[eve_work]), shared),
         ("member leaves", team.revoking("fay"), ("fay", Revoke, &[team]), members),
-        ("group admin revokes", closed.revoking("fay"), ("ada", Revoke, &[closed, team]), inside),
+        ("group admin revokes", restricted_sub.revoking("fay"), ("ada", Revoke, &[restricted_sub, team]), inside),
     ];
     #[rustfmt::skip]
     let invalid: &[Case<'_>] = &[
-        ("group key from another home", team.with(in_eves_home), ("eve", Share, &[eves]), to_group),
-        ("folder key from another home", work.with(in_eves_home), ("eve", Share, &[eves]), ("create", OWNER)),
-        ("nested key from another home", with_eve.with(in_eves_home), ("eve", Share, &[eves]), ("mkdir", GUEST)),
-        ("author claims the home", with_eve.with(|it| it.leaf.owner = eves.leaf.owner), ("eve", Share, &[]), access),
-        ("parent in another home", with_eve.below(eves), ("eve", FirstShare(sub), &[eves]), ("share nested", OWNER)),
-        ("parent that does not enclose it", with_eve.below(other), ("eve", FirstShare(sub), &[other]), ("share nested", OWNER)),
-        ("restricted by an unrelated admin", with_eve.with(|it| (it.leaf.parent, it.leaf.restricted) = (None, true)), ("eve", FirstShare(sub), &[other]), access),
-        ("first share with another entry", with_eve.clone(), ("bob", FirstShare(other), &[work]), access),
+        ("group key from another home", team.with(in_eves_home), ("eve", Share, &[eve_work]), to_group),
+        ("folder key from another home", work.with(in_eves_home), ("eve", Share, &[eve_work]), ("create", OWNER)),
+        ("nested key from another home", with_eve.with(in_eves_home), ("eve", Share, &[eve_work]), ("mkdir", GUEST)),
+        ("author claims the home", with_eve.with(|it| it.leaf.owner = eve_work.leaf.owner), ("eve", Share, &[]), access),
+        ("parent in another home", with_eve.below(eve_work), ("eve", FirstShare(sub), &[eve_work]), ("share nested", OWNER)),
+        ("parent that does not enclose it", with_eve.below(unrelated_share), ("eve", FirstShare(sub), &[unrelated_share]), ("share nested", OWNER)),
+        ("restricted by an unrelated admin", with_eve.with(|it| (it.leaf.parent, it.leaf.restricted) = (None, true)), ("eve", FirstShare(sub), &[unrelated_share]), access),
+        ("first share with another entry", with_eve.clone(), ("bob", FirstShare(unrelated_share), &[work]), access),
         ("first share by a writer", with_eve.clone(), ("dan", FirstShare(sub), &[work]), access),
-        ("group below its own folder", team.below(closed), ("fay", FirstShare(team), &[closed]), to_group),
-        ("group restricted by a folder's admin", team.with(|it| it.leaf.restricted = true), ("fay", FirstShare(team), &[closed]), to_group),
+        ("group below its own folder", team.below(restricted_sub), ("fay", FirstShare(team), &[restricted_sub]), to_group),
+        ("group restricted by a folder's admin", team.with(|it| it.leaf.restricted = true), ("fay", FirstShare(team), &[restricted_sub]), to_group),
         ("change by a writer", with_eve.clone(), ("dan", Share, &[sub, work]), access),
         ("change without a predecessor", with_eve.clone(), ("bob", Share, &[work]), access),
         ("change that skips an epoch", sub.with(|it| it.leaf.epoch += 2), ("fay", Share, &[sub]), access),
-        ("rotation by a stranger", rotated.clone(), ("eve", Rekey, &[work, other]), stat),
+        ("rotation by a stranger", rotated.clone(), ("eve", Rekey, &[work, unrelated_share]), stat),
         ("rotation of another record", rotated.with(|it| it.hash = sub.hash), ("dan", Rekey, &[work]), stat),
         ("rotation that keeps the epoch", work.clone(), ("dan", Rekey, &[work]), stat),
         ("rotation that skips an epoch", work.with(|it| it.leaf.epoch += 2), ("dan", Rekey, &[work]), stat),
         ("rotation that adds a member", rotated.listing("eve", Role::Reader, None), ("dan", Rekey, &[work]), stat),
         ("rotation that restricts", rotated.with(|it| it.leaf.restricted = true), ("dan", Rekey, &[work]), stat),
         ("rotation that changes the path", rotated.at("/ada/new"), ("dan", Rekey, &[work]), shared),
-        ("rotation that changes the parent", rotated.below(other), ("dan", Rekey, &[work]), ("create", GUEST)),
-        ("rotation that gives a group a parent", team.with(|it| it.leaf.epoch += 1).below(closed), ("fay", Rekey, &[team]), to_group),
-        ("path in another home", eves.at("/ada/new"), ("eve", Share, &[eves]), shared),
-        ("path of a whole home", eves.at("/eve"), ("eve", Share, &[eves]), shared),
+        ("rotation that changes the parent", rotated.below(unrelated_share), ("dan", Rekey, &[work]), ("create", GUEST)),
+        ("rotation that gives a group a parent", team.with(|it| it.leaf.epoch += 1).below(restricted_sub), ("fay", Rekey, &[team]), to_group),
+        ("path in another home", eve_work.at("/ada/new"), ("eve", Share, &[eve_work]), shared),
+        ("path of a whole home", eve_work.at("/eve"), ("eve", Share, &[eve_work]), shared),
         ("member revokes another", team.revoking("ada"), ("fay", Revoke, &[team]), members),
         ("member revokes two", team.revoking("fay").revoking("ada"), ("fay", Revoke, &[team]), members),
         ("leaver sets the key", team.revoking("fay").with(|it| it.leaf.epoch += 1), ("fay", Revoke, &[team]), to_group),
         ("leaver adds a member", team.revoking("fay").listing("eve", Role::Admin, None), ("fay", Revoke, &[team]), members),
         ("revocation that promotes", team.listing("fay", Role::Admin, None), ("fay", Revoke, &[team]), members),
-        ("revocation by a plain member", closed.revoking("ada"), ("fay", Revoke, &[closed, team]), inside),
+        ("revocation by a plain member", restricted_sub.revoking("ada"), ("fay", Revoke, &[restricted_sub, team]), inside),
         ("reinstatement after a rotation", orphaned.listing("fay", Role::Admin, None), ("cy", Revoke, &[orphaned, team]), ("stat", orphan)),
         ("revocation outside the group's home", sub.revoking("fay"), ("cy", Revoke, &[sub, team]), access),
     ];

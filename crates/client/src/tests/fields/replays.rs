@@ -144,7 +144,7 @@ fn promote_all(vault: &mut pb::Vault) {
 async fn misplaced_keys_and_lists_are_rejected() {
     let mut it = Fixture::new().await;
     it.add_messages().await;
-    let (eves, club) =
+    let (eve_work, club) =
         (it.vault(&it.present, "/eve/work").await, it.vault(&it.present, "/ada/club").await);
     let previous = it.vault(&it.earlier, OWNER.root).await;
     let private = it.genuine(&it.unshared, ("stat", NEW_OWNER), |_| true).await;
@@ -154,10 +154,10 @@ async fn misplaced_keys_and_lists_are_rejected() {
     let (nested, create) = (("share nested", FAY), ("create", OWNER));
     #[rustfmt::skip]
     let cases = vec![
-        ("parent from another home", nested, insert(&eves, as_parent)),
+        ("parent from another home", nested, insert(&eve_work, as_parent)),
         ("parent from the same home", nested, insert(&club, as_parent)),
         ("parent's previous key", nested, insert(&previous, as_parent)),
-        ("vault from another home", create, insert(&eves, as_vault)),
+        ("vault from another home", create, insert(&eve_work, as_vault)),
         ("vault from the same home", ("create", NEW_OWNER), insert(&club, as_vault)),
         ("vault's previous key", create, insert(&previous, as_vault)),
         ("entry from before the first share", create, insert(&private, as_shared_entry)),
@@ -227,7 +227,7 @@ async fn rejects_entries_signed_for_other_inodes() {
     it.freeze().await;
     let (home, dir, club) =
         (it.inode("/ada").await, it.inode("/ada/work/dir").await, it.inode("/ada/club").await);
-    let eves = it.inode("/eve/work").await;
+    let eve_work = it.inode("/eve/work").await;
     let gone = it.session("ada").inodes_of(&path("/ada/work/dir/gone")).await.unwrap()[0];
     let name_of_dir = it.changes().into_iter().find_map(|change| match change.leaf {
         Leaf::Entry(entry) if entry.inode == dir => Some(entry.name),
@@ -275,18 +275,18 @@ async fn rejects_entries_signed_for_other_inodes() {
     let rekeyed = it
         .entry("dan", "/ada/work/dir/gone", gone, Some(&ChildSecret::File(FileKey::generate())))
         .await;
-    let abroad =
+    let in_other_home =
         it.entry("eve", "/eve/work/gone", gone, Some(&it.keys.secrets[&(gone, FIRST_KEY)])).await;
     let as_last =
         |path: &mut pb::PathAnswer, leaf| path.steps.last_mut().unwrap().entry = Some(leaf);
     let in_eves = move |path: &mut pb::PathAnswer, leaf| {
-        path.root = eves.as_bytes().to_vec().into();
+        path.root = eve_work.as_bytes().to_vec().into();
         path.steps = vec![pb::Entry { entry: Some(leaf), ..path.steps.pop().unwrap() }];
     };
     let cases = vec![
         ("entry for the home", ("overwrite", OWNER), insert(&to_home, as_dir)),
         ("path with another key", ("undelete", OWNER), insert(&rekeyed, as_last)),
-        ("path in another home", ("undelete", OWNER), insert(&abroad, in_eves)),
+        ("path in another home", ("undelete", OWNER), insert(&in_other_home, in_eves)),
     ];
     it.assert_rejected(cases).await;
 }

@@ -86,10 +86,10 @@ impl Message {
         let mut fields = vec![Vec::new(); message.field.len()];
         while !bytes.is_empty() {
             let (tag, wire_type) = decode_key(&mut bytes).unwrap();
-            let at = message.field.iter().position(|it| it.number() == tag.cast_signed()).unwrap();
+            let field_index = message.field.iter().position(|it| it.number() == tag.cast_signed()).unwrap();
             let number = decode_varint(&mut bytes).unwrap();
             let mut body = || bytes.split_to(number.try_into().unwrap());
-            fields[at].push(match (wire_type, &message.field[at].type_name) {
+            fields[field_index].push(match (wire_type, &message.field[field_index].type_name) {
                 (WireType::Varint, _) => Value::Number(number),
                 (WireType::LengthDelimited, None) => Value::Bytes(body()),
                 (WireType::LengthDelimited, Some(name)) => {
@@ -129,12 +129,12 @@ impl Message {
     }
 
     fn collect_sites(&self, path: &str, steps: &[(usize, usize)], sites: &mut Vec<Site>) {
-        for (at, field) in descriptor(self.name).field.iter().enumerate() {
+        for (field_index, field) in descriptor(self.name).field.iter().enumerate() {
             let is_branch = field.oneof_index.is_some() && !field.proto3_optional();
-            for index in 0..self.fields[at].len().max(usize::from(!is_branch)) {
+            for index in 0..self.fields[field_index].len().max(usize::from(!is_branch)) {
                 let path = format!("{path}/{}.{}", self.name, field.name());
-                let steps = [steps, &[(at, index)]].concat();
-                if let Some(Value::Message(inner)) = self.fields[at].get(index) {
+                let steps = [steps, &[(field_index, index)]].concat();
+                if let Some(Value::Message(inner)) = self.fields[field_index].get(index) {
                     inner.collect_sites(&path, &steps, sites);
                 }
                 sites.push(Site { steps, path, field });
@@ -143,25 +143,25 @@ impl Message {
     }
 
     pub(crate) fn get(&self, site: &Site) -> Option<&Value> {
-        let ((at, index), rest) = site.steps.split_first()?;
-        rest.iter().try_fold(self.fields[*at].get(*index)?, |value, (at, index)| match value {
-            Value::Message(inner) => inner.fields[*at].get(*index),
+        let ((field_index, index), rest) = site.steps.split_first()?;
+        rest.iter().try_fold(self.fields[*field_index].get(*index)?, |value, (field_index, index)| match value {
+            Value::Message(inner) => inner.fields[*field_index].get(*index),
             _ => None,
         })
     }
 
     /// Replaces the value at a site with any number of values. Returns whether the site exists.
     pub(crate) fn set(&mut self, site: &Site, new: Vec<Value>) -> bool {
-        let (&(at, index), outer) = site.steps.split_last().unwrap();
+        let (&(field_index, index), outer) = site.steps.split_last().unwrap();
         let mut message = self;
-        for (at, index) in outer {
-            let Some(Value::Message(inner)) = message.fields[*at].get_mut(*index) else {
+        for (field_index, index) in outer {
+            let Some(Value::Message(inner)) = message.fields[*field_index].get_mut(*index) else {
                 return false;
             };
             message = inner;
         }
-        let count = message.fields[at].len();
-        message.fields[at].splice(index.min(count)..(index + 1).min(count), new);
+        let count = message.fields[field_index].len();
+        message.fields[field_index].splice(index.min(count)..(index + 1).min(count), new);
         true
     }
 

@@ -6,24 +6,24 @@ use super::*;
 use crate::local::disk::{DiskProfile, simulated};
 
 /// Rounds the mtimes and resets the modes in a tree, as a disk with this profile would.
-pub(super) fn degrade(at: &Path, disk: DiskProfile) {
-    let found = fs::symlink_metadata(at).unwrap();
+pub(super) fn apply_disk_limits(path: &Path, disk: DiskProfile) {
+    let found = fs::symlink_metadata(path).unwrap();
     if found.is_symlink() {
         return;
     }
     if found.is_dir() {
-        fs::read_dir(at).unwrap().for_each(|entry| degrade(&entry.unwrap().path(), disk));
+        fs::read_dir(path).unwrap().for_each(|entry| apply_disk_limits(&entry.unwrap().path(), disk));
     }
     if !disk.keeps_modes {
-        fs::set_permissions(at, fs::Permissions::from_mode(0o777)).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o777)).unwrap();
     }
     let exact = crate::file::upload::mtime_ns(&found);
-    set_time(at, exact - exact % disk.time_unit_ns);
+    set_time(path, exact - exact % disk.time_unit_ns);
 }
 
-pub(super) fn set_time(at: &Path, mtime_ns: i64) {
+pub(super) fn set_time(path: &Path, mtime_ns: i64) {
     let time = UNIX_EPOCH + Duration::from_nanos(mtime_ns.unsigned_abs());
-    fs::File::open(at).unwrap().set_modified(time).unwrap();
+    fs::File::open(path).unwrap().set_modified(time).unwrap();
 }
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn fat_sync_converges_and_keeps_attributes() {
     simulated::mount(&trees.local, DiskProfile::FAT);
     let report = trees.down(&MIRROR).await;
     assert_eq!((numbers(&report), report.skipped), ([3, 0, 0, 0], 1));
-    degrade(&trees.local, DiskProfile::FAT);
+    apply_disk_limits(&trees.local, DiskProfile::FAT);
 
     assert_numbers(&trees.down(&MIRROR).await, [0; 4]);
     assert_numbers(&trees.up(&MIRROR).await, [0; 4]);
@@ -72,7 +72,7 @@ async fn fat_sync_converges_and_keeps_attributes() {
     assert_eq!(resumed.unwrap().failed, 0);
 
     trees.write("dir/file", "edited on the stick");
-    degrade(&trees.local, DiskProfile::FAT);
+    apply_disk_limits(&trees.local, DiskProfile::FAT);
     assert_numbers(&trees.up(&MIRROR).await, [0, 1, 0, 0]);
     assert_eq!(trees.ada.stat(&file).await.unwrap().mode, 0o600);
 }

@@ -8,7 +8,7 @@ use coffer_model::object::Kind;
 use fastrand::Rng;
 use unicode_normalization::UnicodeNormalization;
 
-use super::disks::{degrade, set_time};
+use super::disks::{apply_disk_limits, set_time};
 use super::*;
 use crate::file::upload::mtime_ns;
 use crate::local::disk::{DiskProfile, simulated};
@@ -62,23 +62,23 @@ fn create_random_tree(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8
         if random.u8(..rarity) > 0 || disk.folds_case && !taken.insert(folded) {
             continue;
         }
-        let (at, variant) = (dir.join(OsStr::from_bytes(name)), random.u8(..3));
+        let (entry_path, variant) = (dir.join(OsStr::from_bytes(name)), random.u8(..3));
         match random.u8(..8) {
             kind if depth < 2 && (kind < 2 || name == b"sub") => {
-                create_random_tree(&at, random, disk, depth + 1)
+                create_random_tree(&entry_path, random, disk, depth + 1)
             }
-            2 if disk.has_symlinks => symlink(variant.to_string(), at).unwrap(),
+            2 if disk.has_symlinks => symlink(variant.to_string(), entry_path).unwrap(),
             _ => {
                 // All contents have the same length. Different contents have mtimes far enough apart that no disk
                 // rounds them together.
-                fs::write(&at, [variant]).unwrap();
+                fs::write(&entry_path, [variant]).unwrap();
                 fs::set_permissions(
-                    &at,
+                    &entry_path,
                     fs::Permissions::from_mode(0o640 + u32::from(random.u8(..2))),
                 )
                 .unwrap();
                 let seconds = 1_750_000_000 + i64::from(variant) * 4;
-                set_time(&at, seconds * 1_000_000_000 + i64::from(random.u8(..3)) * 700_000_001);
+                set_time(&entry_path, seconds * 1_000_000_000 + i64::from(random.u8(..3)) * 700_000_001);
             }
         }
     }
@@ -107,11 +107,11 @@ async fn remote_files(world: &World, top: &str) -> Files {
     let (_, mut walk) = world.session.walk_tree(&path(top), usize::MAX).await.unwrap();
     let mut files = Files::new();
     while let Some(visit) = walk.next().await.unwrap() {
-        let (at, stat) = (visit.path.exact(), visit.stat);
+        let (entry_path, stat) = (visit.path.exact(), visit.stat);
         let content = match stat.kind {
             Kind::Directory => continue,
             Kind::Symlink => stat.target.unwrap(),
-            _ => world.get(&at).await.unwrap(),
+            _ => world.get(&entry_path).await.unwrap(),
         };
         let file = File {
             is_link: stat.kind == Kind::Symlink,
@@ -119,7 +119,7 @@ async fn remote_files(world: &World, top: &str) -> Files {
             mode: stat.mode,
             mtime_ns: stat.mtime_ns,
         };
-        files.insert(at[top.len() + 1..].to_owned(), file);
+        files.insert(entry_path[top.len() + 1..].to_owned(), file);
     }
     files
 }
@@ -152,7 +152,7 @@ async fn check(world: &World, seed: u64) -> bool {
     simulated::mount(&local, disk);
 
     let source_and_target = async || {
-        degrade(&local, disk);
+        apply_disk_limits(&local, disk);
         let (mut local_tree, remote_tree) = (Files::new(), remote_files(world, &top).await);
         local_files(&local, "", &mut local_tree);
         if is_upload { (local_tree, remote_tree) } else { (remote_tree, local_tree) }
@@ -220,8 +220,8 @@ async fn check(world: &World, seed: u64) -> bool {
         }
     }
 
-    let again = sync().await;
-    assert_eq!(numbers(&again)[..3], [0; 3], "second run {again:?}: {context}");
+    let second_run = sync().await;
+    assert_eq!(numbers(&second_run)[..3], [0; 3], "second run {second_run:?}: {context}");
     assert!(
         source_and_target().await == (source, after),
         "the second run changed files: {context}"

@@ -37,7 +37,7 @@ struct Comparison<'a> {
 /// The directory whose entries are being compared.
 struct Parent {
     /// The directory that held the entries at the earlier revision.
-    was: Arc<Directory>,
+    old_directory: Arc<Directory>,
     /// The directory that the entries are restored into.
     inode: InodeId,
     /// The readers of that directory after the rollback.
@@ -45,8 +45,8 @@ struct Parent {
 }
 
 impl Parent {
-    fn new(was: &Arc<Directory>, audience: Audience) -> Self {
-        Self { was: Arc::clone(was), inode: was.inode, audience: Arc::new(audience) }
+    fn new(old_directory: &Arc<Directory>, audience: Audience) -> Self {
+        Self { old_directory: Arc::clone(old_directory), inode: old_directory.inode, audience: Arc::new(audience) }
     }
 }
 
@@ -75,23 +75,23 @@ pub(super) async fn compare(
             comparison.pending.push((path, Parent::new(&root, now.audience(&root.vault)), root));
         }
         Place::Name(located) => {
-            let (was_in, was) = (Arc::clone(&located.parent), located.live(&path)?);
-            if was.kind() != Kind::Directory {
+            let (old_parent_dir, old) = (Arc::clone(&located.parent), located.live(&path)?);
+            if old.kind() != Kind::Directory {
                 return Err(ClientError::NotADirectory { what: path.to_string() });
             }
-            was.secret.keys()?;
+            old.secret.keys()?;
             let located = now.locate(&path, attrs_and_head()).await?;
             let current = located.current().cloned();
-            comparison.plan.roots.extend([&was].into_iter().chain(&current).map(Found::inode));
-            let parent = Parent::new(&was_in, now.audience(&located.parent.vault));
+            comparison.plan.roots.extend([&old].into_iter().chain(&current).map(Found::inode));
+            let parent = Parent::new(&old_parent_dir, now.audience(&located.parent.vault));
             let parent = Parent { inode: located.parent.inode, ..parent };
-            comparison.name(path, &parent, Some(was), current)?;
+            comparison.name(path, &parent, Some(old), current)?;
         }
     }
     loop {
         comparison.locate_missing().await?;
-        let Some((path, was, is)) = comparison.pending.pop() else { return Ok(comparison.plan) };
-        match comparison.directory(&path, &was, is).await {
+        let Some((path, old, current_dir)) = comparison.pending.pop() else { return Ok(comparison.plan) };
+        match comparison.directory(&path, &old, current_dir).await {
             // The user has no access to this directory's history.
             Err(error @ (ClientError::Denied { .. } | ClientError::Invalid { .. }))
                 if path != comparison.tally.root && !comparison.is_full() =>
@@ -112,14 +112,14 @@ impl Comparison<'_> {
         current_dir: Arc<Directory>,
     ) -> Result<(), ClientError> {
         let listing = |directory| Listing::of(directory, attrs_and_head(), false, PAGE);
-        let mut then = ListingCursor::of(self.then, listing(Arc::clone(&parent.was)));
+        let mut then = ListingCursor::of(self.then, listing(Arc::clone(&parent.old_directory)));
         let mut now = ListingCursor::of(self.now, listing(current_dir));
         loop {
-            let (earlier, later) = (then.tag().await?, now.tag().await?);
-            let next = earlier.into_iter().chain(later).min();
-            let was = if earlier == next { then.take() } else { None };
-            let current = if later == next { now.take() } else { None };
-            let Some(found) = was.as_ref().or(current.as_ref()) else {
+            let (old_tag, new_tag) = (then.tag().await?, now.tag().await?);
+            let next = old_tag.into_iter().chain(new_tag).min();
+            let old_entry = if old_tag == next { then.take() } else { None };
+            let current = if new_tag == next { now.take() } else { None };
+            let Some(found) = old_entry.as_ref().or(current.as_ref()) else {
                 // A file whose history was purged looks newly created, so fail to prevent its removal.
                 return if then.listing.purged > 0 {
                     self.tally.fail(path, ClientError::Purged)
@@ -127,7 +127,7 @@ impl Comparison<'_> {
                     Ok(())
                 };
             };
-            self.name(join(path, &found.name)?, parent, was, current)?;
+            self.name(join(path, &found.name)?, parent, old_entry, current)?;
             if self.unlocated.len() >= IN_FLIGHT {
                 self.locate_missing().await?;
             }
@@ -161,7 +161,7 @@ impl Comparison<'_> {
                     path,
                     parent: parent.inode,
                     then,
-                    old_parent: Arc::clone(&parent.was),
+                    old_parent: Arc::clone(&parent.old_directory),
                     ancestors_now: Vec::new(),
                     displaced: now,
                     parent_audience: Arc::clone(&parent.audience),
@@ -188,9 +188,9 @@ impl Comparison<'_> {
             let what = format!("you had no access to {path} at that time");
             return self.tally.fail(&path, ClientError::Denied { what });
         }
-        if let (Some(was), Some(is)) = (then.directory(), now.directory()) {
-            let parent = Parent::new(was, self.now.audience_in(&now, audience));
-            self.pending.push((path.clone(), parent, Arc::clone(is)));
+        if let (Some(old_dir), Some(current_dir)) = (then.directory(), now.directory()) {
+            let parent = Parent::new(old_dir, self.now.audience_in(&now, audience));
+            self.pending.push((path.clone(), parent, Arc::clone(current_dir)));
         }
         let heads = then.head.as_ref().zip(now.head.as_ref());
         let payload = |found: &Found| found.attrs.as_ref().map(|attrs| attrs.leaf.payload);
@@ -239,12 +239,12 @@ impl Comparison<'_> {
             };
             item.ancestors_now = current.live_in.clone().unwrap_or_default();
             let found = &current.found;
-            let changed = found
+            let last_change_sequence = found
                 .attrs
                 .as_ref()
                 .map(|it| it.sequence)
                 .max(found.head.as_ref().map(|it| it.sequence));
-            if changed >= Some(session.metadata.at()) {
+            if last_change_sequence >= Some(session.metadata.at()) {
                 self.tally.keep(&item);
                 self.tally.record_failure(&item.path, concurrent_change(&item.path));
                 continue;

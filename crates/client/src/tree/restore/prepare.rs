@@ -12,7 +12,7 @@ use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
 use futures_util::future::{FutureExt, join_all};
 
-use super::{Changed, Execution, Extra, IN_FLIGHT, Missing, PARKED, Plan};
+use super::{Changed, Execution, Extra, IN_FLIGHT, Missing, TEMP_NAME_PREFIX, Plan};
 use crate::metadata::inode::{join, nothing};
 use crate::metadata::verify::Traced;
 use crate::namespace::relink::Target;
@@ -60,7 +60,7 @@ impl<'a> EarlyDifferences<'a> {
 
     /// Whether a name can be linked only after these differences are resolved.
     pub(super) fn holds_back(&self, path: &RemotePath) -> bool {
-        !self.items.is_empty() && path.prefixes().any(|at| self.items.contains_key(&at.exact()))
+        !self.items.is_empty() && path.prefixes().any(|prefix| self.items.contains_key(&prefix.exact()))
     }
 }
 
@@ -75,31 +75,31 @@ impl Execution<'_> {
         let session = self.session;
         let items: Vec<&Missing> =
             held.iter().copied().filter(|it| early.items.contains_key(&it.path.exact())).collect();
-        for batch in self.reachable(&items).chunks(IN_FLIGHT) {
-            let work = batch.iter().map(|item| leave_trash(session, item).boxed());
+        for batch in self.without_failed(&items).chunks(IN_FLIGHT) {
+            let work = batch.iter().map(|item| restore_from_trash(session, item).boxed());
             self.note_parked(batch, join_all(work).await)?;
         }
         let directories = items.iter().filter(|item| item.then.kind() == Kind::Directory);
         let directories: HashSet<InodeId> = directories.map(|item| item.then.inode()).collect();
         if !directories.is_empty() {
-            for batch in self.reachable(held).chunks(IN_FLIGHT) {
+            for batch in self.without_failed(held).chunks(IN_FLIGHT) {
                 let work =
                     batch.iter().map(|item| move_out_of(session, item, &directories).boxed());
                 self.note_parked(batch, join_all(work).await)?;
             }
         }
-        let mut places = HashMap::new();
-        for batch in self.reachable(&items).chunks(IN_FLIGHT) {
+        let mut current_paths = HashMap::new();
+        for batch in self.without_failed(&items).chunks(IN_FLIGHT) {
             let traced = join_all(batch.iter().map(|item| trace(session, item).boxed())).await;
             for (item, traced) in batch.iter().zip(traced) {
                 match traced {
-                    Ok(traced) => _ = places.insert(item.then.inode(), traced.path),
-                    Err(error) => self.give_up(item, error)?,
+                    Ok(traced) => _ = current_paths.insert(item.then.inode(), traced.path),
+                    Err(error) => self.fail_item(item, error)?,
                 }
             }
         }
         let (mut changed, mut extra) = (Vec::new(), Vec::new());
-        let place = |item: &Missing| places.get(&item.then.inode()).cloned();
+        let place = |item: &Missing| current_paths.get(&item.then.inode()).cloned();
         for (difference, item) in &early.changed {
             let Some(place) = place(item) else { continue };
             changed.push((*difference, rebased(&difference.path, &item.path, place)?));
@@ -120,7 +120,7 @@ impl Execution<'_> {
     }
 
     /// The items that are not at or below one that has failed.
-    fn reachable<'b>(&self, items: &[&'b Missing]) -> Vec<&'b Missing> {
+    fn without_failed<'b>(&self, items: &[&'b Missing]) -> Vec<&'b Missing> {
         items.iter().copied().filter(|item| !self.has_failed(&item.path)).collect()
     }
 
@@ -139,13 +139,13 @@ impl Execution<'_> {
                         .record_failure(&item.path, ClientError::Invalid { what: what.to_owned() });
                     self.skip(item);
                 }
-                Err(error) => self.give_up(item, error)?,
+                Err(error) => self.fail_item(item, error)?,
             }
         }
         Ok(())
     }
 
-    fn give_up(&mut self, item: &Missing, error: ClientError) -> Result<(), ClientError> {
+    fn fail_item(&mut self, item: &Missing, error: ClientError) -> Result<(), ClientError> {
         self.skip(item);
         self.tally.fail(&item.path, error)
     }
@@ -170,7 +170,7 @@ fn ancestors(traced: &Traced) -> Vec<(InodeId, RemotePath)> {
 }
 
 /// Takes an item out of the trash, as near as possible to where it was deleted.
-async fn leave_trash(session: &Session, item: &Missing) -> Result<Parked, ClientError> {
+async fn restore_from_trash(session: &Session, item: &Missing) -> Result<Parked, ClientError> {
     let traced = trace(session, item).await?;
     if traced.is_live {
         return Ok(Parked::Safely);
@@ -187,9 +187,9 @@ async fn move_out_of(
     let traced = trace(session, item).await?;
     let above = ancestors(&traced);
     let pairs = above.iter().zip(above.iter().skip(1)).rev();
-    let outside = pairs.filter(|((inode, _), _)| traced.is_live && directories.contains(inode));
-    let outside = outside.map(|(_, parent)| parent.clone()).collect();
-    park(session, item, outside).await.map(|_| Parked::Safely)
+    let candidate_parents = pairs.filter(|((inode, _), _)| traced.is_live && directories.contains(inode));
+    let candidate_parents = candidate_parents.map(|(_, parent)| parent.clone()).collect();
+    park(session, item, candidate_parents).await.map(|_| Parked::Safely)
 }
 
 /// Gives an item a temporary name in the first of these directories that exists and adds no reader.
@@ -198,13 +198,13 @@ async fn park(
     item: &Missing,
     directories: Vec<(InodeId, RemotePath)>,
 ) -> Result<Parked, ClientError> {
-    let name = format!("{PARKED}{}", hex::encode(random_bytes::<8>()));
+    let name = format!("{TEMP_NAME_PREFIX}{}", hex::encode(random_bytes::<8>()));
     let name: FileName = name.parse().map_err(|_| ClientError::Stopped)?;
     for (inode, directory) in directories {
-        let (path, inside) = (join(&directory, &name)?, session.within_inode(&directory, inode));
+        let (path, bound_session) = (join(&directory, &name)?, session.within_inode(&directory, inode));
         let mut attempts = session.attempts(path.to_string());
         loop {
-            let located = match inside.locate_to_link(&path, nothing()).await {
+            let located = match bound_session.locate_to_link(&path, nothing()).await {
                 Err(ClientError::NotFound { .. }) => break,
                 located => located?,
             };
@@ -213,7 +213,7 @@ async fn park(
                 break;
             }
             let target = Target { path: &path, located: &located };
-            match inside.link_displacing(&source, target, Vec::new()).await? {
+            match bound_session.link_displacing(&source, target, Vec::new()).await? {
                 Ok(()) => return Ok(Parked::Safely),
                 Err(rejection) => session.retry(&mut attempts, rejection, &item.path).await?,
             }

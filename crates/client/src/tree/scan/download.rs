@@ -67,7 +67,7 @@ impl DownloadScan {
         let mut pairs = Vec::new();
         match self.listing.next_page_restarting(&session.metadata).await? {
             Some(mut page) => {
-                page.sort_by(|one, other| one.name.cmp(&other.name));
+                page.sort_by(|left, right| left.name.cmp(&right.name));
                 for found in page {
                     let name = found.name.clone();
                     match self.includes(&name) {
@@ -115,7 +115,7 @@ impl DownloadScan {
     }
 
     fn includes(&self, name: &FileName) -> bool {
-        self.selection.as_ref().is_none_or(|(it, above)| it.includes(above, name.as_str()))
+        self.selection.as_ref().is_none_or(|(it, relative_dir)| it.includes(relative_dir, name.as_str()))
     }
 }
 

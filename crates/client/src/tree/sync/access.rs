@@ -50,14 +50,14 @@ impl AccessList {
         }
     }
 
-    pub(super) fn not_deleted(self, at: &RemotePath) -> ClientError {
-        self.missing("not deleted", &at.to_string())
+    pub(super) fn not_deleted(self, remote_path: &RemotePath) -> ClientError {
+        self.missing("not deleted", &remote_path.to_string())
     }
 
-    fn missing(self, outcome: &str, at: &str) -> ClientError {
+    fn missing(self, outcome: &str, remote_path: &str) -> ClientError {
         let state = if self == Self::Restricts { "restricted" } else { "shared" };
         let what = format!(
-            "{outcome}: {at} is {state} and missing from the source. If you renamed or moved it, do the same with \
+            "{outcome}: {remote_path} is {state} and missing from the source. If you renamed or moved it, do the same with \
              `coffer mv`; otherwise delete it with `coffer rm -r`. Excluding it disables this check, and a renamed \
              copy is then uploaded without its access list"
         );
@@ -78,7 +78,7 @@ impl AccessSurvey {
     /// Compares the items with an access list below the top directory `remote` with the local tree.
     pub(super) async fn of(
         session: &Session,
-        (remote, at): (&Directory, &RemotePath),
+        (remote, remote_path): (&Directory, &RemotePath),
         root: &Arc<LocalDir>,
         options: &SyncOptions,
     ) -> Result<Self, ClientError> {
@@ -109,12 +109,12 @@ impl AccessSurvey {
                     .await?
                     .is_empty();
             if !is_missing && list == AccessList::Restricts {
-                survey.find_departed(session, (&found, &path), (root, at), selection).await?;
+                survey.find_departed(session, (&found, &path), (root, remote_path), selection).await?;
             }
             if is_missing || survey.departed.len() > DEPARTED_MAX {
                 survey
                     .missing
-                    .get_or_insert_with(|| list.missing("not uploaded", &format!("{at}/{path}")));
+                    .get_or_insert_with(|| list.missing("not uploaded", &format!("{remote_path}/{path}")));
             }
         }
         Ok(survey)
@@ -124,13 +124,13 @@ impl AccessSurvey {
         &mut self,
         session: &Session,
         (folder, path): (&Found, &str),
-        (root, at): (&Arc<LocalDir>, &RemotePath),
+        (root, remote_path): (&Arc<LocalDir>, &RemotePath),
         selection: &Selection,
     ) -> Result<(), ClientError> {
-        let mut waiting =
+        let mut pending_dirs =
             Vec::from_iter(folder.directory().map(|it| (Arc::clone(it), path.to_owned())));
-        while let Some((directory, above)) =
-            waiting.pop().filter(|_| self.departed.len() <= DEPARTED_MAX)
+        while let Some((directory, relative_dir)) =
+            pending_dirs.pop().filter(|_| self.departed.len() <= DEPARTED_MAX)
         {
             let (mut listing, mut files) =
                 (Listing::of(directory, attrs_and_head(), false, PAGE), Vec::new());
@@ -140,13 +140,13 @@ impl AccessSurvey {
                     let is_separate = found.is_closed()
                         || found.kind() == Kind::Directory
                             && AccessList::of(session, &found) == Some(AccessList::Restricts);
-                    if is_separate || !selection.includes(&above, found.name.as_str()) {
+                    if is_separate || !selection.includes(&relative_dir, found.name.as_str()) {
                         continue;
                     }
-                    let path = below(&above, found.name.as_str());
+                    let path = below(&relative_dir, found.name.as_str());
                     let Stat { kind, length, mtime_ns, .. } = session.metadata.describe(&found)?;
                     match found.directory() {
-                        Some(directory) => waiting.push((Arc::clone(directory), path)),
+                        Some(directory) => pending_dirs.push((Arc::clone(directory), path)),
                         None if kind == Kind::File && length > 0 => {
                             files.push((path, kind, (length, mtime_ns)))
                         }
@@ -155,7 +155,7 @@ impl AccessSurvey {
                 }
             }
             for (path, _, key) in missing_locally(root, selection, files).await? {
-                self.departed.insert(key, (folder.inode(), format!("{at}/{path}")));
+                self.departed.insert(key, (folder.inode(), format!("{remote_path}/{path}")));
             }
         }
         Ok(())
@@ -178,7 +178,7 @@ impl AccessSurvey {
         let search = Search {
             survey: Arc::clone(self),
             selection: selection.clone(),
-            within: vault.effective_chain().map(Vault::inode).collect(),
+            destination_vaults: vault.effective_chain().map(Vault::inode).collect(),
         };
         if !local.is_entered {
             return search.file(&local.stat, local.disk);
@@ -193,7 +193,7 @@ struct Search {
     survey: Arc<AccessSurvey>,
     selection: Selection,
     /// The items whose access lists apply at the destination.
-    within: Vec<InodeId>,
+    destination_vaults: Vec<InodeId>,
 }
 
 impl Search {
@@ -204,9 +204,9 @@ impl Search {
         let origin = candidates.find(|((_, mtime_ns), (folder, _))| {
             stat.kind == Kind::File
                 && disk.is_same_time(stat.mtime_ns, *mtime_ns)
-                && !self.within.contains(folder)
+                && !self.destination_vaults.contains(folder)
         });
-        origin.map_or(Ok(()), |(_, (_, at))| Err(AccessList::Restricts.missing("not uploaded", at)))
+        origin.map_or(Ok(()), |(_, (_, remote_path))| Err(AccessList::Restricts.missing("not uploaded", remote_path)))
     }
 
     /// Searches a local directory. Unreadable entries are ignored: they cannot be uploaded, and the walk reports them.

@@ -102,8 +102,8 @@ impl Pass {
             );
             return Err(ClientError::Invalid { what });
         }
-        let whole = self.examine(path.to_owned(), item).await?.complete_removal(path);
-        let removal = whole.ok_or_else(|| match stat.kind {
+        let full_removal = self.examine(path.to_owned(), item).await?.complete_removal(path);
+        let removal = full_removal.ok_or_else(|| match stat.kind {
             Kind::Directory => ClientError::Exists {
                 what: "a directory with this name and skipped entries".to_owned(),
             },
@@ -141,10 +141,10 @@ impl Pass {
         let reappeared = async {
             let mut reappeared = Vec::new();
             for batch in names.chunks(QUERIES_PER_READ) {
-                let lookups = batch.iter().map(|(below, _)| kind_at(source, root, below));
-                for ((below, kind), now) in batch.iter().zip(try_join_all(lookups).await?) {
-                    if now.is_some_and(|now| kind.is_none_or(|kind| kind == now)) {
-                        reappeared.push(below.clone());
+                let lookups = batch.iter().map(|(relative_path, _)| kind_at(source, root, relative_path));
+                for ((relative_path, kind), current_kind) in batch.iter().zip(try_join_all(lookups).await?) {
+                    if current_kind.is_some_and(|current_kind| kind.is_none_or(|kind| kind == current_kind)) {
+                        reappeared.push(relative_path.clone());
                     }
                 }
             }
@@ -155,9 +155,9 @@ impl Pass {
         if guard.is_some() {
             connection.confirm(CheckPolicy::Confirmation).await?;
         }
-        for below in reappeared? {
-            let what = format!("{root}/{below}");
-            self.fail(below, ClientError::Conflict { what });
+        for relative_path in reappeared? {
+            let what = format!("{root}/{relative_path}");
+            self.fail(relative_path, ClientError::Conflict { what });
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl Pass {
         if !matches!(is_stored, Ok(true)) {
             self.discard_staged(remover, is_stored.as_ref().err()).await;
             is_stored?;
-            self.keep_extra();
+            self.report_skipped_removals();
             return Ok(false);
         }
         let removals = std::mem::replace(&mut self.removals, Removals::new());
@@ -188,7 +188,7 @@ impl Pass {
             self.record(&path, replaced)?;
         }
         if self.report.failed > 0 && !removals.extra.is_empty() {
-            self.keep_extra();
+            self.report_skipped_removals();
             return Ok(false);
         }
         for removal in removals.extra {
@@ -232,7 +232,7 @@ impl Pass {
         }
     }
 
-    fn keep_extra(&mut self) {
+    fn report_skipped_removals(&mut self) {
         let what = "entries that exist only in the destination, or have a different type there, were kept because of \
             the errors above; fix those and sync again";
         self.fail(ROOT.to_owned(), ClientError::Invalid { what: what.to_owned() });
@@ -243,9 +243,9 @@ impl Pass {
 async fn kind_at(
     source: &Session,
     root: &RemotePath,
-    below: &str,
+    relative_path: &str,
 ) -> Result<Option<Kind>, ClientError> {
-    let path = below.split('/').try_fold(root.clone(), |path, name| {
+    let path = relative_path.split('/').try_fold(root.clone(), |path, name| {
         join(&path, &name.parse().map_err(|why| ClientError::invalid_name(name, why))?)
     })?;
     match source.place(&path, nothing()).await {

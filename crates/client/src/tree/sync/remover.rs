@@ -112,8 +112,8 @@ impl Remover {
         let item = Item::Remote { directory: directory.clone(), found, source_has_symlinks: true };
         self.expect_unchanged(removal, item).await?;
 
-        let (finder, below) = (Arc::clone(&self.finder), removal.path.clone());
-        let follow = move || finder.lock().follow(&below);
+        let (finder, relative_path) = (Arc::clone(&self.finder), removal.path.clone());
+        let follow = move || finder.lock().follow(&relative_path);
         let source = blocking(follow).await?.kind();
         if source.is_some_and(|kind| staged.is_none() || kind == removal.kind) {
             let what = self.root.path().join(&removal.path).display().to_string();
@@ -122,8 +122,8 @@ impl Remover {
 
         session.remove_if(&path, true, &etag).await?;
         let Some(staged) = staged else { return Ok(()) };
-        let is_free = Guards { source: None, target: Some(String::new()) };
-        let renamed = session.rename_if(&join(directory, &staged)?, &path, &is_free).await;
+        let target_absent = Guards { source: None, target: Some(String::new()) };
+        let renamed = session.rename_if(&join(directory, &staged)?, &path, &target_absent).await;
         if renamed.is_err() {
             session.undelete(&path).await?;
         }
@@ -131,9 +131,9 @@ impl Remover {
     }
 
     async fn expect_unchanged(&self, removal: &Removal, item: Item) -> Result<(), ClientError> {
-        let now = examine(&self.session, &self.selection, removal.path.clone(), item).await?;
-        match now.complete_removal(&removal.path) {
-            Some(now) if now.digest == removal.digest => Ok(()),
+        let current = examine(&self.session, &self.selection, removal.path.clone(), item).await?;
+        match current.complete_removal(&removal.path) {
+            Some(current) if current.digest == removal.digest => Ok(()),
             _ => Err(ClientError::Conflict { what: removal.path.clone() }),
         }
     }

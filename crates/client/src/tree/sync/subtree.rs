@@ -88,7 +88,7 @@ impl Examination<'_> {
                 }
                 return Ok(false);
             }
-            let (first, mut hasher) = (self.examined.removals.len(), DefaultHasher::new());
+            let (first_child_index, mut hasher) = (self.examined.removals.len(), DefaultHasher::new());
             let (is_removable, kind, location) = match item {
                 Item::Local { dir, directory, name, seen } => {
                     let stat = &seen.stat;
@@ -104,20 +104,20 @@ impl Examination<'_> {
                     (is_removable, stat.kind, Location::Local { directory, name })
                 }
                 Item::Remote { directory, found, source_has_symlinks } => {
-                    let at = join(&directory, &found.name)?;
+                    let remote_path = join(&directory, &found.name)?;
                     if let Some(list) = AccessList::of(self.session, &found) {
-                        return Err(list.not_deleted(&at));
+                        return Err(list.not_deleted(&remote_path));
                     }
                     // Omit a directory's etag, which changes on key rotation.
                     (found.inode(), found.directory().is_none().then(|| found.etag()))
                         .hash(&mut hasher);
-                    let is_removable = self.remote(&path, &found, at, source_has_symlinks).await?;
+                    let is_removable = self.remote(&path, &found, remote_path, source_has_symlinks).await?;
                     (is_removable, found.kind(), Location::Remote { directory, name: found.name })
                 }
             };
             if is_removable {
                 // Sum the children's digests, so that the listing order does not matter.
-                let below = self.examined.removals.drain(first..);
+                let below = self.examined.removals.drain(first_child_index..);
                 (&path, kind, below.fold(0u64, |sum, it| sum.wrapping_add(it.digest)))
                     .hash(&mut hasher);
                 self.examined.removals.push(Removal {
@@ -173,7 +173,7 @@ impl Examination<'_> {
         &mut self,
         path: &str,
         found: &Found,
-        at: RemotePath,
+        remote_path: RemotePath,
         source_has_symlinks: bool,
     ) -> Result<bool, ClientError> {
         let Some(directory) = found.directory() else { return Ok(true) };
@@ -182,7 +182,7 @@ impl Examination<'_> {
         while let Some(page) = listing.next_page_restarting(&self.session.metadata).await? {
             for found in page {
                 let (name, found) = (found.name.clone(), Box::new(found));
-                let item = Item::Remote { directory: at.clone(), found, source_has_symlinks };
+                let item = Item::Remote { directory: remote_path.clone(), found, source_has_symlinks };
                 is_removable &= self.child(path, &name, item).await?;
             }
         }

@@ -38,7 +38,7 @@ struct Frame {
     /// The directory's scan; `None` before the first page and after the last.
     scan: Option<DownloadScan>,
     has_ended: bool,
-    waiting: Vec<Frame>,
+    subdirectories: Vec<Frame>,
 }
 
 /// The result of comparing a remote entry with its local counterpart.
@@ -141,7 +141,7 @@ impl Frame {
             into,
             scan: None,
             has_ended: false,
-            waiting: Vec::new(),
+            subdirectories: Vec::new(),
         }
     }
 
@@ -166,11 +166,11 @@ impl Walk {
     async fn tree(&mut self, top: Frame) -> Result<(), ClientError> {
         let mut frames = vec![top];
         while let Some(mut frame) = frames.pop() {
-            if !frame.has_ended && frame.waiting.len() < WAITING_MAX {
+            if !frame.has_ended && frame.subdirectories.len() < WAITING_MAX {
                 self.next_page(&mut frame).await?;
                 frames.push(frame);
-            } else if let Some(below) = frame.waiting.pop() {
-                frames.extend([frame, below]);
+            } else if let Some(child_frame) = frame.subdirectories.pop() {
+                frames.extend([frame, child_frame]);
             } else if let Some(into) = frame.into {
                 let closed = into.close().await;
                 self.pass.record(&frame.display_path, closed)?;
@@ -212,9 +212,9 @@ impl Walk {
                 self.pass.skip(&display_path, Note::NotShared);
                 continue;
             }
-            let settled =
+            let outcome =
                 async { self.apply_difference(frame, found, compared?, &display_path).await }.await;
-            frame.waiting.extend(self.pass.record(&display_path, settled)?.flatten());
+            frame.subdirectories.extend(self.pass.record(&display_path, outcome)?.flatten());
         }
         Ok(())
     }
@@ -224,10 +224,10 @@ impl Walk {
         &mut self,
         frame: &Frame,
         found: Found,
-        Compared { placed, remote, mut verdict }: Compared,
+        Compared { placed: local_target, remote, mut verdict }: Compared,
         display_path: &str,
     ) -> Result<Option<Frame>, ClientError> {
-        let LocalTarget { mut spelling, seen, has_other_case, disk } = placed;
+        let LocalTarget { mut spelling, seen, has_other_case, disk } = local_target;
         let kind = remote.kind;
         if kind == Kind::Symlink && !disk.has_symlinks {
             self.pass.skip(display_path, Note::NoSymlinks);
@@ -306,7 +306,7 @@ impl Walk {
             true => Some(frame.target_dir()?.subdirectory(name.clone(), is_new, attributes).await?),
             false => None,
         };
-        let below = Frame::new(display_path.to_owned(), frame.path.join(&name), directory, into);
+        let child_frame = Frame::new(display_path.to_owned(), frame.path.join(&name), directory, into);
         if let Some(step) = step {
             let (parent, fetcher) = (frame.target_dir(), Arc::clone(&self.fetcher));
             let work = |permit| async move {
@@ -321,7 +321,7 @@ impl Walk {
                 .apply_difference(difference(step, display_path, Kind::Directory), work)
                 .await?;
         }
-        Ok(below)
+        Ok(child_frame)
     }
 
     /// Schedules the removal of the entries that only the local directory has.
@@ -342,7 +342,7 @@ impl Walk {
             for (local, found) in batch.iter().zip(found) {
                 if !found.as_ref().is_some_and(Found::is_live) {
                     let display_path = below(&frame.display_path, local.name.as_str());
-                    let removes = self.extra(frame, &dir, local, display_path.clone()).await;
+                    let removes = self.schedule_removal(frame, &dir, local, display_path.clone()).await;
                     removed += usize::from(self.pass.record(&display_path, removes)? == Some(true));
                 }
             }
@@ -351,7 +351,7 @@ impl Walk {
         Ok(())
     }
 
-    async fn extra(
+    async fn schedule_removal(
         &mut self,
         frame: &Frame,
         dir: &Arc<LocalDir>,
@@ -373,14 +373,14 @@ impl Walk {
 async fn compare(
     session: Session,
     dir: Option<Arc<LocalDir>>,
-    Incoming { found, placed }: Incoming,
+    Incoming { found, placed: local_target }: Incoming,
     checksum: bool,
 ) -> (Found, Result<Compared, ClientError>) {
     let compared = async {
         found.secret.keys()?;
-        let (placed, remote) = (placed?, session.metadata.describe(&found)?);
-        let verdict = placed.compare(&session, dir.as_ref(), (&remote, &found), checksum).await?;
-        Ok(Compared { placed, remote, verdict })
+        let (local_target, remote) = (local_target?, session.metadata.describe(&found)?);
+        let verdict = local_target.compare(&session, dir.as_ref(), (&remote, &found), checksum).await?;
+        Ok(Compared { placed: local_target, remote, verdict })
     };
     let compared = compared.await;
     (found, compared)

@@ -40,23 +40,23 @@ const READ_AHEAD_AGE_MAX: Duration = Duration::from_secs(1);
 struct Frame {
     path: PathBuf,
     display_path: String,
-    at: RemotePath,
+    remote_path: RemotePath,
     /// The remote directory; `None` in a preview if it does not exist.
     remote: Option<Arc<Directory>>,
     /// Whether this sync created the remote directory, which is therefore empty.
     is_new: bool,
-    names: ScanState,
+    scan_state: ScanState,
 }
 
 /// How far a local directory has been read.
 enum ScanState {
     Unread,
     /// The first page is being read ahead, since the given time.
-    Ahead(Reading, Instant),
+    Ahead(PageRead, Instant),
     Begun(Box<UploadScan>),
 }
 
-type Reading = AbortOnDropHandle<Result<(Box<UploadScan>, Page), ClientError>>;
+type PageRead = AbortOnDropHandle<Result<(Box<UploadScan>, Page), ClientError>>;
 
 /// A local entry with the remote entry or tombstone of its name.
 struct Pair {
@@ -67,38 +67,38 @@ struct Pair {
 pub(super) async fn run(
     mut pass: Pass,
     local: &Path,
-    at: &RemotePath,
+    remote_path: &RemotePath,
 ) -> Result<SyncReport, ClientError> {
     let (root, stat, disk) = open_root(local).await?;
     let session = pass.session.clone();
-    let (remote, is_new) = match session.directory(at).await {
+    let (remote, is_new) = match session.directory(remote_path).await {
         Err(ClientError::NotFound { .. }) => {
-            let create = create_root(&session, at, (&stat, disk));
+            let create = create_root(&session, remote_path, (&stat, disk));
             (pass.apply_now(difference(Step::Add, ROOT, Kind::Directory), create).await?, true)
         }
         directory => (Some(directory?), false),
     };
     if let Some(directory) = &remote {
-        pass.session = session.within_directory(at, directory);
+        pass.session = session.within_directory(remote_path, directory);
     }
     let uploader = Arc::new(Uploader::new(&pass.session, None, Arc::clone(&pass.progress)));
     if !is_new
-        && let Some(remote) = uploader.root_stat(at).await?
+        && let Some(remote) = uploader.root_stat(remote_path).await?
         && let Verdict::Attributes(why) = Comparison::for_upload(disk).verdict(&stat, &remote, None)
     {
-        let update = uploader.update_attributes(at, (&stat, disk), &remote);
+        let update = uploader.update_attributes(remote_path, (&stat, disk), &remote);
         let updated =
             pass.apply_now(difference(Step::Change(why), ROOT, Kind::Directory), update).await;
         pass.record(ROOT, updated)?;
     }
     let remover = Arc::new(Remover::new(&pass.session, &pass.options.selection, &root));
-    let top = remote.clone().map(|remote| (remote, at.clone()));
+    let top = remote.clone().map(|remote| (remote, remote_path.clone()));
     let mut walk = Walk { pass, uploader, root, top, survey: None };
     loop {
-        let (path, display_path, at, remote) =
-            (local.to_owned(), String::new(), at.clone(), remote.clone());
+        let (path, display_path, remote_path, remote) =
+            (local.to_owned(), String::new(), remote_path.clone(), remote.clone());
         let walked = walk
-            .tree(Frame { path, display_path, at, remote, is_new, names: ScanState::Unread })
+            .tree(Frame { path, display_path, remote_path, remote, is_new, scan_state: ScanState::Unread })
             .await;
         if !walk.pass.remove_last(&remover, walked).await? {
             return walk.pass.finish().await;
@@ -121,9 +121,9 @@ impl Walk {
     async fn tree(&mut self, top: Frame) -> Result<(), ClientError> {
         let (mut frames, mut pages) = (vec![top], 0);
         while let Some(mut frame) = frames.pop() {
-            pages -= usize::from(matches!(frame.names, ScanState::Ahead(..)));
-            let reading = match replace(&mut frame.names, ScanState::Unread) {
-                ScanState::Ahead(reading, since) if since.elapsed() < READ_AHEAD_AGE_MAX => reading,
+            pages -= usize::from(matches!(frame.scan_state, ScanState::Ahead(..)));
+            let page_read = match replace(&mut frame.scan_state, ScanState::Unread) {
+                ScanState::Ahead(page_read, since) if since.elapsed() < READ_AHEAD_AGE_MAX => page_read,
                 ScanState::Ahead(..) | ScanState::Unread => self.read(&frame, None),
                 ScanState::Begun(scan) if !scan.has_ended() => self.read(&frame, Some(scan)),
                 ScanState::Begun(scan) => {
@@ -132,16 +132,16 @@ impl Walk {
                 }
             };
             for next in frames.iter_mut().rev().take(READ_AHEAD) {
-                if pages < PAGES_MAX && matches!(next.names, ScanState::Unread) {
-                    (next.names, pages) =
+                if pages < PAGES_MAX && matches!(next.scan_state, ScanState::Unread) {
+                    (next.scan_state, pages) =
                         (ScanState::Ahead(self.read(next, None), Instant::now()), pages + 1);
                 }
             }
-            let read = reading.await.map_err(|_| ClientError::Stopped)?;
+            let read = page_read.await.map_err(|_| ClientError::Stopped)?;
             // If the listing failed, remove nothing: the directory must not be treated as empty.
             if let Some((scan, page)) = self.pass.record(&frame.display_path, read)? {
                 let below = self.page(&frame, page).await?;
-                frames.push(Frame { names: ScanState::Begun(scan), ..frame });
+                frames.push(Frame { scan_state: ScanState::Begun(scan), ..frame });
                 frames.extend(below.into_iter().rev());
             }
         }
@@ -149,7 +149,7 @@ impl Walk {
     }
 
     /// Starts to read the first page of a directory, or the next one of its `scan`.
-    fn read(&self, frame: &Frame, scan: Option<Box<UploadScan>>) -> Reading {
+    fn read(&self, frame: &Frame, scan: Option<Box<UploadScan>>) -> PageRead {
         let (session, root) = (self.pass.session.clone(), Arc::clone(&self.root));
         let (path, display_path) = (frame.path.clone(), frame.display_path.clone());
         let remote = frame.remote.clone().filter(|_| !frame.is_new);
@@ -191,11 +191,11 @@ impl Walk {
                 } else if matches!(pair.local.stat.kind, Kind::Fifo | Kind::Device) {
                     self.pass.skip(&display_path, Note::SpecialFile);
                 } else {
-                    let settled = async {
+                    let outcome = async {
                         self.apply_difference(frame, pair, compared?, &display_path).await
                     }
                     .await;
-                    subdirectories.extend(self.pass.record(&display_path, settled)?.flatten());
+                    subdirectories.extend(self.pass.record(&display_path, outcome)?.flatten());
                 }
             }
         }
@@ -221,7 +221,7 @@ impl Walk {
         if verdict == Verdict::OtherKind
             && let (Some(found), Some(stat)) = (pair.existing.take(), remote.take())
         {
-            let (directory, found) = (frame.at.clone(), Box::new(found));
+            let (directory, found) = (frame.remote_path.clone(), Box::new(found));
             // Replacing a remote symlink with a file counts as a change, even if the local disk does not support
             // symlinks.
             let source_has_symlinks = pair.local.disk.has_symlinks || stat.kind == Kind::Symlink;
@@ -229,20 +229,20 @@ impl Walk {
             (name, verdict) =
                 (self.pass.replace_later(display_path, item, &stat).await?, Verdict::Missing);
         }
-        let at = join(&frame.at, &name)?;
+        let remote_path = join(&frame.remote_path, &name)?;
         let Pair { local, existing } = pair;
         let (kind, uploader) = (local.stat.kind, Arc::clone(&self.uploader));
         let mut below = local.is_entered.then(|| Frame {
             path: local.path.clone(),
             display_path: display_path.to_owned(),
-            at: at.clone(),
+            remote_path: remote_path.clone(),
             remote: existing
                 .as_ref()
                 .filter(|found| found.is_live())
                 .and_then(Found::directory)
                 .cloned(),
             is_new: remote.is_none(),
-            names: ScanState::Unread,
+            scan_state: ScanState::Unread,
         });
         let is_newer = remote.as_ref().is_some_and(|remote| remote.mtime_ns > local.stat.mtime_ns);
         let change = |step| Difference { is_newer, ..difference(step, display_path, kind) };
@@ -254,14 +254,14 @@ impl Walk {
             (Verdict::Attributes(why), Some(remote)) => {
                 let work = |permit| async move {
                     let _permit = permit;
-                    uploader.update_attributes(&at, (&local.stat, local.disk), &remote).await
+                    uploader.update_attributes(&remote_path, (&local.stat, local.disk), &remote).await
                 };
                 self.pass.apply_difference(change(Step::Change(why)), work).await?;
             }
             _ if kind == Kind::Directory => {
                 let create = async {
                     let new =
-                        uploader.begin_directory(&parent?, &local, &at, existing.as_ref()).await?;
+                        uploader.begin_directory(&parent?, &local, &remote_path, existing.as_ref()).await?;
                     uploader.finish_directory(new).await
                 };
                 let created = self.pass.apply_now(change(Step::Add), create).await?;
@@ -276,7 +276,7 @@ impl Walk {
                 self.pass.progress.found(1, bytes);
                 let compared = remote.and_then(|remote| remote.etag).unwrap_or_default();
                 let work = |permit| async move {
-                    let (_permit, path) = (permit, at.exact());
+                    let (_permit, path) = (permit, remote_path.exact());
                     let target =
                         Target { parent: parent?, name: &name, found: existing, path: &path };
                     uploader.upload_entry(&local, target, Some(compared)).await.map(drop)
@@ -296,7 +296,7 @@ impl Walk {
         verdict: Verdict,
     ) -> Result<(), ClientError> {
         // A new directory needs no check: its whole subtree was checked before it was created.
-        let (Some(parent), Some((top, at)), false) = (&frame.remote, &self.top, frame.is_new)
+        let (Some(parent), Some((top, remote_path)), false) = (&frame.remote, &self.top, frame.is_new)
         else {
             return Ok(());
         };
@@ -305,7 +305,7 @@ impl Walk {
             Some(survey) => survey.clone()?,
             None => {
                 let survey =
-                    Box::pin(AccessSurvey::of(session, (top, at), &self.root, options)).await;
+                    Box::pin(AccessSurvey::of(session, (top, remote_path), &self.root, options)).await;
                 self.survey.insert(survey.map(Arc::new)).clone()?
             }
         };
@@ -333,7 +333,7 @@ impl Walk {
         let rename = async {
             // Guard only files by etag: a directory's etag changes with its key, which the rename may rotate.
             let source = found.directory().is_none().then(|| found.etag());
-            let (from, to) = (join(&frame.at, &found.name)?, join(&frame.at, name)?);
+            let (from, to) = (join(&frame.remote_path, &found.name)?, join(&frame.remote_path, name)?);
             session.rename_if(&from, &to, &Guards { source, target: Some(String::new()) }).await?;
             let renamed = session.metadata.look_up(parent, name).await?;
             let renamed = renamed.filter(|it| it.is_live() && it.inode() == found.inode());
@@ -359,7 +359,7 @@ impl Walk {
             for found in found.into_iter().flatten() {
                 if found.is_live() {
                     let display_path = below(&frame.display_path, found.name.as_str());
-                    let (directory, found) = (frame.at.clone(), Box::new(found));
+                    let (directory, found) = (frame.remote_path.clone(), Box::new(found));
                     let item = Item::Remote { directory, found, source_has_symlinks };
                     let removes = self.pass.remove_later(display_path.clone(), item).await;
                     removed += usize::from(self.pass.record(&display_path, removes)? == Some(true));

@@ -49,13 +49,13 @@ impl Vanished {
     /// Whether a purge of `target` covers this entry. Guests cannot see above a share, so an unknown target is assumed
     /// to.
     fn is_covered_by(&self, target: &PurgeTarget) -> bool {
-        let own = (self.folder.directory.inode, self.tag);
+        let own_name = (self.folder.directory.inode, self.tag);
         let above = self.folder.above.iter().map(|key| (key.directory, key.tag));
-        let mut names = [own].into_iter().chain(above);
-        let top = self.folder.above.first().map_or(own.0, |key| key.directory);
+        let mut names = [own_name].into_iter().chain(above);
+        let top_directory = self.folder.above.first().map_or(own_name.0, |key| key.directory);
         match names.find(|(directory, _)| *directory == target.directory) {
             Some((_, tag)) => target.tag.is_none_or(|purged| purged == tag),
-            None => top != self.folder.directory.vault.home(),
+            None => top_directory != self.folder.directory.vault.home(),
         }
     }
 }
@@ -71,12 +71,12 @@ impl Verification {
         for batch in vanished.chunks_mut(QUERIES_PER_READ) {
             try_join_all(batch.iter_mut().map(|item| self.search_history(item))).await?;
         }
-        let mut open: Vec<&mut Vanished> =
+        let mut unexplained: Vec<&mut Vanished> =
             vanished.iter_mut().filter(|it| it.status.is_none()).collect();
-        for batch in open.chunks_mut(NAMES_PER_ENDINGS) {
+        for batch in unexplained.chunks_mut(NAMES_PER_ENDINGS) {
             self.search_log(batch).await?;
         }
-        let mut settled = BTreeMap::<InodeId, Vec<_>>::new();
+        let mut explained = BTreeMap::<InodeId, Vec<_>>::new();
         for Vanished { folder, tag, record, replacement, status, .. } in vanished {
             let (cluster, status) =
                 (self.session.connection().cluster, status.unwrap_or(EntryStatus::Missing));
@@ -97,13 +97,13 @@ impl Verification {
                     EntryStatus::Ended(Departure { how: DepartureKind::Moved, .. })
                 );
                 let tree = (record.kind == Kind::Directory && !is_moved).then_some(record.inode);
-                settled.entry(folder.directory.inode).or_default().push((tag, replacement, tree));
+                explained.entry(folder.directory.inode).or_default().push((tag, replacement, tree));
             }
             self.report.changes.push((path, status));
         }
         let inventory = self.inventory.clone();
         blocking(move || {
-            for (directory, names) in settled {
+            for (directory, names) in explained {
                 let mut records = inventory.read(directory)?;
                 for (tag, replacement, tree) in names {
                     records.remove(&tag);
@@ -126,33 +126,33 @@ impl Verification {
         // The last entry of a name survives a purge, so also check that the inode is not purged.
         item.is_retained = history.iter().any(|held| held.found.inode() == item.record.inode)
             && !self.session.metadata.is_purged(item.record.inode).await?;
-        let same = history.into_iter().find(|held| held.found.hash == item.record.leaf);
+        let matching_entry = history.into_iter().find(|held| held.found.hash == item.record.leaf);
         // Leave replacements to the log search: for old entries, the history reports them without a signed op.
-        let gone = same
+        let departure = matching_entry
             .and_then(|held| held.ended)
-            .filter(|(_, gone)| gone.how != DepartureKind::Replaced);
-        item.status = gone.filter(|_| item.is_retained).map(|(_, gone)| EntryStatus::Ended(gone));
+            .filter(|(_, departure)| departure.how != DepartureKind::Replaced);
+        item.status = departure.filter(|_| item.is_retained).map(|(_, departure)| EntryStatus::Ended(departure));
         Ok(())
     }
 
     async fn search_log(&self, items: &mut [&mut Vanished]) -> Result<(), ClientError> {
-        let mut open: Vec<&mut Vanished> = items.iter_mut().map(|item| &mut **item).collect();
+        let mut unexplained: Vec<&mut Vanished> = items.iter_mut().map(|item| &mut **item).collect();
         for _ in 0..ROTATIONS_MAX {
-            let Some(from) = open.iter().map(|item| item.leaf.1).min() else { break };
+            let Some(from) = unexplained.iter().map(|item| item.leaf.1).min() else { break };
             let entry =
                 |it: &&mut Vanished| (it.leaf.0, (Arc::clone(&it.folder.directory), it.tag));
-            let entries = open.iter().map(entry).collect();
+            let entries = unexplained.iter().map(entry).collect();
             let found = self.session.metadata.endings(&entries, from).await?;
-            open.retain_mut(|item| match found.replaced.get(&item.leaf.0) {
-                Some((next, gone))
-                    if gone.how == DepartureKind::Replaced
+            unexplained.retain_mut(|item| match found.replaced.get(&item.leaf.0) {
+                Some((next, departure))
+                    if departure.how == DepartureKind::Replaced
                         && next.leaf.inode == item.record.inode =>
                 {
                     item.leaf = (next.hash, next.sequence);
                     true
                 }
-                Some((_, gone)) => {
-                    item.status = Some(self.status_of_removed(item, *gone, &found.purges));
+                Some((_, departure)) => {
+                    item.status = Some(self.status_of_removed(item, *departure, &found.purges));
                     false
                 }
                 None => false,
@@ -164,12 +164,12 @@ impl Verification {
     fn status_of_removed(
         &self,
         item: &Vanished,
-        gone: Departure,
+        departure: Departure,
         purges: &[SignedPurge],
     ) -> EntryStatus {
         // A moved item's history is at its new location.
-        if item.is_retained || gone.how == DepartureKind::Moved {
-            return EntryStatus::Ended(gone);
+        if item.is_retained || departure.how == DepartureKind::Moved {
+            return EntryStatus::Ended(departure);
         }
         let connection = self.session.connection();
         let owner = item.folder.directory.vault.owner();
@@ -177,18 +177,18 @@ impl Verification {
         let request = purges.iter().find(|SignedPurge { target, parts, author, at }| {
             // A replaced file is a version of its successor.
             let is_version =
-                gone.how == DepartureKind::Replaced && item.record.kind != Kind::Directory;
+                departure.how == DepartureKind::Replaced && item.record.kind != Kind::Directory;
             (parts.trash || parts.versions && is_version)
                 && item.is_covered_by(target)
-                && *at >= gone.at
+                && *at >= departure.at
                 && (is_group || Some(*author) == owner)
         });
         let age_ms =
-            (connection.transport.local_ms() + CLOCK_SKEW_MS_MAX).saturating_sub(gone.at.unix_ms());
+            (connection.transport.local_ms() + CLOCK_SKEW_MS_MAX).saturating_sub(departure.at.unix_ms());
         match request {
-            Some(request) => EntryStatus::Purged(gone, request.author),
-            None if age_ms >= item.record.seen.retention_ms => EntryStatus::Expired(gone),
-            None => EntryStatus::PurgedEarly(gone),
+            Some(request) => EntryStatus::Purged(departure, request.author),
+            None if age_ms >= item.record.seen.retention_ms => EntryStatus::Expired(departure),
+            None => EntryStatus::PurgedEarly(departure),
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct Window {
 pub(super) struct Call {
     bytes: usize,
     /// Total bytes in flight when the call started, including its own.
-    with_earlier: usize,
+    in_flight_at_start: usize,
     began: Instant,
 }
 
@@ -37,7 +37,7 @@ impl Window {
 
     pub(super) fn begin(&mut self, bytes: usize) -> Call {
         self.in_flight += bytes;
-        Call { bytes, with_earlier: self.in_flight, began: Instant::now() }
+        Call { bytes, in_flight_at_start: self.in_flight, began: Instant::now() }
     }
 
     pub(super) fn succeeded(&mut self, call: &Call) {
@@ -49,11 +49,11 @@ impl Window {
             usize::try_from(bytes).unwrap_or(usize::MAX)
         };
         if elapsed > TARGET_TRANSFER_TIME * 2 {
-            self.bytes = scale_to_target(call.with_earlier).clamp(BYTES_MIN, self.bytes);
+            self.bytes = scale_to_target(call.in_flight_at_start).clamp(BYTES_MIN, self.bytes);
         } else if elapsed < TARGET_TRANSFER_TIME {
             // The call may have overtaken earlier ones, so only its own bytes measure the link speed.
             self.bytes =
-                self.bytes.max(scale_to_target(call.bytes)).max(call.with_earlier + call.bytes);
+                self.bytes.max(scale_to_target(call.bytes)).max(call.in_flight_at_start + call.bytes);
         }
     }
 

@@ -90,12 +90,12 @@ impl Descriptors {
     pub(crate) async fn knows_later(&self, number: u64) -> Result<bool, ClientError> {
         let known = self.get();
         if known.number <= number {
-            let later = pinning::fetch_successors(
+            let fetch = pinning::fetch_successors(
                 &*self.transport,
                 &self.cluster,
                 Descriptor::clone(&known),
             );
-            let (latest, signed) = later.await?;
+            let (latest, signed) = fetch.await?;
             self.learn(latest, signed);
         }
         Ok(self.get().number > number)

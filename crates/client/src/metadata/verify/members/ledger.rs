@@ -184,8 +184,8 @@ impl Ledger {
         self.guards -= 1;
         self.unanimous_guards -= usize::from(needs_all);
         if self.guards == 0 {
-            let left = self.guarded.drain(..).filter(|item| item.claim.subject != Subject::Head);
-            self.answers.extend(left.map(|item| Item { is_guarded: false, ..item }));
+            let unchecked = self.guarded.drain(..).filter(|item| item.claim.subject != Subject::Head);
+            self.answers.extend(unchecked.map(|item| Item { is_guarded: false, ..item }));
             self.answers.drain(..self.answers.len().saturating_sub(ANSWERS_MAX));
             (self.guard_status, self.guarded_since_round) = (GuardStatus::default(), 0);
         }
@@ -200,9 +200,9 @@ impl Ledger {
             Subject::Head | Subject::Write => true,
         };
         let is_fresh = |item: &Item| item.arrived.elapsed() < CHECKABLE_FOR;
-        let before = self.guarded.len();
+        let previous_len = self.guarded.len();
         self.guarded.retain(is_fresh);
-        self.guard_status.is_lost |= self.guarded.len() < before;
+        self.guard_status.is_lost |= self.guarded.len() < previous_len;
         let is_open = |claim: &&Claim| self.raised.iter().all(|(id, _)| *id != id_of(claim));
         let pending = self.log.pending.iter().filter(is_open);
         let mut items: Vec<Item> = pending.cloned().map(Item::new).collect();
@@ -234,11 +234,11 @@ impl Ledger {
         if let Some(head) = heads.max_by_key(|head| head.size()).cloned() {
             self.log.confirm(&head.signed);
         }
-        let before = self.log.pending.len();
+        let previous_len = self.log.pending.len();
         self.log.pending.retain(|claim| !ids.contains(&id_of(claim)));
         self.guarded.retain(|item| !ids.contains(&id_of(&item.claim)));
         let has_lost_write = !self.raised.is_empty();
-        if self.log.pending.len() < before && !has_lost_write {
+        if self.log.pending.len() < previous_len && !has_lost_write {
             self.log.pending_since_ms = wall_clock_ms();
         }
     }

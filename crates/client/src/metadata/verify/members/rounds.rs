@@ -90,7 +90,7 @@ impl Wake {
 
 /// The result of a cross-check round.
 #[derive(Default)]
-struct Round {
+struct RoundResult {
     /// The first claim that was contradicted and that no member confirmed.
     refuted: Option<ClientError>,
     /// The first contradiction of any kind.
@@ -160,7 +160,7 @@ impl Members {
     pub(crate) async fn confirm(
         &self,
         session: Option<&Credentials>,
-        need: CheckPolicy,
+        check_policy: CheckPolicy,
     ) -> Result<(), ClientError> {
         let deadline = Instant::now() + RETRY_FOR;
         loop {
@@ -176,7 +176,7 @@ impl Members {
             }
             // Ignore answers that other calls have added meanwhile.
             let is_waiting = has_guarded && round.is_unconfirmed;
-            if need == CheckPolicy::Warn || !(is_waiting || guard_status.is_lost) {
+            if check_policy == CheckPolicy::Warn || !(is_waiting || guard_status.is_lost) {
                 if round.is_unconfirmed {
                     Warning::Unconfirmed.raise();
                 }
@@ -248,17 +248,17 @@ impl Members {
             let earlier = ledger.raised.iter().find(|(id, _)| *id == id_of(&items[0].claim));
             earlier.map(|(_, error)| error.clone())
         };
-        let found = match raised {
+        let contradiction = match raised {
             Some(error) => Some(error),
             None => {
-                let mut round = Round::default();
+                let mut round = RoundResult::default();
                 let replies = self.ask_members(None, &items, CHECK_TIMEOUT, true).await;
-                self.settle(&items, &replies, &mut round);
+                self.record_verdicts(&items, &replies, &mut round);
                 self.ledger().alarm = None;
                 round.contradicted
             }
         };
-        let evidence = match found {
+        let evidence = match contradiction {
             Some(ClientError::Contradicted { evidence: Some(path), .. }) => {
                 format!(" (evidence: {})", path.display())
             }
@@ -270,7 +270,7 @@ impl Members {
         ClientError::RolledBack { what }
     }
 
-    async fn round(&self, session: Option<&Credentials>, is_step: bool) -> Round {
+    async fn round(&self, session: Option<&Credentials>, is_step: bool) -> RoundResult {
         let _round_lock = self.round_lock.lock().await;
         let (items, needs_all) = {
             let mut ledger = self.ledger();
@@ -284,12 +284,12 @@ impl Members {
             (false, true) => GRACE_GUARDED,
             (false, false) => GRACE,
         };
-        let (mut round, mut rest) = (Round::default(), &items[..]);
+        let (mut round, mut rest) = (RoundResult::default(), &items[..]);
         while !rest.is_empty() && self.can_cross_check() {
             let batch;
             (batch, rest) = rest.split_at(batch_length(rest));
             let replies = self.ask_members(session, batch, grace, false).await;
-            self.settle(batch, &replies, &mut round);
+            self.record_verdicts(batch, &replies, &mut round);
             if replies.is_empty() {
                 round.is_unconfirmed = true;
                 break;
@@ -355,22 +355,22 @@ impl Members {
     }
 
     /// Records the members' verdicts on a batch in the ledger and in `round`.
-    fn settle(&self, items: &[Item], replies: &[CheckReply], round: &mut Round) {
-        let (mut confirmed, others) = (Vec::new(), self.descriptors.get().members.len() - 1);
+    fn record_verdicts(&self, items: &[Item], replies: &[CheckReply], round: &mut RoundResult) {
+        let (mut confirmed, other_member_count) = (Vec::new(), self.descriptors.get().members.len() - 1);
         for (index, item) in items.iter().enumerate() {
             let confirming =
                 opinions(items, index, replies).filter(|it| it.1 == Opinion::Confirms).count();
-            let against: Vec<_> = opinions(items, index, replies)
+            let contradictions: Vec<_> = opinions(items, index, replies)
                 .filter_map(|(member, opinion)| match opinion {
                     Opinion::Contradicts(how) => Some((member, how)),
                     Opinion::Confirms | Opinion::Abstains => None,
                 })
                 .collect();
             // Save one evidence file per round, even for a thousand lost writes.
-            let error = (!against.is_empty()).then(|| {
+            let error = (!contradictions.is_empty()).then(|| {
                 let known =
                     round.refuted.clone().or(round.contradicted.clone().filter(|_| confirming > 0));
-                known.unwrap_or_else(|| self.contradiction((items, index), replies, &against))
+                known.unwrap_or_else(|| self.contradiction((items, index), replies, &contradictions))
             });
             let mut ledger = self.ledger();
             if let Some(error) = &error {
@@ -378,7 +378,7 @@ impl Members {
                 ledger.alarm.get_or_insert_with(|| error.clone());
             }
             if confirming > 0 {
-                ledger.guard_status.is_partial |= item.is_guarded && confirming < others;
+                ledger.guard_status.is_partial |= item.is_guarded && confirming < other_member_count;
                 confirmed.push(item);
             } else if let Some(error) = error {
                 if matches!(item.claim.subject, Subject::Read { .. }) {
@@ -409,7 +409,7 @@ impl Members {
         &self,
         (items, index): (&[Item], usize),
         replies: &[CheckReply],
-        against: &[(MemberId, Contradiction)],
+        contradictions: &[(MemberId, Contradiction)],
     ) -> ClientError {
         let claim = &items[index].claim;
         let (descriptor, successors) = self.descriptors.chain();
@@ -422,8 +422,8 @@ impl Members {
         };
         let dir = self.user_dir.as_ref().filter(|_| proof.verify().is_ok());
         let evidence = dir.and_then(|dir| evidence::save(dir, &claim.signed.request, &proof));
-        let how = against.iter().map(|(_, how)| *how).min().unwrap_or(Contradiction::Answer);
-        let names: Vec<String> = against.iter().map(|(member, _)| member.to_string()).collect();
+        let how = contradictions.iter().map(|(_, how)| *how).min().unwrap_or(Contradiction::Answer);
+        let names: Vec<String> = contradictions.iter().map(|(member, _)| member.to_string()).collect();
         let what = format!(
             "member {} answered at revision {}, but according to {}, {}",
             claim.signed.member,
@@ -446,8 +446,8 @@ impl Members {
         }
         let items = [Item::new(Claim { signed: reply.signed, subject: Subject::Head })];
         let (replies, mut round) =
-            (self.ask_members(None, &items, GRACE_GUARDED, true).await, Round::default());
-        self.settle(&items, &replies, &mut round);
+            (self.ask_members(None, &items, GRACE_GUARDED, true).await, RoundResult::default());
+        self.record_verdicts(&items, &replies, &mut round);
         round.contradicted.map_or(Ok(()), Err)?;
         let descriptor = self.descriptors.get();
         let (mut signers, mut signatures) = (Vec::new(), Vec::new());

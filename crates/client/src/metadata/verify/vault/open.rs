@@ -186,11 +186,11 @@ impl Connection {
         inode: InodeId,
     ) -> Result<(Arc<Proven>, Vec<pb::Vault>, u64), ClientError> {
         let query = pb::VaultsQuery { inode: id_bytes(inode), without_keys: true };
-        let mut reading = self.read(vec![Query::Vaults(query)]).await?;
-        let Some(Answer::Vaults(answer)) = reading.answers.pop() else {
+        let mut response = self.read(vec![Query::Vaults(query)]).await?;
+        let Some(Answer::Vaults(answer)) = response.answers.pop() else {
             return Err(wrong_answer());
         };
-        Ok((reading.proven, answer.vaults, reading.revision))
+        Ok((response.proven, answer.vaults, response.revision))
     }
 
     /// Decrypts a vault's root keys, if the user has access to them.
@@ -235,11 +235,11 @@ impl Connection {
             Reached::Within(above) => (Some(Arc::clone(above)), false),
             Reached::Directly(above) => (above, true),
         };
-        let signed = record.leaf.parent.as_ref().map(|parent| (parent.vault, parent.epoch));
-        let actual =
+        let signed_parent = record.leaf.parent.as_ref().map(|parent| (parent.vault, parent.epoch));
+        let actual_parent =
             above.as_ref().and_then(|above| above.shared()).filter(|_| !record.leaf.restricted);
-        let actual = actual.map(|above| (above.vault, above.leaf.epoch));
-        let is_detached = is_direct && signed.unzip().0 != actual.unzip().0;
+        let actual_parent = actual_parent.map(|above| (above.vault, above.leaf.epoch));
+        let is_detached = is_direct && signed_parent.unzip().0 != actual_parent.unzip().0;
         let (since, moved) = above.as_ref().map_or((0, 0), |above| (above.since, above.moved));
         let since = if is_detached { u64::MAX } else { since.max(answer.since) };
         // A guest cannot see the entries above a share, and so cannot verify its moves.
@@ -252,7 +252,7 @@ impl Connection {
             above,
             keys: opened.into_iter().flat_map(DecryptedKeys::all).map(key).collect(),
             is_current: !answer.must_renew
-                && signed == actual
+                && signed_parent == actual_parent
                 && !self.has_lost_member(&record, answer),
             is_detached,
             group: cited_group(answer)?,
@@ -266,9 +266,9 @@ impl Connection {
     fn has_lost_member(&self, record: &KnownRecord, answer: &pb::Vault) -> bool {
         // Only the server knows whether an expiry close to the record's signature came before or after it.
         let is_rotated = self.verifier.rotated_after_expiry.get(&record.hash).is_some();
-        let keyed = record.signed_after.plus_ms(if is_rotated { NOT_AFTER_MS_MAX } else { 0 });
+        let key_time = record.signed_after.plus_ms(if is_rotated { NOT_AFTER_MS_MAX } else { 0 });
         let now = self.expiry_time();
-        let has_expired = |member: &Member| member.is_active(keyed) && !member.is_active(now);
+        let has_expired = |member: &Member| member.is_active(key_time) && !member.is_active(now);
         let group = self.group_key(answer).ok().flatten();
         record.is_revocation
             || group.is_some_and(|(_, home)| {

@@ -49,14 +49,14 @@ impl Session {
         &self,
         draft: Draft<'_>,
     ) -> Result<(AccessLeaf, Vec<Vec<u8>>), ClientError> {
-        let Draft { vault, home, owner, key: (generation, current), restricted, .. } = draft;
+        let Draft { vault, home, owner, key: (generation, current_key), restricted, .. } = draft;
         let cluster = self.connection().cluster;
         let recipients = self.connection().members(draft.members).await?;
-        let new = draft.rotates.then(|| current.renewed());
+        let new_key = draft.rotates.then(|| current_key.renewed());
         let epoch = generation.saturating_add(u32::from(draft.rotates));
-        let key = new.as_ref().map_or(current, ChildSecret::object_key);
+        let key = new_key.as_ref().map_or(current_key, ChildSecret::object_key);
         let context = PreviousContext { cluster, inode: vault, generation: epoch };
-        let previous = new.as_ref().map(|new| new.wrap_previous(&context, current)).transpose()?;
+        let previous = new_key.as_ref().map(|new_key| new_key.wrap_previous(&context, current_key)).transpose()?;
         // A server that turns the clock back must not cause the key to be encrypted to an expired member.
         let now = self.connection().expiry_time();
         let (mut keys, now) =
@@ -131,12 +131,12 @@ impl Session {
         // Reference both sets of parents: clients verify the author's role against the old ones, and servers against
         // the new.
         let cited = {
-            let previous = std::iter::successors(Some(vault), |vault| vault.signed_parent());
-            let new = enclosing
+            let old_parents = std::iter::successors(Some(vault), |vault| vault.signed_parent());
+            let new_parents = enclosing
                 .filter(|_| !restricted)
                 .into_iter()
                 .flat_map(|above| above.effective_chain());
-            Vault::cite(previous.chain(new))
+            Vault::cite(old_parents.chain(new_parents))
         };
         self.metadata.changes()?.apply(PlannedOp::citing(cited, op, blobs)).await
     }

@@ -257,11 +257,11 @@ impl Session {
     /// The ancestor of `below` that is the directory `inode`.
     async fn path_of(
         &self,
-        below: &RemotePath,
+        descendant: &RemotePath,
         inode: InodeId,
     ) -> Result<Option<RemotePath>, ClientError> {
-        let mut at = below.clone();
-        while let Some((above, _)) = at.split() {
+        let mut path = descendant.clone();
+        while let Some((above, _)) = path.split() {
             match self.place(&above, nothing()).await {
                 Ok(Place::Home(root)) if root.inode == inode => return Ok(Some(above)),
                 Ok(Place::Name(located))
@@ -275,7 +275,7 @@ impl Session {
                 }
                 // A stored path may contain names that no longer exist.
                 Ok(_) | Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {
-                    at = above
+                    path = above
                 }
                 Err(error) => return Err(error),
             }

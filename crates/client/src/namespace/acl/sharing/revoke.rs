@@ -87,9 +87,9 @@ impl Session {
         revocation: Revocation,
         path: &RemotePath,
     ) -> Result<Vec<Member>, ClientError> {
-        let (who, until) = match revocation {
-            Revocation::Revokes(who) => (who, Some(LogTime::ZERO)),
-            Revocation::Reinstates(who) => (who, None),
+        let (principal, until) = match revocation {
+            Revocation::Revokes(principal) => (principal, Some(LogTime::ZERO)),
+            Revocation::Reinstates(principal) => (principal, None),
         };
         let denied = || ClientError::Denied {
             what: format!("{path} is restricted; only its own admins can share it"),
@@ -102,12 +102,12 @@ impl Session {
             let mut members = record.members.clone();
             members
                 .iter_mut()
-                .filter(|member| member.principal == who)
+                .filter(|member| member.principal == principal)
                 .for_each(|member| member.until = until);
             if until.is_some() && members == record.members {
                 return Ok(members);
             }
-            if until.is_none() && !record.revoked_holders.contains(&who) {
+            if until.is_none() && !record.revoked_holders.contains(&principal) {
                 return Err(denied());
             }
             let list = encode(&members);

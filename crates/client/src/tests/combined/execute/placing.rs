@@ -33,14 +33,14 @@ impl Cluster {
     pub(super) async fn restore(
         &mut self,
         session: &Session,
-        (path, which): (&RemotePath, VersionSelector),
+        (path, selector): (&RemotePath, VersionSelector),
         to: &RemotePath,
         if_etag: Option<&str>,
     ) -> Result<(), ClientError> {
-        let planned = self.dry_run(session.preview_restore(path, which, to, if_etag)).await;
+        let planned = self.dry_run(session.preview_restore(path, selector, to, if_etag)).await;
         let planned = planned.map(|effects| self.announce(effects));
         let Restored { access, restricted, removed, .. } =
-            session.restore_if(path, which, to, if_etag).await?;
+            session.restore_if(path, selector, to, if_etag).await?;
         check_matches_dry_run(planned, Effects { access, restricted, removed, skipped: Vec::new() })
     }
 
@@ -69,9 +69,9 @@ impl Cluster {
         session: &Session,
         from: &[Name],
         to: &[Name],
-        meanwhile: Option<ConcurrentChange>,
+        concurrent_change: Option<ConcurrentChange>,
     ) -> Result<(), ClientError> {
-        let (source, target, above) = (remote(from), remote(to), &to[..to.len() - 1]);
+        let (source, target, parent_path) = (remote(from), remote(to), &to[..to.len() - 1]);
         let options = |dry_run| CopyOptions { recursive: true, guards: Guards::none(), dry_run };
         let (preview, apply) = (options(true), options(false));
         let planned =
@@ -79,21 +79,21 @@ impl Cluster {
         let planned = planned.map(|effects| self.announce(effects));
         let mut copy = session.copy_with(&source, &target, &apply, &NoProgress);
         let mut done = None;
-        if let Some(meanwhile) = meanwhile
+        if let Some(concurrent_change) = concurrent_change
             && session.stat(&target).await.is_err()
         {
             // The copy pauses once it has created its top directory.
             while done.is_none() && session.stat(&target).await.is_err() {
                 done = self.until_next_write(Pin::new(&mut copy)).await;
             }
-            match meanwhile {
+            match concurrent_change {
                 _ if done.is_some() => {}
-                ConcurrentChange::Remove => session.remove(&remote(above), true).await?,
+                ConcurrentChange::Remove => session.remove(&remote(parent_path), true).await?,
                 ConcurrentChange::Rename(name) => {
-                    let renamed = remote(&join(&above[..above.len() - 1], name));
-                    session.rename(&remote(above), &renamed).await?;
+                    let renamed = remote(&join(&parent_path[..parent_path.len() - 1], name));
+                    session.rename(&remote(parent_path), &renamed).await?;
                     for AccessEffect { path, .. } in &mut self.announced {
-                        *path = rebased(path, &remote(above), renamed.clone())?;
+                        *path = rebased(path, &remote(parent_path), renamed.clone())?;
                     }
                 }
             }

@@ -24,10 +24,10 @@ impl Change<'_> {
             }
             return self.copy_to(source, to);
         };
-        let (above, name) = (&to[..to.len() - 1], to[to.len() - 1]);
+        let (parent_path, name) = (&to[..to.len() - 1], to[to.len() - 1]);
         let is_free =
             matches!(now.resolve(self.user, to), Place::Missing(_, names) if names.len() == 1);
-        let parent = self.removable(above).filter(|id| now.can(self.user, Role::Writer, *id));
+        let parent = self.removable(parent_path).filter(|id| now.can(self.user, Role::Writer, *id));
         let Some(parent) = parent.filter(|_| is_free && now.children(source).next().is_some())
         else {
             return Some(Expect::Unspecified);
@@ -39,9 +39,9 @@ impl Change<'_> {
                 Some(Expect::Partial)
             }
             ConcurrentChange::Rename(new) => {
-                let renamed = join(&above[..above.len() - 1], new);
+                let renamed = join(&parent_path[..parent_path.len() - 1], new);
                 let is_free = matches!(now.resolve(self.user, &renamed), Place::Missing(..));
-                if !is_free || self.rename(above, &renamed).is_none() {
+                if !is_free || self.rename(parent_path, &renamed).is_none() {
                     return Some(Expect::Unspecified);
                 }
                 self.copy_to(source, &join(&renamed, name)).or(Some(Expect::Unspecified))
