@@ -32,7 +32,7 @@ use crate::{hide_link, pages};
 pub async fn serve_local(listener: TcpListener, files: Arc<Files>) -> io::Result<()> {
     let host = listener.local_addr()?.to_string();
     let origin = format!("http://{host}");
-    let (calls, pages) = (GrpcWebLayer::new().layer(calls(&files)), pages(files));
+    let (calls, pages) = (GrpcWebLayer::new().layer(grpc_routes(&files)), pages(files));
     let handle = move |request: Request| async move {
         let [is_host, is_origin] = [(HOST, &host), (ORIGIN, &origin)]
             .map(|(name, value)| request.headers().get(name).is_some_and(|it| it == value));
@@ -54,7 +54,7 @@ pub async fn serve_local(listener: TcpListener, files: Arc<Files>) -> io::Result
 }
 
 /// Routes the files API's services, and the token-authenticated methods of other services.
-fn calls(files: &Arc<Files>) -> Routes {
+fn grpc_routes(files: &Arc<Files>) -> Routes {
     let content = FilesServiceServer::from_arc(Arc::clone(files))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
