@@ -30,7 +30,7 @@ fn aws_lc(message: &mut [u8]) {
     }
 }
 
-fn measure(encrypt: fn(&mut [u8]), bytes: usize) -> f64 {
+fn median_micros(encrypt: fn(&mut [u8]), bytes: usize) -> f64 {
     let mut message = vec![7; bytes];
     let time = |_| {
         let start = Instant::now();
@@ -47,8 +47,8 @@ fn main() {
     for kib in [1, 4, 16, 64, 1024] {
         println!(
             "{kib:>8} {:>11.1} {:>11.1}",
-            measure(aes_gcm, kib << 10),
-            measure(aws_lc, kib << 10)
+            median_micros(aes_gcm, kib << 10),
+            median_micros(aws_lc, kib << 10)
         );
     }
 }

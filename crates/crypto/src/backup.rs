@@ -123,8 +123,8 @@ impl BackupKey {
 
     /// Unwraps the key of one backup file.
     pub fn unwrap_cipher(&self, wrapped: &[u8]) -> Result<FileCipher, CryptoError> {
-        let opened = open_key(&self.0, INFO, wrapped)?;
-        let key = <&[u8; 32]>::try_from(&opened[..]).map_err(|_| CryptoError::Tampered)?;
+        let plaintext = open_key(&self.0, INFO, wrapped)?;
+        let key = <&[u8; 32]>::try_from(&plaintext[..]).map_err(|_| CryptoError::Tampered)?;
         Ok(FileCipher(Zeroizing::new(*key)))
     }
 }

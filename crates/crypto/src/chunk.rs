@@ -54,15 +54,15 @@ pub fn seal_chunk(
     context: &ChunkContext,
     plaintext: &[u8],
 ) -> Result<SealedChunk<Vec<u8>>, CryptoError> {
-    let too_long =
+    let too_long_error =
         CryptoError::TooLong { what: "a chunk's content", bytes_max: CHUNK_PLAINTEXT_BYTES_MAX };
     if plaintext.len() > CHUNK_PLAINTEXT_BYTES_MAX {
-        return Err(too_long);
+        return Err(too_long_error);
     }
     let context = encode(&(SUITE, context));
     let salt = salt(&key.derive(Label::ChunkSalt), &context, plaintext);
     let sealed = seal_message(&key.derive(Label::Chunk), &context, &salt, plaintext);
-    SealedChunk::hash(sealed).map_err(|_| too_long)
+    SealedChunk::hash(sealed).map_err(|_| too_long_error)
 }
 
 /// Decrypts and authenticates a chunk. Never returns partial plaintext.

@@ -182,7 +182,7 @@ pub(crate) fn open_key(
         sealed.split_at_checked(ENCAPSULATED_BYTES).ok_or(CryptoError::Tampered)?;
     let encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated)
         .map_err(|_| CryptoError::Tampered)?;
-    let opened = single_shot_open::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
+    let plaintext = single_shot_open::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
         &OpModeR::Base,
         &recipient.scalar(),
         &encapsulated,
@@ -190,7 +190,7 @@ pub(crate) fn open_key(
         ciphertext,
         &[],
     );
-    opened.map(Plaintext::from).map_err(|_| CryptoError::Tampered)
+    plaintext.map(Plaintext::from).map_err(|_| CryptoError::Tampered)
 }
 
 /// Decrypts a vault's root key and checks it against the commitment in the signed vault record.
@@ -216,14 +216,14 @@ pub fn open_root_key(
     if sealed.len() != SEALED_VAULT_KEY_BYTES && sealed.len() != SEALED_FILE_KEY_BYTES {
         return Err(CryptoError::Tampered);
     }
-    let opened = open_key(recipient, &context.info(), sealed)?;
+    let plaintext = open_key(recipient, &context.info(), sealed)?;
     let secret = if sealed.len() == SEALED_FILE_KEY_BYTES {
-        ChildSecret::File(FileKey::from_plaintext(&opened)?)
+        ChildSecret::File(FileKey::from_plaintext(&plaintext)?)
     } else {
-        ChildSecret::Directory(DirectorySecret::from_plaintext(&opened)?)
+        ChildSecret::Directory(DirectorySecret::from_plaintext(&plaintext)?)
     };
-    let found = secret.object_key().commitment(&context.cluster, &context.vault, context.epoch);
-    if bool::from(found.as_bytes().ct_eq(commitment.as_bytes())) {
+    let actual_commitment = secret.object_key().commitment(&context.cluster, &context.vault, context.epoch);
+    if bool::from(actual_commitment.as_bytes().ct_eq(commitment.as_bytes())) {
         Ok(secret)
     } else {
         Err(CryptoError::KeyMismatch)

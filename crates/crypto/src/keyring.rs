@@ -200,8 +200,8 @@ impl Keyring {
     /// Rotates the user's keys. `home` is the outgoing root key of the user's home.
     pub fn renewed(&self, home: DirectorySecret) -> Self {
         let hpke = HpkeSecret::from_secret_bytes(self.hpke.as_secret_bytes());
-        let latest = FormerKeys { identity: self.identity.public_key(), hpke, home };
-        let previous = self.previous.iter().map(FormerKeys::copied).chain([latest]).collect();
+        let outgoing_keys = FormerKeys { identity: self.identity.public_key(), hpke, home };
+        let previous = self.previous.iter().map(FormerKeys::copied).chain([outgoing_keys]).collect();
         Self { pins: self.pins.clone(), previous, ..Self::generate() }
     }
 
@@ -244,7 +244,7 @@ impl KeyringKey {
     }
 
     fn wrap(&self, owner: &KeyringOwner, id: [u8; 16], keys: &WrapKeys) -> KeyringWrap {
-        let bytes = keys.with_slot(owner, &id, |slot| slot.seal(keys.commitment(), &self.0));
+        let bytes = keys.with_siv_context(owner, &id, |siv| siv.seal(keys.commitment(), &self.0));
         KeyringWrap { kind: keys.kind, id, bytes }
     }
 }
@@ -282,7 +282,7 @@ impl SealedKeyring {
             return Err(CryptoError::Malformed("keyring"));
         }
         let plaintext = keyring.to_plaintext()?;
-        let sealed = with_keyring_slot(owner, epoch, key, |slot| slot.seal(&[], &plaintext));
+        let sealed = with_keyring_siv_context(owner, epoch, key, |siv| siv.seal(&[], &plaintext));
         Ok(Self { suite: SUITE, epoch, wraps, sealed })
     }
 
@@ -335,40 +335,40 @@ impl SealedKeyring {
     pub fn with_password(
         &self,
         owner: &KeyringOwner,
-        open: &OpenKeyring,
+        unlocked: &OpenKeyring,
         export_key: &ExportKey,
     ) -> Result<Self, CryptoError> {
-        self.with_wrap(owner, open, open.key.wrap_for_password(owner, export_key))
+        self.with_wrap(owner, unlocked, unlocked.key.wrap_for_password(owner, export_key))
     }
 
     /// Returns the keyring at the next epoch, with the recovery code replaced.
     pub fn with_recovery(
         &self,
         owner: &KeyringOwner,
-        open: &OpenKeyring,
+        unlocked: &OpenKeyring,
         code: &RecoveryCode,
     ) -> Result<Self, CryptoError> {
-        self.with_wrap(owner, open, open.key.wrap_for_recovery(owner, code))
+        self.with_wrap(owner, unlocked, unlocked.key.wrap_for_recovery(owner, code))
     }
 
     /// Returns the keyring at the next epoch, with new content (pins) and the same wraps.
     pub fn with_content(
         &self,
         owner: &KeyringOwner,
-        open: &OpenKeyring,
+        unlocked: &OpenKeyring,
     ) -> Result<Self, CryptoError> {
-        Self::seal(owner, self.next_epoch()?, &open.key, &open.keyring, self.wraps.clone())
+        Self::seal(owner, self.next_epoch()?, &unlocked.key, &unlocked.keyring, self.wraps.clone())
     }
 
     fn with_wrap(
         &self,
         owner: &KeyringOwner,
-        open: &OpenKeyring,
+        unlocked: &OpenKeyring,
         wrap: KeyringWrap,
     ) -> Result<Self, CryptoError> {
-        let others = self.wraps.iter().filter(|other| other.kind != wrap.kind).cloned();
-        let wraps = others.chain([wrap.clone()]).collect();
-        Self::seal(owner, self.next_epoch()?, &open.key, &open.keyring, wraps)
+        let other_wraps = self.wraps.iter().filter(|other| other.kind != wrap.kind).cloned();
+        let wraps = other_wraps.chain([wrap.clone()]).collect();
+        Self::seal(owner, self.next_epoch()?, &unlocked.key, &unlocked.keyring, wraps)
     }
 
     fn next_epoch(&self) -> Result<u64, CryptoError> {
@@ -383,10 +383,10 @@ impl SealedKeyring {
         if !bool::from(commitment.ct_eq(keys.commitment())) {
             return Err(CryptoError::Tampered);
         }
-        let opened = keys.with_slot(owner, id, |slot| slot.open(body))?;
-        let key = KeyringKey(opened.as_ref().try_into().map_err(|_| CryptoError::Tampered)?);
-        let opened = with_keyring_slot(owner, self.epoch, &key, |slot| slot.open(&self.sealed))?;
-        Ok(OpenKeyring { keyring: Keyring::from_plaintext(&opened)?, key })
+        let plaintext = keys.with_siv_context(owner, id, |siv| siv.open(body))?;
+        let key = KeyringKey(plaintext.as_ref().try_into().map_err(|_| CryptoError::Tampered)?);
+        let plaintext = with_keyring_siv_context(owner, self.epoch, &key, |siv| siv.open(&self.sealed))?;
+        Ok(OpenKeyring { keyring: Keyring::from_plaintext(&plaintext)?, key })
     }
 }
 
@@ -423,30 +423,30 @@ impl WrapKeys {
         self.derived.last_chunk().expect("96 bytes end with 32")
     }
 
-    fn with_slot<T>(
+    fn with_siv_context<T>(
         &self,
         owner: &KeyringOwner,
         id: &[u8; 16],
         with: impl FnOnce(&SivContext<'_>) -> T,
     ) -> T {
         let key = Zeroizing::new(*self.derived.first_chunk().expect("96 bytes begin with 64"));
-        let place = [&owner.cluster.as_bytes()[..], owner.principal.as_bytes(), id];
-        with(&SivContext { key, purpose: self.purpose, place: &place })
+        let associated_data = [&owner.cluster.as_bytes()[..], owner.principal.as_bytes(), id];
+        with(&SivContext { key, purpose: self.purpose, place: &associated_data })
     }
 }
 
-fn with_keyring_slot<T>(
+fn with_keyring_siv_context<T>(
     owner: &KeyringOwner,
     epoch: u64,
     key: &KeyringKey,
     with: impl FnOnce(&SivContext<'_>) -> T,
 ) -> T {
     let epoch = epoch.to_le_bytes();
-    let place = [&owner.cluster.as_bytes()[..], owner.principal.as_bytes(), &epoch];
+    let associated_data = [&owner.cluster.as_bytes()[..], owner.principal.as_bytes(), &epoch];
     with(&SivContext {
         key: derive(&key.0, Label::Keyring, &[]),
         purpose: Purpose::Keyring,
-        place: &place,
+        place: &associated_data,
     })
 }
 

@@ -72,9 +72,9 @@ impl Label {
 }
 
 /// HKDF-Expand(SHA-512, key, label ‖ 0x00 ‖ context). The key is already uniformly random, so there is no extract step.
-pub(crate) fn derive<const N: usize>(key: &[u8], label: Label, about: &[u8]) -> Zeroizing<[u8; N]> {
+pub(crate) fn derive<const N: usize>(key: &[u8], label: Label, context: &[u8]) -> Zeroizing<[u8; N]> {
     let mut derived = Zeroizing::new([0u8; N]);
-    expand(key, &[label.text().as_bytes(), &[0], about], derived.as_mut_slice());
+    expand(key, &[label.text().as_bytes(), &[0], context], derived.as_mut_slice());
     derived
 }
 
@@ -159,9 +159,9 @@ impl DirectorySecret {
 
     /// The key commitment in the signed vault record, which prevents key substitution.
     pub fn commitment(&self, cluster: &ClusterId, vault: &InodeId, epoch: u32) -> Hash {
-        let committed =
+        let preimage =
             Zeroizing::new(encode(&(SUITE, cluster, vault, epoch, self.key, self.tag_key)));
-        Hash::of("coffer/v1/vault-key-commitment", &committed)
+        Hash::of("coffer/v1/vault-key-commitment", &preimage)
     }
 
     /// Checks the secrets against the commitment of a signed vault record.
@@ -172,8 +172,8 @@ impl DirectorySecret {
         epoch: u32,
         expected: &Hash,
     ) -> Result<(), CryptoError> {
-        let found = self.commitment(cluster, vault, epoch);
-        if bool::from(found.as_bytes().ct_eq(expected.as_bytes())) {
+        let actual_commitment = self.commitment(cluster, vault, epoch);
+        if bool::from(actual_commitment.as_bytes().ct_eq(expected.as_bytes())) {
             Ok(())
         } else {
             Err(CryptoError::KeyMismatch)
@@ -213,8 +213,8 @@ impl FileKey {
 
     /// Like [`DirectorySecret::commitment`], for a shared file.
     pub fn commitment(&self, cluster: &ClusterId, vault: &InodeId, epoch: u32) -> Hash {
-        let committed = Zeroizing::new(encode(&(SUITE, cluster, vault, epoch, self.0)));
-        Hash::of("coffer/v1/vault-key-commitment", &committed)
+        let preimage = Zeroizing::new(encode(&(SUITE, cluster, vault, epoch, self.0)));
+        Hash::of("coffer/v1/vault-key-commitment", &preimage)
     }
 
     pub(crate) fn derive<const N: usize>(&self, label: Label) -> Zeroizing<[u8; N]> {
@@ -292,7 +292,7 @@ pub(crate) mod tests {
         FileKey([fill; 32])
     }
 
-    const ALL: [Label; 18] = [
+    const ALL_LABELS: [Label; 18] = [
         Label::FileKey,
         Label::DirectoryKey,
         Label::DirectoryTagKey,
@@ -315,10 +315,10 @@ pub(crate) mod tests {
 
     #[test]
     fn labels_derive_distinct_subkeys() {
-        let texts: BTreeSet<_> = ALL.iter().map(|label| label.text()).collect();
+        let texts: BTreeSet<_> = ALL_LABELS.iter().map(|label| label.text()).collect();
         let keys: BTreeSet<[u8; 32]> =
-            ALL.iter().map(|label| *derive(&[7; 32], *label, &[])).collect();
-        assert_eq!((texts.len(), keys.len()), (ALL.len(), LABELS.len()));
+            ALL_LABELS.iter().map(|label| *derive(&[7; 32], *label, &[])).collect();
+        assert_eq!((texts.len(), keys.len()), (ALL_LABELS.len(), LABELS.len()));
         assert!(
             texts.iter().all(|text| text.starts_with("coffer/v1/key/") && !text.contains('\0'))
         );
@@ -334,7 +334,7 @@ pub(crate) mod tests {
 
     #[test]
     fn child_keys_derive_from_directory_and_write() {
-        let (write, other) = (WriteId::from_bytes([1; 16]), WriteId::from_bytes([2; 16]));
+        let (write, other_write) = (WriteId::from_bytes([1; 16]), WriteId::from_bytes([2; 16]));
         let parent = directory(1);
         assert!(parent.file_key_for(&write).0 == directory(1).file_key_for(&write).0);
         assert!(parent.directory_for(&write).key == directory(1).directory_for(&write).key);
@@ -343,16 +343,16 @@ pub(crate) mod tests {
         let child = parent.directory_for(&write);
         let derived: BTreeSet<[u8; 32]> = [
             parent.file_key_for(&write).0,
-            parent.file_key_for(&other).0,
+            parent.file_key_for(&other_write).0,
             directory(2).file_key_for(&write).0,
             child.key,
             child.tag_key,
-            parent.directory_for(&other).key,
+            parent.directory_for(&other_write).key,
         ]
         .into_iter()
         .collect();
         assert_eq!(derived.len(), 6);
-        assert_ne!(parent.inode_for(&write), parent.inode_for(&other));
+        assert_ne!(parent.inode_for(&write), parent.inode_for(&other_write));
         assert_ne!(parent.inode_for(&write), directory(2).inode_for(&write));
     }
 

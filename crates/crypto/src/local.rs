@@ -12,8 +12,8 @@ use crate::random::random_bytes;
 pub struct LocalKey(Zeroizing<[u8; 32]>);
 
 impl LocalKey {
-    pub fn of(user: &HpkeSecret) -> Self {
-        Self(Zeroizing::new(blake3::derive_key("coffer/v1/local/changes", user.as_secret_bytes())))
+    pub fn of(user_secret: &HpkeSecret) -> Self {
+        Self(Zeroizing::new(blake3::derive_key("coffer/v1/local/changes", user_secret.as_secret_bytes())))
     }
 
     pub fn encrypt(&self, plaintext: &[u8]) -> Vec<u8> {

@@ -94,9 +94,9 @@ impl ExportKey {
     }
 
     fn take(key: &mut GenericArray<u8, impl ArrayLength<u8>>) -> Self {
-        let taken = Self(key.as_slice().try_into().expect("SHA-512 gives 64 bytes"));
+        let export_key = Self(key.as_slice().try_into().expect("SHA-512 gives 64 bytes"));
         key.as_mut_slice().zeroize();
-        taken
+        export_key
     }
 }
 

@@ -41,7 +41,7 @@ impl DirectorySecret {
 
     /// Encrypts a name. `random` makes repeated uses of a name unlinkable.
     pub fn seal_name(&self, context: &NameContext, random: &[u8; 16], name: &FileName) -> Vec<u8> {
-        self.name_slot(context, random, |slot| slot.seal(random, &padded(name)))
+        self.with_name_siv_context(context, random, |siv| siv.seal(random, &padded(name)))
     }
 
     /// Decrypts a name and checks it against the entry's tag.
@@ -49,29 +49,29 @@ impl DirectorySecret {
         &self,
         context: &NameContext,
         sealed: &[u8],
-        expected: &NameTag,
+        expected_tag: &NameTag,
     ) -> Result<FileName, CryptoError> {
         let (random, body) =
             sealed.split_first_chunk::<RANDOM_BYTES>().ok_or(CryptoError::Tampered)?;
-        let opened = self.name_slot(context, random, |slot| slot.open(body))?;
-        let name = unpadded(&opened).ok_or(CryptoError::Tampered)?;
+        let plaintext = self.with_name_siv_context(context, random, |siv| siv.open(body))?;
+        let name = unpadded(&plaintext).ok_or(CryptoError::Tampered)?;
         let tag = self.name_tag(&name);
-        if bool::from(tag.as_bytes().ct_eq(expected.as_bytes())) {
+        if bool::from(tag.as_bytes().ct_eq(expected_tag.as_bytes())) {
             Ok(name)
         } else {
             Err(CryptoError::Tampered)
         }
     }
 
-    fn name_slot<T>(
+    fn with_name_siv_context<T>(
         &self,
         context: &NameContext,
         random: &[u8; 16],
         with: impl FnOnce(&SivContext<'_>) -> T,
     ) -> T {
         let NameContext { cluster, directory, inode } = context;
-        let place = [&cluster.as_bytes()[..], directory.as_bytes(), inode.as_bytes(), random];
-        with(&SivContext { key: self.derive(Label::Name), purpose: Purpose::Name, place: &place })
+        let associated_data = [&cluster.as_bytes()[..], directory.as_bytes(), inode.as_bytes(), random];
+        with(&SivContext { key: self.derive(Label::Name), purpose: Purpose::Name, place: &associated_data })
     }
 }
 

@@ -13,8 +13,8 @@ pub enum Padding {
 pub const CHUNK_BYTES_MIN: usize = 256;
 
 /// The padded size of a chunk of `length` bytes, in a file with a slot size of `slot_bytes`.
-pub fn padded_len(length: usize, class_bytes: usize) -> usize {
-    bucket(length, CHUNK_BYTES_MIN).min(class_bytes).max(length)
+pub fn padded_len(length: usize, slot_bytes: usize) -> usize {
+    bucket(length, CHUNK_BYTES_MIN).min(slot_bytes).max(length)
 }
 
 /// Rounds `length` up to a Padmé length of at least `length_min`.
@@ -24,8 +24,8 @@ pub(crate) fn bucket(length: usize, length_min: usize) -> usize {
 
 fn padme(length: usize) -> usize {
     let Some(exponent) = length.checked_ilog2() else { return 0 };
-    let Some(kept) = exponent.checked_ilog2() else { return length };
-    let mask = (1 << (exponent - kept - 1)) - 1;
+    let Some(exponent_log2) = exponent.checked_ilog2() else { return length };
+    let mask = (1 << (exponent - exponent_log2 - 1)) - 1;
     length.checked_add(mask).map_or(length, |rounded| rounded & !mask)
 }
 
@@ -68,7 +68,7 @@ mod tests {
         }
     }
 
-    const SLOT: usize = 1 << 20;
+    const SLOT_BYTES: usize = 1 << 20;
 
     /// Hashes what servers see of a directory: types and stored lengths, without names. Appends each file's length to
     /// `lengths`.
@@ -82,7 +82,7 @@ mod tests {
             } else {
                 let length = usize::try_from(metadata.len()).unwrap();
                 lengths.push(length);
-                let stored = [length / SLOT, padded_len(length % SLOT, SLOT)];
+                let stored = [length / SLOT_BYTES, padded_len(length % SLOT_BYTES, SLOT_BYTES)];
                 *blake3::hash(&stored.map(usize::to_le_bytes).concat()).as_bytes()
             });
         }
@@ -102,8 +102,8 @@ mod tests {
     fn third_party_crates() -> BTreeSet<String> {
         let lock = include_str!("../../../Cargo.lock");
         let value = |line: &str| line.split('"').nth(1).unwrap().to_owned();
-        let named = lock.split("[[package]]").filter(|package| package.contains("\nsource = "));
-        named
+        let packages = lock.split("[[package]]").filter(|package| package.contains("\nsource = "));
+        packages
             .map(|package| {
                 let mut lines = package.trim().lines().map(value);
                 format!("{}-{}", lines.next().unwrap(), lines.next().unwrap())
@@ -117,27 +117,27 @@ mod tests {
     fn padded_length_rarely_identifies_file() {
         let cargo = std::env::var_os("CARGO_HOME").map(PathBuf::from);
         let cargo = cargo.or_else(|| std::env::home_dir().map(|home| home.join(".cargo"))).unwrap();
-        let (known, mut lengths, mut trees) = (third_party_crates(), Vec::new(), Vec::new());
+        let (workspace_dependencies, mut lengths, mut trees) = (third_party_crates(), Vec::new(), Vec::new());
         for registry in std::fs::read_dir(cargo.join("registry/src")).unwrap() {
             for tree in std::fs::read_dir(registry.unwrap().path()).unwrap() {
                 let tree = tree.unwrap();
                 // Skip the crates of other projects, which are often near duplicates.
-                if known.contains(tree.file_name().to_str().unwrap()) {
+                if workspace_dependencies.contains(tree.file_name().to_str().unwrap()) {
                     trees.push(fingerprint(&tree.path(), &mut lengths));
                 }
             }
         }
         let files = lengths.len();
         assert!(files > 10_000, "{files} files are too few to compare");
-        let padded =
-            count_unique(lengths.iter().map(|it| (it / SLOT, padded_len(it % SLOT, SLOT))));
-        let plain = count_unique(lengths);
-        let (count, identified) = (trees.len(), count_unique(trees));
+        let unique_padded =
+            count_unique(lengths.iter().map(|it| (it / SLOT_BYTES, padded_len(it % SLOT_BYTES, SLOT_BYTES))));
+        let unique_unpadded = count_unique(lengths);
+        let (count, unique_trees) = (trees.len(), count_unique(trees));
         println!(
-            "{files} files: {padded} are told by length, {plain} without padding; {identified} of {count} trees"
+            "{files} files: {unique_padded} are told by length, {unique_unpadded} without padding; {unique_trees} of {count} trees"
         );
         // docs/threat-model.md relies on this bound.
-        assert!(padded * 500 < files, "{padded} of {files}");
-        assert!(plain * 10 > files, "the corpus has too few unique lengths: {plain}");
+        assert!(unique_padded * 500 < files, "{unique_padded} of {files}");
+        assert!(unique_unpadded * 10 > files, "the corpus has too few unique lengths: {unique_unpadded}");
     }
 }

@@ -49,8 +49,8 @@ pub fn open_path(
 ) -> Result<RemotePath, CryptoError> {
     let (_, rest) = sealed.split_first_chunk::<4>().ok_or(CryptoError::Tampered)?;
     let (random, body) = rest.split_first_chunk::<RANDOM_BYTES>().ok_or(CryptoError::Tampered)?;
-    let opened = slot(root, context, random, |slot| slot.open(body))?;
-    let path: String = unframe(&opened).ok_or(CryptoError::Malformed("path"))?;
+    let plaintext = slot(root, context, random, |slot| slot.open(body))?;
+    let path: String = unframe(&plaintext).ok_or(CryptoError::Malformed("path"))?;
     path.parse().map_err(|_| CryptoError::Malformed("path"))
 }
 
@@ -60,8 +60,8 @@ fn slot<T>(
     random: &[u8; RANDOM_BYTES],
     with: impl FnOnce(&SivContext<'_>) -> T,
 ) -> T {
-    let place = [&context.cluster.as_bytes()[..], context.vault.as_bytes(), random];
-    with(&SivContext { key: root.derive(Label::Path), purpose: Purpose::Path, place: &place })
+    let associated_data = [&context.cluster.as_bytes()[..], context.vault.as_bytes(), random];
+    with(&SivContext { key: root.derive(Label::Path), purpose: Purpose::Path, place: &associated_data })
 }
 
 #[cfg(test)]
@@ -80,13 +80,13 @@ mod tests {
         let sealed = seal_path((&root).into(), 7, &context, &[4; 16], &path);
         assert_eq!(path_generation(&sealed), Some(7));
         assert_eq!(open_path((&root).into(), &context, &sealed).unwrap(), path);
-        let elsewhere = PathContext { vault: InodeId::from_bytes([9; 16]), ..context };
-        assert!(open_path((&root).into(), &elsewhere, &sealed).is_err());
+        let other_vault = PathContext { vault: InodeId::from_bytes([9; 16]), ..context };
+        assert!(open_path((&root).into(), &other_vault, &sealed).is_err());
         assert!(open_path((&file(4)).into(), &context, &sealed).is_err());
-        for at in 4..sealed.len() {
-            let mut changed = sealed.clone();
-            changed[at] ^= 1;
-            assert!(open_path((&root).into(), &context, &changed).is_err(), "byte {at}");
+        for position in 4..sealed.len() {
+            let mut tampered = sealed.clone();
+            tampered[position] ^= 1;
+            assert!(open_path((&root).into(), &context, &tampered).is_err(), "byte {position}");
         }
     }
 }

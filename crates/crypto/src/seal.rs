@@ -41,8 +41,8 @@ pub fn seal_attrs(
     random: &[u8; 16],
     plaintext: &[u8],
 ) -> Vec<u8> {
-    let place = [&context.cluster.as_bytes()[..], context.inode.as_bytes(), random];
-    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &place }
+    let associated_data = [&context.cluster.as_bytes()[..], context.inode.as_bytes(), random];
+    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &associated_data }
         .seal(random, plaintext)
 }
 
@@ -52,15 +52,15 @@ pub fn open_attrs(
     sealed: &[u8],
 ) -> Result<Plaintext, CryptoError> {
     let (random, body) = sealed.split_first_chunk::<RANDOM_BYTES>().ok_or(CryptoError::Tampered)?;
-    let place = [&context.cluster.as_bytes()[..], context.inode.as_bytes(), random];
-    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &place }.open(body)
+    let associated_data = [&context.cluster.as_bytes()[..], context.inode.as_bytes(), random];
+    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &associated_data }.open(body)
 }
 
 /// Encrypts version metadata. Deterministic for a given write.
 pub fn seal_version(key: &FileKey, context: &VersionContext, plaintext: &[u8]) -> Vec<u8> {
     let VersionContext { cluster, inode, write } = context;
-    let place = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
-    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }
+    let associated_data = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
+    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &associated_data }
         .seal(&[], plaintext)
 }
 
@@ -70,8 +70,8 @@ pub fn open_version(
     sealed: &[u8],
 ) -> Result<Plaintext, CryptoError> {
     let VersionContext { cluster, inode, write } = context;
-    let place = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
-    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &place }
+    let associated_data = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
+    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &associated_data }
         .open(sealed)
 }
 

@@ -37,7 +37,7 @@ const TOKEN_KEY_BYTES: usize = 32;
 /// Size of a token: the certificate hash followed by the key.
 const TOKEN_BYTES: usize = 32 + TOKEN_KEY_BYTES;
 /// Format version of an encrypted gateway session.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The unlocked keys of one session.
 pub struct SessionSecrets {
@@ -208,17 +208,17 @@ impl BearerToken {
     /// Encrypts a session under this token.
     pub fn seal(&self, cluster: &ClusterId, session: &GatewaySession) -> Vec<u8> {
         let plaintext = session.to_plaintext();
-        self.with_slot(cluster, |slot| slot.seal(&[FORMAT], &plaintext))
+        self.with_siv_context(cluster, |siv| siv.seal(&[FORMAT_VERSION], &plaintext))
     }
 
     /// Decrypts a session and checks that its certificate matches this token.
     pub fn open(&self, cluster: &ClusterId, sealed: &[u8]) -> Result<GatewaySession, CryptoError> {
         let (format, sealed) = sealed.split_first().ok_or(CryptoError::Tampered)?;
-        if *format != FORMAT {
+        if *format != FORMAT_VERSION {
             return Err(CryptoError::Malformed("session of another version"));
         }
-        let opened = self.with_slot(cluster, |slot| slot.open(sealed))?;
-        let session = GatewaySession::from_plaintext(&opened);
+        let plaintext = self.with_siv_context(cluster, |siv| siv.open(sealed))?;
+        let session = GatewaySession::from_plaintext(&plaintext);
         let session = session.ok_or(CryptoError::Malformed("session"))?;
         let certificate = &session.certificate.certificate;
         if certificate.hash() != self.session || certificate.key != session.key.public_key() {
@@ -227,10 +227,10 @@ impl BearerToken {
         Ok(session)
     }
 
-    fn with_slot<T>(&self, cluster: &ClusterId, with: impl FnOnce(&SivContext<'_>) -> T) -> T {
-        let place = [&cluster.as_bytes()[..], self.session.as_hash().as_bytes()];
+    fn with_siv_context<T>(&self, cluster: &ClusterId, with: impl FnOnce(&SivContext<'_>) -> T) -> T {
+        let associated_data = [&cluster.as_bytes()[..], self.session.as_hash().as_bytes()];
         let key = derive(&self.key, Label::Session, &[]);
-        with(&SivContext { key, purpose: Purpose::Session, place: &place })
+        with(&SivContext { key, purpose: Purpose::Session, place: &associated_data })
     }
 }
 

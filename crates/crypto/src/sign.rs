@@ -78,13 +78,13 @@ mod tests {
         assert!(key.verify(Domain::Bundle, &cluster, b"certificate", &signature).is_err());
         assert!(key.verify(Domain::Session, &other_cluster, b"certificate", &signature).is_err());
         assert!(key.verify(Domain::Session, &cluster, b"other", &signature).is_err());
-        let other = session.public_key();
-        assert!(other.verify(Domain::Session, &cluster, b"certificate", &signature).is_err());
+        let session_public_key = session.public_key();
+        assert!(session_public_key.verify(Domain::Session, &cluster, b"certificate", &signature).is_err());
 
-        let again = SessionKey::from_secret_bytes(&session.to_secret_bytes());
-        assert_eq!(again.public_key(), other);
-        other
-            .verify(Domain::Bundle, &cluster, b"x", &again.sign(Domain::Bundle, &cluster, b"x"))
+        let restored = SessionKey::from_secret_bytes(&session.to_secret_bytes());
+        assert_eq!(restored.public_key(), session_public_key);
+        session_public_key
+            .verify(Domain::Bundle, &cluster, b"x", &restored.sign(Domain::Bundle, &cluster, b"x"))
             .unwrap();
     }
 }

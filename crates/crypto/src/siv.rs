@@ -131,14 +131,14 @@ mod tests {
     fn purposes_are_domain_separated() {
         let slot =
             |purpose| SivContext { key: Zeroizing::new([1; 64]), purpose, place: &[b"place"] };
-        for sealed_for in PURPOSES {
-            let sealed = slot(sealed_for).seal(&[], b"secret");
-            for opened_for in PURPOSES {
-                let opened = slot(opened_for).open(&sealed);
+        for encrypt_purpose in PURPOSES {
+            let sealed = slot(encrypt_purpose).seal(&[], b"secret");
+            for decrypt_purpose in PURPOSES {
+                let decrypted = slot(decrypt_purpose).open(&sealed);
                 assert_eq!(
-                    opened.is_ok(),
-                    sealed_for == opened_for,
-                    "{sealed_for:?} {opened_for:?}"
+                    decrypted.is_ok(),
+                    encrypt_purpose == decrypt_purpose,
+                    "{encrypt_purpose:?} {decrypt_purpose:?}"
                 );
             }
         }
@@ -182,15 +182,15 @@ mod tests {
                 let headers = || [aad.as_slice(), iv.as_slice()].into_iter();
                 let sealed = [bytes(test, "tag"), bytes(test, "ct")].concat();
                 let message = bytes(test, "msg");
-                let opened = open(&key, headers(), &sealed);
+                let decrypted = open(&key, headers(), &sealed);
                 if test["result"] == "valid" {
-                    assert!(*opened.unwrap() == *message, "{}", test["tcId"]);
+                    assert!(*decrypted.unwrap() == *message, "{}", test["tcId"]);
                     let mut buffer = message.clone();
                     let tag = encrypt(&key, headers(), &mut buffer);
                     assert_eq!([tag.as_slice(), &buffer].concat(), sealed, "{}", test["tcId"]);
                     valid += 1;
                 } else {
-                    assert_eq!(opened.err(), Some(CryptoError::Tampered), "{}", test["tcId"]);
+                    assert_eq!(decrypted.err(), Some(CryptoError::Tampered), "{}", test["tcId"]);
                     invalid += 1;
                 }
             }

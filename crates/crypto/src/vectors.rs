@@ -155,17 +155,17 @@ fn formats_match_vectors() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/coffer_v1.json");
     let text = std::fs::read_to_string(&path).unwrap();
     let file: Value = serde_json::from_str(&text).unwrap();
-    let mut found = outputs();
+    let mut actual = outputs();
     // HPKE is randomised, so reuse the stored ciphertext.
     let sealed = file["expected"].get("sealed_vault_key").cloned();
-    found.insert("sealed_vault_key".to_owned(), sealed.unwrap_or_else(sealed_vault_key));
+    actual.insert("sealed_vault_key".to_owned(), sealed.unwrap_or_else(sealed_vault_key));
     if std::env::var_os("UPDATE_EXPECT").is_some() {
-        let file = json!({ "inputs": inputs(), "expected": found });
+        let file = json!({ "inputs": inputs(), "expected": actual });
         std::fs::write(path, serde_json::to_string_pretty(&file).unwrap() + "\n").unwrap();
         return;
     }
     assert_eq!(file["inputs"], inputs());
-    assert_eq!(file["expected"], Value::from(found));
+    assert_eq!(file["expected"], Value::from(actual));
 }
 
 #[test]
@@ -175,6 +175,6 @@ fn stored_vault_key_still_decrypts() {
     let parent = directory(DIRECTORY_KEY);
     let commitment = parent.commitment(&CLUSTER, &DIRECTORY, GENERATION);
     let recipient = HpkeSecret::from_secret_bytes(&HPKE_SECRET);
-    let opened = open_vault_key(&recipient, &vault_key_context(), &commitment, &sealed).unwrap();
-    assert!(*opened.to_plaintext() == *parent.to_plaintext());
+    let decrypted = open_vault_key(&recipient, &vault_key_context(), &commitment, &sealed).unwrap();
+    assert!(*decrypted.to_plaintext() == *parent.to_plaintext());
 }

@@ -42,12 +42,12 @@ impl DirectorySecret {
     /// Wraps a child's key for its directory entry.
     pub fn wrap(&self, context: &WrapContext, child: &ChildSecret) -> Vec<u8> {
         let key = self.derive(Label::Wrap);
-        let place = (&context.cluster, &context.directory, &context.child, context.generation);
+        let associated_data = (&context.cluster, &context.directory, &context.child, context.generation);
         match child {
             ChildSecret::Directory(secret) => {
-                seal(key, Purpose::EntryDirectory, place, &secret.to_plaintext())
+                seal(key, Purpose::EntryDirectory, associated_data, &secret.to_plaintext())
             }
-            ChildSecret::File(file) => seal(key, Purpose::EntryFile, place, &file.to_plaintext()),
+            ChildSecret::File(file) => seal(key, Purpose::EntryFile, associated_data, &file.to_plaintext()),
         }
     }
 
@@ -55,15 +55,15 @@ impl DirectorySecret {
     /// that distinction.
     pub fn unwrap(&self, context: &WrapContext, wrap: &[u8]) -> Result<ChildSecret, CryptoError> {
         let key = self.derive(Label::Wrap);
-        let place = (&context.cluster, &context.directory, &context.child, context.generation);
+        let associated_data = (&context.cluster, &context.directory, &context.child, context.generation);
         match wrap.len() {
             DIRECTORY_WRAP_BYTES => {
-                let opened = open(key, Purpose::EntryDirectory, place, wrap)?;
-                DirectorySecret::from_plaintext(&opened).map(ChildSecret::Directory)
+                let plaintext = open(key, Purpose::EntryDirectory, associated_data, wrap)?;
+                DirectorySecret::from_plaintext(&plaintext).map(ChildSecret::Directory)
             }
             FILE_WRAP_BYTES => {
-                let opened = open(key, Purpose::EntryFile, place, wrap)?;
-                FileKey::from_plaintext(&opened).map(ChildSecret::File)
+                let plaintext = open(key, Purpose::EntryFile, associated_data, wrap)?;
+                FileKey::from_plaintext(&plaintext).map(ChildSecret::File)
             }
             // The entry's signature covers the wrap, so an unknown length means a newer format, not corruption.
             _ => Err(CryptoError::Newer),
@@ -73,11 +73,11 @@ impl DirectorySecret {
     /// Wraps this directory's previous secrets under the current ones, so that new members can read history and items
     /// not yet rotated.
     pub fn wrap_previous(&self, context: &PreviousContext, previous: &Self) -> Vec<u8> {
-        let place = (&context.cluster, &context.inode, &context.inode, context.generation);
+        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
         seal(
             self.derive(Label::WrapPrevious),
             Purpose::PreviousDirectory,
-            place,
+            associated_data,
             &previous.to_plaintext(),
         )
     }
@@ -87,21 +87,21 @@ impl DirectorySecret {
         context: &PreviousContext,
         wrap: &[u8],
     ) -> Result<Self, CryptoError> {
-        let place = (&context.cluster, &context.inode, &context.inode, context.generation);
-        let opened =
-            open(self.derive(Label::WrapPrevious), Purpose::PreviousDirectory, place, wrap)?;
-        Self::from_plaintext(&opened)
+        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
+        let plaintext =
+            open(self.derive(Label::WrapPrevious), Purpose::PreviousDirectory, associated_data, wrap)?;
+        Self::from_plaintext(&plaintext)
     }
 }
 
 impl FileKey {
     /// Wraps this file's previous key under the current one.
     pub fn wrap_previous(&self, context: &PreviousContext, previous: &Self) -> Vec<u8> {
-        let place = (&context.cluster, &context.inode, &context.inode, context.generation);
+        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
         seal(
             self.derive(Label::WrapPrevious),
             Purpose::PreviousFile,
-            place,
+            associated_data,
             &previous.to_plaintext(),
         )
     }
@@ -111,9 +111,9 @@ impl FileKey {
         context: &PreviousContext,
         wrap: &[u8],
     ) -> Result<Self, CryptoError> {
-        let place = (&context.cluster, &context.inode, &context.inode, context.generation);
-        let opened = open(self.derive(Label::WrapPrevious), Purpose::PreviousFile, place, wrap)?;
-        Self::from_plaintext(&opened)
+        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
+        let plaintext = open(self.derive(Label::WrapPrevious), Purpose::PreviousFile, associated_data, wrap)?;
+        Self::from_plaintext(&plaintext)
     }
 }
 
@@ -147,30 +147,30 @@ impl ChildSecret {
     }
 }
 
-type Binding<'a> = (&'a ClusterId, &'a InodeId, &'a InodeId, u32);
+type WrapAssociatedData<'a> = (&'a ClusterId, &'a InodeId, &'a InodeId, u32);
 
 fn seal(
     key: Zeroizing<[u8; 64]>,
     purpose: Purpose,
-    place: Binding<'_>,
+    associated_data: WrapAssociatedData<'_>,
     plaintext: &[u8],
 ) -> Vec<u8> {
-    let (cluster, wrapping, child, generation) = place;
-    let place =
-        [&cluster.as_bytes()[..], wrapping.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
-    SivContext { key, purpose, place: &place }.seal(&[], plaintext)
+    let (cluster, wrapping_inode, child, generation) = associated_data;
+    let associated_data =
+        [&cluster.as_bytes()[..], wrapping_inode.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
+    SivContext { key, purpose, place: &associated_data }.seal(&[], plaintext)
 }
 
 fn open(
     key: Zeroizing<[u8; 64]>,
     purpose: Purpose,
-    place: Binding<'_>,
+    associated_data: WrapAssociatedData<'_>,
     wrap: &[u8],
 ) -> Result<crate::plaintext::Plaintext, CryptoError> {
-    let (cluster, wrapping, child, generation) = place;
-    let place =
-        [&cluster.as_bytes()[..], wrapping.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
-    SivContext { key, purpose, place: &place }.open(wrap)
+    let (cluster, wrapping_inode, child, generation) = associated_data;
+    let associated_data =
+        [&cluster.as_bytes()[..], wrapping_inode.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
+    SivContext { key, purpose, place: &associated_data }.open(wrap)
 }
 
 #[cfg(test)]

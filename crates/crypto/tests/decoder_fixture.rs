@@ -50,12 +50,12 @@ const SEALED_VAULT_KEY: &str = "e183e336ad4faffdb6bfe0def0e6cd8850dddb3ac5ebaa76
                                 44f27662287dc7dec200780b604379fbe56d7f10722d57c0c79e2c82d0c6a5e1\
                                 1622302879bf59c72c900800106a8e6ad5c0dd0566b22a6f9b825f91948e1b1f\
                                 74cae893f4d7195a20d62bf1e93dcb88";
-const CLASS: ChunkClass = ChunkClass::Small;
-const CLASS_BYTES: usize = 64 << 10;
+const CHUNK_CLASS: ChunkClass = ChunkClass::Small;
+const SLOT_BYTES: usize = 64 << 10;
 
-struct Key(SigningKey);
+struct TestSigner(SigningKey);
 
-impl Signer for Key {
+impl Signer for TestSigner {
     fn public_key(&self) -> PublicKey {
         PublicKey::from_bytes(self.0.verifying_key().to_bytes())
     }
@@ -65,12 +65,12 @@ impl Signer for Key {
     }
 }
 
-fn identity() -> Key {
-    Key(SigningKey::from_bytes(&[1; 32]))
+fn identity() -> TestSigner {
+    TestSigner(SigningKey::from_bytes(&[1; 32]))
 }
 
-fn session() -> Key {
-    Key(SigningKey::from_bytes(&[2; 32]))
+fn session() -> TestSigner {
+    TestSigner(SigningKey::from_bytes(&[2; 32]))
 }
 
 fn time(seconds: u64) -> LogTime {
@@ -107,7 +107,7 @@ fn directory() -> DirectorySecret {
     open_vault_key(&hpke(), &context, &commitment(), &sealed).unwrap()
 }
 
-fn initial<K, L>(key: K, leaf: L) -> Change<K, L> {
+fn initial_change<K, L>(key: K, leaf: L) -> Change<K, L> {
     Change { key, expected: None, leaf }
 }
 
@@ -115,7 +115,7 @@ fn hash_of(object: &Object, previous: Option<LeafHash>, leaf: Leaf) -> LeafHash 
     LeafHash::of(&CLUSTER, object, previous, &leaf)
 }
 
-fn bundle(author: Author, key: &Key, request: u8, ops: &[Op]) -> SignedBundle {
+fn bundle(author: Author, key: &TestSigner, request: u8, ops: &[Op]) -> SignedBundle {
     let header = Header {
         cluster: CLUSTER,
         suite: SUITE,
@@ -135,13 +135,13 @@ fn bundle(author: Author, key: &Key, request: u8, ops: &[Op]) -> SignedBundle {
 
 fn proof(bundle: &SignedBundle, index: u16) -> String {
     let leaves: Vec<_> = bundle.ops.iter().map(|op| leaf_hash(op)).collect();
-    let at = usize::from(index);
+    let position = usize::from(index);
     let proof = OpProof {
         header: bundle.header.clone(),
         signature: bundle.signature,
         index,
-        op: bundle.ops[at].clone(),
-        path: Tree::new(&leaves).path(at).unwrap().to_vec(),
+        op: bundle.ops[position].clone(),
+        path: Tree::new(&leaves).path(position).unwrap().to_vec(),
     };
     proof.verify(&CLUSTER, |_, _| false).unwrap();
     hex::encode(encode(&proof))
@@ -149,11 +149,11 @@ fn proof(bundle: &SignedBundle, index: u16) -> String {
 
 /// Varied bytes whose period is not a power of two.
 fn content(length: usize, seed: usize) -> Vec<u8> {
-    (0..length).map(|at| ((at * 31 + at / 251 + seed) % 256).to_le_bytes()[0]).collect()
+    (0..length).map(|position| ((position * 31 + position / 251 + seed) % 256).to_le_bytes()[0]).collect()
 }
 
 /// A file or symlink in the directory, with its wrapped key.
-struct Item {
+struct FixtureInode {
     key: FileKey,
     wrap: Vec<u8>,
     inode: InodeId,
@@ -161,7 +161,7 @@ struct Item {
     seed: u8,
 }
 
-impl Item {
+impl FixtureInode {
     fn new(directory: &DirectorySecret, seed: u8, kind: Kind) -> Self {
         let write = WriteId::from_bytes([seed; 16]);
         let inode = directory.inode_for(&write);
@@ -193,11 +193,11 @@ impl Item {
     }
 
     fn attrs(&self, mode: u32, mtime_ns: i64, xattrs: &[(&[u8], &[u8])]) -> (AttrsLeaf, Vec<u8>) {
-        let mut set = Xattrs::default();
+        let mut xattr_set = Xattrs::default();
         for (name, value) in xattrs {
-            set.insert(name, value).unwrap();
+            xattr_set.insert(name, value).unwrap();
         }
-        let attrs = Attrs { mode: Mode::from_bits(mode), mtime_ns, xattrs: set };
+        let attrs = Attrs { mode: Mode::from_bits(mode), mtime_ns, xattrs: xattr_set };
         let context = AttrsContext { cluster: CLUSTER, inode: self.inode };
         let sealed = seal_attrs(
             ObjectKey::File(&self.key),
@@ -225,15 +225,15 @@ impl Store {
     /// Encrypts the given slots, padding the file's last one.
     fn seal(
         &mut self,
-        item: &Item,
+        item: &FixtureInode,
         write: WriteId,
         slots: &[(u64, &[u8])],
-        last: u64,
+        last_slot: u64,
     ) -> Vec<(u64, Slot)> {
         let seal = |(slot, plaintext): &(u64, &[u8])| {
             let mut padded = plaintext.to_vec();
-            if *slot == last {
-                padded.resize(padded_len(plaintext.len(), CLASS_BYTES), 0);
+            if *slot == last_slot {
+                padded.resize(padded_len(plaintext.len(), SLOT_BYTES), 0);
             }
             let context = ChunkContext { cluster: CLUSTER, inode: item.inode, write, slot: *slot };
             let sealed = seal_chunk(&item.key, &context, &padded).unwrap();
@@ -273,8 +273,8 @@ impl Store {
     }
 
     fn chunks(&self) -> BTreeMap<String, String> {
-        let shown = |(id, sealed): (&ChunkId, &Vec<u8>)| (id.to_string(), hex::encode(sealed));
-        self.chunks.iter().map(shown).collect()
+        let to_hex_pair = |(id, sealed): (&ChunkId, &Vec<u8>)| (id.to_string(), hex::encode(sealed));
+        self.chunks.iter().map(to_hex_pair).collect()
     }
 }
 
@@ -313,10 +313,10 @@ fn create(entry: (EntryKey, EntryLeaf), attrs: AttrsLeaf, head: HeadLeaf) -> Op 
     let inode = entry.1.inode;
     let has_chunks = head.root.is_some();
     Op::Create {
-        entry: initial(entry.0, entry.1),
-        attrs: initial(inode, attrs),
+        entry: initial_change(entry.0, entry.1),
+        attrs: initial_change(inode, attrs),
         head: Some(HeadChange {
-            change: initial(inode, head),
+            change: initial_change(inode, head),
             base: Base::Empty,
             receipts_until: has_chunks.then(|| time(3600)),
         }),
@@ -328,7 +328,7 @@ fn head_leaf(write: WriteId, slots: u64, root: Option<Hash>, payload: &[u8]) -> 
         version: 1,
         write,
         generation: 0,
-        class: CLASS,
+        class: CHUNK_CLASS,
         slots,
         root,
         payload: payload_hash(payload),
@@ -342,7 +342,7 @@ fn build() -> Value {
 
     // A user with a home, and a session.
     let register = Op::Register {
-        user: initial(
+        user: initial_change(
             "alice".parse().unwrap(),
             UserLeaf {
                 principal: PRINCIPAL,
@@ -356,7 +356,7 @@ fn build() -> Value {
                 invite: None,
             },
         ),
-        vault: initial(
+        vault: initial_change(
             HOME,
             VaultLeaf {
                 home: HOME,
@@ -372,10 +372,10 @@ fn build() -> Value {
                 padding: true,
             },
         ),
-        attrs: initial(HOME, AttrsLeaf { payload: payload_hash(b"home"), generation: 0 }),
+        attrs: initial_change(HOME, AttrsLeaf { payload: payload_hash(b"home"), generation: 0 }),
     };
     let open_session = Op::OpenSession {
-        session: initial(
+        session: initial_change(
             certificate().hash(),
             SessionLeaf { certificate: certificate().sign(&identity()), closed: false },
         ),
@@ -383,13 +383,13 @@ fn build() -> Value {
     let registration = bundle(Author::Identity, &identity(), 1, &[register, open_session]);
 
     // 150,000 bytes in three slots, of which the middle one is a hole.
-    let large = Item::new(&directory, 0x31, Kind::File);
+    let large = FixtureInode::new(&directory, 0x31, Kind::File);
     let mut large_content = content(150_000, 7);
-    large_content[CLASS_BYTES..2 * CLASS_BYTES].fill(0);
+    large_content[SLOT_BYTES..2 * SLOT_BYTES].fill(0);
     let large_slots = store.seal(
         &large,
         large.write(),
-        &[(0, &large_content[..CLASS_BYTES]), (2, &large_content[2 * CLASS_BYTES..])],
+        &[(0, &large_content[..SLOT_BYTES]), (2, &large_content[2 * SLOT_BYTES..])],
         2,
     );
     let large_root = store.manifest((None, 0), 3, &large_slots);
@@ -403,7 +403,7 @@ fn build() -> Value {
         large.attrs(0o640, 0, &[(b"user.colour", b"blue"), (b"user.empty", b"")]);
 
     // A file created as `draft` with five bytes, then extended to a hundred mostly empty slots and renamed.
-    let sparse = Item::new(&directory, 0x32, Kind::File);
+    let sparse = FixtureInode::new(&directory, 0x32, Kind::File);
     let draft_version = sparse.version(
         sparse.write(),
         &VersionInfo { length: 5, mtime_ns: 1, inline: Some(Plaintext::from(b"draft".to_vec())) },
@@ -411,21 +411,21 @@ fn build() -> Value {
     let draft_head = head_leaf(sparse.write(), 0, None, &draft_version);
     let (draft_key, draft_leaf, _) = sparse.entry(&directory, "draft");
     let (sparse_attrs, sparse_sealed_attrs) = sparse.attrs(0o600, 0, &[]);
-    let grown = WriteId::from_bytes([0x42; 16]);
+    let second_write = WriteId::from_bytes([0x42; 16]);
     let tail = content(500, 99);
-    let sparse_slots = store.seal(&sparse, grown, &[(99, &tail)], 99);
+    let sparse_slots = store.seal(&sparse, second_write, &[(99, &tail)], 99);
     let sparse_root = store.manifest((None, 0), 100, &sparse_slots);
-    let sparse_length = 99 * CLASS_BYTES + tail.len();
+    let sparse_length = 99 * SLOT_BYTES + tail.len();
     let sparse_version = sparse
-        .version(grown, &VersionInfo { length: sparse_length as u64, mtime_ns: 2, inline: None });
+        .version(second_write, &VersionInfo { length: sparse_length as u64, mtime_ns: 2, inline: None });
     let sparse_head =
-        HeadLeaf { version: 2, ..head_leaf(grown, 100, sparse_root, &sparse_version) };
+        HeadLeaf { version: 2, ..head_leaf(second_write, 100, sparse_root, &sparse_version) };
     let (sparse_key, sparse_leaf, sparse_name) = sparse.entry(&directory, "sparse");
     let draft_head_hash =
         hash_of(&Object::Head(sparse.inode), None, Leaf::Head(draft_head.clone()));
     let draft_hash = hash_of(&Object::Entry(draft_key), None, Leaf::Entry(draft_leaf.clone()));
 
-    let link = Item::new(&directory, 0x33, Kind::Symlink);
+    let link = FixtureInode::new(&directory, 0x33, Kind::Symlink);
     let target = "Übergröße.bin".as_bytes().to_vec();
     let link_version = link.version(
         link.write(),
@@ -476,7 +476,7 @@ fn build() -> Value {
                         ..draft_leaf.clone()
                     },
                 },
-                to: initial(sparse_key, sparse_leaf),
+                to: initial_change(sparse_key, sparse_leaf),
             },
         ],
     );
@@ -527,9 +527,9 @@ fn build() -> Value {
             create((large_key, large_leaf.clone()), large_attrs.clone(), swapped_head.clone()),
         ],
     );
-    let stranger = Key(SigningKey::from_bytes(&[9; 32]));
-    let by_stranger =
-        bundle(author, &stranger, 5, &[create((large_key, large_leaf), large_attrs, large_head)]);
+    let unknown_key = TestSigner(SigningKey::from_bytes(&[9; 32]));
+    let signed_by_unknown_key =
+        bundle(author, &unknown_key, 5, &[create((large_key, large_leaf), large_attrs, large_head)]);
     let wrong_name = with_field(
         with_field(large_file.file(), "entry", json!(proof(&inconsistent, 0))),
         "name",
@@ -540,9 +540,9 @@ fn build() -> Value {
         "pages",
         json!(store.pages_of(&swapped_head)),
     );
-    let unknown_author = with_field(large_file.file(), "entry", json!(proof(&by_stranger, 0)));
+    let unknown_author = with_field(large_file.file(), "entry", json!(proof(&signed_by_unknown_key, 0)));
 
-    let mut sparse_content = vec![0; 99 * CLASS_BYTES];
+    let mut sparse_content = vec![0; 99 * SLOT_BYTES];
     sparse_content.extend_from_slice(&tail);
     let expected = |name: &str, kind: &str, mode: &str, content: &[u8]| {
         json!({

@@ -56,7 +56,7 @@ fn chunks_round_trip_at_frame_boundaries() {
 #[test]
 fn encryption_is_deterministic_per_context_and_plaintext() {
     assert_eq!(sealed(100_000), sealed(100_000));
-    let other = InodeId::from_bytes([9; 16]);
+    let other_inode = InodeId::from_bytes([9; 16]);
     let mut salts = BTreeSet::new();
     let mut seal = |key: u8, context: ChunkContext, plaintext: &[u8]| {
         let chunk = seal_chunk(&file(key), &context, plaintext).unwrap();
@@ -69,7 +69,7 @@ fn encryption_is_deterministic_per_context_and_plaintext() {
     seal(2, context(), b"one");
     seal(1, ChunkContext { slot: 5, ..context() }, b"one");
     seal(1, ChunkContext { write: WriteId::from_bytes([9; 16]), ..context() }, b"one");
-    seal(1, ChunkContext { inode: other, ..context() }, b"one");
+    seal(1, ChunkContext { inode: other_inode, ..context() }, b"one");
     seal(1, ChunkContext { cluster: ClusterId::from_bytes([9; 32]), ..context() }, b"one");
     assert_eq!(salts.len(), 9);
 }
@@ -93,7 +93,7 @@ fn wrong_context_or_key_is_rejected() {
 #[test]
 fn flipped_bit_is_rejected() {
     let sealed = sealed(2 * FRAME_BYTES + 100);
-    let frame = |number: usize| HEADER_BYTES + number * SEALED_FRAME_BYTES;
+    let frame = |index: usize| HEADER_BYTES + index * SEALED_FRAME_BYTES;
     for position in [
         0,
         SALT_BYTES - 1,
@@ -109,9 +109,9 @@ fn flipped_bit_is_rejected() {
         frame(2) + 100,
         sealed.len() - 1,
     ] {
-        let mut changed = sealed.clone();
-        changed[position] ^= 1;
-        assert_eq!(open(changed).err(), Some(CryptoError::Tampered), "{position}");
+        let mut tampered = sealed.clone();
+        tampered[position] ^= 1;
+        assert_eq!(open(tampered).err(), Some(CryptoError::Tampered), "{position}");
     }
 }
 
@@ -145,13 +145,13 @@ fn rearranged_frames_are_rejected() {
 /// Joins the start of one message to the end of another of equal length.
 #[test]
 fn spliced_messages_are_rejected() {
-    let (one, other) = (sealed(FRAME_BYTES + 5), {
-        let other = ChunkContext { slot: 5, ..context() };
-        seal_chunk(&file(1), &other, &content(FRAME_BYTES + 5)).unwrap().into_bytes()
+    let (first, second) = (sealed(FRAME_BYTES + 5), {
+        let second = ChunkContext { slot: 5, ..context() };
+        seal_chunk(&file(1), &second, &content(FRAME_BYTES + 5)).unwrap().into_bytes()
     });
-    for cut in [SALT_BYTES, HEADER_BYTES, HEADER_BYTES + SEALED_FRAME_BYTES] {
-        let spliced = [&one[..cut], &other[cut..]].concat();
-        assert_eq!(open(spliced).err(), Some(CryptoError::Tampered), "{cut}");
+    for splice_offset in [SALT_BYTES, HEADER_BYTES, HEADER_BYTES + SEALED_FRAME_BYTES] {
+        let spliced = [&first[..splice_offset], &second[splice_offset..]].concat();
+        assert_eq!(open(spliced).err(), Some(CryptoError::Tampered), "{splice_offset}");
     }
 }
 
@@ -199,10 +199,10 @@ proptest! {
 
     #[test]
     fn bit_flips_are_rejected(position in 0..40_000usize, flip in 1u8..) {
-        let mut changed = sealed(39_000);
-        let position = position % changed.len();
-        changed[position] ^= flip;
-        prop_assert_eq!(open(changed).err(), Some(CryptoError::Tampered));
+        let mut tampered = sealed(39_000);
+        let position = position % tampered.len();
+        tampered[position] ^= flip;
+        prop_assert_eq!(open(tampered).err(), Some(CryptoError::Tampered));
     }
 
     #[test]
@@ -239,24 +239,24 @@ fn chunked_encryption_agrees_with_wycheproof() {
         assert_eq!((text(group, "aead"), text(group, "sha")), ("AEAD_AES_256_GCM", "SHA-512"));
         group["tests"].as_array().unwrap()
     }) {
-        let number = &test["tcId"];
+        let index = &test["tcId"];
         let context = hex::decode(text(test, "ctx")).unwrap();
         let sealed = parts(test);
         // A key of the wrong length is unrepresentable.
         let key: Result<[u8; 32], _> = hex::decode(text(test, "key")).unwrap().try_into();
-        let opened = key.as_ref().map_err(|_| CryptoError::Tampered);
-        let opened = opened.and_then(|key| open_message(key, &context, &sealed));
+        let decrypted = key.as_ref().map_err(|_| CryptoError::Tampered);
+        let decrypted = decrypted.and_then(|key| open_message(key, &context, &sealed));
         if test["result"] == "valid" {
-            let (opened, key) = (opened.unwrap(), key.as_ref().unwrap());
-            assert_eq!(opened.len(), usize::try_from(test["msgLength"].as_u64().unwrap()).unwrap());
-            assert_eq!(sha512(&opened), text(test, "msgSha512"), "{number}");
+            let (decrypted, key) = (decrypted.unwrap(), key.as_ref().unwrap());
+            assert_eq!(decrypted.len(), usize::try_from(test["msgLength"].as_u64().unwrap()).unwrap());
+            assert_eq!(sha512(&decrypted), text(test, "msgSha512"), "{index}");
             let salt = sealed.first_chunk().unwrap();
-            assert!(seal_message(key, &context, salt, &opened) == sealed, "{number}");
+            assert!(seal_message(key, &context, salt, &decrypted) == sealed, "{index}");
             let keys = MessageKeys::derive(key, &context, salt);
-            assert_eq!(hex::encode(keys.nonce), text(test, "baseNonce"), "{number}");
+            assert_eq!(hex::encode(keys.nonce), text(test, "baseNonce"), "{index}");
             valid += 1;
         } else {
-            assert_eq!(opened.err(), Some(CryptoError::Tampered), "{number}");
+            assert_eq!(decrypted.err(), Some(CryptoError::Tampered), "{index}");
             invalid += 1;
         }
     }

@@ -34,14 +34,14 @@ fn attributes_round_trip() {
 fn version_round_trips() {
     for length in [0, 1, INLINE_BYTES_MAX] {
         let plaintext = version(length).encode(Padding::Bucket).unwrap();
-        let opened = VersionInfo::decode(&plaintext).unwrap();
-        assert_eq!((opened.length, opened.mtime_ns), (u64::try_from(length).unwrap(), 5));
-        assert!(*opened.inline.unwrap() == vec![7; length]);
+        let decoded = VersionInfo::decode(&plaintext).unwrap();
+        assert_eq!((decoded.length, decoded.mtime_ns), (u64::try_from(length).unwrap(), 5));
+        assert!(*decoded.inline.unwrap() == vec![7; length]);
     }
     let chunked = VersionInfo { length: u64::MAX, mtime_ns: i64::MIN, inline: None };
-    let opened = VersionInfo::decode(&chunked.encode(Padding::None).unwrap()).unwrap();
+    let decoded = VersionInfo::decode(&chunked.encode(Padding::None).unwrap()).unwrap();
     assert!(
-        (opened.length, opened.mtime_ns, opened.inline.is_none()) == (u64::MAX, i64::MIN, true)
+        (decoded.length, decoded.mtime_ns, decoded.inline.is_none()) == (u64::MAX, i64::MIN, true)
     );
 }
 
@@ -95,9 +95,9 @@ fn non_canonical_attributes_are_rejected() {
     ] {
         assert_eq!(Attrs::decode(&bad).err(), Some(CryptoError::Malformed("attributes")));
     }
-    let mut dirty = plaintext(0, &[]).to_vec();
-    *dirty.last_mut().unwrap() = 1;
-    assert!(Attrs::decode(&dirty.into()).is_err());
+    let mut nonzero_padding = plaintext(0, &[]).to_vec();
+    *nonzero_padding.last_mut().unwrap() = 1;
+    assert!(Attrs::decode(&nonzero_padding.into()).is_err());
 }
 
 #[test]

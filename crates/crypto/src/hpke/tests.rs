@@ -28,8 +28,8 @@ fn member_decrypts_vault_key() {
     let member = HpkeSecret::generate();
     let sealed = seal_vault_key(&member.public_key(), &context(), &directory(7)).unwrap();
     assert_eq!(sealed.len(), SEALED_VAULT_KEY_BYTES);
-    let opened = open_vault_key(&member, &context(), &commitment(&directory(7)), &sealed).unwrap();
-    assert!(*opened.to_plaintext() == *directory(7).to_plaintext());
+    let decrypted = open_vault_key(&member, &context(), &commitment(&directory(7)), &sealed).unwrap();
+    assert!(*decrypted.to_plaintext() == *directory(7).to_plaintext());
 }
 
 #[test]
@@ -48,19 +48,19 @@ fn vault_key_is_bound_to_recipient_and_context() {
             Some(CryptoError::Tampered)
         );
     }
-    let stranger = HpkeSecret::generate();
-    assert_eq!(open_error(&stranger, &context(), &expected, &sealed), Some(CryptoError::Tampered));
+    let non_member = HpkeSecret::generate();
+    assert_eq!(open_error(&non_member, &context(), &expected, &sealed), Some(CryptoError::Tampered));
     for position in 0..sealed.len() {
-        let mut changed = sealed.clone();
-        changed[position] ^= 1;
+        let mut tampered = sealed.clone();
+        tampered[position] ^= 1;
         assert_eq!(
-            open_error(&member, &context(), &expected, &changed),
+            open_error(&member, &context(), &expected, &tampered),
             Some(CryptoError::Tampered)
         );
     }
     for length in [0, 31, 32, 48, sealed.len() - 1] {
-        let short = &sealed[..length];
-        assert_eq!(open_error(&member, &context(), &expected, short), Some(CryptoError::Tampered));
+        let truncated = &sealed[..length];
+        assert_eq!(open_error(&member, &context(), &expected, truncated), Some(CryptoError::Tampered));
     }
 }
 
@@ -78,15 +78,15 @@ fn uncommitted_key_is_rejected() {
 fn small_order_points_are_rejected() {
     let member = HpkeSecret::generate();
     let sealed = seal_vault_key(&member.public_key(), &context(), &directory(7)).unwrap();
-    let field = "ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff7f";
+    let field_prime_tail = "ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff7f";
     let points = [
         "00".repeat(32),
         format!("01{}", "00".repeat(31)),
         "e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800".to_owned(),
         "5f9c95bca3508c24b1d0b1559c83ef5b04445cc4581c8e86d8224eddd09f1157".to_owned(),
-        format!("ec{field}"),
-        format!("ed{field}"),
-        format!("ee{field}"),
+        format!("ec{field_prime_tail}"),
+        format!("ed{field_prime_tail}"),
+        format!("ee{field_prime_tail}"),
     ];
     for point in points {
         let point: [u8; 32] = hex::decode(&point).unwrap().try_into().unwrap();

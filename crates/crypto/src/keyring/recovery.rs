@@ -44,21 +44,21 @@ impl RecoveryCode {
         if text.len() > TEXT_BYTES_MAX {
             return Err(CryptoError::InvalidRecoveryCode);
         }
-        let mut typed = Zeroizing::new([0u8; CHARACTERS]);
+        let mut input_digits = Zeroizing::new([0u8; CHARACTERS]);
         let mut length = 0;
         for character in
             text.chars().filter(|character| !character.is_whitespace() && *character != '-')
         {
-            let digit = value(character).ok_or(CryptoError::InvalidRecoveryCode)?;
-            *typed.get_mut(length).ok_or(CryptoError::InvalidRecoveryCode)? = digit;
+            let digit = digit_value(character).ok_or(CryptoError::InvalidRecoveryCode)?;
+            *input_digits.get_mut(length).ok_or(CryptoError::InvalidRecoveryCode)? = digit;
             length += 1;
         }
         let mut code = Self([0; CODE_BYTES]);
-        for (bytes, eight) in code.0.chunks_exact_mut(5).zip(typed.chunks_exact(8)) {
-            let bits = eight.iter().fold(0u64, |bits, digit| bits << 5 | u64::from(*digit));
+        for (bytes, digit_group) in code.0.chunks_exact_mut(5).zip(input_digits.chunks_exact(8)) {
+            let bits = digit_group.iter().fold(0u64, |bits, digit| bits << 5 | u64::from(*digit));
             bytes.copy_from_slice(&bits.to_be_bytes()[3..]);
         }
-        if length == CHARACTERS && *digits(&code.0) == *typed {
+        if length == CHARACTERS && *digits(&code.0) == *input_digits {
             Ok(code)
         } else {
             Err(CryptoError::InvalidRecoveryCode)
@@ -81,16 +81,16 @@ fn digits(code: &[u8; CODE_BYTES]) -> Zeroizing<[u8; CHARACTERS]> {
     let mut digits = Zeroizing::new([0u8; CHARACTERS]);
     // The last group of eight holds only the four checksum characters.
     let source = code.chunks_exact(5).chain([&checksum[..5]]);
-    for (eight, bytes) in digits.chunks_mut(8).zip(source) {
+    for (digit_group, bytes) in digits.chunks_mut(8).zip(source) {
         let bits = bytes.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte));
-        for (digit, shift) in eight.iter_mut().zip([35, 30, 25, 20, 15, 10, 5, 0]) {
+        for (digit, shift) in digit_group.iter_mut().zip([35, 30, 25, 20, 15, 10, 5, 0]) {
             *digit = (bits >> shift & 31).to_le_bytes()[0];
         }
     }
     digits
 }
 
-fn value(character: char) -> Option<u8> {
+fn digit_value(character: char) -> Option<u8> {
     let upper = match character.to_ascii_uppercase() {
         'O' => '0',
         'I' | 'L' => '1',
@@ -110,9 +110,9 @@ mod tests {
         assert_eq!(text.len(), 44);
         assert!(text.split('-').count() == 9 && text.split('-').all(|group| group.len() == 4));
         let lookalikes = text.replace('0', "o").replace('1', "l").to_lowercase();
-        let squeezed = text.replace('-', "");
+        let without_hyphens = text.replace('-', "");
         let spaced = text.replace('-', "  \n");
-        for typed in [text.as_str(), &lookalikes, &squeezed, &spaced] {
+        for typed in [text.as_str(), &lookalikes, &without_hyphens, &spaced] {
             assert!(RecoveryCode::parse(typed).unwrap().0 == code.0);
         }
     }
@@ -121,26 +121,26 @@ mod tests {
     fn checksum_detects_typos() {
         let text = RecoveryCode::generate().to_text().replace('-', "");
         let mut typed = text.clone().into_bytes();
-        let mut missed = 0;
+        let mut undetected = 0;
         for position in 0..typed.len() {
-            let right = typed[position];
-            for wrong in ALPHABET.iter().filter(|wrong| **wrong != right) {
+            let original = typed[position];
+            for wrong in ALPHABET.iter().filter(|wrong| **wrong != original) {
                 typed[position] = *wrong;
-                missed +=
+                undetected +=
                     usize::from(RecoveryCode::parse(std::str::from_utf8(&typed).unwrap()).is_ok());
             }
-            typed[position] = right;
+            typed[position] = original;
         }
         for position in 1..typed.len() {
             if typed[position] != typed[position - 1] {
                 typed.swap(position, position - 1);
-                missed +=
+                undetected +=
                     usize::from(RecoveryCode::parse(std::str::from_utf8(&typed).unwrap()).is_ok());
                 typed.swap(position, position - 1);
             }
         }
         // Each of the up to 1,151 typos has a 2^-20 chance of passing the checksum.
-        assert!(missed <= 1, "{missed} typing errors went unnoticed");
+        assert!(undetected <= 1, "{undetected} typing errors went unnoticed");
         for bad in [
             "",
             "0",

@@ -45,20 +45,20 @@ fn password_and_recovery_code_unlock_keyring() {
     keyring.pins = vec![pin("bob"), pin("carol")];
     let code = RecoveryCode::generate();
     let blob = sealed(&keyring, &code).encode();
-    let read = SealedKeyring::decode(&blob).unwrap();
-    assert_eq!((read.epoch(), read.hash()), (1, payload_hash(&blob)));
+    let decoded = SealedKeyring::decode(&blob).unwrap();
+    assert_eq!((decoded.epoch(), decoded.hash()), (1, payload_hash(&blob)));
     let typed = RecoveryCode::parse(&code.to_text()).unwrap();
     for open in [
-        read.open_with_password(&owner(), &export_key(1)).unwrap(),
-        read.open_with_recovery(&owner(), &typed).unwrap(),
+        decoded.open_with_password(&owner(), &export_key(1)).unwrap(),
+        decoded.open_with_recovery(&owner(), &typed).unwrap(),
     ] {
         let (identity, hpke) = keyring.public_keys();
         assert_eq!(open.verify(&identity, &hpke), Ok(()));
         assert_eq!(open.keyring.pins, keyring.pins);
     }
     let rejected = [
-        read.open_with_password(&owner(), &export_key(2)).err(),
-        read.open_with_recovery(&owner(), &RecoveryCode::generate()).err(),
+        decoded.open_with_password(&owner(), &export_key(2)).err(),
+        decoded.open_with_recovery(&owner(), &RecoveryCode::generate()).err(),
     ];
     assert_eq!(rejected, [Some(CryptoError::Tampered); 2]);
 }
@@ -66,10 +66,10 @@ fn password_and_recovery_code_unlock_keyring() {
 /// A01: a server substitutes its own keyring.
 #[test]
 fn substituted_keyring_fails_verification() {
-    let (mine, forged) = (Keyring::generate(), Keyring::generate());
+    let (genuine, forged) = (Keyring::generate(), Keyring::generate());
     let sealed = sealed(&forged, &RecoveryCode::generate());
     let open = sealed.open_with_password(&owner(), &export_key(1)).unwrap();
-    let (identity, hpke) = mine.public_keys();
+    let (identity, hpke) = genuine.public_keys();
     let (forged_identity, forged_hpke) = forged.public_keys();
     assert_eq!(open.verify(&identity, &hpke), Err(CryptoError::KeyMismatch));
     assert_eq!(open.verify(&forged_identity, &hpke), Err(CryptoError::KeyMismatch));
@@ -81,29 +81,29 @@ fn substituted_keyring_fails_verification() {
 #[test]
 fn swapped_parts_are_rejected() {
     let code = RecoveryCode::generate();
-    let (one, two) = (sealed(&Keyring::generate(), &code), sealed(&Keyring::generate(), &code));
+    let (first, second) = (sealed(&Keyring::generate(), &code), sealed(&Keyring::generate(), &code));
     let rejected = |keyring: &SealedKeyring, owner: &KeyringOwner| {
         keyring.open_with_password(owner, &export_key(1)).err() == Some(CryptoError::Tampered)
             && keyring.open_with_recovery(owner, &code).err() == Some(CryptoError::Tampered)
     };
-    assert!(!rejected(&one, &owner()));
-    assert!(rejected(&SealedKeyring { sealed: two.sealed.clone(), ..one.clone() }, &owner()));
-    assert!(rejected(&SealedKeyring { epoch: 2, ..one.clone() }, &owner()));
-    assert!(rejected(&one, &KeyringOwner { cluster: ClusterId::from_bytes([9; 32]), ..owner() }));
+    assert!(!rejected(&first, &owner()));
+    assert!(rejected(&SealedKeyring { sealed: second.sealed.clone(), ..first.clone() }, &owner()));
+    assert!(rejected(&SealedKeyring { epoch: 2, ..first.clone() }, &owner()));
+    assert!(rejected(&first, &KeyringOwner { cluster: ClusterId::from_bytes([9; 32]), ..owner() }));
     assert!(rejected(
-        &one,
+        &first,
         &KeyringOwner { principal: PrincipalId::from_bytes([9; 16]), ..owner() }
     ));
-    assert!(rejected(&SealedKeyring { wraps: Vec::new(), ..one.clone() }, &owner()));
+    assert!(rejected(&SealedKeyring { wraps: Vec::new(), ..first.clone() }, &owner()));
 
-    let mut crossed = one.clone();
-    crossed.wraps[0].kind = WrapKind::Recovery;
-    crossed.wraps[1].kind = WrapKind::Password;
-    assert!(rejected(&crossed, &owner()));
-    let mut crossed = one.clone();
-    crossed.wraps[0].id = [0; 16];
-    crossed.wraps[1].id = [0; 16];
-    assert!(rejected(&crossed, &owner()));
+    let mut tampered = first.clone();
+    tampered.wraps[0].kind = WrapKind::Recovery;
+    tampered.wraps[1].kind = WrapKind::Password;
+    assert!(rejected(&tampered, &owner()));
+    let mut tampered = first.clone();
+    tampered.wraps[0].id = [0; 16];
+    tampered.wraps[1].id = [0; 16];
+    assert!(rejected(&tampered, &owner()));
 }
 
 /// A11: flipping any byte of the blob breaks at least one unlock method.
@@ -112,13 +112,13 @@ fn modified_blob_is_rejected() {
     let code = RecoveryCode::generate();
     let blob = sealed(&Keyring::generate(), &code).encode();
     for position in 0..blob.len() {
-        let mut changed = blob.clone();
-        changed[position] ^= 1;
-        let both = SealedKeyring::decode(&changed).map(|keyring| {
+        let mut tampered = blob.clone();
+        tampered[position] ^= 1;
+        let unlock_results = SealedKeyring::decode(&tampered).map(|keyring| {
             let password = keyring.open_with_password(&owner(), &export_key(1)).is_ok();
             (password, keyring.open_with_recovery(&owner(), &code).is_ok())
         });
-        assert!(both != Ok((true, true)), "byte {position}");
+        assert!(unlock_results != Ok((true, true)), "byte {position}");
     }
     for length in [0, 1, 10, blob.len() - 1] {
         assert!(SealedKeyring::decode(&blob[..length]).is_err());
@@ -134,17 +134,17 @@ fn second_password_wrap_is_rejected() {
         key.wrap_for_password(&owner(), &export_key(1)),
         key.wrap_for_password(&owner(), &export_key(2)),
     ];
-    let both = SealedKeyring::seal(&owner(), 1, &key, &keyring, wraps.clone());
-    assert_eq!(both.err(), Some(CryptoError::Malformed("keyring")));
+    let with_two_passwords = SealedKeyring::seal(&owner(), 1, &key, &keyring, wraps.clone());
+    assert_eq!(with_two_passwords.err(), Some(CryptoError::Malformed("keyring")));
     let mut forged = SealedKeyring::seal(&owner(), 1, &key, &keyring, Vec::new()).unwrap();
     forged.wraps = wraps;
     assert!(SealedKeyring::decode(&forged.encode()).is_err());
 
     // Combine one wrap's commitment with another's ciphertext.
-    let one = key.wrap_for_password(&owner(), &export_key(1));
-    let mut two = key.wrap_for_password(&owner(), &export_key(2));
-    two.bytes[..COMMITMENT_BYTES].copy_from_slice(&one.bytes[..COMMITMENT_BYTES]);
-    let forged = SealedKeyring::seal(&owner(), 1, &key, &keyring, vec![two]).unwrap();
+    let first = key.wrap_for_password(&owner(), &export_key(1));
+    let mut second = key.wrap_for_password(&owner(), &export_key(2));
+    second.bytes[..COMMITMENT_BYTES].copy_from_slice(&first.bytes[..COMMITMENT_BYTES]);
+    let forged = SealedKeyring::seal(&owner(), 1, &key, &keyring, vec![second]).unwrap();
     for password in [1, 2] {
         assert!(forged.open_with_password(&owner(), &export_key(password)).is_err());
     }
@@ -158,12 +158,12 @@ fn password_change_bumps_epoch_and_keeps_recovery_code() {
     let second = first.with_password(&owner(), &open, &export_key(2)).unwrap();
     assert_eq!(second.epoch(), 2);
     assert!(second.open_with_password(&owner(), &export_key(1)).is_err());
-    let again = second.open_with_password(&owner(), &export_key(2)).unwrap();
-    assert!(again.keyring.public_keys() == open.keyring.public_keys());
+    let reopened = second.open_with_password(&owner(), &export_key(2)).unwrap();
+    assert!(reopened.keyring.public_keys() == open.keyring.public_keys());
     assert!(second.open_with_recovery(&owner(), &code).is_ok());
 
     let new_code = RecoveryCode::generate();
-    let third = second.with_recovery(&owner(), &again, &new_code).unwrap();
+    let third = second.with_recovery(&owner(), &reopened, &new_code).unwrap();
     assert!(third.open_with_recovery(&owner(), &code).is_err());
     let mut open = third.open_with_recovery(&owner(), &new_code).unwrap();
     open.keyring.pins.push(pin("dave"));
@@ -176,15 +176,15 @@ fn password_change_bumps_epoch_and_keeps_recovery_code() {
 #[test]
 fn full_keyring_fits_size_limit() {
     let mut keyring = Keyring::generate();
-    let longest = pin(&"x".repeat(32));
-    keyring.pins = vec![longest.clone(); PINS_MAX];
+    let longest_pin = pin(&"x".repeat(32));
+    keyring.pins = vec![longest_pin.clone(); PINS_MAX];
     let code = RecoveryCode::generate();
     let blob = sealed(&keyring, &code).encode();
     assert!(blob.len() <= KEYRING_BYTES_MAX, "{}", blob.len());
     const { assert!(KEYRING_BYTES_MAX <= coffer_model::bundle::PAYLOAD_BYTES_MAX) };
-    let read = SealedKeyring::decode(&blob).unwrap();
-    assert!(read.open_with_recovery(&owner(), &code).is_ok());
-    keyring.pins.push(longest);
+    let decoded = SealedKeyring::decode(&blob).unwrap();
+    assert!(decoded.open_with_recovery(&owner(), &code).is_ok());
+    keyring.pins.push(longest_pin);
     let too_many = SealedKeyring::seal(&owner(), 1, &KeyringKey::generate(), &keyring, Vec::new());
     assert!(matches!(too_many.err(), Some(CryptoError::TooLong { .. })));
 }
@@ -201,16 +201,16 @@ fn previous_keys_stay_in_the_keyring() {
     let expected: Vec<_> = roots.iter().map(bytes).collect();
     let mut keyring = Keyring::from_plaintext(&first.to_plaintext().unwrap()).unwrap();
     assert!(keyring.previous.is_empty());
-    let mut known = vec![keyring.public_keys()];
+    let mut public_key_history = vec![keyring.public_keys()];
     for root in roots {
         keyring = keyring.renewed(root);
         keyring = Keyring::from_plaintext(&keyring.to_plaintext().unwrap()).unwrap();
-        known.push(keyring.public_keys());
+        public_key_history.push(keyring.public_keys());
     }
     let previous = keyring.previous.iter().map(|keys| (keys.identity, keys.hpke.public_key()));
-    assert_eq!(previous.chain([keyring.public_keys()]).collect::<Vec<_>>(), known);
+    assert_eq!(previous.chain([keyring.public_keys()]).collect::<Vec<_>>(), public_key_history);
     assert_eq!(keyring.previous.iter().map(|keys| bytes(&keys.home)).collect::<Vec<_>>(), expected);
-    let cut = keyring.to_plaintext().unwrap();
-    let encoding = &cut[4..4 + 64 + 4 + 127];
+    let plaintext = keyring.to_plaintext().unwrap();
+    let encoding = &plaintext[4..4 + 64 + 4 + 127];
     assert!(Keyring::from_plaintext(&frame(encoding, Padding::None)).is_err(), "half a key");
 }

@@ -95,21 +95,21 @@ fn register(server: &Server, user: &LoginIdentity, text: &str) -> (Vec<u8>, Expo
 fn only_correct_password_yields_export_key() {
     let server = Server::new();
     let alice = identity("alice");
-    let (record, registered) = register(&server, &alice, "corr\u{e9}ct horse");
+    let (record, registered_key) = register(&server, &alice, "corr\u{e9}ct horse");
 
     // The same password, with the accent as a combining character.
-    let right = password("corre\u{301}ct horse");
-    let (state, message) = login_start(&right).unwrap();
+    let correct_password = password("corre\u{301}ct horse");
+    let (state, message) = login_start(&correct_password).unwrap();
     let (response, verify) = server.login(&alice, Some(&record), &message);
-    let (proof, export_key) = login_finish(state, &right, &response, &alice).unwrap();
+    let (proof, export_key) = login_finish(state, &correct_password, &response, &alice).unwrap();
     assert!(verify(&proof));
-    assert!(export_key.0 == registered.0);
+    assert!(export_key.0 == registered_key.0);
 
-    let wrong = password("correct horse");
-    let (state, message) = login_start(&wrong).unwrap();
+    let wrong_password = password("correct horse");
+    let (state, message) = login_start(&wrong_password).unwrap();
     let (response, _) = server.login(&alice, Some(&record), &message);
     assert_eq!(
-        login_finish(state, &wrong, &response, &alice).err(),
+        login_finish(state, &wrong_password, &response, &alice).err(),
         Some(CryptoError::WrongPassword)
     );
 }
@@ -120,10 +120,10 @@ fn foreign_record_looks_like_wrong_password() {
     let server = Server::new();
     let (alice, bob) = (identity("alice"), identity("bob"));
     let (record, _) = register(&server, &alice, "secret");
-    let elsewhere = LoginIdentity { cluster: ClusterId::from_bytes([9; 32]), ..alice.clone() };
+    let in_other_cluster = LoginIdentity { cluster: ClusterId::from_bytes([9; 32]), ..alice.clone() };
     for (record, client_side, server_side) in [
         (None, &alice, &alice),
-        (Some(&record), &elsewhere, &alice),
+        (Some(&record), &in_other_cluster, &alice),
         (Some(&record), &bob, &alice),
         (Some(&record), &alice, &bob),
     ] {
@@ -137,22 +137,22 @@ fn foreign_record_looks_like_wrong_password() {
 #[test]
 fn malformed_response_is_rejected() {
     let alice = identity("alice");
-    let right = password("secret");
+    let correct_password = password("secret");
     for response in [Vec::new(), vec![0; 320], vec![255; 400]] {
-        let (state, _) = login_start(&right).unwrap();
-        let error = login_finish(state, &right, &response, &alice).err();
+        let (state, _) = login_start(&correct_password).unwrap();
+        let error = login_finish(state, &correct_password, &response, &alice).err();
         assert_eq!(error, Some(CryptoError::Malformed("answer to a login")));
-        let (state, _) = registration_start(&right).unwrap();
-        let error = registration_finish(state, &right, &response, &alice).err();
+        let (state, _) = registration_start(&correct_password).unwrap();
+        let error = registration_finish(state, &correct_password, &response, &alice).err();
         assert_eq!(error, Some(CryptoError::Malformed("answer to a registration")));
     }
     // The server reflects the blinded password.
     let server = Server::new();
     let (record, _) = register(&server, &alice, "secret");
-    let (state, message) = login_start(&right).unwrap();
+    let (state, message) = login_start(&correct_password).unwrap();
     let (mut response, _) = server.login(&alice, Some(&record), &message);
     response[..32].copy_from_slice(&message[..32]);
-    assert!(login_finish(state, &right, &response, &alice).is_err());
+    assert!(login_finish(state, &correct_password, &response, &alice).is_err());
 }
 
 #[test]

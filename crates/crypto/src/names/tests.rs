@@ -25,47 +25,47 @@ fn names_round_trip_with_bucketed_lengths() {
         let sealed = secret.seal_name(&context(), &[5; 16], &name);
         assert_eq!(sealed.len(), sealed_bytes, "{length}");
         assert!(sealed.len() <= SEALED_NAME_BYTES_MAX);
-        let opened = secret.open_name(&context(), &sealed, &secret.name_tag(&name));
-        assert_eq!(opened, Ok(name));
+        let decrypted = secret.open_name(&context(), &sealed, &secret.name_tag(&name));
+        assert_eq!(decrypted, Ok(name));
     }
 }
 
 /// A36: a server cannot link equal names in different directories.
 #[test]
 fn equal_names_are_unlinkable() {
-    let (here, there) = (directory(1), directory(2));
+    let (first_directory, second_directory) = (directory(1), directory(2));
     let report = name("report.pdf");
-    assert_eq!(here.name_tag(&report), here.name_tag(&report));
-    assert_ne!(here.name_tag(&report), there.name_tag(&report));
-    assert_ne!(here.name_tag(&report), here.name_tag(&name("report.pdg")));
+    assert_eq!(first_directory.name_tag(&report), first_directory.name_tag(&report));
+    assert_ne!(first_directory.name_tag(&report), second_directory.name_tag(&report));
+    assert_ne!(first_directory.name_tag(&report), first_directory.name_tag(&name("report.pdg")));
     assert_ne!(
-        here.seal_name(&context(), &[5; 16], &report)[16..],
-        here.seal_name(&context(), &[6; 16], &report)[16..]
+        first_directory.seal_name(&context(), &[5; 16], &report)[16..],
+        first_directory.seal_name(&context(), &[6; 16], &report)[16..]
     );
     // Rotation preserves tags, but the new key cannot decrypt old names.
-    let renewed = here.renewed();
-    assert_eq!(renewed.name_tag(&report), here.name_tag(&report));
-    let sealed = here.seal_name(&context(), &[5; 16], &report);
-    assert!(renewed.open_name(&context(), &sealed, &here.name_tag(&report)).is_err());
+    let rotated = first_directory.renewed();
+    assert_eq!(rotated.name_tag(&report), first_directory.name_tag(&report));
+    let sealed = first_directory.seal_name(&context(), &[5; 16], &report);
+    assert!(rotated.open_name(&context(), &sealed, &first_directory.name_tag(&report)).is_err());
 }
 
 /// A07: a name decrypts only in its own context and under its own tag.
 #[test]
 fn moved_or_swapped_name_is_rejected() {
     let secret = directory(1);
-    let (mine, other) = (name("mine"), name("other"));
-    let sealed = secret.seal_name(&context(), &[5; 16], &mine);
-    let tag = secret.name_tag(&mine);
-    assert_eq!(secret.open_name(&context(), &sealed, &tag), Ok(mine));
-    let elsewhere = InodeId::from_bytes([9; 16]);
+    let (file_name, other_name) = (name("mine"), name("other"));
+    let sealed = secret.seal_name(&context(), &[5; 16], &file_name);
+    let tag = secret.name_tag(&file_name);
+    assert_eq!(secret.open_name(&context(), &sealed, &tag), Ok(file_name));
+    let other_inode = InodeId::from_bytes([9; 16]);
     for context in [
         NameContext { cluster: ClusterId::from_bytes([9; 32]), ..context() },
-        NameContext { directory: elsewhere, ..context() },
-        NameContext { inode: elsewhere, ..context() },
+        NameContext { directory: other_inode, ..context() },
+        NameContext { inode: other_inode, ..context() },
     ] {
         assert_eq!(secret.open_name(&context, &sealed, &tag), Err(CryptoError::Tampered));
     }
-    let tag_of_other = secret.name_tag(&other);
+    let tag_of_other = secret.name_tag(&other_name);
     let result = secret.open_name(&context(), &sealed, &tag_of_other);
     assert_eq!(result, Err(CryptoError::Tampered));
     assert_eq!(directory(2).open_name(&context(), &sealed, &tag), Err(CryptoError::Tampered));
@@ -75,9 +75,9 @@ fn moved_or_swapped_name_is_rejected() {
 #[test]
 fn non_canonical_name_is_rejected() {
     let secret = directory(1);
-    let mine = name("mine");
+    let file_name = name("mine");
     let seal = |plaintext: &[u8]| {
-        secret.name_slot(&context(), &[5; 16], |slot| slot.seal(&[5; 16], plaintext))
+        secret.with_name_siv_context(&context(), &[5; 16], |siv| siv.seal(&[5; 16], plaintext))
     };
     let padded = |prefix: &[u8], length: usize| {
         let mut plaintext = prefix.to_vec();
@@ -85,8 +85,8 @@ fn non_canonical_name_is_rejected() {
         plaintext
     };
     let open =
-        |plaintext: &[u8]| secret.open_name(&context(), &seal(plaintext), &secret.name_tag(&mine));
-    assert_eq!(open(&padded(b"\x04mine", 32)), Ok(mine.clone()));
+        |plaintext: &[u8]| secret.open_name(&context(), &seal(plaintext), &secret.name_tag(&file_name));
+    assert_eq!(open(&padded(b"\x04mine", 32)), Ok(file_name.clone()));
     for plaintext in [
         padded(b"\x04mine", 64),
         padded(b"\x04mine", 31),
@@ -116,7 +116,7 @@ proptest! {
         let secret = directory(1);
         let mut sealed = secret.seal_name(&context(), &[5; 16], &name("mine"));
         sealed[position] ^= flip;
-        let opened = secret.open_name(&context(), &sealed, &secret.name_tag(&name("mine")));
-        prop_assert_eq!(opened, Err(CryptoError::Tampered));
+        let decrypted = secret.open_name(&context(), &sealed, &secret.name_tag(&name("mine")));
+        prop_assert_eq!(decrypted, Err(CryptoError::Tampered));
     }
 }

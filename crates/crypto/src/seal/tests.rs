@@ -14,8 +14,8 @@ fn version() -> VersionContext {
     VersionContext { cluster, inode, write: WriteId::from_bytes([3; 16]) }
 }
 
-fn is_rejected(opened: Result<Plaintext, CryptoError>) -> bool {
-    opened.err() == Some(CryptoError::Tampered)
+fn is_rejected(result: Result<Plaintext, CryptoError>) -> bool {
+    result.err() == Some(CryptoError::Tampered)
 }
 
 #[test]
@@ -25,8 +25,8 @@ fn attributes_are_bound_to_key_and_context() {
         let sealed = seal_attrs(key, &attrs(), &[5; 16], PLAINTEXT);
         assert_eq!(sealed.len(), PLAINTEXT.len() + ATTRS_OVERHEAD_BYTES);
         assert!(*open_attrs(key, &attrs(), &sealed).unwrap() == *PLAINTEXT);
-        let again = seal_attrs(key, &attrs(), &[6; 16], PLAINTEXT);
-        assert_ne!(sealed[16..], again[16..]);
+        let with_other_random = seal_attrs(key, &attrs(), &[6; 16], PLAINTEXT);
+        assert_ne!(sealed[16..], with_other_random[16..]);
     }
     let sealed = seal_attrs((&file).into(), &attrs(), &[5; 16], PLAINTEXT);
     assert!(is_rejected(open_attrs((&directory).into(), &attrs(), &sealed)));
@@ -69,9 +69,9 @@ proptest! {
     fn modified_or_truncated_bytes_are_rejected(position in 0..46usize, flip in 1u8.., length in 0..46usize) {
         let key = file(1);
         let sealed = seal_attrs((&key).into(), &attrs(), &[5; 16], PLAINTEXT);
-        let mut changed = sealed.clone();
-        changed[position] ^= flip;
-        prop_assert!(is_rejected(open_attrs((&key).into(), &attrs(), &changed)));
+        let mut tampered = sealed.clone();
+        tampered[position] ^= flip;
+        prop_assert!(is_rejected(open_attrs((&key).into(), &attrs(), &tampered)));
         prop_assert!(is_rejected(open_attrs((&key).into(), &attrs(), &sealed[..length])));
         let sealed = seal_version(&key, &version(), PLAINTEXT);
         prop_assert!(is_rejected(open_version(&key, &version(), &sealed[..length.min(sealed.len() - 1)])));

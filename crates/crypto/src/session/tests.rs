@@ -51,7 +51,7 @@ fn secrets() -> SessionSecrets {
     SessionSecrets { key, hpke, pins: vec![bob], previous }
 }
 
-fn public(secrets: &SessionSecrets) -> impl PartialEq + std::fmt::Debug + use<> {
+fn public_parts(secrets: &SessionSecrets) -> impl PartialEq + std::fmt::Debug + use<> {
     let previous = secrets.previous.iter().map(|keys| (keys.identity, keys.hpke.public_key()));
     let previous: Vec<_> = previous.collect();
     (secrets.key.public_key(), secrets.hpke.public_key(), secrets.pins.clone(), previous)
@@ -61,7 +61,7 @@ fn public(secrets: &SessionSecrets) -> impl PartialEq + std::fmt::Debug + use<> 
 fn session_file_round_trips() {
     let secrets = secrets();
     let bytes = secrets.to_secret_bytes();
-    assert_eq!(public(&SessionSecrets::from_secret_bytes(&bytes).unwrap()), public(&secrets));
+    assert_eq!(public_parts(&SessionSecrets::from_secret_bytes(&bytes).unwrap()), public_parts(&secrets));
     assert!(SessionSecrets::from_secret_bytes(&bytes[..70]).is_err());
     assert!(SessionSecrets::from_secret_bytes(&[]).is_err());
 }
@@ -72,35 +72,35 @@ fn gateway_session_requires_its_token() {
         gateway_session(CLUSTER, PrincipalId::from_bytes([2; 16]), SessionKey::generate());
     stored.previous = secrets().previous;
     let session = stored.certificate.certificate.hash();
-    let (token, other) = (BearerToken::generate(session), BearerToken::generate(session));
+    let (token, other_token) = (BearerToken::generate(session), BearerToken::generate(session));
     let sealed = token.seal(&CLUSTER, &stored);
     let presented = BearerToken::parse(&token.to_text()).unwrap();
-    let opened = presented.open(&CLUSTER, &sealed).unwrap();
-    assert_eq!(opened.key.public_key(), stored.key.public_key());
-    assert_eq!(opened.hpke.public_key(), stored.hpke.public_key());
-    assert_eq!((&opened.name, opened.home), (&stored.name, stored.home));
-    assert_eq!(opened.previous[0].hpke.public_key(), stored.previous[0].hpke.public_key());
-    assert!(opened.certificate == stored.certificate && opened.identity == stored.identity);
-    assert!(token.check().is_of(&presented) && !token.check().is_of(&other));
+    let decrypted = presented.open(&CLUSTER, &sealed).unwrap();
+    assert_eq!(decrypted.key.public_key(), stored.key.public_key());
+    assert_eq!(decrypted.hpke.public_key(), stored.hpke.public_key());
+    assert_eq!((&decrypted.name, decrypted.home), (&stored.name, stored.home));
+    assert_eq!(decrypted.previous[0].hpke.public_key(), stored.previous[0].hpke.public_key());
+    assert!(decrypted.certificate == stored.certificate && decrypted.identity == stored.identity);
+    assert!(token.check().is_of(&presented) && !token.check().is_of(&other_token));
 
     let open_error =
         |token: &BearerToken, cluster, sealed: &[u8]| token.open(cluster, sealed).err();
-    assert_eq!(open_error(&other, &CLUSTER, &sealed), Some(CryptoError::Tampered));
-    let elsewhere = ClusterId::from_bytes([9; 32]);
-    assert_eq!(open_error(&token, &elsewhere, &sealed), Some(CryptoError::Tampered));
-    let renamed = BearerToken {
+    assert_eq!(open_error(&other_token, &CLUSTER, &sealed), Some(CryptoError::Tampered));
+    let other_cluster = ClusterId::from_bytes([9; 32]);
+    assert_eq!(open_error(&token, &other_cluster, &sealed), Some(CryptoError::Tampered));
+    let with_other_certificate = BearerToken {
         session: CertificateHash::from_hash(Hash::from_bytes([7; 32])),
         key: token.key,
     };
-    assert_eq!(open_error(&renamed, &CLUSTER, &sealed), Some(CryptoError::Tampered));
-    for at in [1, 20, sealed.len() - 1] {
-        let mut changed = sealed.clone();
-        changed[at] ^= 1;
-        assert_eq!(open_error(&token, &CLUSTER, &changed), Some(CryptoError::Tampered));
+    assert_eq!(open_error(&with_other_certificate, &CLUSTER, &sealed), Some(CryptoError::Tampered));
+    for position in [1, 20, sealed.len() - 1] {
+        let mut tampered = sealed.clone();
+        tampered[position] ^= 1;
+        assert_eq!(open_error(&token, &CLUSTER, &tampered), Some(CryptoError::Tampered));
     }
     assert_eq!(open_error(&token, &CLUSTER, &[]), Some(CryptoError::Tampered));
-    let later = [&[2], &sealed[1..]].concat();
-    assert!(matches!(open_error(&token, &CLUSTER, &later), Some(CryptoError::Malformed(_))));
+    let with_unknown_version = [&[2], &sealed[1..]].concat();
+    assert!(matches!(open_error(&token, &CLUSTER, &with_unknown_version), Some(CryptoError::Malformed(_))));
 }
 
 #[test]

@@ -40,21 +40,21 @@ fn wraps_round_trip() {
         assert_eq!(bytes_of(parent.unwrap(&context(), &wrap)), bytes_of(Ok(child)));
     }
     let wrap = directory(2).wrap_previous(&previous(), &directory(1));
-    let opened = directory(2).unwrap_previous(&previous(), &wrap).unwrap();
-    assert!(*opened.to_plaintext() == *directory(1).to_plaintext());
+    let unwrapped = directory(2).unwrap_previous(&previous(), &wrap).unwrap();
+    assert!(*unwrapped.to_plaintext() == *directory(1).to_plaintext());
     let wrap = file(2).wrap_previous(&previous(), &file(1));
-    let opened = file(2).unwrap_previous(&previous(), &wrap).unwrap();
-    assert!(*opened.to_plaintext() == *file(1).to_plaintext());
+    let unwrapped = file(2).unwrap_previous(&previous(), &wrap).unwrap();
+    assert!(*unwrapped.to_plaintext() == *file(1).to_plaintext());
 }
 
 #[test]
 fn wrap_is_bound_to_context() {
     let wrap = directory(1).wrap(&context(), &ChildSecret::File(file(2)));
-    let other = InodeId::from_bytes([9; 16]);
+    let other_inode = InodeId::from_bytes([9; 16]);
     for wrong_context in [
         WrapContext { cluster: ClusterId::from_bytes([9; 32]), ..context() },
-        WrapContext { directory: other, ..context() },
-        WrapContext { child: other, ..context() },
+        WrapContext { directory: other_inode, ..context() },
+        WrapContext { child: other_inode, ..context() },
         WrapContext { generation: 5, ..context() },
         WrapContext { directory: context().child, child: context().directory, ..context() },
     ] {
@@ -69,8 +69,8 @@ fn wrap_is_bound_to_context() {
 #[test]
 fn unknown_wrap_length_reports_newer_version() {
     for length in [0, FILE_WRAP_BYTES + 1] {
-        let opened = directory(1).unwrap(&context(), &vec![1; length]);
-        assert_eq!(bytes_of(opened), Err(CryptoError::Newer));
+        let unwrapped = directory(1).unwrap(&context(), &vec![1; length]);
+        assert_eq!(bytes_of(unwrapped), Err(CryptoError::Newer));
     }
 }
 
@@ -78,23 +78,23 @@ fn unknown_wrap_length_reports_newer_version() {
 #[test]
 fn wrap_kinds_are_not_interchangeable() {
     let (parent, key) = (directory(1), file(1));
-    let same = InodeId::from_bytes([2; 16]);
-    let context = WrapContext { directory: same, child: same, ..context() };
+    let inode = InodeId::from_bytes([2; 16]);
+    let context = WrapContext { directory: inode, child: inode, ..context() };
     let wraps = [
         parent.wrap(&context, &ChildSecret::Directory(directory(5))),
         parent.wrap(&context, &ChildSecret::File(file(5))),
         parent.wrap_previous(&previous(), &directory(5)),
         key.wrap_previous(&previous(), &file(5)),
     ];
-    for (made_for, wrap) in wraps.iter().enumerate() {
-        let opened = [
+    for (wrap_kind, wrap) in wraps.iter().enumerate() {
+        let unwrapped = [
             matches!(parent.unwrap(&context, wrap), Ok(ChildSecret::Directory(_))),
             matches!(parent.unwrap(&context, wrap), Ok(ChildSecret::File(_))),
             parent.unwrap_previous(&previous(), wrap).is_ok(),
             key.unwrap_previous(&previous(), wrap).is_ok(),
         ];
-        for (slot, opened) in opened.into_iter().enumerate() {
-            assert_eq!(opened, slot == made_for, "wrap {made_for} in slot {slot}");
+        for (unwrap_kind, unwrapped) in unwrapped.into_iter().enumerate() {
+            assert_eq!(unwrapped, unwrap_kind == wrap_kind, "wrap {wrap_kind} in slot {unwrap_kind}");
         }
     }
 }
