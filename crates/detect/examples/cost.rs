@@ -34,35 +34,35 @@ fn line(number: u64) -> String {
     )
 }
 
-fn kibibytes(field: &str) -> Result<u32, Box<dyn Error>> {
+fn process_memory_kib(field: &str) -> Result<u32, Box<dyn Error>> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let value = status.lines().find_map(|line| line.strip_prefix(field)).ok_or("no such field")?;
     Ok(value.trim().trim_end_matches("kB").trim().parse()?)
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let before = kibibytes("VmRSS:")?;
+    let initial_rss_kib = process_memory_kib("VmRSS:")?;
     let mut detector = Detector::new(Thresholds::STANDARD);
-    let (mut detecting, mut scanning) = (Duration::ZERO, Duration::ZERO);
+    let (mut detect_time, mut scan_time) = (Duration::ZERO, Duration::ZERO);
     for batch in 0..BATCHES {
         let first = batch * LINES_PER_BATCH;
         let lines: Vec<String> = (first..first + LINES_PER_BATCH).map(line).collect();
-        let began = Instant::now();
+        let start = Instant::now();
         for line in &lines {
             black_box(detector.observe(&Event::parse(line.as_bytes())?));
         }
-        detecting += began.elapsed();
-        let began = Instant::now();
+        detect_time += start.elapsed();
+        let start = Instant::now();
         for line in &lines {
             black_box(serde_json::from_str::<serde::de::IgnoredAny>(line)?);
         }
-        scanning += began.elapsed();
+        scan_time += start.elapsed();
     }
     let events = BATCHES * LINES_PER_BATCH;
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / events as f64;
     println!("{events} events of {} bytes, {USERS} users", line(USERS).len());
-    println!("parsing and rules:    {:.2} µs per event", micros(detecting));
-    println!("only scanning JSON:   {:.2} µs per event", micros(scanning));
-    println!("peak memory:          {:.1} MiB", f64::from(kibibytes("VmHWM:")? - before) / 1024.0);
+    println!("parsing and rules:    {:.2} µs per event", micros(detect_time));
+    println!("only scanning JSON:   {:.2} µs per event", micros(scan_time));
+    println!("peak memory:          {:.1} MiB", f64::from(process_memory_kib("VmHWM:")? - initial_rss_kib) / 1024.0);
     Ok(())
 }

@@ -12,11 +12,11 @@ use crate::subject::{Id, Network, Subject, mix};
 use crate::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 /// New matches are grouped into an existing finding for this long after its detection.
-const GROUP_MS: u64 = 3 * HOUR_MS;
+const GROUPING_WINDOW_MS: u64 = 3 * HOUR_MS;
 /// A finding is active for this long after its last event.
 const ACTIVE_MS: u64 = 10 * MINUTE_MS;
 /// Retention period of findings, expired suppressions and removed decoys.
-const KEEP_MS: u64 = 90 * DAY_MS;
+const RETENTION_MS: u64 = 90 * DAY_MS;
 /// The limit is per rule, so a flood of one kind of finding cannot evict the others.
 const FINDINGS_PER_RULE: usize = 200;
 /// When a rule's list is full, a subject with this many findings evicts only its own.
@@ -176,23 +176,23 @@ impl Alerts {
         if rule == Rule::ProtectionLowered {
             return Err(AlertsError::NotExpectable);
         }
-        let is_ending = until_ms <= now_ms;
-        let wanted =
+        let is_removal = until_ms <= now_ms;
+        let requested =
             Expectation { rule, subject, network: network.filter(|_| !any_network), until_ms };
-        let is_known = self.expectations.iter().any(|it| it.value.has_key_of(&wanted));
-        if !is_known && !is_ending {
+        let is_known = self.expectations.iter().any(|it| it.value.has_same_key(&requested));
+        if !is_known && !is_removal {
             if self.expectations.len() >= EXPECTATIONS_MAX {
                 return Err(AlertsError::TooManyExpectations);
             }
-            self.expectations.push(self.changes.track(wanted.clone(), now_ms));
+            self.expectations.push(self.changes.track(requested.clone(), now_ms));
         }
-        for known in &mut self.expectations {
-            let is_ended = is_ending && known.value.covers(rule, subject, network);
-            if is_ended || known.value.has_key_of(&wanted) {
-                self.changes.update(known, now_ms).until_ms = until_ms;
+        for existing in &mut self.expectations {
+            let is_removed = is_removal && existing.value.covers(rule, subject, network);
+            if is_removed || existing.value.has_same_key(&requested) {
+                self.changes.update(existing, now_ms).until_ms = until_ms;
             }
         }
-        self.changes.update(finding, now_ms).expected = !is_ending;
+        self.changes.update(finding, now_ms).expected = !is_removal;
         Ok(())
     }
 
@@ -205,11 +205,11 @@ impl Alerts {
     ) -> Result<(), AlertsError> {
         // The response must not depend on whether the file is already a decoy, or an attacker could probe for decoys.
         let in_home = self.decoys().filter(|decoy| decoy.home == home);
-        let known = self.decoys.get(&inode);
+        let existing = self.decoys.get(&inode);
         if in_home.count() >= DECOYS_PER_HOME || self.decoys.len() >= DECOYS_MAX {
             return Err(AlertsError::TooManyDecoys);
         }
-        let version = now_ms.max(known.map_or(0, |known| known.version + 1));
+        let version = now_ms.max(existing.map_or(0, |existing| existing.version + 1));
         let decoy = Decoy { inode, home, user, since_ms: now_ms, removed: false };
         self.decoys.insert(inode, self.changes.track(decoy, version));
         Ok(())
@@ -221,9 +221,9 @@ impl Alerts {
         Ok(())
     }
 
-    /// Drops findings, expired suppressions and decoy tombstones older than `KEEP_MS`.
+    /// Drops findings, expired suppressions and decoy tombstones older than `RETENTION_MS`.
     pub fn prune(&mut self, now_ms: u64) {
-        let is_kept = |time_ms: u64| time_ms.saturating_add(KEEP_MS) > now_ms;
+        let is_kept = |time_ms: u64| time_ms.saturating_add(RETENTION_MS) > now_ms;
         for findings in self.findings.values_mut() {
             findings.retain(|finding| is_kept(finding.value.last_ms));
         }
@@ -240,7 +240,7 @@ impl Alerts {
         self.findings.get(&rule).into_iter().flatten().any(|Tracked { value: other, .. }| {
             other.subject != subject
                 && other.network != event.network
-                && event.time_ms < other.last_ms.saturating_add(GROUP_MS)
+                && event.time_ms < other.last_ms.saturating_add(GROUPING_WINDOW_MS)
         })
     }
 
@@ -253,15 +253,15 @@ impl Alerts {
         let findings = self.findings.entry(rule).or_default();
         let open = findings.iter().position(|Tracked { value: open, .. }| {
             (open.subject, open.expected) == (subject, expected)
-                && now_ms < open.detected_ms.saturating_add(GROUP_MS)
+                && now_ms < open.detected_ms.saturating_add(GROUPING_WINDOW_MS)
                 // Decoy findings are kept separate per home, because each is shown to that home's owner.
                 && (rule != Rule::Watched || open.home == event.home)
         });
-        let at = open.unwrap_or_else(|| {
+        let index = open.unwrap_or_else(|| {
             let finding = Finding::start(matched, event, expected);
             insert_bounded(findings, self.changes.track(finding, now_ms))
         });
-        let finding = self.changes.update(&mut findings[at], now_ms);
+        let finding = self.changes.update(&mut findings[index], now_ms);
         let is_raised = severity > finding.severity;
         if is_raised {
             (finding.severity, finding.network) = (severity, event.network);
@@ -307,7 +307,7 @@ impl Finding {
 }
 
 impl Expectation {
-    pub(crate) fn has_key_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_key(&self, other: &Self) -> bool {
         (self.rule, self.subject, self.network) == (other.rule, other.subject, other.network)
     }
 
@@ -320,10 +320,10 @@ impl Expectation {
 /// Inserts a finding and returns its index. If the list is full, evicts the one with the lowest priority.
 pub(crate) fn insert_bounded(findings: &mut Vec<Tracked<Finding>>, new: Tracked<Finding>) -> usize {
     if findings.len() >= FINDINGS_PER_RULE {
-        let own = (0..findings.len()).filter(|at| findings[*at].value.subject == new.value.subject);
-        let oldest = match own.clone().count() >= FINDINGS_PER_SUBJECT {
-            true => own.min_by_key(|at| urgency(&findings[*at].value)),
-            false => least_urgent(findings),
+        let same_subject_indices = (0..findings.len()).filter(|index| findings[*index].value.subject == new.value.subject);
+        let oldest = match same_subject_indices.clone().count() >= FINDINGS_PER_SUBJECT {
+            true => same_subject_indices.min_by_key(|index| retention_priority(&findings[*index].value)),
+            false => lowest_priority_index(findings),
         };
         findings.swap_remove(oldest.unwrap_or(0));
     }
@@ -332,17 +332,17 @@ pub(crate) fn insert_bounded(findings: &mut Vec<Tracked<Finding>>, new: Tracked<
 }
 
 /// Whether a finding from another member would be the first to be evicted from this full list.
-pub(crate) fn is_displaced(findings: &[Tracked<Finding>], other: &Finding) -> bool {
+pub(crate) fn would_be_evicted(findings: &[Tracked<Finding>], other: &Finding) -> bool {
     findings.len() >= FINDINGS_PER_RULE
-        && least_urgent(findings).is_some_and(|at| urgency(&findings[at].value) >= urgency(other))
+        && lowest_priority_index(findings).is_some_and(|index| retention_priority(&findings[index].value) >= retention_priority(other))
 }
 
-fn least_urgent(findings: &[Tracked<Finding>]) -> Option<usize> {
-    (0..findings.len()).min_by_key(|at| urgency(&findings[*at].value))
+fn lowest_priority_index(findings: &[Tracked<Finding>]) -> Option<usize> {
+    (0..findings.len()).min_by_key(|index| retention_priority(&findings[*index].value))
 }
 
 /// Priority for eviction, lowest first: the time of the last event, plus a week if the finding is critical.
-fn urgency(finding: &Finding) -> u64 {
+fn retention_priority(finding: &Finding) -> u64 {
     let bonus_ms = if finding.severity == Severity::Critical { 7 * DAY_MS } else { 0 };
     finding.last_ms.saturating_add(bonus_ms)
 }

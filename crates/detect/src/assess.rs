@@ -111,20 +111,20 @@ pub fn assess(
     let day_ms = |day: u32| START_MS + u64::from(day) * DAY_MS;
     let mut attacks =
         attacks::schedule(plan.attacks, day_ms(first_day)..day_ms(end_day), &mut random);
-    let (mut normal, mut mixed) = (Detector::new(thresholds), Detector::new(thresholds));
+    let (mut normal, mut mixed_detector) = (Detector::new(thresholds), Detector::new(thresholds));
     let (mut false_alarms, mut learning_false_alarms) = (BTreeMap::new(), 0);
     let (mut traffic, mut hits, mut normal_events) = (Traffic::default(), Vec::new(), 0);
-    let mut played = Vec::new();
+    let mut executed_attacks = Vec::new();
     // Two more days let the last attacks finish.
     for day in 0..end_day + 2 {
         if day < end_day {
             population.work(day, day_ms(day), &mut random, &mut traffic);
         }
         for attack in attacks.extract_if(.., |attack| attack.begin_ms < day_ms(day + 1)) {
-            played.push(attack.play(&population, thresholds, &mut random, &mut traffic));
+            executed_attacks.push(attack.play(&population, thresholds, &mut random, &mut traffic));
         }
         for (event, source) in traffic.take_until(day_ms(day + 1)) {
-            let raised = observe(&mut mixed, &event, source);
+            let raised = observe(&mut mixed_detector, &event, source);
             hits.extend(raised.map(|hit| ((hit.rule, hit.subject.digest()), event.time_ms)));
             let (Source::Activity(activity) | Source::Job(activity)) = source else { continue };
             normal_events += 1;
@@ -150,14 +150,14 @@ pub fn assess(
         return Err(AssessmentError);
     }
     let result = |scenario: &attacks::Scenario| {
-        let own = played.iter().filter(|attack| attack.scenario.name() == scenario.name());
-        score(scenario, own.map(|attack| (attack, detected_ms(attack))).collect())
+        let scenario_attacks = executed_attacks.iter().filter(|attack| attack.scenario.name() == scenario.name());
+        score(scenario, scenario_attacks.map(|attack| (attack, detected_ms(attack))).collect())
     };
     let (above, below): (Vec<_>, Vec<_>) = attacks::scenarios().partition(|it| it.below.is_none());
     let rules: Vec<ScenarioResult> = above.iter().map(result).collect();
     let incidents: u32 = rules.iter().map(|rule| rule.incidents).sum();
     let missed: u32 = rules.iter().map(|rule| rule.missed).sum();
-    let exposure = f64::from(plan.users) * f64::from(plan.weeks) / 100.0;
+    let hundred_user_weeks = f64::from(plan.users) * f64::from(plan.weeks) / 100.0;
     Ok(Assessment {
         traffic: "generated".to_owned(),
         time_ms,
@@ -165,9 +165,9 @@ pub fn assess(
         plan,
         normal_events,
         rules,
-        recall: Estimate::of_share(incidents - missed, incidents),
+        recall: Estimate::of_proportion(incidents - missed, incidents),
         below_thresholds: below.iter().map(result).collect(),
-        false_alarm_rate: Estimate::of_rate(false_alarms.values().sum(), exposure),
+        false_alarm_rate: Estimate::of_rate(false_alarms.values().sum(), hundred_user_weeks),
         false_alarms,
         learning_false_alarms,
     })
@@ -206,7 +206,7 @@ fn score(scenario: &attacks::Scenario, attacks: Vec<(&Attack, Option<u64>)>) -> 
         found: count(detected.len()) - late,
         late,
         missed: incidents - count(detected.len()),
-        recall: Estimate::of_share(count(detected.len()), incidents),
+        recall: Estimate::of_proportion(count(detected.len()), incidents),
         median_detection_seconds: statistics::median(seconds.collect()),
         median_files_affected: statistics::median(files.collect()),
     }

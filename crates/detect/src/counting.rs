@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use crate::subject::upper;
+use crate::subject::high_bits;
 
 /// A window is divided into this many steps, so it covers between 100 % and 110 % of its span.
-const STEPS: u64 = 10;
+const STEPS_PER_WINDOW: u64 = 10;
 const BUCKETS: usize = 11;
-/// Slots of the [`Recent`] filter, of 8 bytes each.
-const RECENT_SLOTS: usize = 1 << 19;
+/// Slots of the [`DedupFilter`] filter, of 8 bytes each.
+const FILTER_SLOTS: usize = 1 << 19;
 
 /// A sum over a sliding window.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,10 +23,10 @@ pub(crate) struct Window {
 impl Window {
     /// Adds `amount` and returns the window's sum. An out-of-order event goes into the newest bucket.
     pub(crate) fn add(&mut self, span_ms: u64, time_ms: u64, amount: u32) -> u32 {
-        let step = u32::try_from(time_ms / (span_ms / STEPS)).unwrap_or(u32::MAX);
-        let passed = (step.saturating_sub(self.step) as usize).min(BUCKETS);
-        self.buckets.rotate_right(passed);
-        self.buckets[..passed].fill(0);
+        let step = u32::try_from(time_ms / (span_ms / STEPS_PER_WINDOW)).unwrap_or(u32::MAX);
+        let elapsed_steps = (step.saturating_sub(self.step) as usize).min(BUCKETS);
+        self.buckets.rotate_right(elapsed_steps);
+        self.buckets[..elapsed_steps].fill(0);
         self.step = self.step.max(step);
         self.buckets[0] = self.buckets[0].saturating_add(amount);
         self.buckets.iter().fold(0, |sum: u32, bucket| sum.saturating_add(*bucket))
@@ -42,7 +42,7 @@ impl Window {
     /// The start time of the oldest non-empty bucket.
     pub(crate) fn since_ms(&self, span_ms: u64) -> u64 {
         let oldest = self.buckets.iter().rposition(|bucket| *bucket > 0).unwrap_or(0);
-        u64::from(self.step).saturating_sub(oldest as u64) * (span_ms / STEPS)
+        u64::from(self.step).saturating_sub(oldest as u64) * (span_ms / STEPS_PER_WINDOW)
     }
 }
 
@@ -63,8 +63,8 @@ impl<K: Copy + Eq + Hash, V: Default> Table<K, V> {
             self.evict();
         }
         self.uses += 1;
-        let (value, used) = self.entries.entry(key).or_default();
-        *used = self.uses;
+        let (value, last_used) = self.entries.entry(key).or_default();
+        *last_used = self.uses;
         value
     }
 
@@ -77,10 +77,10 @@ impl<K: Copy + Eq + Hash, V: Default> Table<K, V> {
     }
 
     fn evict(&mut self) {
-        let mut uses: Vec<u64> = self.entries.values().map(|(_, used)| *used).collect();
+        let mut uses: Vec<u64> = self.entries.values().map(|(_, last_used)| *last_used).collect();
         let cutoff = *uses.select_nth_unstable(self.entries_max / 4).1;
         // `retain` would leave tombstones, which make the map double its allocation.
-        let kept: Vec<_> = self.entries.drain().filter(|(_, (_, used))| *used > cutoff).collect();
+        let kept: Vec<_> = self.entries.drain().filter(|(_, (_, last_used))| *last_used > cutoff).collect();
         self.entries.extend(kept);
     }
 }
@@ -88,17 +88,17 @@ impl<K: Copy + Eq + Hash, V: Default> Table<K, V> {
 /// A lossy deduplication filter, shared by all users, so that a file that is read repeatedly counts once. A key evicted
 /// by a collision counts again, so flooding the filter cannot hide events.
 #[derive(Default)]
-pub(crate) struct Recent {
+pub(crate) struct DedupFilter {
     /// The upper 32 bits of each key and its insertion time in seconds. Allocated on first use.
     slots: Vec<(u32, u32)>,
 }
 
-impl Recent {
+impl DedupFilter {
     /// Inserts a key, and returns whether it is new, that is, not inserted in the last `span_ms`.
     pub(crate) fn insert(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
         let is_new = !self.contains(key, time_ms, span_ms);
         if is_new {
-            *self.slot(key) = (upper(key), seconds(time_ms));
+            *self.slot(key) = (high_bits(key), seconds(time_ms));
         }
         is_new
     }
@@ -113,15 +113,15 @@ impl Recent {
     }
 
     pub(crate) fn contains(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
-        let (tag, counted) = *self.slot(key);
-        tag == upper(key) && seconds(time_ms).saturating_sub(counted) < seconds(span_ms)
+        let (tag, inserted_at) = *self.slot(key);
+        tag == high_bits(key) && seconds(time_ms).saturating_sub(inserted_at) < seconds(span_ms)
     }
 
     fn slot(&mut self, key: u64) -> &mut (u32, u32) {
         if self.slots.is_empty() {
-            self.slots = vec![(0, 0); RECENT_SLOTS];
+            self.slots = vec![(0, 0); FILTER_SLOTS];
         }
-        &mut self.slots[usize::try_from(key % RECENT_SLOTS as u64).unwrap_or(0)]
+        &mut self.slots[usize::try_from(key % FILTER_SLOTS as u64).unwrap_or(0)]
     }
 }
 

@@ -1,7 +1,7 @@
 //! The detection rules, as described in `docs/detection.md`.
 
 use crate::alerts::{Alerts, Hit, Match};
-use crate::counting::{Recent, Table, Window};
+use crate::counting::{DedupFilter, Table, Window};
 use crate::event::{Event, Kind};
 use crate::profile::{Learned, Peak, Profile};
 use crate::record::{Changes, Tracked};
@@ -18,11 +18,11 @@ const NETWORKS_MAX: usize = 28_000;
 /// Activity must also exceed the user's baseline by this factor.
 const BASELINE_FACTOR: u32 = 5;
 /// A file that is read again within this time counts once.
-const REREAD_MS: u64 = 12 * HOUR_MS;
+const READ_DEDUP_MS: u64 = 12 * HOUR_MS;
 /// Listing this many files counts as one read, because a listing contains only the content of small files.
-const LISTED_PER_READ: u32 = 10;
+const LISTED_FILES_PER_READ: u32 = 10;
 /// The daily read threshold applies only while the ten-minute count is at least that threshold divided by this.
-const BUSY_PER_DAY: u32 = 200;
+const BUSY_THRESHOLD_DIVISOR: u32 = 200;
 /// A removed directory counts as at most the mass change threshold divided by this, because deleting an old project is
 /// routine.
 const TREES_PER_THRESHOLD: u32 = 4;
@@ -103,12 +103,12 @@ impl Count {
         Self { subject, total: event.count, added: event.count, since_ms: event.time_ms }
     }
 
-    const fn matches(self, rule: Rule, severity: Severity) -> Match {
+    const fn into_match(self, rule: Rule, severity: Severity) -> Match {
         let Self { subject, total, added, since_ms } = self;
         Match { rule, severity, subject, since_ms, total, added, revision: 0 }
     }
 
-    fn reaches(self, threshold: u32) -> Option<Self> {
+    fn if_at_least(self, threshold: u32) -> Option<Self> {
         (self.total >= threshold).then_some(self)
     }
 }
@@ -122,7 +122,7 @@ pub struct Detector {
     windows: Table<(Counter, Subject), Window>,
     /// Logins from each network in the last day, each user counted once.
     network_users: Table<Network, Window>,
-    recent: Recent,
+    recent: DedupFilter,
 }
 
 impl Detector {
@@ -134,7 +134,7 @@ impl Detector {
             profile_changes: Changes::default(),
             windows: Table::new(WINDOWS_MAX),
             network_users: Table::new(NETWORKS_MAX),
-            recent: Recent::default(),
+            recent: DedupFilter::default(),
         }
     }
 
@@ -146,12 +146,12 @@ impl Detector {
             let decoys = event.ids.iter().filter(|id| self.alerts.is_decoy(id));
             let decoys: Vec<Id> = decoys.copied().collect();
             if !decoys.is_empty() {
-                let matched = Count::single(caller, event).matches(Rule::Watched, Critical);
+                let matched = Count::single(caller, event).into_match(Rule::Watched, Critical);
                 hits.push(self.alerts.raise(matched, event, &decoys));
             }
         }
         let matches = match event.kind {
-            Kind::LoginFailed(account) => self.login_failed(account, event),
+            Kind::LoginFailed(account) => self.on_login_failure(account, event),
             _ => [self.apply(caller, event), None, None],
         };
         for matched in matches.into_iter().flatten() {
@@ -178,40 +178,40 @@ impl Detector {
     fn apply(&mut self, caller: Option<Subject>, event: &Event) -> Option<Match> {
         let mut rate = |counter, threshold, rule| {
             let count = self.count(counter, caller?, event, event.count);
-            Some(count.reaches(threshold)?.matches(rule, Warning))
+            Some(count.if_at_least(threshold)?.into_match(rule, Warning))
         };
         match event.kind {
             Kind::Denied => rate(Counter::Denials, 40, Rule::Probing),
             Kind::Overloaded => rate(Counter::Overloads, 1000, Rule::Flood),
             Kind::AccessChanged => rate(Counter::AccessChanges, 20, Rule::SharingBurst),
-            Kind::Login => self.logged_in(event.user?, event.network?, event),
-            Kind::KeyringRequested(account) => self.many_accounts(account, event),
-            Kind::CredentialsChanged => self.on_new_network(Rule::Takeover, event),
-            Kind::RevokedUsed => self.on_new_network(Rule::Revoked, event),
+            Kind::Login => self.on_login(event.user?, event.network?, event),
+            Kind::KeyringRequested(account) => self.check_many_accounts(account, event),
+            Kind::CredentialsChanged => self.match_if_new_network(Rule::Takeover, event),
+            Kind::RevokedUsed => self.match_if_new_network(Rule::Revoked, event),
             Kind::Read => {
-                let files = self.distinct(Counter::Reads, event, &event.ids, REREAD_MS);
-                self.mass_read(event.user?, event, files)
+                let files = self.count_distinct(Counter::Reads, event, &event.ids, READ_DEDUP_MS);
+                self.check_mass_read(event.user?, event, files)
             }
             Kind::Listed { files, first } => {
                 let page = Id((u128::from_le_bytes(first.0) ^ u128::from(files)).to_le_bytes());
-                let pages = self.distinct(Counter::DailyReads, event, &[page], REREAD_MS);
+                let pages = self.count_distinct(Counter::DailyReads, event, &[page], READ_DEDUP_MS);
                 // Round randomly, by the first file's ID, so that short pages add up to the right total on average.
                 let reads =
-                    files.saturating_add(u32::from(first.0[0]) % LISTED_PER_READ) / LISTED_PER_READ;
-                self.mass_read(event.user?, event, pages * reads)
+                    files.saturating_add(u32::from(first.0[0]) % LISTED_FILES_PER_READ) / LISTED_FILES_PER_READ;
+                self.check_mass_read(event.user?, event, pages * reads)
             }
             Kind::Changed { is_aged: true } => {
                 let span_ms = Counter::Changes.span_ms();
-                let files = self.distinct(Counter::Changes, event, &event.ids, span_ms);
-                self.mass_change(event.user?, event, files)
+                let files = self.count_distinct(Counter::Changes, event, &event.ids, span_ms);
+                self.check_mass_change(event.user?, event, files)
             }
             Kind::TreesRemoved { aged } => {
                 let trees = u32::try_from(event.ids.len()).unwrap_or(u32::MAX);
-                let each_max = self.thresholds.mass_change_files.div_ceil(TREES_PER_THRESHOLD);
-                self.mass_change(event.user?, event, aged.min(trees.saturating_mul(each_max)))
+                let files_per_tree_max = self.thresholds.mass_change_files.div_ceil(TREES_PER_THRESHOLD);
+                self.check_mass_change(event.user?, event, aged.min(trees.saturating_mul(files_per_tree_max)))
             }
             Kind::ProtectionLowered | Kind::DecoyRemoved => Some(
-                Count::single(Subject::Cluster, event).matches(Rule::ProtectionLowered, Warning),
+                Count::single(Subject::Cluster, event).into_match(Rule::ProtectionLowered, Warning),
             ),
             Kind::Reported { rule, files, revision } => {
                 // A single client's report against a server may be false or caused by a local fault.
@@ -219,21 +219,21 @@ impl Detector {
                     rule == Rule::Encrypted || self.alerts.is_confirmed(rule, caller?, event);
                 let added = files.max(1);
                 let count = Count { total: added, added, ..Count::single(caller?, event) };
-                let matched = count.matches(rule, if is_certain { Critical } else { Warning });
+                let matched = count.into_match(rule, if is_certain { Critical } else { Warning });
                 Some(Match { revision, ..matched })
             }
             Kind::ServerFault(Rule::WrongChunk, server) => {
                 let count =
                     self.count(Counter::WrongChunks, Subject::Server(server), event, event.count);
                 Some(
-                    count.matches(
+                    count.into_match(
                         Rule::WrongChunk,
                         if count.total >= 3 { Critical } else { Warning },
                     ),
                 )
             }
             Kind::ServerFault(rule, server) => {
-                Some(Count::single(Subject::Server(server), event).matches(rule, Critical))
+                Some(Count::single(Subject::Server(server), event).into_match(rule, Critical))
             }
             Kind::Changed { is_aged: false }
             | Kind::LoginFailed(_)
@@ -242,30 +242,30 @@ impl Detector {
         }
     }
 
-    fn logged_in(&mut self, user: Id, network: Network, event: &Event) -> Option<Match> {
+    fn on_login(&mut self, user: Id, network: Network, event: &Event) -> Option<Match> {
         let (account, now_ms) = (Subject::User(user), event.time_ms);
         let key = login_key(account, network);
-        if self.recent.remove(mix(key, TRIED), now_ms, Counter::Accounts.span_ms()) {
+        if self.recent.remove(mix(key, TAG_LOGIN_TRIED), now_ms, Counter::Accounts.span_ms()) {
             self.windows.entry((Counter::Accounts, Subject::Network(network))).remove_one();
         }
         // A span of zero always updates the key's timestamp.
-        self.recent.insert(mix(key, SUCCEEDED), now_ms, 0);
-        if self.recent.insert(mix(key, COUNTED), now_ms, DAY_MS) {
+        self.recent.insert(mix(key, TAG_LOGIN_SUCCEEDED), now_ms, 0);
+        if self.recent.insert(mix(key, TAG_USER_COUNTED), now_ms, DAY_MS) {
             self.network_users.entry(network).add(DAY_MS, now_ms, 1);
         }
         let profile = self.profiles.entry(user);
-        let learned = profile.value.log_in(network, now_ms);
-        if learned != Learned::Nothing {
+        let network_change = profile.value.log_in(network, now_ms);
+        if network_change != Learned::Nothing {
             self.profile_changes.update(profile, now_ms);
         }
-        if learned != Learned::Another {
+        if network_change != Learned::Another {
             return None;
         }
         let failures = self.count(Counter::HourlyUnfamiliarFailures, account, event, 0);
-        Some(failures.reaches(GUESSED_FAILURES)?.matches(Rule::Guessed, Critical))
+        Some(failures.if_at_least(SUSPICIOUS_LOGIN_FAILURES)?.into_match(Rule::Guessed, Critical))
     }
 
-    fn login_failed(&mut self, account: Subject, event: &Event) -> [Option<Match>; 3] {
+    fn on_login_failure(&mut self, account: Subject, event: &Event) -> [Option<Match>; 3] {
         let profile = match account {
             Subject::User(user) => self.profiles.get(&user).map(|profile| &profile.value),
             _ => None,
@@ -274,27 +274,27 @@ impl Detector {
             .zip(event.network)
             .is_some_and(|(profile, network)| profile.is_familiar(network, event.time_ms));
         let has_succeeded =
-            profile.is_some_and(|profile| profile.learned_within(event.time_ms, FAILURE_DELAY_MS));
-        let mut guessing = self.count(Counter::Failures, account, event, event.count).reaches(60);
-        let mut guessed = None;
+            profile.is_some_and(|profile| profile.added_network_within(event.time_ms, FAILURE_DELAY_MS));
+        let mut guessing_count = self.count(Counter::Failures, account, event, event.count).if_at_least(60);
+        let mut guessed_password_count = None;
         if !is_familiar {
             let count = self.count(Counter::UnfamiliarFailures, account, event, event.count);
-            guessing = count.reaches(10).or(guessing);
+            guessing_count = count.if_at_least(10).or(guessing_count);
             let count = self.count(Counter::HourlyUnfamiliarFailures, account, event, event.count);
-            guessed = count.reaches(GUESSED_FAILURES).filter(|_| has_succeeded);
+            guessed_password_count = count.if_at_least(SUSPICIOUS_LOGIN_FAILURES).filter(|_| has_succeeded);
         }
         [
-            guessing.map(|count| count.matches(Rule::Guessing, Warning)),
-            guessed.map(|count| count.matches(Rule::Guessed, Critical)),
-            self.many_accounts(account, event),
+            guessing_count.map(|count| count.into_match(Rule::Guessing, Warning)),
+            guessed_password_count.map(|count| count.into_match(Rule::Guessed, Critical)),
+            self.check_many_accounts(account, event),
         ]
     }
 
-    fn many_accounts(&mut self, account: Subject, event: &Event) -> Option<Match> {
+    fn check_many_accounts(&mut self, account: Subject, event: &Event) -> Option<Match> {
         let (network, now_ms) = (event.network?, event.time_ms);
         let key = login_key(account, network);
-        if self.recent.contains(mix(key, SUCCEEDED), now_ms, TYPING_ERROR_MS)
-            || !self.recent.insert(mix(key, TRIED), now_ms, Counter::Accounts.span_ms())
+        if self.recent.contains(mix(key, TAG_LOGIN_SUCCEEDED), now_ms, TYPING_ERROR_MS)
+            || !self.recent.insert(mix(key, TAG_LOGIN_TRIED), now_ms, Counter::Accounts.span_ms())
         {
             return None;
         }
@@ -302,51 +302,51 @@ impl Detector {
         let users = self.network_users.get(&network).copied();
         let users = users.map_or(0, |mut users| users.add(DAY_MS, now_ms, 0));
         let count = self.count(Counter::Accounts, Subject::Network(network), event, 1);
-        Some(count.reaches((users / 10).max(15))?.matches(Rule::ManyAccounts, Warning))
+        Some(count.if_at_least((users / 10).max(15))?.into_match(Rule::ManyAccounts, Warning))
     }
 
-    fn on_new_network(&mut self, rule: Rule, event: &Event) -> Option<Match> {
+    fn match_if_new_network(&mut self, rule: Rule, event: &Event) -> Option<Match> {
         let user = event.user?;
         let count = Count::single(Subject::User(user), event);
-        self.is_new_network(user, event).then(|| count.matches(rule, Critical))
+        self.is_new_network(user, event).then(|| count.into_match(rule, Critical))
     }
 
-    fn mass_read(&mut self, user: Id, event: &Event, files: u32) -> Option<Match> {
+    fn check_mass_read(&mut self, user: Id, event: &Event, files: u32) -> Option<Match> {
         if files == 0 {
             return None;
         }
         let (subject, limits) = (Subject::User(user), self.thresholds);
         // The daily sum stays high after a large download. Ordinary reads must not raise a second finding for it.
-        let is_busy = |recent: Count| recent.total >= limits.daily_read_files() / BUSY_PER_DAY;
+        let is_busy = |recent: Count| recent.total >= limits.daily_read_files() / BUSY_THRESHOLD_DIVISOR;
         // An attacker's reads could hide within the user's nightly backup volume, so the baseline does not apply to a
         // new network.
         if self.is_new_network(user, event) {
             let recent = self.count(Counter::NewNetworkReads, subject, event, files);
             let daily = self.count(Counter::NewNetworkDailyReads, subject, event, files);
-            let count = recent.reaches(limits.new_network_read_files());
+            let count = recent.if_at_least(limits.new_network_read_files());
             let count =
-                count.or(daily.reaches(limits.daily_read_files()).filter(|_| is_busy(recent)))?;
-            return Some(count.matches(Rule::MassRead, Critical));
+                count.or(daily.if_at_least(limits.daily_read_files()).filter(|_| is_busy(recent)))?;
+            return Some(count.into_match(Rule::MassRead, Critical));
         }
         let recent = self.count(Counter::Reads, subject, event, files);
-        let count = self.unusual(user, Peak::Reads, recent, limits.mass_read_files, event);
+        let count = self.check_against_baseline(user, Peak::Reads, recent, limits.mass_read_files, event);
         let daily = self.count(Counter::DailyReads, subject, event, files);
-        let daily = self.unusual(user, Peak::DailyReads, daily, limits.daily_read_files(), event);
-        Some(count.or(daily.filter(|_| is_busy(recent)))?.matches(Rule::MassRead, Warning))
+        let daily = self.check_against_baseline(user, Peak::DailyReads, daily, limits.daily_read_files(), event);
+        Some(count.or(daily.filter(|_| is_busy(recent)))?.into_match(Rule::MassRead, Warning))
     }
 
-    fn mass_change(&mut self, user: Id, event: &Event, files: u32) -> Option<Match> {
+    fn check_mass_change(&mut self, user: Id, event: &Event, files: u32) -> Option<Match> {
         if files == 0 {
             return None;
         }
         let count = self.count(Counter::Changes, Subject::User(user), event, files);
         let count =
-            self.unusual(user, Peak::Changes, count, self.thresholds.mass_change_files, event)?;
-        Some(count.matches(Rule::MassChange, Warning))
+            self.check_against_baseline(user, Peak::Changes, count, self.thresholds.mass_change_files, event)?;
+        Some(count.into_match(Rule::MassChange, Warning))
     }
 
     /// Records a count in the user's profile, and returns it if it exceeds both the threshold and the baseline.
-    fn unusual(
+    fn check_against_baseline(
         &mut self,
         user: Id,
         peak: Peak,
@@ -355,14 +355,14 @@ impl Detector {
         event: &Event,
     ) -> Option<Count> {
         // Smaller peaks cannot raise the effective threshold. Skipping them avoids most profile updates.
-        count.reaches(threshold / BASELINE_FACTOR)?;
+        count.if_at_least(threshold / BASELINE_FACTOR)?;
         let profile = self.profiles.entry(user);
         if profile.value.record(peak, event.time_ms, count.total) {
             self.profile_changes.update(profile, event.time_ms);
         }
         let baseline = profile.value.baseline(peak, event.time_ms);
         count
-            .reaches(threshold)
+            .if_at_least(threshold)
             .filter(|_| f64::from(count.total) >= baseline * f64::from(BASELINE_FACTOR))
     }
 
@@ -372,7 +372,7 @@ impl Detector {
     }
 
     /// Counts the `ids` not already counted for this user and network in the last `span_ms`.
-    fn distinct(&mut self, counter: Counter, event: &Event, ids: &[Id], span_ms: u64) -> u32 {
+    fn count_distinct(&mut self, counter: Counter, event: &Event, ids: &[Id], span_ms: u64) -> u32 {
         let network = event.network.map_or(0, Network::digest);
         let caller =
             mix_bytes(mix(counter as u64, network), event.user.as_ref().map_or(&[], |id| &id.0));
@@ -388,12 +388,12 @@ impl Detector {
 }
 
 /// This many failed logins in an hour make a login from a new network suspicious.
-const GUESSED_FAILURES: u32 = 5;
+const SUSPICIOUS_LOGIN_FAILURES: u32 = 5;
 
-/// Tags mixed into the [`Recent`] key of an (account, network) pair.
-const TRIED: u64 = 1;
-const SUCCEEDED: u64 = 2;
-const COUNTED: u64 = 3;
+/// Tags mixed into the [`DedupFilter`] key of an (account, network) pair.
+const TAG_LOGIN_TRIED: u64 = 1;
+const TAG_LOGIN_SUCCEEDED: u64 = 2;
+const TAG_USER_COUNTED: u64 = 3;
 
 fn login_key(account: Subject, network: Network) -> u64 {
     mix(account.digest(), network.digest())

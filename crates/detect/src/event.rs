@@ -28,7 +28,7 @@ pub mod marks {
 
 /// Denial reasons that suggest probing. Excludes those caused by expired sessions, expired tickets or mistyped
 /// passwords.
-const PROBING: [&str; 12] = [
+const PROBING_REASONS: [&str; 12] = [
     "DENIED",
     "ENROLMENT_DENIED",
     "NOT_AN_ADMINISTRATOR",
@@ -42,7 +42,7 @@ const PROBING: [&str; 12] = [
     "TOKEN_WRONG",
     "WRONG_TOKEN",
 ];
-const OVERLOAD: [&str; 3] = ["BUSY", "OVERLOADED", "TOO_MANY_ATTEMPTS"];
+const OVERLOAD_REASONS: [&str; 3] = ["BUSY", "OVERLOADED", "TOO_MANY_ATTEMPTS"];
 
 /// One line of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,13 +183,13 @@ impl Event {
         let is_server_address = line.process.is_some() && line.from.0.parse::<SocketAddr>().is_ok();
         let kind = line.kind();
         // A submission's author is logged before the session proof is checked, so ignore it if that check failed.
-        let is_proven = line.reason.0 != "SESSION_PROOF_INVALID";
+        let is_authenticated = line.reason.0 != "SESSION_PROOF_INVALID";
         let user = if kind == Kind::RevokedUsed { line.account } else { None };
         Ok(Self {
             time_ms: line.time_ms.saturating_add_signed(line.late_ms),
             kind,
             // An administrator's key is longer than an ID, and is not a user.
-            user: user.or_else(|| line.principal.0.parse().ok()).filter(|_| is_proven),
+            user: user.or_else(|| line.principal.0.parse().ok()).filter(|_| is_authenticated),
             network: if is_server_address { None } else { line.from.0.parse().ok() },
             home: line.home,
             count: u32::try_from(line.count.unwrap_or(1)).unwrap_or(u32::MAX),
@@ -215,12 +215,12 @@ impl Line<'_> {
             instance => instance.starts_with("coffer://metadata/"),
         };
         match action {
-            _ if OVERLOAD.contains(&reason) => Kind::Overloaded,
+            _ if OVERLOAD_REASONS.contains(&reason) => Kind::Overloaded,
             _ if self.operation.0 == marks::FIND_PATH => Kind::Information,
             "update_user" if is_allowed && self.operation.0 == marks::SAVE_PINS => {
                 Kind::Information
             }
-            _ if self.decision.0 == "denied" && PROBING.contains(&reason) => Kind::Denied,
+            _ if self.decision.0 == "denied" && PROBING_REASONS.contains(&reason) => Kind::Denied,
             _ if !is_from_member => Kind::Information,
             _ if self.detail.0 == marks::REVOKED => Kind::RevokedUsed,
             "login_unfinished" => Kind::LoginFailed(self.account()),

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::alerts::{Decoy, Expectation, Finding, insert_bounded, is_displaced};
+use crate::alerts::{Decoy, Expectation, Finding, insert_bounded, would_be_evicted};
 use crate::assess::Assessment;
 use crate::detector::Detector;
 use crate::profile::Profile;
@@ -69,9 +69,9 @@ impl Changes {
         &mut tracked.value
     }
 
-    fn merge<T>(&mut self, known: &mut Tracked<T>, value: T, version: u64) {
-        if version > known.version {
-            *known = self.track(value, version);
+    fn merge<T>(&mut self, existing: &mut Tracked<T>, value: T, version: u64) {
+        if version > existing.version {
+            *existing = self.track(value, version);
         }
     }
 }
@@ -113,24 +113,24 @@ impl Detector {
         match value {
             Value::Finding(finding) => {
                 let findings = alerts.findings.entry(finding.rule).or_default();
-                if let Some(known) = findings.iter_mut().find(|it| it.value.id == finding.id) {
-                    changes.merge(known, finding, version);
-                } else if !is_displaced(findings, &finding) {
+                if let Some(existing) = findings.iter_mut().find(|it| it.value.id == finding.id) {
+                    changes.merge(existing, finding, version);
+                } else if !would_be_evicted(findings, &finding) {
                     insert_bounded(findings, changes.track(finding, version));
                 }
             }
-            Value::Expectation(other) => {
-                match alerts.expectations.iter_mut().find(|it| it.value.has_key_of(&other)) {
-                    Some(known) => changes.merge(known, other, version),
-                    None => alerts.expectations.push(changes.track(other, version)),
+            Value::Expectation(incoming) => {
+                match alerts.expectations.iter_mut().find(|it| it.value.has_same_key(&incoming)) {
+                    Some(existing) => changes.merge(existing, incoming, version),
+                    None => alerts.expectations.push(changes.track(incoming, version)),
                 }
             }
             Value::Decoy(decoy) => match alerts.decoys.get_mut(&decoy.inode) {
-                Some(known) => changes.merge(known, decoy, version),
+                Some(existing) => changes.merge(existing, decoy, version),
                 None => drop(alerts.decoys.insert(decoy.inode, changes.track(decoy, version))),
             },
             Value::Assessment(assessment) => match &mut alerts.assessment {
-                Some(known) => changes.merge(known, assessment, version),
+                Some(existing) => changes.merge(existing, assessment, version),
                 None => alerts.assessment = Some(changes.track(assessment, version)),
             },
             Value::Profile(user, profile) => {

@@ -47,7 +47,7 @@ pub(crate) const fn mix(state: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-pub(crate) const fn upper(hash: u64) -> u32 {
+pub(crate) const fn high_bits(hash: u64) -> u32 {
     (hash >> 32) as u32
 }
 
@@ -129,7 +129,7 @@ impl FromStr for Network {
     /// Accepts an address, an address with a port, and the output of `Display`.
     fn from_str(text: &str) -> Result<Self, InvalidText> {
         let text = text.split('/').next().unwrap_or(text);
-        let address = text.parse().or_else(|_| text.parse().map(|at: SocketAddr| at.ip()));
+        let address = text.parse().or_else(|_| text.parse().map(|socket_address: SocketAddr| socket_address.ip()));
         address.map(Self::of).map_err(|_| InvalidText)
     }
 }

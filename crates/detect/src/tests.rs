@@ -6,8 +6,8 @@ use crate::Severity::{Critical, Warning};
 use crate::*;
 
 const START_MS: u64 = 20_000 * DAY_MS;
-const OFFICE: &str = "192.0.2.7";
-const ELSEWHERE: &str = "2001:db8:5::1";
+const OFFICE_ADDRESS: &str = "192.0.2.7";
+const REMOTE_ADDRESS: &str = "2001:db8:5::1";
 const ALICE: u32 = 1;
 
 fn id(number: u32) -> String {
@@ -25,7 +25,7 @@ impl Log {
     fn new() -> Self {
         let mut log =
             Self { detector: Detector::new(Thresholds::STANDARD), now_ms: START_MS, files: 1000 };
-        log.add(OFFICE, json!({"action": "open_session"}));
+        log.add(OFFICE_ADDRESS, json!({"action": "open_session"}));
         log.now_ms += HOUR_MS;
         log
     }
@@ -51,12 +51,12 @@ impl Log {
         from: &str,
         fields: &Value,
     ) -> Vec<(Rule, Severity)> {
-        let mut raised = Vec::new();
+        let mut findings = Vec::new();
         for _ in 0..times {
-            raised.extend(self.add(from, fields.clone()));
+            findings.extend(self.add(from, fields.clone()));
             self.now_ms += pause_ms;
         }
-        raised
+        findings
     }
 
     /// Reads or overwrites previously untouched files, 100 per audit line.
@@ -67,14 +67,14 @@ impl Log {
         pause_ms: u64,
         from: &str,
     ) -> Vec<(Rule, Severity)> {
-        let mut raised = Vec::new();
+        let mut findings = Vec::new();
         for _ in 0..files / 100 {
             let ids: Vec<String> = (self.files..self.files + 100).map(id).collect();
             self.files += 100;
-            raised.extend(self.add(from, json!({"action": action, "ids": ids, "aged": 100})));
+            findings.extend(self.add(from, json!({"action": action, "ids": ids, "aged": 100})));
             self.now_ms += pause_ms;
         }
-        raised
+        findings
     }
 
     fn only_finding(&self) -> Finding {
@@ -98,12 +98,12 @@ fn rate_rules_fire_at_threshold() {
     let shared = json!({"action": "share", "granted": [{"principal": id(9), "role": "reader"}]});
     let removed = json!({"action": "remove", "what": "directory", "ids": [id(8)], "aged": 1000});
     for (rule, threshold, window_ms, from, fields) in [
-        (Rule::Guessing, 10, 15 * MINUTE_MS, ELSEWHERE, failure(ALICE)),
-        (Rule::Guessing, 60, 15 * MINUTE_MS, OFFICE, failure(ALICE)),
-        (Rule::Probing, 40, 6 * MINUTE_MS, OFFICE, denial("DENIED")),
-        (Rule::Flood, 1000, 5 * MINUTE_MS, OFFICE, overloaded),
-        (Rule::SharingBurst, 20, 10 * MINUTE_MS, OFFICE, shared),
-        (Rule::MassChange, 4, 10 * MINUTE_MS, OFFICE, removed),
+        (Rule::Guessing, 10, 15 * MINUTE_MS, REMOTE_ADDRESS, failure(ALICE)),
+        (Rule::Guessing, 60, 15 * MINUTE_MS, OFFICE_ADDRESS, failure(ALICE)),
+        (Rule::Probing, 40, 6 * MINUTE_MS, OFFICE_ADDRESS, denial("DENIED")),
+        (Rule::Flood, 1000, 5 * MINUTE_MS, OFFICE_ADDRESS, overloaded),
+        (Rule::SharingBurst, 20, 10 * MINUTE_MS, OFFICE_ADDRESS, shared),
+        (Rule::MassChange, 4, 10 * MINUTE_MS, OFFICE_ADDRESS, removed),
     ] {
         let (mut log, pause_ms) = (Log::new(), window_ms / u64::from(threshold));
         assert_eq!(log.repeat(threshold - 1, pause_ms, from, &fields), [], "{rule:?}");
@@ -142,9 +142,9 @@ fn single_event_rules_depend_on_network() {
     ] {
         let mut log = Log::new();
         // An attacker who has the password logs in first.
-        log.add(ELSEWHERE, json!({"action": "open_session"}));
-        assert_eq!(log.add(ELSEWHERE, fields.clone()), [(rule, severity)]);
-        assert_eq!(Log::new().add(OFFICE, fields).is_empty(), is_remote_only, "{rule:?}");
+        log.add(REMOTE_ADDRESS, json!({"action": "open_session"}));
+        assert_eq!(log.add(REMOTE_ADDRESS, fields.clone()), [(rule, severity)]);
+        assert_eq!(Log::new().add(OFFICE_ADDRESS, fields).is_empty(), is_remote_only, "{rule:?}");
     }
 }
 
@@ -166,7 +166,7 @@ fn harmless_events_raise_nothing() {
         json!({"action": "read", "ids": (0..100).map(id).collect::<Vec<_>>()}),
         page,
     ] {
-        assert_eq!(Log::new().repeat(600, 100, ELSEWHERE, &fields), [], "{fields}");
+        assert_eq!(Log::new().repeat(600, 100, REMOTE_ADDRESS, &fields), [], "{fields}");
     }
 }
 
@@ -174,15 +174,15 @@ fn harmless_events_raise_nothing() {
 fn guessed_password_detected_in_any_order() {
     for failures_before in [5, 2, 0] {
         let mut log = Log::new();
-        let mut raised = log.repeat(failures_before, 5000, ELSEWHERE, &failure(ALICE));
-        raised.extend(log.add(ELSEWHERE, json!({"action": "open_session"})));
-        raised.extend(log.repeat(5 - failures_before, 5000, ELSEWHERE, &failure(ALICE)));
-        assert_eq!(raised, [(Rule::Guessed, Critical)], "{failures_before}");
+        let mut findings = log.repeat(failures_before, 5000, REMOTE_ADDRESS, &failure(ALICE));
+        findings.extend(log.add(REMOTE_ADDRESS, json!({"action": "open_session"})));
+        findings.extend(log.repeat(5 - failures_before, 5000, REMOTE_ADDRESS, &failure(ALICE)));
+        assert_eq!(findings, [(Rule::Guessed, Critical)], "{failures_before}");
     }
     // A service with an outdated password fails to log in from the office while its user logs in elsewhere: no finding.
     let mut log = Log::new();
-    log.repeat(20, MINUTE_MS, OFFICE, &failure(ALICE));
-    assert_eq!(log.add(ELSEWHERE, json!({"action": "open_session"})), []);
+    log.repeat(20, MINUTE_MS, OFFICE_ADDRESS, &failure(ALICE));
+    assert_eq!(log.add(REMOTE_ADDRESS, json!({"action": "open_session"})), []);
 }
 
 #[test]
@@ -192,14 +192,14 @@ fn typos_behind_shared_address_raise_nothing() {
         let mut events = [failure(user), json!({"action": "open_session", "principal": id(user)})];
         events.rotate_left(user as usize % 2);
         for event in events {
-            assert_eq!(log.add(OFFICE, event), []);
+            assert_eq!(log.add(OFFICE_ADDRESS, event), []);
         }
     }
     log.now_ms += HOUR_MS;
     let mut accounts_until_found =
         |from| (100..400).position(|user| !log.add(from, failure(user)).is_empty());
-    assert_eq!(accounts_until_found(ELSEWHERE), Some(14));
-    assert_eq!(accounts_until_found(OFFICE), Some(29), "a tenth of the network's users");
+    assert_eq!(accounts_until_found(REMOTE_ADDRESS), Some(14));
+    assert_eq!(accounts_until_found(OFFICE_ADDRESS), Some(29), "a tenth of the network's users");
 }
 
 #[test]
@@ -208,28 +208,28 @@ fn backup_baseline_does_not_mask_theft() {
     for week in 0..5 {
         log.now_ms = START_MS + week * 7 * DAY_MS;
         assert_eq!(
-            log.bulk("read", 12_000, 100, OFFICE).len(),
+            log.bulk("read", 12_000, 100, OFFICE_ADDRESS).len(),
             usize::from(week < 3),
             "week {week}"
         );
     }
-    log.add(ELSEWHERE, json!({"action": "open_session"}));
-    assert_eq!(log.bulk("read", 2100, 100, ELSEWHERE), [(Rule::MassRead, Critical)]);
+    log.add(REMOTE_ADDRESS, json!({"action": "open_session"}));
+    assert_eq!(log.bulk("read", 2100, 100, REMOTE_ADDRESS), [(Rule::MassRead, Critical)]);
     log.now_ms += 2 * DAY_MS;
-    assert_eq!(log.bulk("read", 70_000, 100, OFFICE), [(Rule::MassRead, Warning)]);
+    assert_eq!(log.bulk("read", 70_000, 100, OFFICE_ADDRESS), [(Rule::MassRead, Warning)]);
     // After a month without backups, the baseline has expired.
     log.now_ms += 31 * DAY_MS;
-    assert_eq!(log.bulk("read", 12_000, 100, OFFICE), [(Rule::MassRead, Warning)]);
+    assert_eq!(log.bulk("read", 12_000, 100, OFFICE_ADDRESS), [(Rule::MassRead, Warning)]);
 }
 
 #[test]
 fn daily_sum_detects_slow_copy() {
     let mut log = Log::new();
-    assert_eq!(log.bulk("read", 19_900, 5 * MINUTE_MS, OFFICE), []);
-    assert_eq!(log.bulk("read", 200, 5 * MINUTE_MS, OFFICE), [(Rule::MassRead, Warning)]);
+    assert_eq!(log.bulk("read", 19_900, 5 * MINUTE_MS, OFFICE_ADDRESS), []);
+    assert_eq!(log.bulk("read", 200, 5 * MINUTE_MS, OFFICE_ADDRESS), [(Rule::MassRead, Warning)]);
     log.now_ms += 4 * HOUR_MS;
     assert_eq!(
-        log.add(OFFICE, json!({"action": "read", "ids": [id(5)]})),
+        log.add(OFFICE_ADDRESS, json!({"action": "read", "ids": [id(5)]})),
         [],
         "one finding is enough"
     );
@@ -238,7 +238,7 @@ fn daily_sum_detects_slow_copy() {
 #[test]
 fn events_join_finding_for_three_hours() {
     let mut log = Log::new();
-    assert_eq!(log.bulk("commit", 1500, 1000, OFFICE), [(Rule::MassChange, Warning)]);
+    assert_eq!(log.bulk("commit", 1500, 1000, OFFICE_ADDRESS), [(Rule::MassChange, Warning)]);
     let finding = log.only_finding();
     assert_eq!((finding.count, finding.inodes.len()), (1500, 20));
     assert_eq!(finding.first_ms, START_MS + HOUR_MS);
@@ -247,24 +247,24 @@ fn events_join_finding_for_three_hours() {
             && !finding.is_active(log.now_ms + 10 * MINUTE_MS)
     );
     log.now_ms += 2 * HOUR_MS;
-    assert_eq!(log.bulk("commit", 500, 1000, OFFICE), []);
+    assert_eq!(log.bulk("commit", 500, 1000, OFFICE_ADDRESS), []);
     assert!(log.only_finding().is_active(log.now_ms));
     log.now_ms += HOUR_MS;
-    assert_eq!(log.bulk("commit", 500, 1000, OFFICE).len(), 1);
+    assert_eq!(log.bulk("commit", 500, 1000, OFFICE_ADDRESS).len(), 1);
 }
 
 #[test]
-fn expectation_covers_one_network_until_expiry() {
+fn suppression_covers_one_network_until_expiry() {
     let mut log = Log::new();
-    log.repeat(40, 10, OFFICE, &denial("DENIED"));
+    log.repeat(40, 10, OFFICE_ADDRESS, &denial("DENIED"));
     let finding = log.only_finding();
     log.detector.alerts.expect(&finding.id, log.now_ms + 2 * DAY_MS, false, log.now_ms).unwrap();
     assert!(!log.only_finding().is_active(log.now_ms));
-    assert_eq!(log.repeat(40, 10, ELSEWHERE, &denial("DENIED")).len(), 1);
+    assert_eq!(log.repeat(40, 10, REMOTE_ADDRESS, &denial("DENIED")).len(), 1);
     log.now_ms += DAY_MS;
-    assert_eq!(log.repeat(40, 10, OFFICE, &denial("DENIED")), []);
+    assert_eq!(log.repeat(40, 10, OFFICE_ADDRESS, &denial("DENIED")), []);
     log.now_ms += DAY_MS;
-    assert_eq!(log.repeat(40, 10, OFFICE, &denial("DENIED")).len(), 1);
+    assert_eq!(log.repeat(40, 10, OFFICE_ADDRESS, &denial("DENIED")).len(), 1);
 }
 
 #[test]
@@ -272,21 +272,21 @@ fn confirmed_report_becomes_critical() {
     let mut log = Log::new();
     let report =
         |user| json!({"action": "report_finding", "detail": "rolled_back", "principal": id(user)});
-    assert_eq!(log.add(OFFICE, report(1)), [(Rule::RolledBack, Warning)]);
-    assert_eq!(log.add(OFFICE, report(2)), [(Rule::RolledBack, Warning)]);
-    assert_eq!(log.add(ELSEWHERE, report(3)), [(Rule::RolledBack, Critical)]);
+    assert_eq!(log.add(OFFICE_ADDRESS, report(1)), [(Rule::RolledBack, Warning)]);
+    assert_eq!(log.add(OFFICE_ADDRESS, report(2)), [(Rule::RolledBack, Warning)]);
+    assert_eq!(log.add(REMOTE_ADDRESS, report(3)), [(Rule::RolledBack, Critical)]);
 }
 
 #[test]
 fn finding_flood_spares_other_rules() {
     let mut log = Log::new();
-    log.add(OFFICE, json!({"action": "watch_file", "ids": [id(5)]}));
+    log.add(OFFICE_ADDRESS, json!({"action": "watch_file", "ids": [id(5)]}));
     assert_eq!(
-        log.add(OFFICE, json!({"action": "read", "ids": [id(6), id(5)]})),
+        log.add(OFFICE_ADDRESS, json!({"action": "read", "ids": [id(6), id(5)]})),
         [(Rule::Watched, Critical)]
     );
     for user in 0..1000 {
-        log.add(OFFICE, json!({"action": "read", "decision": "denied", "reason": "DENIED", "count": 40, "principal": id(user)}));
+        log.add(OFFICE_ADDRESS, json!({"action": "read", "decision": "denied", "reason": "DENIED", "count": 40, "principal": id(user)}));
     }
     assert_eq!(log.detector.alerts.findings().count(), 201);
     let decoy =
@@ -311,14 +311,14 @@ fn records(detector: &Detector) -> Vec<String> {
 fn records_merge_in_any_order() {
     let mut log = Log::new();
     for file in [5, 6] {
-        log.add(OFFICE, json!({"action": "watch_file", "ids": [id(file)]}));
+        log.add(OFFICE_ADDRESS, json!({"action": "watch_file", "ids": [id(file)]}));
     }
     for _ in 0..3 {
-        log.bulk("commit", 600, 10, OFFICE);
+        log.bulk("commit", 600, 10, OFFICE_ADDRESS);
         log.now_ms += DAY_MS;
     }
     let mut lines = records(&log.detector);
-    log.add(OFFICE, json!({"action": "unwatch_file", "detail": "ended", "ids": [id(6)]}));
+    log.add(OFFICE_ADDRESS, json!({"action": "unwatch_file", "detail": "ended", "ids": [id(6)]}));
     lines.extend(records(&log.detector));
     let findings = log.detector.alerts.findings().count();
     for _ in 0..2 {
@@ -326,13 +326,13 @@ fn records_merge_in_any_order() {
         let mut next = Log { detector: Detector::new(Thresholds::STANDARD), ..log };
         lines.iter().for_each(|line| next.detector.merge(serde_json::from_str(line).unwrap()));
         assert_eq!(next.detector.alerts.findings().count(), findings);
-        assert_eq!(next.bulk("commit", 600, 10, OFFICE), []);
+        assert_eq!(next.bulk("commit", 600, 10, OFFICE_ADDRESS), []);
         assert_eq!(
-            next.add(ELSEWHERE, json!({"action": "update_user"})),
+            next.add(REMOTE_ADDRESS, json!({"action": "update_user"})),
             [(Rule::Takeover, Critical)]
         );
-        assert_eq!(next.add(OFFICE, json!({"action": "read", "ids": [id(6)]})), []);
-        assert_eq!(next.add(OFFICE, json!({"action": "read", "ids": [id(5)]})).len(), 1);
+        assert_eq!(next.add(OFFICE_ADDRESS, json!({"action": "read", "ids": [id(6)]})), []);
+        assert_eq!(next.add(OFFICE_ADDRESS, json!({"action": "read", "ids": [id(5)]})).len(), 1);
     }
 }
 

@@ -25,7 +25,7 @@ impl Scenario {
     }
 }
 
-const BELOW: [(Rule, &str); 6] = [
+const BELOW_THRESHOLD_ATTACKS: [(Rule, &str); 6] = [
     (Rule::Guessing, "one guess every 2 to 10 minutes"),
     (Rule::ManyAccounts, "one guess per account, each from another network"),
     (Rule::Probing, "one denied request every 15 to 60 seconds"),
@@ -36,7 +36,7 @@ const BELOW: [(Rule, &str); 6] = [
 
 pub(super) fn scenarios() -> impl Iterator<Item = Scenario> {
     let above = Rule::ALL.iter().map(|rule| Scenario { rule: *rule, below: None });
-    above.chain(BELOW.map(|(rule, name)| Scenario { rule, below: Some(name) }))
+    above.chain(BELOW_THRESHOLD_ATTACKS.map(|(rule, name)| Scenario { rule, below: Some(name) }))
 }
 
 /// An attack whose events have not been generated yet.
@@ -63,8 +63,8 @@ impl Attack {
     }
 }
 
-pub(super) fn schedule(each: u32, period: Range<u64>, random: &mut Random) -> Vec<Scheduled> {
-    let all = scenarios().flat_map(|scenario| (0..each).map(move |_| scenario));
+pub(super) fn schedule(attacks_per_scenario: u32, period: Range<u64>, random: &mut Random) -> Vec<Scheduled> {
+    let all = scenarios().flat_map(|scenario| (0..attacks_per_scenario).map(move |_| scenario));
     all.map(|scenario| Scheduled { scenario, begin_ms: random.uniform(period.clone()) }).collect()
 }
 
@@ -113,7 +113,7 @@ impl Scheduled {
 }
 
 /// The first file number of a range that the victim's normal work does not touch.
-const ARCHIVE: u64 = 1 << 30;
+const FIRST_ARCHIVE_FILE: u64 = 1 << 30;
 
 /// Generates an attack that meets or exceeds the rule's thresholds, and returns its subject.
 fn above(
@@ -160,32 +160,32 @@ fn above(
         }
         Rule::MassRead => {
             actor.act(Kind::Login, Vec::new());
-            let (least, minutes) = match (random.chance(0.25), is_insider) {
+            let (min_files, minutes) = match (random.chance(0.25), is_insider) {
                 (true, _) => (thresholds.daily_read_files(), 20 * 60),
                 (false, true) => (thresholds.mass_read_files, 10),
                 (false, false) => (thresholds.new_network_read_files(), 10),
             };
-            let per_minute = random.size(least.div_ceil(minutes), least.max(30_000));
-            let files = random.size(least, least.saturating_mul(5));
+            let per_minute = random.size(min_files.div_ceil(minutes), min_files.max(30_000));
+            let files = random.size(min_files, min_files.saturating_mul(5));
             // Cap the size so that the attack ends within the simulated period.
             actor.bulk(
                 Kind::Read,
-                ARCHIVE,
+                FIRST_ARCHIVE_FILE,
                 files.min(per_minute.saturating_mul(24 * 60)),
                 per_minute,
             );
         }
         Rule::MassChange => {
-            let least = thresholds.mass_change_files;
+            let min_files = thresholds.mass_change_files;
             actor.act(Kind::Login, Vec::new());
             if random.chance(0.25) {
-                actor.remove_trees(random.size(4, 25), (least / 4 + 1, least.max(1000)), random);
+                actor.remove_trees(random.size(4, 25), (min_files / 4 + 1, min_files.max(1000)), random);
             } else {
-                let per_minute = random.size(least.div_ceil(10), least.max(30_000));
+                let per_minute = random.size(min_files.div_ceil(10), min_files.max(30_000));
                 actor.bulk(
                     OVERWRITE,
-                    ARCHIVE,
-                    random.size(least, least.saturating_mul(20)),
+                    FIRST_ARCHIVE_FILE,
+                    random.size(min_files, min_files.saturating_mul(20)),
                     per_minute,
                 );
             }
@@ -193,7 +193,7 @@ fn above(
         Rule::Watched => {
             let decoy = random.id();
             actor.act(Kind::DecoyAdded, vec![decoy]);
-            actor.bulk(Kind::Read, ARCHIVE, random.size(1, 200), random.size(10, 3000));
+            actor.bulk(Kind::Read, FIRST_ARCHIVE_FILE, random.size(1, 200), random.size(10, 3000));
             actor.act(Kind::Read, vec![decoy]);
             // Remove the decoy, or a small population would reach the decoy limit.
             actor.time_ms += 1;
@@ -215,7 +215,7 @@ fn above(
     victim
 }
 
-/// Generates the attack that [`BELOW`] describes for a rule, and returns its subject.
+/// Generates the attack that [`BELOW_THRESHOLD_ATTACKS`] describes for a rule, and returns its subject.
 fn below(rule: Rule, actor: &mut Actor, thresholds: Thresholds, random: &mut Random) -> Subject {
     let victim = Subject::User(actor.user);
     match rule {
@@ -233,14 +233,14 @@ fn below(rule: Rule, actor: &mut Actor, thresholds: Thresholds, random: &mut Ran
             actor.repeat(Kind::Denied, random.size(40, 400), random.size(15_000, 60_000))
         }
         Rule::MassRead => {
-            let most = thresholds.daily_read_files() / 5 * 4;
-            let files = random.size(most / 10, most);
-            actor.bulk(Kind::Read, ARCHIVE, files, files.div_ceil(12 * 60));
+            let max_files = thresholds.daily_read_files() / 5 * 4;
+            let files = random.size(max_files / 10, max_files);
+            actor.bulk(Kind::Read, FIRST_ARCHIVE_FILE, files, files.div_ceil(12 * 60));
         }
         Rule::MassChange => {
-            let most = (thresholds.mass_change_files / 100 * 7).max(1);
-            let per_minute = random.size(most / 5, most);
-            actor.bulk(OVERWRITE, ARCHIVE, per_minute * 3 * 60, per_minute);
+            let max_files = (thresholds.mass_change_files / 100 * 7).max(1);
+            let per_minute = random.size(max_files / 5, max_files);
+            actor.bulk(OVERWRITE, FIRST_ARCHIVE_FILE, per_minute * 3 * 60, per_minute);
         }
         _ => {
             let pause_ms =

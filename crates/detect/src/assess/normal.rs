@@ -7,7 +7,7 @@ use crate::subject::{Id, Network, Subject, mix_bytes};
 use crate::{HOUR_MS, MINUTE_MS};
 
 /// The number of users who share one office network.
-const OFFICE_SIZE: u32 = 300;
+const USERS_PER_OFFICE: u32 = 300;
 /// The maximum number of files per audit line in a bulk transfer: the client's batch size.
 const FILES_PER_LINE: u32 = 64;
 /// A wrong password is logged when the login times out.
@@ -33,8 +33,8 @@ impl Traffic {
     /// Removes the events before `end_ms` and returns them in time order.
     pub(super) fn take_until(&mut self, end_ms: u64) -> Vec<(Event, Source)> {
         self.0.sort_by_key(|(event, _)| event.time_ms);
-        let later = self.0.split_off(self.0.partition_point(|(event, _)| event.time_ms < end_ms));
-        std::mem::replace(&mut self.0, later)
+        let remaining = self.0.split_off(self.0.partition_point(|(event, _)| event.time_ms < end_ms));
+        std::mem::replace(&mut self.0, remaining)
     }
 }
 
@@ -80,17 +80,17 @@ impl Actor {
     /// Reads or changes files of the user's collection, starting at file number `first`.
     pub(super) fn bulk(&mut self, kind: Kind, first: u64, files: u32, per_minute: u32) {
         let per_line = (per_minute / 60).clamp(1, FILES_PER_LINE);
-        for done in (0..files).step_by(per_line as usize) {
-            let numbers = done..files.min(done + per_line);
+        for offset in (0..files).step_by(per_line as usize) {
+            let numbers = offset..files.min(offset + per_line);
             self.act(kind, numbers.map(|number| self.file(first + u64::from(number))).collect());
             self.time_ms += MINUTE_MS * u64::from(per_line) / u64::from(per_minute.max(1));
         }
     }
 
     pub(super) fn list(&mut self, files: u32, random: &mut Random) {
-        for done in (0..files).step_by(256) {
+        for offset in (0..files).step_by(256) {
             self.act(
-                Kind::Listed { files: (files - done).min(256), first: random.id() },
+                Kind::Listed { files: (files - offset).min(256), first: random.id() },
                 Vec::new(),
             );
             self.time_ms += 30;
@@ -137,7 +137,7 @@ impl Population {
     pub(super) fn draw(users: u32, random: &mut Random) -> Self {
         let mut office = random.network();
         let user = |number| {
-            if number % OFFICE_SIZE == 0 {
+            if number % USERS_PER_OFFICE == 0 {
                 office = random.network();
             }
             let (files, outputs) = (random.size(2000, 50_000), random.size(100, 3000));
@@ -200,7 +200,7 @@ impl User {
         let (account, login_ms) =
             (Subject::User(self.id), day_ms + random.uniform(7 * HOUR_MS..10 * HOUR_MS));
         let mut actor = Actor::new(self.id, network, login_ms);
-        if random.yearly(0.3 * WORKDAY) {
+        if random.yearly(0.3 * WORKDAY_FACTOR) {
             actor.fail_logins(account, random.size(3, 12), 15_000);
             actor.act(Kind::KeyringRequested(account), Vec::new());
             actor.act(Kind::Login, Vec::new());
@@ -220,8 +220,8 @@ impl User {
             }
         }
         traffic.extend(actor.events, Source::Activity("office work"));
-        for (name, times_a_year, is_for_developers, play) in OCCASIONS {
-            if (self.is_developer || !is_for_developers) && random.yearly(times_a_year * WORKDAY) {
+        for (name, times_a_year, is_for_developers, play) in OCCASIONAL_ACTIVITIES {
+            if (self.is_developer || !is_for_developers) && random.yearly(times_a_year * WORKDAY_FACTOR) {
                 let mut actor = Actor::new(
                     self.id,
                     network,
@@ -235,12 +235,12 @@ impl User {
 }
 
 /// Scales a yearly frequency for events that happen only on workdays.
-const WORKDAY: f64 = 7.0 / 5.0;
+const WORKDAY_FACTOR: f64 = 7.0 / 5.0;
 
 /// (name, occurrences per user per year, developers only, event generator).
-type Occasion = (&'static str, f64, bool, fn(&mut Actor, &mut Random));
+type OccasionalActivity = (&'static str, f64, bool, fn(&mut Actor, &mut Random));
 
-const OCCASIONS: [Occasion; 14] = [
+const OCCASIONAL_ACTIVITIES: [OccasionalActivity; 14] = [
     ("new laptop", 0.33, false, |actor, random| {
         actor.bulk(Kind::Read, 0, random.size(200, 50_000), random.size(1000, 30_000));
     }),

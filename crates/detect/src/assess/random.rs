@@ -2,21 +2,21 @@
 
 use std::ops::Range;
 
-use crate::subject::{Id, Network, mix, upper};
+use crate::subject::{Id, Network, mix, high_bits};
 
 pub(super) struct Random {
     seed: u64,
-    drawn: u64,
+    counter: u64,
 }
 
 impl Random {
     pub(super) const fn new(seed: u64) -> Self {
-        Self { seed: mix(0, seed), drawn: 0 }
+        Self { seed: mix(0, seed), counter: 0 }
     }
 
     pub(super) const fn next(&mut self) -> u64 {
-        self.drawn += 1;
-        mix(self.seed, self.drawn)
+        self.counter += 1;
+        mix(self.seed, self.counter)
     }
 
     pub(super) fn chance(&mut self, probability: f64) -> bool {
@@ -40,7 +40,7 @@ impl Random {
     }
 
     pub(super) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
-        &items[upper(self.next()) as usize % items.len()]
+        &items[high_bits(self.next()) as usize % items.len()]
     }
 
     pub(super) fn id(&mut self) -> Id {
@@ -53,6 +53,6 @@ impl Random {
     }
 
     fn fraction(&mut self) -> f64 {
-        f64::from(upper(self.next())) / (f64::from(u32::MAX) + 1.0)
+        f64::from(high_bits(self.next())) / (f64::from(u32::MAX) + 1.0)
     }
 }

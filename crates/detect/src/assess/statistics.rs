@@ -15,9 +15,9 @@ pub struct Estimate {
 
 impl Estimate {
     /// A proportion, with the Wilson score interval.
-    pub(super) fn of_share(part: u32, total: u32) -> Self {
+    pub(super) fn of_proportion(successes: u32, total: u32) -> Self {
         let total = f64::from(total.max(1));
-        let (value, widening) = (f64::from(part) / total, Z * Z / total);
+        let (value, widening) = (f64::from(successes) / total, Z * Z / total);
         let margin = Z * ((value * (1.0 - value) + widening / 4.0) / total).sqrt();
         let end =
             |margin: f64| ((value + widening / 2.0 + margin) / (1.0 + widening)).clamp(0.0, 1.0);
@@ -48,8 +48,8 @@ mod tests {
     #[test]
     fn intervals_match_published_values() {
         for (estimate, low, high, tolerance) in [
-            (Estimate::of_share(81, 263), 0.2553, 0.3662, 0.0001),
-            (Estimate::of_share(0, 20), 0.0, 0.1611, 0.0001),
+            (Estimate::of_proportion(81, 263), 0.2553, 0.3662, 0.0001),
+            (Estimate::of_proportion(0, 20), 0.0, 0.1611, 0.0001),
             (Estimate::of_rate(10, 1.0), 4.795, 18.390, 0.02),
             (Estimate::of_rate(0, 2.0), 0.0, 3.689 / 2.0, 0.02),
         ] {
