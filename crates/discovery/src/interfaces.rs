@@ -23,26 +23,26 @@ const TUNNEL_PREFIXES: [&str; 5] = ["tun", "tap", "wg", "tailscale", "zt"];
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
     pub address: IpAddr,
-    pub used_for: InterfaceKind,
+    pub kind: InterfaceKind,
 }
 
 impl Interface {
     /// Classifies an address by the name of its interface, such as `docker0` or `wg0`.
     pub fn new(name: &str, address: IpAddr) -> Self {
-        let has_prefix = |with: &[&str]| with.iter().any(|start| name.starts_with(start));
-        let used_for = match () {
+        let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
+        let kind = match () {
             () if has_prefix(&CONTAINER_PREFIXES) => InterfaceKind::Containers,
             () if has_prefix(&TUNNEL_PREFIXES) => InterfaceKind::Tunnel,
             () => InterfaceKind::Network,
         };
-        Self { address, used_for }
+        Self { address, kind }
     }
 }
 
 /// All addresses of this machine; empty if they cannot be listed.
 pub fn interfaces() -> Vec<Interface> {
-    let found = if_addrs::get_if_addrs().unwrap_or_default();
-    found.into_iter().map(|it| Interface::new(&it.name, it.ip())).collect()
+    let system_interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    system_interfaces.into_iter().map(|it| Interface::new(&it.name, it.ip())).collect()
 }
 
 /// Waits until this machine's addresses differ from `before`. IPv6 link-local addresses are ignored, since every
@@ -57,8 +57,8 @@ pub async fn network_changed(before: &[Interface]) {
 
 /// The source address that this machine would use to reach `address`. Sends no packets.
 pub fn source_address_for(address: SocketAddr) -> Option<IpAddr> {
-    let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(any).ok()?;
+    let wildcard_address = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let socket = UdpSocket::bind(wildcard_address).ok()?;
     socket.connect(address).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }

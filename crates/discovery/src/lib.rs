@@ -20,12 +20,12 @@ use tokio::time::{Instant, timeout_at};
 
 pub use interfaces::{Interface, InterfaceKind, interfaces, network_changed, source_address_for};
 
-const SERVICE: &str = "_coffer._tcp.local.";
-const VERSION: &str = "1";
+const SERVICE_TYPE: &str = "_coffer._tcp.local.";
+const TXT_VERSION: &str = "1";
 /// Maximum announcements that `browse` collects. Known and unknown clusters are counted separately.
-const FOUND_MAX: usize = 64;
+const ANNOUNCEMENTS_MAX: usize = 64;
 /// Maximum length of an announced address or name.
-const TEXT_BYTES_MAX: usize = 253 + 6;
+const TXT_VALUE_BYTES_MAX: usize = 253 + 6;
 
 #[derive(Debug, thiserror::Error)]
 #[error("multicast DNS is unavailable")]
@@ -82,27 +82,27 @@ pub fn announce(
         announcement.at.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0);
     let is_loopback = announcement.at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     let daemon = ServiceDaemon::new()?;
-    let kinds = match reach {
+    let selected_interfaces = match reach {
         _ if is_loopback => vec![IfKind::LoopbackV4],
         Reach::Everywhere => {
-            let others = interfaces().into_iter().filter(|it| !it.address.is_loopback());
-            others.map(|it| IfKind::Addr(it.address)).collect()
+            let non_loopback = interfaces().into_iter().filter(|it| !it.address.is_loopback());
+            non_loopback.map(|it| IfKind::Addr(it.address)).collect()
         }
         Reach::Only(addresses) => addresses.iter().copied().map(IfKind::Addr).collect(),
     };
     daemon.disable_interface(IfKind::All)?;
-    daemon.enable_interface(kinds.clone())?;
+    daemon.enable_interface(selected_interfaces.clone())?;
     let instance = instance();
     let id = announcement.cluster.to_string();
     let name = announcement.server_name.iter().map(|name| ("name", name.as_str()));
-    let text: Vec<(&str, &str)> = [("txtvers", VERSION), ("id", &id), ("at", &announcement.at)]
+    let txt_properties: Vec<(&str, &str)> = [("txtvers", TXT_VERSION), ("id", &id), ("at", &announcement.at)]
         .into_iter()
         .chain(name)
         .collect();
     let host = format!("{instance}.local.");
-    let mut service = ServiceInfo::new(SERVICE, &instance, &host, "", port, &text[..])?;
+    let mut service = ServiceInfo::new(SERVICE_TYPE, &instance, &host, "", port, &txt_properties[..])?;
     service = service.enable_addr_auto();
-    service.set_interfaces(kinds);
+    service.set_interfaces(selected_interfaces);
     daemon.register(service)?;
     Ok(AnnouncementGuard { daemon, instance })
 }
@@ -110,22 +110,22 @@ pub fn announce(
 /// Listens for announcements until the timeout. Known clusters have a separate limit, so that a flood of unknown ones
 /// cannot displace them.
 pub async fn browse(
-    within: Duration,
+    timeout: Duration,
     is_known: impl Fn(&ClusterId) -> bool,
 ) -> Result<Vec<Found>, DiscoveryError> {
-    let until = Instant::now() + within;
+    let deadline = Instant::now() + timeout;
     let daemon = ServiceDaemon::new()?;
-    let events = daemon.browse(SERVICE)?;
+    let events = daemon.browse(SERVICE_TYPE)?;
     let mut found = Vec::new();
-    while let Ok(Ok(event)) = timeout_at(until, events.recv_async()).await {
+    while let Ok(Ok(event)) = timeout_at(deadline, events.recv_async()).await {
         let ServiceEvent::ServiceResolved(service) = event else { continue };
         let instance = service.get_fullname().split('.').next().unwrap_or_default().to_owned();
         let Some(announcement) = parse(service.get_properties()) else { continue };
-        let new = Found { instance, announcement };
-        let known = is_known(&new.announcement.cluster);
-        let same = found.iter().filter(|it: &&Found| is_known(&it.announcement.cluster) == known);
-        if same.count() < FOUND_MAX && !found.contains(&new) {
-            found.push(new);
+        let received = Found { instance, announcement };
+        let known = is_known(&received.announcement.cluster);
+        let with_same_known_status = found.iter().filter(|it: &&Found| is_known(&it.announcement.cluster) == known);
+        if with_same_known_status.count() < ANNOUNCEMENTS_MAX && !found.contains(&received) {
+            found.push(received);
         }
     }
     let _ = daemon.shutdown();
@@ -137,10 +137,10 @@ pub async fn browse(
 fn parse(text: &TxtProperties) -> Option<Announcement> {
     let value = |key| text.get_property_val_str(key);
     let is_plain = |text: &&str| {
-        (1..=TEXT_BYTES_MAX).contains(&text.len())
+        (1..=TXT_VALUE_BYTES_MAX).contains(&text.len())
             && text.chars().all(|it| it.is_ascii_graphic() && it != ',' && it != '/')
     };
-    value("txtvers").filter(|version| *version == VERSION)?;
+    value("txtvers").filter(|version| *version == TXT_VERSION)?;
     let at = value("at").filter(is_plain)?;
     let (_, port) = at.rsplit_once(':')?;
     port.parse::<u16>().ok().filter(|port| *port > 0)?;
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     fn text(pairs: &[(&str, &str)]) -> TxtProperties {
-        let info = ServiceInfo::new(SERVICE, "a", "a.local.", "", 1, pairs).unwrap();
+        let info = ServiceInfo::new(SERVICE_TYPE, "a", "a.local.", "", 1, pairs).unwrap();
         info.get_properties().clone()
     }
 
@@ -170,14 +170,14 @@ mod tests {
     #[test]
     fn malformed_announcements_are_ignored() {
         let id = ClusterId::from_bytes([7; 32]).to_string();
-        let good = [("txtvers", "1"), ("id", id.as_str()), ("at", "box.lan:7420"), ("name", "box")];
+        let valid_pairs = [("txtvers", "1"), ("id", id.as_str()), ("at", "box.lan:7420"), ("name", "box")];
         let expected = Announcement {
             cluster: ClusterId::from_bytes([7; 32]),
             at: "box.lan:7420".to_owned(),
             server_name: Some("box".to_owned()),
         };
-        assert_eq!(parse(&text(&good)), Some(expected));
-        for (place, wrong) in [
+        assert_eq!(parse(&text(&valid_pairs)), Some(expected));
+        for (index, invalid_value) in [
             (0, "2"),
             (1, "abcd"),
             (2, "box.lan"),
@@ -187,9 +187,9 @@ mod tests {
             (2, "https://box:1"),
             (2, "\u{1b}[2Jbox:1"),
         ] {
-            let mut pairs = good;
-            pairs[place].1 = wrong;
-            assert_eq!(parse(&text(&pairs)), None, "{wrong:?}");
+            let mut pairs = valid_pairs;
+            pairs[index].1 = invalid_value;
+            assert_eq!(parse(&text(&pairs)), None, "{invalid_value:?}");
         }
     }
 }

@@ -27,7 +27,7 @@ fn select_addresses(
     let mut found: Vec<&Interface> = interfaces.iter().filter(is_eligible).collect();
     // Tunnels and container bridges are reachable by few peers, so they go last.
     found
-        .sort_by_key(|interface| (interface.used_for != InterfaceKind::Network, interface.address));
+        .sort_by_key(|interface| (interface.kind != InterfaceKind::Network, interface.address));
     let address = |it: &Interface| SocketAddr::new(it.address, listen.port()).to_string();
     found.into_iter().take(ADDRESSES_PER_PEER).map(address).collect()
 }

@@ -71,7 +71,7 @@ async fn build_announcement(session: &Session) -> Option<(Announcement, Reach)> 
     // Resolve the name only to check that it is on this network; receivers resolve it themselves.
     let address = lookup_host(&server).await.ok()?.next()?;
     let own = source_address_for(address).filter(|_| is_private_network(address.ip()))?;
-    let containers = interfaces().into_iter().filter(|it| it.used_for == InterfaceKind::Containers);
+    let containers = interfaces().into_iter().filter(|it| it.kind == InterfaceKind::Containers);
     let reach = containers.map(|it| it.address).chain([own]).collect();
     let announcement = Announcement { cluster: session.cluster(), at: server, server_name };
     Some((announcement, Reach::Only(reach)))
