@@ -104,7 +104,7 @@ impl Files {
         let (audit_note, from, host) =
             (note_of(&request), network(&request), self.sessions.host(&request)?);
         // On a gateway, a valid token proves gateway custody, so the gateway may see this password.
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let _login = self.limits.login(from).await?;
         let (name, to_status) = (session.name(), |error| self.refused(&hash, &error));
         let open = if message.keep_sessions { OpenSessions::Keep } else { OpenSessions::End };
@@ -132,7 +132,7 @@ impl AccountService for Files {
         &self,
         request: Request<pb::GetAccountRequest>,
     ) -> Result<Response<pb::GetAccountResponse>, Status> {
-        let Call { hash, session, permit: _place, .. } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, .. } = self.admit(request).await?;
         let at_gateway = session.is_in_gateway_custody().await;
         Ok(Response::new(pb::GetAccountResponse {
             name: session.name().to_string(),
@@ -149,7 +149,7 @@ impl AccountService for Files {
         let needs_local_console = match &request.get_ref().name[..] {
             "" => false,
             name => {
-                let _place = self.limits.take_up(&request, name.len()).await?;
+                let _permit = self.limits.take_up(&request, name.len()).await?;
                 self.needs_local_console(&user_name(name)?).await?
             }
         };
@@ -210,7 +210,7 @@ impl AccountService for Files {
         &self,
         request: Request<pb::ListSessionsRequest>,
     ) -> Result<Response<pb::ListSessionsResponse>, Status> {
-        let Call { hash, session, permit: _place, .. } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, .. } = self.admit(request).await?;
         let open = session.open_sessions().await.map_err(|error| self.refused(&hash, &error))?;
         Ok(Response::new(pb::ListSessionsResponse {
             sessions: open.into_iter().map(open_session).collect(),
@@ -221,7 +221,7 @@ impl AccountService for Files {
         &self,
         request: Request<pb::EndSessionRequest>,
     ) -> Result<Response<pb::EndSessionResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let to_status = |error| self.refused(&hash, &error);
         let open = session.open_sessions().await.map_err(to_status)?;
         let ended = open.iter().find(|it| it.id.as_hash().to_string() == message.id);

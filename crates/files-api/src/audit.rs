@@ -34,7 +34,7 @@ impl Files {
         &self,
         request: Request<pb::ListEventsRequest>,
     ) -> Result<Response<pb::ListEventsResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let to_status = |error: ClientError| self.refused(&hash, &error);
         let mut query = query_of(&message)?;
         if !message.path.is_empty() {
@@ -61,7 +61,7 @@ impl Files {
         &self,
         request: Request<pb::ListFindingsRequest>,
     ) -> Result<Response<pb::ListFindingsResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let to_status = |error: ClientError| self.refused(&hash, &error);
         let mut page = session.findings(message).await.map_err(to_status)?;
         session.add_paths(&mut page.findings).await.map_err(to_status)?;
@@ -72,7 +72,7 @@ impl Files {
         &self,
         request: Request<pb::WatchFileRequest>,
     ) -> Result<Response<pb::WatchFileResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let watched = session.watch_file(&remote_path(&message.path)?).await;
         watched.map_err(|error| {
             self.rejected_by(&hash, &error, "this home or the cluster has too many decoys")

@@ -234,9 +234,9 @@ pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
 
 /// Reports an error to the cluster in the background, if it is a failed verification.
 pub(crate) fn report(session: &Session, error: &ClientError) {
-    if let Some(suspicion) = FailureKind::of(error) {
+    if let Some(failure) = FailureKind::of(error) {
         let session = session.clone();
-        tokio::spawn(with_current_caller(async move { session.report(suspicion).await }));
+        tokio::spawn(with_current_caller(async move { session.report(failure).await }));
     }
 }
 
@@ -297,10 +297,10 @@ fn gone(gone: &Departure, names: &Names) -> pb::Gone {
 
 /// An item in the trash; `replaced` if another item has its path.
 pub(crate) fn trash_item(item: TrashItem, replaced: bool, names: &Names) -> pb::TrashItem {
-    let left = Departure { how: item.how, at: item.deleted, by: item.by };
+    let departure = Departure { how: item.how, at: item.deleted, by: item.by };
     pb::TrashItem {
         file: Some(pb::File { deleted: true, ..file(&item.path, item.stat) }),
-        gone: Some(gone(&left, names)),
+        gone: Some(gone(&departure, names)),
         kept_until: Some(timestamp_ms(item.kept_until.unix_ms())),
         revision: item.revision,
         replaced,

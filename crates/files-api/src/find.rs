@@ -51,27 +51,27 @@ impl NameFilter {
 
 /// Glob match: `*` matches any characters, `?` one. Backtracks only to the last `*`, so the cost is O(pattern × name).
 fn glob_matches(pattern: &[char], name: &[char]) -> bool {
-    let (mut at, mut from) = (0, 0);
+    let (mut pattern_index, mut name_index) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
-    while from < name.len() {
-        match pattern.get(at) {
+    while name_index < name.len() {
+        match pattern.get(pattern_index) {
             Some('*') => {
-                star = Some((at, from));
-                at += 1;
+                star = Some((pattern_index, name_index));
+                pattern_index += 1;
             }
-            Some(wanted) if *wanted == '?' || *wanted == name[from] => {
-                (at, from) = (at + 1, from + 1);
+            Some(wanted) if *wanted == '?' || *wanted == name[name_index] => {
+                (pattern_index, name_index) = (pattern_index + 1, name_index + 1);
             }
             _ => match star {
-                Some((star_at, taken)) => {
-                    star = Some((star_at, taken + 1));
-                    (at, from) = (star_at + 1, taken + 1);
+                Some((star_at, star_name_index)) => {
+                    star = Some((star_at, star_name_index + 1));
+                    (pattern_index, name_index) = (star_at + 1, star_name_index + 1);
                 }
                 None => return false,
             },
         }
     }
-    pattern[at..].iter().all(|rest| *rest == '*')
+    pattern[pattern_index..].iter().all(|rest| *rest == '*')
 }
 
 /// Returns up to `limit` matches below a directory, and the next page token.

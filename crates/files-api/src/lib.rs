@@ -206,13 +206,13 @@ impl Files {
             }
             ClientError::Conflict { .. } => {
                 // Best effort: without the current version, return the plain error.
-                let Ok(now) = session.stat(path).await else { return error_status(error) };
+                let Ok(current) = session.stat(path).await else { return error_status(error) };
                 if if_version == Some(0) {
                     return error_status(&ClientError::Exists { what: String::new() });
                 }
                 let details = [
-                    ("current_version", now.version.to_string()),
-                    ("current_etag", now.etag.unwrap_or_default()),
+                    ("current_version", current.version.to_string()),
+                    ("current_etag", current.etag.unwrap_or_default()),
                 ];
                 let text =
                     "the item was modified concurrently; check its current state and try again";

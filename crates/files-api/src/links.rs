@@ -144,8 +144,8 @@ impl Links {
                 let (transfer, used) = &*link.progress();
                 (transfer.state() == State::Running, *used)
             };
-            let own = links.iter().filter(|(_, it)| it.owner.user == user);
-            let Some(oldest) = own.min_by_key(|(_, it)| age(it)).map(|(hash, _)| *hash) else {
+            let user_links = links.iter().filter(|(_, it)| it.owner.user == user);
+            let Some(oldest) = user_links.min_by_key(|(_, it)| age(it)).map(|(hash, _)| *hash) else {
                 break;
             };
             links.remove(&oldest).inspect(|it| it.cancel.cancel());

@@ -69,7 +69,7 @@ impl LocalLogin {
         Ok(code)
     }
 
-    fn spend(&self, code: &str, now: Instant) -> Result<(), Status> {
+    fn redeem_code(&self, code: &str, now: Instant) -> Result<(), Status> {
         let (mut codes, hash) = (self.codes.lock(), hash_of(code));
         let at = codes.iter().position(|(it, expires)| *it == hash && now < *expires);
         at.and_then(|at| codes.remove(at)).map(drop).ok_or_else(|| {
@@ -80,7 +80,7 @@ impl LocalLogin {
 
     /// Exchanges a code for a token.
     pub(crate) async fn open(&self, code: &str, engine: &Engine) -> Result<BearerToken, Status> {
-        self.spend(code, Instant::now())?;
+        self.redeem_code(code, Instant::now())?;
         let login = self.current(engine).await.map(|(id, _)| id);
         let token =
             BearerToken::generate(CertificateHash::from_hash(Hash::from_bytes(random_bytes()?)));
@@ -197,9 +197,9 @@ mod tests {
     fn code_is_single_use_and_expires() {
         let (login, now) = (LocalLogin::new(SessionFile::at("unused")), Instant::now());
         let [first, second] = [(); 2].map(|()| login.new_code(now).unwrap());
-        assert!(login.spend("", now).is_err());
-        assert!(login.spend(&first, now + CODE_LIFETIME / 2).is_ok());
-        assert!(login.spend(&first, now).is_err());
-        assert!(login.spend(&second, now + CODE_LIFETIME).is_err());
+        assert!(login.redeem_code("", now).is_err());
+        assert!(login.redeem_code(&first, now + CODE_LIFETIME / 2).is_ok());
+        assert!(login.redeem_code(&first, now).is_err());
+        assert!(login.redeem_code(&second, now + CODE_LIFETIME).is_err());
     }
 }

@@ -71,7 +71,7 @@ impl Files {
         &self,
         request: Request<pb::PublishRequest>,
     ) -> Result<Response<pb::PublishResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
         let about = Some(message.about).filter(|about| message.clear_about || !about.is_empty());
         let options = PublishOptions { about, moves: message.r#move, replace: message.replace };
@@ -131,7 +131,7 @@ impl Files {
         request: Request<pb::SendMessageRequest>,
     ) -> Result<Response<pb::SendMessageResponse>, Status> {
         use pb::send_message_request::Content;
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let to_status = |error: ClientError| self.refused(&hash, &error);
         let to = user_name(&message.to)?;
         let path;
@@ -160,7 +160,7 @@ impl Files {
         &self,
         request: Request<pb::MarkReadRequest>,
     ) -> Result<Response<pb::MarkReadResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let group = Some(&message.group[..])
             .filter(|group| !group.is_empty())
             .map(user_name)

@@ -301,7 +301,7 @@ impl PermissionsService for Files {
         &self,
         request: Request<pb::ListSharedRequest>,
     ) -> Result<Response<pb::ListSharedResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let session = session.tolerant();
         if message.by_me {
             return self.shared_by_me(&hash, &session, &message).await.map(Response::new);

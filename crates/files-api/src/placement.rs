@@ -36,7 +36,7 @@ impl Files {
         &self,
         request: Request<pb::MoveRequest>,
     ) -> Result<pb::MoveResponse, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let effects = if message.dry_run {
@@ -54,7 +54,7 @@ impl Files {
         &self,
         request: Request<pb::CopyRequest>,
     ) -> Result<pb::CopyResponse, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
         let session = with_base_directory(session, message.base.as_ref(), &to)?;
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
@@ -87,7 +87,7 @@ impl Files {
                 "`dry_run_revision` needs `at` or `at_revision`",
             ));
         }
-        let which = match (message.version, message.revision) {
+        let selector = match (message.version, message.revision) {
             (0, 0) => VersionSelector::Last,
             (version, 0) => VersionSelector::Version(version),
             (0, revision) => VersionSelector::Revision(revision),
@@ -100,16 +100,16 @@ impl Files {
         };
         let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
         // Undeleting never replaces an item that is created at the path meanwhile.
-        let is_undelete = matches!(which, VersionSelector::Last) && message.to.is_empty();
+        let is_undelete = matches!(selector, VersionSelector::Last) && message.to.is_empty();
         let if_etag = message.if_etag.as_deref().or(is_undelete.then_some(""));
         let to_status = |error: ClientError| self.refused(hash, &error);
         let (stat, access, restricted, removed) = if message.dry_run {
             let Effects { access, restricted, removed, .. } =
-                session.preview_restore(&path, which, &to, if_etag).await.map_err(to_status)?;
+                session.preview_restore(&path, selector, &to, if_etag).await.map_err(to_status)?;
             (None, access, restricted, removed)
         } else {
             let Restored { stat, access, restricted, removed } =
-                session.restore_if(&path, which, &to, if_etag).await.map_err(to_status)?;
+                session.restore_if(&path, selector, &to, if_etag).await.map_err(to_status)?;
             (Some(stat), access, restricted, removed)
         };
         Ok(pb::RestoreResponse {

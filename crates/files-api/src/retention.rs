@@ -23,7 +23,7 @@ impl Files {
         &self,
         request: Request<pb::GetHistorySizeRequest>,
     ) -> Result<pb::GetHistorySizeResponse, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let size = session.history_size(&remote_path(&message.path)?, MEASURE_FOR).await;
         let size = size.map_err(|error| self.rejected_by(&hash, &error, PATH_RULE))?;
         Ok(pb::GetHistorySizeResponse {
@@ -38,7 +38,7 @@ impl Files {
         mut request: Request<pb::PurgeRequest>,
     ) -> Result<pb::PurgeResponse, Status> {
         let password = Zeroizing::new(std::mem::take(&mut request.get_mut().password));
-        let (Call { hash, session, permit: _place, message }, key) =
+        let (Call { hash, session, permit: _permit, message }, key) =
             self.admit_with_password(request, &password).await?;
         let parts = PurgeParts::selected(message.trash, message.versions);
         let effective = session.request_purge(&key, &remote_path(&message.path)?, parts).await;
@@ -50,7 +50,7 @@ impl Files {
         &self,
         request: Request<pb::CancelPurgeRequest>,
     ) -> Result<pb::CancelPurgeResponse, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let cancelled = session.cancel_purges(&remote_path(&message.path)?).await;
         cancelled.map_err(|error| match error {
             ClientError::NotFound { .. } => status(
@@ -69,7 +69,7 @@ impl Files {
         mut request: Request<pb::SetRetentionRuleRequest>,
     ) -> Result<pb::SetRetentionRuleResponse, Status> {
         let password = Zeroizing::new(std::mem::take(&mut request.get_mut().password));
-        let (Call { hash, session, permit: _place, message }, key) =
+        let (Call { hash, session, permit: _permit, message }, key) =
             self.admit_with_password(request, &password).await?;
         let rule =
             Some(message.rule).filter(|rule| !rule.is_empty()).map(|rule| rule.parse()).transpose();
@@ -84,7 +84,7 @@ impl Files {
         &self,
         request: Request<pb::ListRetentionRequest>,
     ) -> Result<pb::ListRetentionResponse, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         let home = if message.group.is_empty() {
             session.name().clone()
         } else {

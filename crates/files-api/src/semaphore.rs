@@ -48,9 +48,9 @@ impl Queue {
 
 impl Bounds {
     /// Whether a key that holds `held` permits may take another, with `free` left.
-    fn allow(&self, own: usize, free: usize) -> bool {
+    fn allow(&self, held: usize, free: usize) -> bool {
         let part = free.checked_div(self.share).unwrap_or(self.per_key);
-        free > 0 && own < part.clamp(1, self.per_key)
+        free > 0 && held < part.clamp(1, self.per_key)
     }
 }
 
@@ -91,9 +91,9 @@ impl<K: Copy + Eq + Hash> SemaphoreState<K> {
 
     fn remove(&mut self, by: K) {
         self.all -= 1;
-        if let Some(own) = self.by.get_mut(&by) {
-            *own -= 1;
-            if *own == 0 {
+        if let Some(held) = self.by.get_mut(&by) {
+            *held -= 1;
+            if *held == 0 {
                 self.by.remove(&by);
             }
         }

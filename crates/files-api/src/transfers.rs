@@ -154,7 +154,7 @@ impl TransferService for Files {
         &self,
         request: Request<pb::CreateDownloadRequest>,
     ) -> Result<Response<pb::CreateDownloadResponse>, Status> {
-        let Call { hash, session, permit: _place, message } = self.admit(request).await?;
+        let Call { hash, session, permit: _permit, message } = self.admit(request).await?;
         if !self.serves_links {
             let text = "this gateway serves no links; set `console = true`, or use `GetStream`";
             return Err(status(Code::FailedPrecondition, Reason::ConsoleDisabled, text, &[]));
@@ -209,7 +209,7 @@ impl TransferService for Files {
         &self,
         request: Request<pb::CancelTransferRequest>,
     ) -> Result<Response<pb::CancelTransferResponse>, Status> {
-        let Call { hash, permit: _place, message, .. } = self.admit(request).await?;
+        let Call { hash, permit: _permit, message, .. } = self.admit(request).await?;
         let revoked = self
             .links
             .revoke(|link| link.owner.session == hash && link.transfer().id == message.id);
