@@ -24,12 +24,12 @@ pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
              remains: owners can find the affected files with `coffer check PATH` and must upload them again"
         }
     };
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     // With more nodes than replicas, each node counts only its own chunks, so the maximum is a lower bound.
     if let Some(lost) = status.nodes.iter().map(|node| node.lost_chunks).max().filter(|it| *it > 0)
     {
         let more = if status.nodes.len() > usize::from(REPLICAS) { " or more" } else { "" };
-        found.push(Finding::problem(
+        findings.push(Finding::problem(
             format!("{lost} chunks{more} are lost: no storage node has an intact replica"),
             "find the owners with `coffer audit log --action lose_chunk --admin-key DIR`; they can list the \
              damaged files with `coffer check PATH` and must upload them again",
@@ -39,11 +39,11 @@ pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
         let (id, missing) = (&node.id, node.missing_chunks - node.lost_chunks);
         let what = match node.quarantined_chunks.min(missing) {
             0 => format!("storage node {id} is missing {missing} chunks"),
-            bad => format!("storage node {id} is missing {missing} chunks, {bad} of them corrupt"),
+            corrupt => format!("storage node {id} is missing {missing} chunks, {corrupt} of them corrupt"),
         };
-        found.push(Finding::problem(what, fix));
+        findings.push(Finding::problem(what, fix));
     }
-    found
+    findings
 }
 
 /// Where missing replicas can be repaired from.
@@ -101,18 +101,18 @@ fn pace(before: &NodeStatus, now: &NodeStatus, elapsed_ms: u64) -> Option<Repair
 pub struct Progress {
     first: Vec<NodeStatus>,
     /// Each node's rate, from the first sample that showed progress.
-    paces: BTreeMap<String, RepairRate>,
+    rates: BTreeMap<String, RepairRate>,
 }
 
 impl Progress {
     pub fn new(first: &GetStatusResponse) -> Self {
-        Self { first: first.nodes.clone(), paces: BTreeMap::new() }
+        Self { first: first.nodes.clone(), rates: BTreeMap::new() }
     }
 
     /// Whether to take another status sample: a repairing node has no rate yet, and its next report is not overdue.
     pub fn needs_another_sample(&self, latest: &GetStatusResponse, elapsed_ms: u64) -> bool {
         let is_unmeasured = |node: &NodeStatus| {
-            node.missing_chunks > 0 && node.reachable && !self.paces.contains_key(&node.id)
+            node.missing_chunks > 0 && node.reachable && !self.rates.contains_key(&node.id)
         };
         elapsed_ms < REPORT_DELAY_MS_MAX && latest.nodes.iter().any(is_unmeasured)
     }
@@ -125,15 +125,15 @@ impl Progress {
             };
             // A report covers the progress of a whole reporting interval.
             let pace = pace(before, node, elapsed_ms.max(REPORT_INTERVAL_MS));
-            if let (Some(pace), false) = (pace, self.paces.contains_key(&node.id)) {
-                self.paces.insert(node.id.clone(), pace);
+            if let (Some(pace), false) = (pace, self.rates.contains_key(&node.id)) {
+                self.rates.insert(node.id.clone(), pace);
             }
         }
     }
 
     /// A node's repair rate; `None` if it has made no progress.
     pub fn pace(&self, node: &NodeStatus) -> Option<RepairRate> {
-        self.paces.get(&node.id).copied()
+        self.rates.get(&node.id).copied()
     }
 }
 

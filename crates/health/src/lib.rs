@@ -68,9 +68,9 @@ pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
             "run `coffer member accept` with the code that `coffer member restore` printed",
         )];
     }
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if status.recovery.is_some_and(|recovery| recovery.purging_suspended) {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
         "the cluster was recovered from an older state; nothing is purged and no space is freed",
         "once no data is missed, run `coffer cluster set retention 30d`",
     ));
@@ -78,20 +78,20 @@ pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
 
     if !status.members.iter().any(|member| member.leader) {
         let fix = "restart metadata members until a majority is running";
-        found.push(Finding::problem(
+        findings.push(Finding::problem(
             "the metadata members have no leader; reads and writes are unavailable",
             fix,
         ));
     }
     for MemberStatus { id, address, .. } in status.members.iter().filter(|it| !it.reachable) {
-        found.push(Finding::problem(
+        findings.push(Finding::problem(
             format!("metadata member {id} ({address}) is unreachable"),
             "restart it (`coffer metadata`) or check its log",
         ));
     }
     for MemberStatus { id, state_differs_from, unchecked_seconds, .. } in &status.members {
         if !state_differs_from.is_empty() {
-            found.push(Finding::problem(
+            findings.push(Finding::problem(
                 format!(
                     "the state of metadata member {id} differs from that of {}",
                     state_differs_from.join(" and ")
@@ -99,13 +99,13 @@ pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
                 "a member is damaged or dishonest; follow the runbook CofferMembersDisagree",
             ));
         } else if unchecked_seconds.is_some_and(|seconds| seconds >= UNCHECKED_SECONDS_MAX) {
-            found.push(Finding::warning(
+            findings.push(Finding::warning(
                 format!("metadata member {id} has not yet compared its snapshot with a third member, and confirms no answers"),
                 "start all members; if none is left to compare with, see `coffer member trust-state --help`",
             ));
         }
     }
-    found
+    findings
 }
 
 /// How long a member may run on an unverified snapshot before a warning. A small state is verified within seconds.
@@ -113,8 +113,8 @@ const UNCHECKED_SECONDS_MAX: u64 = 60;
 
 /// Findings for members with a high replication lag.
 pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {
-    let slow = status.members.iter().filter(|it| it.reachable && it.behind > BEHIND_MAX);
-    let findings = slow.map(|it| {
+    let lagging = status.members.iter().filter(|it| it.reachable && it.behind > BEHIND_MAX);
+    let findings = lagging.map(|it| {
         let what = format!("metadata member {} is {} log entries behind", it.id, it.behind);
         Finding::problem(
             what,
@@ -126,32 +126,32 @@ pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {
 
 /// Findings for storage nodes that are unreachable, read-only or have seen a different log.
 pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     let writable =
         status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
     if writable < WRITE_QUORUM {
         let what = format!(
             "{writable} storage nodes are writable, but {WRITE_QUORUM} are required; writes are blocked"
         );
-        found.push(Finding::problem(what, "fix the storage nodes listed below"));
+        findings.push(Finding::problem(what, "fix the storage nodes listed below"));
     }
     for NodeStatus { id, address, fault, reachable, other_log, .. } in &status.nodes {
-        let at = if address.is_empty() { String::new() } else { format!(" ({address})") };
+        let address_suffix = if address.is_empty() { String::new() } else { format!(" ({address})") };
         if !reachable {
-            found.push(Finding::problem(
-                format!("storage node {id}{at} is unreachable"),
+            findings.push(Finding::problem(
+                format!("storage node {id}{address_suffix} is unreachable"),
                 "restart it (`coffer storage`) or check its log",
             ));
         } else if !fault.is_empty() {
-            found.push(Finding::problem(
-                format!("storage node {id}{at} is read-only: {fault}"),
+            findings.push(Finding::problem(
+                format!("storage node {id}{address_suffix} is read-only: {fault}"),
                 remedy_for(fault, status.retention_ms),
             ));
         }
         if *reachable && *other_log {
-            found.push(Finding::problem(
+            findings.push(Finding::problem(
                 format!(
-                    "storage node {id}{at} has seen newer or different metadata than the members now have; it \
+                    "storage node {id}{address_suffix} has seen newer or different metadata than the members now have; it \
                      keeps all its chunks and frees no space"
                 ),
                 "restart the members from their newest volumes. If those are lost, accept the older state with \
@@ -159,7 +159,7 @@ pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
             ));
         }
     }
-    found
+    findings
 }
 
 /// The remedy for a read-only storage node, chosen by keywords in its free-text fault message.
@@ -199,7 +199,7 @@ pub fn findings(status: &GetStatusResponse) -> Vec<Finding> {
     }
 
     let processes = processes(status);
-    let mut found = [
+    let mut findings = [
         members(status),
         nodes(status),
         certificates(&processes, clock(status)),
@@ -210,8 +210,8 @@ pub fn findings(status: &GetStatusResponse) -> Vec<Finding> {
         lag(status),
     ]
     .concat();
-    found.sort_by_key(|finding| std::cmp::Reverse(finding.level));
-    found
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    findings
 }
 
 /// The rollout state of the current layout.

@@ -21,7 +21,7 @@ const RENEWAL_DIVISOR: u64 = 3;
 /// Certificates are backdated by this much, to tolerate slow clocks.
 const BACKDATED_MS: u64 = HOUR_MS;
 /// Time allowed for a renewal.
-const RENEWING_MS: u64 = 60_000;
+const RENEWAL_GRACE_MS: u64 = 60_000;
 /// In the last 1/N of the warning period, the warning becomes a problem.
 const URGENT_DIVISOR: u64 = 4;
 
@@ -51,13 +51,13 @@ pub struct Process {
 impl Process {
     /// Names a process by its address, or else by its ID.
     pub fn new(role: Role, address: &str, id: &str, status: ProcessStatus) -> Self {
-        let what = match role {
+        let description = match role {
             Role::Leader | Role::Member => "metadata member",
             Role::Node => "storage node",
             Role::Gateway => "gateway",
         };
-        let which = if address.is_empty() { id } else { address };
-        Self { role, name: format!("{what} {which}"), address: address.to_owned(), status }
+        let label = if address.is_empty() { id } else { address };
+        Self { role, name: format!("{description} {label}"), address: address.to_owned(), status }
     }
 
     pub(super) fn host(&self) -> &str {
@@ -103,10 +103,10 @@ pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
         let (start_ms, end_ms) = (status.certificate_start_ms, status.certificate_expiry_ms);
         let is_renewed = end_ms.saturating_sub(start_ms) <= RENEWED_LIFE_MS_MAX;
         let Some(level) = expiry_level(start_ms, end_ms, now_ms) else { continue };
-        let same = |it: &&mut Expiry| {
+        let is_same_group = |it: &&mut Expiry| {
             (it.end_ms / DAY_MS, it.level, it.is_renewed) == (end_ms / DAY_MS, level, is_renewed)
         };
-        match expiries.iter_mut().find(same) {
+        match expiries.iter_mut().find(is_same_group) {
             Some(expiry) => {
                 expiry.end_ms = expiry.end_ms.min(end_ms);
                 expiry.names.push(name.clone());
@@ -119,7 +119,7 @@ pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
             Some(left_ms) if left_ms > 0 => format!("expires in {}", span_text(left_ms)),
             _ => format!("expired {} ago", span_text(now_ms - end_ms)),
         };
-        let what = format!(
+        let description = format!(
             "the certificate of {} {when} ({}); a server cannot connect to the cluster without a valid certificate",
             join_names(&names),
             utc_text(i64::try_from(end_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000))
@@ -129,7 +129,7 @@ pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
         } else {
             "run `coffer cluster renew-certs` and copy the new certificates to the machines"
         };
-        Finding { level, what, fix: fix.to_owned() }
+        Finding { level, what: description, fix: fix.to_owned() }
     });
     findings.collect()
 }
@@ -141,7 +141,7 @@ fn expiry_level(start_ms: u64, end_ms: u64, now_ms: u64) -> Option<Level> {
         WARN_BEFORE_MS
     } else {
         let last_part_ms = life_ms.saturating_sub(BACKDATED_MS) / RENEWAL_DIVISOR;
-        WARN_RENEWED_BEFORE_MS.min(last_part_ms).saturating_sub(RENEWING_MS)
+        WARN_RENEWED_BEFORE_MS.min(last_part_ms).saturating_sub(RENEWAL_GRACE_MS)
     };
     match end_ms.saturating_sub(now_ms) {
         _ if end_ms == 0 => None,
@@ -162,29 +162,29 @@ pub fn clocks(processes: &[Process]) -> Vec<Finding> {
             continue;
         }
         let host = process.host();
-        let same = |(other, ahead, _): &&mut (&str, i64, Vec<String>)| {
+        let is_same_group = |(other, ahead, _): &&mut (&str, i64, Vec<String>)| {
             *other == host && !host.is_empty() && (*ahead > 0) == (ahead_ms > 0)
         };
-        match skewed.iter_mut().find(same) {
+        match skewed.iter_mut().find(is_same_group) {
             Some((_, _, names)) => names.push(process.name.clone()),
             None => skewed.push((host, ahead_ms, vec![process.name.clone()])),
         }
     }
     let findings = skewed.into_iter().map(|(_, ahead_ms, names)| {
-        let what =
+        let description =
             format!("the clock of {} is {} the others'", join_names(&names), ahead_text(ahead_ms));
-        clock_finding(what, ahead_ms)
+        clock_finding(description, ahead_ms)
     });
     findings.collect()
 }
 
 /// A finding for a clock skew of `ahead_ms`.
-pub fn clock_finding(what: String, ahead_ms: i64) -> Finding {
+pub fn clock_finding(description: String, ahead_ms: i64) -> Finding {
     let exceeds_limit = ahead_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX;
     let level = if exceeds_limit { Level::Problem } else { Level::Warning };
     Finding {
         level,
-        what,
+        what: description,
         fix: "synchronize that machine's clock: `timedatectl set-ntp true`".into(),
     }
 }

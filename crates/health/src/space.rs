@@ -33,10 +33,10 @@ pub struct Space {
 pub fn space_of_node(node: &NodeStatus) -> Option<Space> {
     let NodeStatus { capacity_bytes, used_bytes, process, .. } = node;
     let volume = process.filter(|process| process.volume_size_bytes > 0);
-    let on_volume = volume.map(|volume| volume.volume_free_bytes);
-    let is_set = ![0, CAPACITY_NOT_SET].contains(capacity_bytes);
-    let by_capacity = is_set.then(|| capacity_bytes.saturating_sub(*used_bytes));
-    let free_bytes = on_volume.into_iter().chain(by_capacity).min()?;
+    let free_on_volume = volume.map(|volume| volume.volume_free_bytes);
+    let has_capacity = ![0, CAPACITY_NOT_SET].contains(capacity_bytes);
+    let free_by_capacity = has_capacity.then(|| capacity_bytes.saturating_sub(*used_bytes));
+    let free_bytes = free_on_volume.into_iter().chain(free_by_capacity).min()?;
     Some(Space { bytes: used_bytes.saturating_add(free_bytes), free_bytes })
 }
 
@@ -50,33 +50,33 @@ pub fn space_of_all(status: &GetStatusResponse) -> (Space, usize) {
 /// Findings for nearly full volumes. Servers on one host with equal volume sizes are assumed to share a volume, and are
 /// grouped.
 pub fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
-    let mut low: Vec<(Level, Vec<&Process>)> = Vec::new();
+    let mut low_volumes: Vec<(Level, Vec<&Process>)> = Vec::new();
     for process in processes {
         let (size, free) = (process.status.volume_size_bytes, process.status.volume_free_bytes);
         let Some(level) = volume_level(size, free) else { continue };
-        let same = |(_, others): &&mut (Level, Vec<&Process>)| {
+        let shares_volume = |(_, others): &&mut (Level, Vec<&Process>)| {
             others.iter().any(|other| {
                 !process.host().is_empty()
                     && (other.host(), other.status.volume_size_bytes) == (process.host(), size)
             })
         };
-        match low.iter_mut().find(same) {
+        match low_volumes.iter_mut().find(shares_volume) {
             Some((worst, others)) => {
                 *worst = level.max(*worst);
                 others.push(process);
             }
-            None => low.push((level, vec![process])),
+            None => low_volumes.push((level, vec![process])),
         }
     }
-    let findings = low.into_iter().map(|(level, of)| {
+    let findings = low_volumes.into_iter().map(|(level, of)| {
         let names: Vec<String> = of.iter().map(|process| process.name.clone()).collect();
-        let least = of.iter().map(|it| it.status.volume_free_bytes).min().unwrap_or(0);
+        let min_free_bytes = of.iter().map(|it| it.status.volume_free_bytes).min().unwrap_or(0);
         let size = of.first().map_or(0, |it| it.status.volume_size_bytes);
         let what = format!(
             "the volume of {} has {} free, {}% of {}",
             join_names(&names),
-            size_text(least),
-            percent(least, size).unwrap_or(0),
+            size_text(min_free_bytes),
+            percent(min_free_bytes, size).unwrap_or(0),
             size_text(size)
         );
         let is = |role| of.iter().any(|process| process.role == role);
