@@ -86,14 +86,14 @@ pub async fn join(
     let Newcomer::Node { listen, .. } = params.newcomer else {
         return retry_until_admitted(params, first, description, shutdown).await;
     };
-    let served = description.clone().serve(listen, Arc::clone(params.tls), &serving);
-    let asked = async {
+    let serve_future = description.clone().serve(listen, Arc::clone(params.tls), &serving);
+    let join_future = async {
         let joined = retry_until_admitted(params, first, description, shutdown).await;
         serving.cancel();
         joined
     };
     // Wait for the listener to stop, so that the port is free on return.
-    tokio::join!(asked, served).0
+    tokio::join!(join_future, serve_future).0
 }
 
 async fn retry_until_admitted(
@@ -102,7 +102,7 @@ async fn retry_until_admitted(
     description: Description,
     shutdown: &Shutdown,
 ) -> Result<Vec<Vec<u8>>, JoinError> {
-    let mut round = Joiner {
+    let mut joiner = Joiner {
         description,
         channels: ChannelPool::new(
             params.tls,
@@ -111,23 +111,23 @@ async fn retry_until_admitted(
         ),
         was_listed: false,
         requested: None,
-        followed: DescriptorChain::new(first),
+        chain: DescriptorChain::new(first),
         successors: Vec::new(),
-        asking: params,
+        join_params: params,
     };
     let (mut jitter, mut attempt, mut last_reason) = (Jitter::random(), 0, String::new());
     loop {
         let result = tokio::select! {
             () = shutdown.cancelled() => return Err(JoinError::Stopped),
-            result = round.attempt() => result,
+            result = joiner.attempt() => result,
         };
         let error = match result {
             Ok(true) => {
-                if let Some(lost) = &round.requested {
-                    let number = round.followed.descriptor.number;
+                if let Some(lost) = &joiner.requested {
+                    let number = joiner.chain.descriptor.number;
                     tracing::info!(%lost, number, "this process has the place of a lost volume");
                 }
-                return Ok(round.successors);
+                return Ok(joiner.successors);
             }
             Ok(false) => return Err(JoinError::Dismissed),
             Err(error) => error,
@@ -139,7 +139,7 @@ async fn retry_until_admitted(
         if reason != last_reason {
             // Log once per reason, because the wait can be long. An administrator needs the ID and key to add the
             // server.
-            let id = match &round.asking.newcomer {
+            let id = match &joiner.join_params.newcomer {
                 Newcomer::Node { id, .. } => id.to_string(),
                 Newcomer::Member { id, .. } => id.to_string(),
             };
@@ -147,7 +147,7 @@ async fn retry_until_admitted(
                 reason,
                 why = error.message(),
                 id,
-                public_key = %round.asking.key,
+                public_key = %joiner.join_params.key,
                 "cannot join the cluster yet"
             );
             (last_reason, attempt) = (reason, 0);
@@ -176,10 +176,10 @@ pub struct JoinParams<'a> {
 }
 
 struct Joiner<'a> {
-    asking: JoinParams<'a>,
+    join_params: JoinParams<'a>,
     description: Description,
     channels: ChannelPool,
-    followed: DescriptorChain,
+    chain: DescriptorChain,
     successors: Vec<Vec<u8>>,
     /// Whether any descriptor so far listed this volume.
     was_listed: bool,
@@ -199,11 +199,11 @@ impl Joiner<'_> {
             return Ok(false);
         }
         self.announce().await;
-        let Some(token) = self.asking.token else {
+        let Some(token) = self.join_params.token else {
             let message = "waiting for an administrator to add this server to the cluster";
             return Err(status(Code::FailedPrecondition, Reason::NotNamed, message, &[]));
         };
-        let wanted = match &self.asking.newcomer {
+        let find_request = match &self.join_params.newcomer {
             Newcomer::Node { replaces, zone, address, .. } => pb::FindSeatRequest {
                 kind: pb::SeatKind::Node.into(),
                 replaces: replaces.clone().unwrap_or_default(),
@@ -217,14 +217,14 @@ impl Joiner<'_> {
             },
         };
         let found = self
-            .ask(async |channel| JoinServiceClient::new(channel).find_seat(wanted.clone()).await);
+            .call_members(async |channel| JoinServiceClient::new(channel).find_seat(find_request.clone()).await);
         let lost = found.await?.lost;
         let next = self.next(&lost).ok_or_else(|| {
             // The lost volume was replaced after the descriptor was fetched.
             Status::aborted("another server has already replaced the lost volume")
         })?;
         let descriptor = encode(&next);
-        let signature = token.sign(Domain::Replacement, &self.asking.cluster, &descriptor);
+        let signature = token.sign(Domain::Replacement, &self.join_params.cluster, &descriptor);
         let request = pb::JoinRequest {
             descriptor: descriptor.into(),
             token_key: token.public_key().as_bytes().to_vec().into(),
@@ -232,7 +232,7 @@ impl Joiner<'_> {
         };
         self.requested = Some(lost);
         let joined =
-            self.ask(async |channel| JoinServiceClient::new(channel).join(request.clone()).await);
+            self.call_members(async |channel| JoinServiceClient::new(channel).join(request.clone()).await);
         joined.await?;
         self.follow().await?;
         if self.is_listed() {
@@ -245,11 +245,11 @@ impl Joiner<'_> {
     async fn announce(&self) {
         let describe = |id: &[u8], address: &str, zone: &str| pb::WaitingNode {
             id: id.to_vec().into(),
-            key: self.asking.key.as_bytes().to_vec().into(),
+            key: self.join_params.key.as_bytes().to_vec().into(),
             address: address.to_owned(),
             zone: zone.to_owned(),
         };
-        let request = match &self.asking.newcomer {
+        let request = match &self.join_params.newcomer {
             Newcomer::Node { id, zone, address, .. } => {
                 let node =
                     self.description.0.get_or_init(|| describe(id.as_bytes(), address, zone));
@@ -263,7 +263,7 @@ impl Joiner<'_> {
             Newcomer::Member { .. } => return,
         };
         let announced = self
-            .ask(async |channel| JoinServiceClient::new(channel).announce(request.clone()).await);
+            .call_members(async |channel| JoinServiceClient::new(channel).announce(request.clone()).await);
         // Members of an earlier release do not implement this RPC.
         if let Err(status) = announced.await {
             tracing::debug!(%status, "the members do not list this server as waiting");
@@ -272,8 +272,8 @@ impl Joiner<'_> {
 
     /// The next descriptor, in which this server replaces `lost`.
     fn next(&self, lost: &str) -> Option<Descriptor> {
-        let (latest, key) = (&self.followed.descriptor, self.asking.key);
-        match &self.asking.newcomer {
+        let (latest, key) = (&self.chain.descriptor, self.join_params.key);
+        match &self.join_params.newcomer {
             Newcomer::Node { id, .. } => latest.with_node_replaced(lost.parse().ok()?, *id, key),
             Newcomer::Member { id, .. } => {
                 latest.with_member_replaced(lost.parse().ok()?, *id, key)
@@ -282,35 +282,35 @@ impl Joiner<'_> {
     }
 
     fn is_listed(&self) -> bool {
-        let descriptor = &self.followed.descriptor;
-        let named = match &self.asking.newcomer {
+        let descriptor = &self.chain.descriptor;
+        let listed_key = match &self.join_params.newcomer {
             Newcomer::Node { id, .. } => descriptor.node_key(*id),
             Newcomer::Member { id, .. } => descriptor.member_key(*id),
         };
-        named == Some(self.asking.key)
+        listed_key == Some(self.join_params.key)
     }
 
     /// Fetches and verifies descriptors up to the current one.
     async fn follow(&mut self) -> Result<(), Status> {
         self.was_listed |= self.is_listed();
         for _ in 0..DESCRIPTOR_CALLS_MAX {
-            let known_number = self.followed.descriptor.number;
+            let known_number = self.chain.descriptor.number;
             let request = GetDescriptorRequest { known_number };
-            let response = self.ask(async |channel| {
+            let response = self.call_members(async |channel| {
                 ClusterServiceClient::new(channel).get_descriptor(request).await
             });
             let successors = response.await?.successors;
             for signed in successors {
-                let before = self.followed.descriptor.number;
-                self.followed
-                    .follow(&self.asking.cluster, [&signed])
+                let before = self.chain.descriptor.number;
+                self.chain
+                    .follow(&self.join_params.cluster, [&signed])
                     .map_err(|error| Status::data_loss(error.to_string()))?;
-                if self.followed.descriptor.number > before {
+                if self.chain.descriptor.number > before {
                     self.successors.push(signed.into());
                     self.was_listed |= self.is_listed();
                 }
             }
-            if self.followed.descriptor.number == known_number {
+            if self.chain.descriptor.number == known_number {
                 break;
             }
         }
@@ -318,13 +318,13 @@ impl Joiner<'_> {
     }
 
     /// Tries each member in turn until one succeeds or returns a definitive error.
-    async fn ask<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
+    async fn call_members<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let mut last = Status::unavailable("the cluster has no members");
-        let known = self.asking.members.iter();
-        let followed = self.followed.descriptor.members.iter().map(|member| &member.address);
+        let known = self.join_params.members.iter();
+        let followed = self.chain.descriptor.members.iter().map(|member| &member.address);
         let others = followed.filter(|address| known.clone().all(|known| known != *address));
         for address in known.clone().chain(others) {
             let channel = self.channels.channel(address, host_of(address));

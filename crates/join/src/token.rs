@@ -62,10 +62,10 @@ impl JoinToken {
         let digits = text.strip_prefix(PREFIX).ok_or(TokenError::Malformed)?;
         let mut bytes = Zeroizing::new([0; 32 + CHECK_BYTES]);
         hex::decode_to_slice(digits, &mut *bytes).map_err(|_| TokenError::Malformed)?;
-        let (seed, check) = bytes.split_at(32);
+        let (seed, checksum) = bytes.split_at(32);
         let seed: &[u8; 32] = seed.try_into().map_err(|_| TokenError::Malformed)?;
         let token = Self(SigningKey::from_bytes(seed));
-        if token.hash().as_bytes()[..CHECK_BYTES] == *check {
+        if token.hash().as_bytes()[..CHECK_BYTES] == *checksum {
             Ok(token)
         } else {
             Err(TokenError::Malformed)
@@ -76,8 +76,8 @@ impl JoinToken {
     pub fn to_text(&self) -> Zeroizing<String> {
         let seed = Zeroizing::new(self.0.to_bytes());
         let digits = Zeroizing::new(hex::encode(*seed));
-        let check = hex::encode(&self.hash().as_bytes()[..CHECK_BYTES]);
-        Zeroizing::new([PREFIX, &digits, &check].concat())
+        let checksum = hex::encode(&self.hash().as_bytes()[..CHECK_BYTES]);
+        Zeroizing::new([PREFIX, &digits, &checksum].concat())
     }
 
     /// The hash that identifies the token in a descriptor's replacement policy.
@@ -114,9 +114,9 @@ mod tests {
         assert!(JoinToken::read(&path).is_err());
         assert!(JoinToken::read(&dir.path().join("none")).is_err());
 
-        let digit = |at: usize| {
-            let other = if text.as_bytes()[at] == b'0' { "1" } else { "0" };
-            [&text[..at], other, &text[at + 1..]].concat()
+        let digit = |index: usize| {
+            let other = if text.as_bytes()[index] == b'0' { "1" } else { "0" };
+            [&text[..index], other, &text[index + 1..]].concat()
         };
         let mut wrong: Vec<String> = (PREFIX.len()..text.len()).map(digit).collect();
         wrong.extend([String::new(), text[1..].to_owned(), text[..text.len() - 2].to_owned()]);
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn text_form_matches_specification() {
         let token = JoinToken(SigningKey::from_bytes(&[0x40; 32]));
-        let check = &token.hash().to_string()[..8];
-        assert_eq!(*token.to_text(), format!("coffer-join-1-{}{check}", "40".repeat(32)));
+        let checksum = &token.hash().to_string()[..8];
+        assert_eq!(*token.to_text(), format!("coffer-join-1-{}{checksum}", "40".repeat(32)));
     }
 }
