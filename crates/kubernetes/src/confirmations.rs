@@ -38,7 +38,7 @@ impl Confirmations<'_> {
             suffix => suffix.strip_prefix('@')?.parse::<u32>().ok(),
         };
         match self.used.iter().filter_map(number).max() {
-            Some(last) => format!("{subject}@{}", u64::from(last) + 1),
+            Some(highest_suffix) => format!("{subject}@{}", u64::from(highest_suffix) + 1),
             None => subject.to_owned(),
         }
     }

@@ -25,13 +25,13 @@ const COMPONENT: &str = "app.kubernetes.io/component";
 pub(crate) struct Existing {
     pub(crate) claims: Vec<Claim>,
     pub(crate) pods: Vec<ExistingPod>,
-    pub(crate) sets: Vec<ExistingSet>,
-    pub(crate) recorded: Recorded,
+    pub(crate) sets: Vec<ExistingStatefulSet>,
+    pub(crate) recorded: RecordedValues,
 }
 
 /// The Helm values that the last applied release recorded in its annotations.
 #[derive(Debug, Default)]
-pub(crate) struct Recorded {
+pub(crate) struct RecordedValues {
     pub(crate) founding: BTreeMap<String, String>,
     pub(crate) confirmed: BTreeSet<String>,
 }
@@ -62,7 +62,7 @@ pub(crate) struct ExistingPod {
 }
 
 #[derive(Debug)]
-pub(crate) struct ExistingSet {
+pub(crate) struct ExistingStatefulSet {
     pub(crate) name: String,
     pub(crate) volume: Volume,
 }
@@ -74,13 +74,13 @@ impl Existing {
         let sets = list::<StatefulSet>(client, release, "StatefulSets").await?;
         let authority = sets.iter().find(|set| role_of(&set.metadata) == Some(Role::Authority));
         let mut found = Self {
-            recorded: authority.map(|set| Recorded::of(set.annotations())).unwrap_or_default(),
+            recorded: authority.map(|set| RecordedValues::of(set.annotations())).unwrap_or_default(),
             claims: claims.into_iter().filter_map(Claim::of).collect(),
             pods: pods.into_iter().filter_map(ExistingPod::of).collect(),
-            sets: sets.into_iter().map(ExistingSet::of).collect(),
+            sets: sets.into_iter().map(ExistingStatefulSet::of).collect(),
         };
         if found.recorded.founding.is_empty() && found.has_data() {
-            found.recorded = Recorded::from_config_map(client, release).await?;
+            found.recorded = RecordedValues::from_config_map(client, release).await?;
         }
         Ok(found)
     }
@@ -95,7 +95,7 @@ impl Existing {
     }
 }
 
-impl Recorded {
+impl RecordedValues {
     fn of(annotations: &BTreeMap<String, String>) -> Self {
         let text = |key: &str| annotations.get(key).map_or("", String::as_str);
         Self {
@@ -109,14 +109,14 @@ impl Recorded {
         let Some(set) = release.sets.iter().find(|set| set.role == Role::Authority) else {
             return Ok(Self::default());
         };
-        let copy = Api::<ConfigMap>::default_namespaced(client.clone())
+        let config_map = Api::<ConfigMap>::default_namespaced(client.clone())
             .get_opt(&format!("{}-founding", set.name))
             .await
             .map_err(|source| PrepareError::List {
                 what: "recorded values",
                 source: Box::new(source),
             })?;
-        Ok(copy.map(|copy| Self::of(copy.annotations())).unwrap_or_default())
+        Ok(config_map.map(|config_map| Self::of(config_map.annotations())).unwrap_or_default())
     }
 }
 
@@ -158,7 +158,7 @@ impl Claim {
         let role = role_of(&claim.metadata)?;
         let name = claim.name_any();
         // Another chart may use the same component label, so check the claim's name as well.
-        let is_ours =
+        let is_coffer_claim =
             name.starts_with("data-") && name.contains(&format!("-{}-", role.component()));
         let phase = claim.status.and_then(|status| status.phase);
         let state = if claim.metadata.deletion_timestamp.is_some() {
@@ -169,7 +169,7 @@ impl Claim {
             ClaimState::Kept
         };
         let storage_class = claim.spec.and_then(|spec| spec.storage_class_name);
-        is_ours.then_some(Self { name, role, state, storage_class })
+        is_coffer_claim.then_some(Self { name, role, state, storage_class })
     }
 }
 
@@ -186,7 +186,7 @@ impl ExistingPod {
     }
 }
 
-impl ExistingSet {
+impl ExistingStatefulSet {
     fn of(set: StatefulSet) -> Self {
         let name = set.name_any();
         let claims = set.spec.and_then(|spec| spec.volume_claim_templates);

@@ -70,8 +70,8 @@ async fn check(
     let (started, mut on_wait) = (Instant::now(), Some(on_wait));
     loop {
         let has_secret = secret::exists(client, secret).await?;
-        let found = Existing::list(client, release).await?;
-        let Err(rejection) = release.check(secret, has_secret, &found, registration) else {
+        let existing = Existing::list(client, release).await?;
+        let Err(rejection) = release.check(secret, has_secret, &existing, registration) else {
             return Ok(());
         };
         if !rejection.is_transient() || started.elapsed() >= ready_timeout {

@@ -9,7 +9,7 @@ use crate::confirmations::Confirmations;
 use crate::existing::{Claim, ClaimState, Existing, ExistingPod};
 
 /// The Helm value for open registration. It is checked against the running cluster's setting.
-const REGISTRATION: &str = "authority.openRegistration";
+const OPEN_REGISTRATION_VALUE: &str = "authority.openRegistration";
 
 /// The running cluster's user registration setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,10 +86,10 @@ impl Role {
     }
 
     /// Whether this role is available when `ready` of its `total` pods are ready.
-    const fn is_served_by(self, ready: usize, of: usize) -> bool {
+    const fn is_available_with(self, ready: usize, total: usize) -> bool {
         match self {
             Self::Authority => true,
-            Self::Metadata => ready > of / 2,
+            Self::Metadata => ready > total / 2,
             // A write needs two storage nodes.
             Self::Storage => ready >= 2,
         }
@@ -102,7 +102,7 @@ pub struct Rejection {
     pub faults: Vec<Fault>,
     namespace: String,
     /// The value to suggest for `upgrade.confirmed` to override the failed checks; empty if none can be overridden.
-    to_confirm: BTreeSet<String>,
+    suggested_confirmations: BTreeSet<String>,
 }
 
 /// A failed pre-install or pre-upgrade check.
@@ -120,7 +120,7 @@ pub enum Fault {
     },
     /// PersistentVolumeClaims left by an earlier release request a different storage class, and would stay pending
     /// forever.
-    ClaimsLeft { claims: Vec<String> },
+    StalePendingClaims { claims: Vec<String> },
     /// A Helm value that applies only at bootstrap has changed.
     BootstrapValueChanged {
         name: String,
@@ -157,8 +157,8 @@ impl fmt::Display for Rejection {
             f.write_str("\n- ")?;
             fault.describe(f, &kubectl)?;
         }
-        if !self.to_confirm.is_empty() {
-            let all: Vec<&str> = self.to_confirm.iter().map(String::as_str).collect();
+        if !self.suggested_confirmations.is_empty() {
+            let all: Vec<&str> = self.suggested_confirmations.iter().map(String::as_str).collect();
             write!(
                 f,
                 "\nTo confirm, run the command again with --set 'upgrade.confirmed={{{}}}'",
@@ -186,7 +186,7 @@ impl Fault {
                     pods.join(", ")
                 )?;
                 let claims: Vec<String> = pods.iter().map(|pod| format!("data-{pod}")).collect();
-                let first = match role {
+                let instructions = match role {
                     Role::Authority => {
                         "If you renamed the release, restore its previous name. Otherwise"
                     }
@@ -201,7 +201,7 @@ impl Fault {
                 };
                 write!(
                     f,
-                    "{first} delete their volumes and try again: {kubectl} delete pvc {} --wait=false",
+                    "{instructions} delete their volumes and try again: {kubectl} delete pvc {} --wait=false",
                     claims.join(" ")
                 )
             }
@@ -218,7 +218,7 @@ impl Fault {
                  pvc {}; then try again",
                 waiting.join(" ")
             ),
-            Self::ClaimsLeft { claims } => write!(
+            Self::StalePendingClaims { claims } => write!(
                 f,
                 "claims from an earlier installation are still pending and hold no data. Delete them and try \
                  again: {kubectl} delete pvc {}",
@@ -232,12 +232,12 @@ impl Fault {
             ),
             Self::RegistrationOpen => write!(
                 f,
-                "{REGISTRATION} is false, but registration is open in the cluster. Close it with `coffer \
-                 cluster set registration invited --admin-key coffer-admin`, or set {REGISTRATION}=true"
+                "{OPEN_REGISTRATION_VALUE} is false, but registration is open in the cluster. Close it with `coffer \
+                 cluster set registration invited --admin-key coffer-admin`, or set {OPEN_REGISTRATION_VALUE}=true"
             ),
             Self::RegistrationUnknown => write!(
                 f,
-                "{REGISTRATION} is false, but the cluster on the existing volumes keeps its own setting, \
+                "{OPEN_REGISTRATION_VALUE} is false, but the cluster on the existing volumes keeps its own setting, \
                  which is unknown. Confirm, and as soon as the cluster is up run `coffer cluster set \
                  registration invited --admin-key coffer-admin`"
             ),
@@ -256,7 +256,7 @@ impl Fault {
     fn confirmations(&self) -> Vec<String> {
         match self {
             Self::BootstrapValueChanged { name, is, .. } => vec![confirmation(name, is)],
-            Self::RegistrationUnknown => vec![confirmation(REGISTRATION, "false")],
+            Self::RegistrationUnknown => vec![confirmation(OPEN_REGISTRATION_VALUE, "false")],
             Self::PodsDown { pods, .. } => pods.clone(),
             _ => Vec::new(),
         }
@@ -285,8 +285,8 @@ impl Release {
         } else {
             faults.extend(self.removed_pods(kept()));
             faults.extend(self.changed_volumes(existing));
-            faults.extend(self.changed_values(existing, registration));
-            faults.extend(self.left_open(existing, registration));
+            faults.extend(self.changed_bootstrap_values(existing, registration));
+            faults.extend(self.check_registration_closed(existing, registration));
             faults.extend(
                 [Role::Metadata, Role::Storage]
                     .map(|role| self.unsafe_unready_pods(role, existing))
@@ -297,9 +297,9 @@ impl Release {
         if faults.is_empty() {
             return Ok(());
         }
-        let to_confirm =
+        let suggested_confirmations =
             self.confirmations(existing).extended(faults.iter().flat_map(Fault::confirmations));
-        Err(Rejection { faults, namespace: self.namespace.clone(), to_confirm })
+        Err(Rejection { faults, namespace: self.namespace.clone(), suggested_confirmations })
     }
 
     fn confirmations<'a>(&'a self, existing: &'a Existing) -> Confirmations<'a> {
@@ -314,9 +314,9 @@ impl Release {
         Some((set, ordinal))
     }
 
-    fn removed_pods<'a>(&self, kept: impl Iterator<Item = &'a Claim>) -> Vec<Fault> {
+    fn removed_pods<'a>(&self, bound_claims: impl Iterator<Item = &'a Claim>) -> Vec<Fault> {
         let mut removed: BTreeMap<Role, Vec<String>> = BTreeMap::new();
-        for claim in kept {
+        for claim in bound_claims {
             let pod = claim.name.trim_start_matches("data-");
             if self.placement(pod).is_none() {
                 removed.entry(claim.role).or_default().push(pod.to_owned());
@@ -331,7 +331,7 @@ impl Release {
             let waiting = existing.claims.iter().filter(|claim| {
                 let pod = claim.name.trim_start_matches("data-");
                 claim.state == ClaimState::Pending
-                    && self.placement(pod).is_some_and(|(place, _)| place.name == set.name)
+                    && self.placement(pod).is_some_and(|(claim_set, _)| claim_set.name == set.name)
             });
             match existing.sets.iter().find(|it| it.name == set.name) {
                 Some(previous) if !previous.volume.is(&set.volume) => {
@@ -340,13 +340,13 @@ impl Release {
                 }
                 Some(_) => {}
                 None => {
-                    let wanted = Some(&set.volume.storage_class);
+                    let wanted_class = Some(&set.volume.storage_class);
                     let claims: Vec<String> = waiting
-                        .filter(|claim| claim.storage_class.as_ref() != wanted)
+                        .filter(|claim| claim.storage_class.as_ref() != wanted_class)
                         .map(|claim| claim.name.clone())
                         .collect();
                     if !claims.is_empty() {
-                        faults.push(Fault::ClaimsLeft { claims });
+                        faults.push(Fault::StalePendingClaims { claims });
                     }
                 }
             }
@@ -355,19 +355,19 @@ impl Release {
     }
 
     /// Fails if the Helm values disable open registration but the cluster has it enabled, or might have.
-    fn left_open(&self, existing: &Existing, registration: Registration) -> Option<Fault> {
-        self.founding.get(REGISTRATION).filter(|wanted| wanted.value == "false")?;
+    fn check_registration_closed(&self, existing: &Existing, registration: Registration) -> Option<Fault> {
+        self.founding.get(OPEN_REGISTRATION_VALUE).filter(|wanted| wanted.value == "false")?;
         match registration {
             Registration::Open => Some(Fault::RegistrationOpen),
             Registration::Closed => None,
             Registration::Unknown => (existing.is_reinstall()
-                && !existing.recorded.founding.contains_key(REGISTRATION)
-                && !self.confirmations(existing).covers(&confirmation(REGISTRATION, "false")))
+                && !existing.recorded.founding.contains_key(OPEN_REGISTRATION_VALUE)
+                && !self.confirmations(existing).covers(&confirmation(OPEN_REGISTRATION_VALUE, "false")))
             .then_some(Fault::RegistrationUnknown),
         }
     }
 
-    fn changed_values(&self, existing: &Existing, registration: Registration) -> Vec<Fault> {
+    fn changed_bootstrap_values(&self, existing: &Existing, registration: Registration) -> Vec<Fault> {
         existing
             .recorded
             .founding
@@ -375,14 +375,14 @@ impl Release {
             .filter_map(|(name, was)| {
                 let BootstrapValue { value, instead } = self.founding.get(name)?;
                 // A changed registration value is not an error here if the cluster already has that setting, or if
-                // `left_open` reports that registration is still open.
-                let is_settled = name == REGISTRATION
+                // `check_registration_closed` reports that registration is still open.
+                let is_checked_elsewhere = name == OPEN_REGISTRATION_VALUE
                     && matches!(
                         (registration, value.as_str()),
                         (Registration::Open, _) | (Registration::Closed, "false")
                     );
                 if value == was
-                    || is_settled
+                    || is_checked_elsewhere
                     || self.confirmations(existing).covers(&confirmation(name, value))
                 {
                     return None;
@@ -408,19 +408,19 @@ impl Release {
             .collect();
         let ready = retained.iter().filter(|(pod, ..)| pod.is_ready).count();
         // If the role is already unavailable, an upgrade cannot make it worse.
-        let serves = role.is_served_by(ready, retained.len());
+        let is_available = role.is_available_with(ready, retained.len());
         let tolerates_one_more =
-            role == Role::Metadata && role.is_served_by(ready.saturating_sub(1), retained.len());
-        let down = retained.iter().filter(|(pod, set, ordinal)| {
-            let is_replaced_earlier = |(other, of, place): &&(&ExistingPod, &Set, u32)| {
-                other.is_ready && of.is_replaced && (of.name != set.name || place > ordinal)
+            role == Role::Metadata && role.is_available_with(ready.saturating_sub(1), retained.len());
+        let blocking_pods = retained.iter().filter(|(pod, set, ordinal)| {
+            let is_replaced_earlier = |(other, other_set, other_ordinal): &&(&ExistingPod, &Set, u32)| {
+                other.is_ready && other_set.is_replaced && (other_set.name != set.name || other_ordinal > ordinal)
             };
             !pod.is_ready
                 && !self.confirmations(existing).covers(&pod.name)
                 && retained.iter().any(|other| is_replaced_earlier(&other))
         });
-        let pods: Vec<String> = down.map(|(pod, ..)| pod.name.clone()).collect();
-        (serves && !tolerates_one_more && !pods.is_empty())
+        let pods: Vec<String> = blocking_pods.map(|(pod, ..)| pod.name.clone()).collect();
+        (is_available && !tolerates_one_more && !pods.is_empty())
             .then_some(Fault::PodsDown { role, pods })
     }
 }

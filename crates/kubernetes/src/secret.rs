@@ -37,8 +37,8 @@ pub enum Ensured {
 }
 
 pub(crate) async fn exists(client: &Client, name: &str) -> Result<bool, SecretError> {
-    let found = secrets(client).get_opt(name).await.map_err(api_error("read", name))?;
-    Ok(found.is_some())
+    let existing = secrets(client).get_opt(name).await.map_err(api_error("read", name))?;
+    Ok(existing.is_some())
 }
 
 /// Creates the Secret if it is missing; an existing one is never changed.
@@ -48,9 +48,9 @@ pub(crate) async fn ensure(
     contents: BTreeMap<String, Zeroizing<Vec<u8>>>,
 ) -> Result<Ensured, SecretError> {
     let secrets = secrets(client);
-    let wanted: BTreeSet<String> = contents.keys().cloned().collect();
-    if let Some(found) = secrets.get_opt(name).await.map_err(api_error("read", name))? {
-        return check_existing(name, &wanted, &found);
+    let required_keys: BTreeSet<String> = contents.keys().cloned().collect();
+    if let Some(existing) = secrets.get_opt(name).await.map_err(api_error("read", name))? {
+        return check_existing(name, &required_keys, &existing);
     }
     let labels = BTreeMap::from([("app.kubernetes.io/part-of".to_owned(), "coffer".to_owned())]);
     let data = contents.into_iter().map(|(key, bytes)| (key, ByteString(bytes.to_vec()))).collect();
@@ -68,8 +68,8 @@ pub(crate) async fn ensure(
         Ok(_) => Ok(Ensured::Created),
         // Another process created the Secret concurrently, so use that one.
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let found = secrets.get(name).await.map_err(api_error("read", name))?;
-            check_existing(name, &wanted, &found)
+            let existing = secrets.get(name).await.map_err(api_error("read", name))?;
+            check_existing(name, &required_keys, &existing)
         }
         Err(error) => Err(api_error("make", name)(error)),
     }
@@ -86,11 +86,11 @@ fn api_error(action: &'static str, name: &str) -> impl FnOnce(kube::Error) -> Se
 
 fn check_existing(
     name: &str,
-    wanted: &BTreeSet<String>,
-    found: &Secret,
+    required_keys: &BTreeSet<String>,
+    existing: &Secret,
 ) -> Result<Ensured, SecretError> {
-    let has = |key: &&String| found.data.as_ref().is_some_and(|data| data.contains_key(*key));
-    let missing: Vec<&str> = wanted.iter().filter(|key| !has(key)).map(String::as_str).collect();
+    let has = |key: &&String| existing.data.as_ref().is_some_and(|data| data.contains_key(*key));
+    let missing: Vec<&str> = required_keys.iter().filter(|key| !has(key)).map(String::as_str).collect();
     if missing.is_empty() {
         return Ok(Ensured::Kept);
     }

@@ -17,7 +17,7 @@ struct Namespace {
     pods: Vec<Value>,
     sets: Vec<Value>,
     /// The ConfigMap of recorded Helm values, which survives an uninstall.
-    kept: Option<Value>,
+    config_map: Option<Value>,
     /// The running cluster's registration setting.
     registration: Option<Registration>,
     secrets: Arc<Mutex<BTreeMap<String, Value>>>,
@@ -74,15 +74,15 @@ impl Namespace {
     /// Stores a release's values in the StatefulSet annotations and the ConfigMap, as the chart does.
     fn record(&mut self, release: &Release) {
         self.sets.clear();
-        let founding = json!({ OPEN: release.founding[OPEN].value });
+        let founding = json!({ OPEN_REGISTRATION: release.founding[OPEN_REGISTRATION].value });
         self.set("coffer-authority", &json!({ "class": "disks", "size": "10Gi" }), &founding);
         let metadata = &mut self.sets[0]["metadata"];
         metadata["annotations"]["coffer/confirmed"] = json!(release.confirmed).to_string().into();
-        self.kept = Some(json!({ "metadata": metadata }));
+        self.config_map = Some(json!({ "metadata": metadata }));
     }
 
     /// The `upgrade.confirmed` value that the hook suggests when it rejects `release`.
-    async fn suggestion(&self, release: &Release) -> Option<String> {
+    async fn suggested_confirmations(&self, release: &Release) -> Option<String> {
         let text = self.prepare(release).await.unwrap_err().to_string();
         Some(text.split_once("upgrade.confirmed={")?.1.trim_end_matches("}'").to_owned())
     }
@@ -103,17 +103,17 @@ impl Namespace {
             (Method::GET, "persistentvolumeclaims") => list(self.claims),
             (Method::GET, "pods") => list(self.pods),
             (Method::GET, "statefulsets") => list(self.sets),
-            (Method::GET, "configmaps/coffer-authority-founding") if self.kept.is_some() => {
-                (200, self.kept.unwrap())
+            (Method::GET, "configmaps/coffer-authority-founding") if self.config_map.is_some() => {
+                (200, self.config_map.unwrap())
             }
             (Method::GET, secret) => {
                 let name = secret.trim_start_matches("secrets/");
                 let found = self.secrets.lock().get(name).cloned();
-                let none = json!({
+                let not_found = json!({
                     "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
                     "message": "", "reason": "NotFound", "code": 404,
                 });
-                found.map_or((404, none), |secret| (200, secret))
+                found.map_or((404, not_found), |secret| (200, secret))
             }
             (Method::POST, "secrets") => {
                 let secret: Value =
@@ -142,7 +142,7 @@ impl Namespace {
     async fn faults(&self, release: &Release) -> Vec<Fault> {
         match self.prepare(release).await {
             Ok(_) => Vec::new(),
-            Err(PrepareError::Refused(refusal)) => refusal.faults,
+            Err(PrepareError::Refused(rejection)) => rejection.faults,
             Err(other) => panic!("{other}"),
         }
     }
@@ -172,17 +172,17 @@ fn release(members: u32, nodes: u32) -> Release {
     serde_json::from_value(release).unwrap()
 }
 
-const OPEN: &str = "authority.openRegistration";
-const CLOSING: &str = "authority.openRegistration=false";
+const OPEN_REGISTRATION: &str = "authority.openRegistration";
+const CONFIRM_CLOSED_REGISTRATION: &str = "authority.openRegistration=false";
 
 fn with_registration(open: &str, confirmed: &[&str]) -> Release {
     let mut release = release(3, 3);
-    release.founding.get_mut(OPEN).unwrap().value = open.to_owned();
+    release.founding.get_mut(OPEN_REGISTRATION).unwrap().value = open.to_owned();
     release.confirmed.extend(pods(confirmed));
     release
 }
 
-const ALL: [&str; 7] = [
+const ALL_PODS_READY: [&str; 7] = [
     "coffer-authority-0 ready",
     "coffer-metadata-0 ready",
     "coffer-metadata-1 ready",
@@ -193,8 +193,8 @@ const ALL: [&str; 7] = [
 ];
 
 /// A namespace with the default pods, of which those in `down` are not ready.
-fn with_down(down: &[&str]) -> Namespace {
-    let pods: Vec<String> = ALL
+fn with_unready_pods(down: &[&str]) -> Namespace {
+    let pods: Vec<String> = ALL_PODS_READY
         .iter()
         .map(|text| match down.iter().any(|pod| text.starts_with(pod)) {
             true => text.replace(" ready", " down"),
@@ -215,7 +215,7 @@ async fn lost_secret_is_not_recreated() {
     assert_eq!(empty.prepare(&release(3, 3)).await.unwrap(), Ensured::Created);
     assert_eq!(empty.prepare(&release(3, 3)).await.unwrap(), Ensured::Kept);
 
-    let without_secret = Namespace::with(&ALL);
+    let without_secret = Namespace::with(&ALL_PODS_READY);
     let error = without_secret.prepare(&release(3, 3)).await.unwrap_err();
     assert!(without_secret.secrets.lock().is_empty(), "no Secret is created");
     let text = error.to_string();
@@ -234,7 +234,7 @@ async fn lost_secret_is_not_recreated() {
 /// Scaling down is allowed only after the claims have been deleted.
 #[tokio::test]
 async fn removing_pods_with_data_is_rejected() {
-    let mut namespace = Namespace::with(&ALL).with_secret();
+    let mut namespace = Namespace::with(&ALL_PODS_READY).with_secret();
     assert_eq!(namespace.faults(&release(3, 3)).await, []);
     assert_eq!(namespace.faults(&release(5, 4)).await, []);
     let removed = |role, names: &[&str]| Fault::PodsRemoved { role, pods: pods(names) };
@@ -271,7 +271,7 @@ async fn upgrade_waits_for_unready_pods() {
         (&["coffer-storage-0", "coffer-storage-1"], &[]),
     ];
     for (down, expected) in rows {
-        let faults = with_down(down).faults(&release(3, 3)).await;
+        let faults = with_unready_pods(down).faults(&release(3, 3)).await;
         let found: Vec<String> = faults
             .iter()
             .flat_map(|fault| match fault {
@@ -283,23 +283,23 @@ async fn upgrade_waits_for_unready_pods() {
     }
     let mut confirmed = release(3, 3);
     confirmed.confirmed.insert("coffer-metadata-0".to_owned());
-    assert_eq!(with_down(&["coffer-metadata-0"]).faults(&confirmed).await, []);
+    assert_eq!(with_unready_pods(&["coffer-metadata-0"]).faults(&confirmed).await, []);
     // The upgrade does not restart this StatefulSet, so its unready pod is harmless.
     let mut not_replaced = release(3, 3);
     not_replaced.sets[2].is_replaced = false;
-    assert_eq!(with_down(&["coffer-storage-0"]).faults(&not_replaced).await, []);
+    assert_eq!(with_unready_pods(&["coffer-storage-0"]).faults(&not_replaced).await, []);
     // Five members tolerate two failures.
-    let five: Vec<String> = (0..5)
-        .map(|at| format!("coffer-metadata-{at} {}", if at == 0 { "down" } else { "ready" }))
+    let five_members: Vec<String> = (0..5)
+        .map(|ordinal| format!("coffer-metadata-{ordinal} {}", if ordinal == 0 { "down" } else { "ready" }))
         .collect();
-    let five = Namespace::with(&five.iter().map(String::as_str).collect::<Vec<_>>()).with_secret();
-    assert_eq!(five.faults(&release(5, 3)).await, []);
+    let five_members = Namespace::with(&five_members.iter().map(String::as_str).collect::<Vec<_>>()).with_secret();
+    assert_eq!(five_members.faults(&release(5, 3)).await, []);
 }
 
 /// The error names the command that changes the setting, and `upgrade.confirmed` overrides it.
 #[tokio::test]
 async fn changed_bootstrap_value_is_rejected() {
-    let mut namespace = Namespace::with(&ALL).with_secret();
+    let mut namespace = Namespace::with(&ALL_PODS_READY).with_secret();
     let volume = json!({ "class": "disks", "size": "10Gi" });
     namespace.set("coffer-authority", &volume, &json!({ "authority.openRegistration": "false" }));
     assert_eq!(namespace.faults(&release(3, 3)).await, []);
@@ -307,8 +307,8 @@ async fn changed_bootstrap_value_is_rejected() {
     namespace.set("coffer-authority", &volume, &json!({ "authority.openRegistration": "true" }));
     let text = namespace.prepare(&release(3, 3)).await.unwrap_err().to_string();
     assert!(text.contains("Run `coffer order registration invited`"), "{text}");
-    let wanted = "--set 'upgrade.confirmed={authority.openRegistration=false}'";
-    assert!(text.ends_with(wanted), "{text}");
+    let expected_hint = "--set 'upgrade.confirmed={authority.openRegistration=false}'";
+    assert!(text.ends_with(expected_hint), "{text}");
     let mut confirmed = release(3, 3);
     confirmed.confirmed.insert("authority.openRegistration=false".to_owned());
     assert_eq!(namespace.faults(&confirmed).await, []);
@@ -321,10 +321,10 @@ async fn wrong_storage_class_can_be_corrected() {
     let mut namespace = Namespace::default().with_secret();
     namespace.claim("data-coffer-storage-0", "storage", "Pending", "fast-ssd");
     let claims = pods(&["data-coffer-storage-0"]);
-    let expected = [Fault::ClaimsLeft { claims: claims.clone() }];
+    let expected = [Fault::StalePendingClaims { claims: claims.clone() }];
     assert_eq!(namespace.faults(&release(3, 3)).await, expected);
-    let wrong = json!({ "class": "fast-ssd", "size": "10Gi" });
-    namespace.set("coffer-storage", &wrong, &json!({}));
+    let wrong_volume = json!({ "class": "fast-ssd", "size": "10Gi" });
+    namespace.set("coffer-storage", &wrong_volume, &json!({}));
     let expected = [Fault::VolumesChanged { set: "coffer-storage".to_owned(), waiting: claims }];
     assert_eq!(namespace.faults(&release(3, 3)).await, expected);
     // The same size in another unit is not a change.
@@ -335,27 +335,27 @@ async fn wrong_storage_class_can_be_corrected() {
 
 #[tokio::test]
 async fn confirmation_applies_to_one_upgrade() {
-    let mut namespace = with_down(&["coffer-metadata-0"]);
-    let mut list = format!("{CLOSING},coffer-metadata-0");
+    let mut namespace = with_unready_pods(&["coffer-metadata-0"]);
+    let mut list = format!("{CONFIRM_CLOSED_REGISTRATION},coffer-metadata-0");
     for number in 2..5 {
         let entries: Vec<&str> = list.split(',').collect();
-        let closing = with_registration("false", &entries);
-        assert_eq!(namespace.faults(&closing).await, []);
+        let closed_release = with_registration("false", &entries);
+        assert_eq!(namespace.faults(&closed_release).await, []);
         namespace.record(&with_registration("true", &entries));
-        list = namespace.suggestion(&closing).await.unwrap();
-        assert_eq!(list, format!("{CLOSING}@{number},coffer-metadata-0@{number}"));
+        list = namespace.suggested_confirmations(&closed_release).await.unwrap();
+        assert_eq!(list, format!("{CONFIRM_CLOSED_REGISTRATION}@{number},coffer-metadata-0@{number}"));
     }
 }
 
 #[tokio::test]
 async fn registration_is_compared_with_the_running_cluster() {
-    let mut namespace = with_down(&[]);
+    let mut namespace = with_unready_pods(&[]);
     for recorded in ["true", "false"] {
         namespace.record(&with_registration(recorded, &[]));
         namespace.registration = Some(Registration::Open);
-        let confirmed = with_registration("false", &[CLOSING]);
+        let confirmed = with_registration("false", &[CONFIRM_CLOSED_REGISTRATION]);
         assert_eq!(namespace.faults(&confirmed).await, [Fault::RegistrationOpen]);
-        assert_eq!(namespace.suggestion(&confirmed).await, None);
+        assert_eq!(namespace.suggested_confirmations(&confirmed).await, None);
         assert_eq!(namespace.faults(&with_registration("true", &[])).await, []);
 
         namespace.registration = Some(Registration::Closed);
@@ -368,10 +368,10 @@ async fn registration_is_compared_with_the_running_cluster() {
 
 #[tokio::test]
 async fn reinstall_over_existing_volumes_is_checked() {
-    let mut namespace = with_down(&[]);
+    let mut namespace = with_unready_pods(&[]);
     namespace.pods.clear();
     let (closed, confirmed) =
-        (with_registration("false", &[]), with_registration("false", &[CLOSING]));
+        (with_registration("false", &[]), with_registration("false", &[CONFIRM_CLOSED_REGISTRATION]));
     // An older chart version did not record its values.
     assert_eq!(namespace.faults(&closed).await, [Fault::RegistrationUnknown]);
     assert_eq!(namespace.faults(&confirmed).await, []);
@@ -380,9 +380,9 @@ async fn reinstall_over_existing_volumes_is_checked() {
     namespace.sets.clear();
     assert_eq!(namespace.faults(&closed).await, []);
 
-    namespace.record(&with_registration("true", &[CLOSING]));
+    namespace.record(&with_registration("true", &[CONFIRM_CLOSED_REGISTRATION]));
     namespace.sets.clear();
-    assert_eq!(namespace.suggestion(&confirmed).await, Some(format!("{CLOSING}@2")));
+    assert_eq!(namespace.suggested_confirmations(&confirmed).await, Some(format!("{CONFIRM_CLOSED_REGISTRATION}@2")));
     // Without the volumes, the release installs a new cluster.
     namespace.claims.clear();
     assert_eq!(namespace.faults(&closed).await, []);
