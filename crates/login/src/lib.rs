@@ -93,7 +93,7 @@ impl CredentialId {
 }
 
 /// Splits a login record into its credential ID and OPAQUE's record. Records from earlier releases have no ID.
-fn split(record: &[u8]) -> (Option<CredentialId>, &[u8]) {
+fn split_login_record(record: &[u8]) -> (Option<CredentialId>, &[u8]) {
     match record.split_first_chunk() {
         Some((credential, upload)) if upload.len() == UPLOAD_BYTES => {
             (Some(CredentialId(*credential)), upload)
@@ -104,7 +104,7 @@ fn split(record: &[u8]) -> (Option<CredentialId>, &[u8]) {
 
 /// Whether a login record has a credential ID.
 pub fn has_credential(record: &[u8]) -> bool {
-    split(record).0.is_some()
+    split_login_record(record).0.is_some()
 }
 
 /// The identifier from which the OPRF key is derived.
@@ -185,15 +185,15 @@ impl Opaque {
     /// use.
     pub fn check_fingerprint(&self, path: &Path, volume: &Path) -> Result<(), SetupError> {
         let file = volume.join(FINGERPRINT_FILE);
-        let own = format!("{}\n", self.fingerprint());
+        let fingerprint = format!("{}\n", self.fingerprint());
         let stored = match std::fs::read_to_string(&file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                write_atomically(&file, own.as_bytes(), PRIVATE_FILE).map(|()| own.clone())
+                write_atomically(&file, fingerprint.as_bytes(), PRIVATE_FILE).map(|()| fingerprint.clone())
             }
             read => read,
         };
         match stored {
-            Ok(stored) if stored == own => Ok(()),
+            Ok(stored) if stored == fingerprint => Ok(()),
             Ok(_) => Err(SetupError::Replaced { path: path.to_owned(), fingerprint: file }),
             Err(source) => Err(SetupError::Fingerprint { path: file, source }),
         }
@@ -225,7 +225,7 @@ impl Opaque {
         let request =
             CredentialRequest::<Suite>::deserialize(message).map_err(|_| MalformedMessage)?;
         // The record is the client's final registration message, stored verbatim.
-        let (credential, record) = record.map(split).unwrap_or_default();
+        let (credential, record) = record.map(split_login_record).unwrap_or_default();
         let id = credential_identifier(name, credential);
         let record = RegistrationUpload::<Suite>::deserialize(record).ok();
         let record = record.map(ServerRegistration::finish);
@@ -274,11 +274,11 @@ mod tests {
             fingerprint,
             Opaque::parse(&new_opaque_setup(), &CLUSTER).unwrap().fingerprint()
         );
-        let mut longer = bytes.to_vec();
-        longer.push(0);
-        let mut later = bytes.to_vec();
-        later[8] = 2;
-        for wrong in [&[][..], &bytes[1..], &bytes[..bytes.len() - 1], &longer, &later] {
+        let mut with_trailing_byte = bytes.to_vec();
+        with_trailing_byte.push(0);
+        let mut unknown_version = bytes.to_vec();
+        unknown_version[8] = 2;
+        for wrong in [&[][..], &bytes[1..], &bytes[..bytes.len() - 1], &with_trailing_byte, &unknown_version] {
             assert!(Opaque::parse(wrong, &CLUSTER).is_none());
         }
     }
@@ -288,13 +288,13 @@ mod tests {
     fn volume_rejects_different_setup() {
         let volume = tempfile::tempdir().unwrap();
         let path = Path::new("opaque.setup");
-        let [own, other] = [(); 2].map(|()| Opaque::parse(&new_opaque_setup(), &CLUSTER).unwrap());
+        let [original, other] = [(); 2].map(|()| Opaque::parse(&new_opaque_setup(), &CLUSTER).unwrap());
         for _ in 0..2 {
-            own.check_fingerprint(path, volume.path()).unwrap();
+            original.check_fingerprint(path, volume.path()).unwrap();
         }
         let error = other.check_fingerprint(path, volume.path()).unwrap_err();
         assert!(matches!(error, SetupError::Replaced { .. }), "{error}");
-        own.check_fingerprint(path, volume.path()).unwrap();
+        original.check_fingerprint(path, volume.path()).unwrap();
     }
 
     /// Responses must not reveal whether a user exists: their length and deterministic part are the same for a valid,
@@ -351,8 +351,8 @@ mod tests {
 
         let upload = [3; UPLOAD_BYTES];
         let record = [first.to_bytes().as_slice(), &upload].concat();
-        assert_eq!(split(&record), (Some(first), upload.as_slice()));
-        assert_eq!(split(&upload), (None, upload.as_slice()));
+        assert_eq!(split_login_record(&record), (Some(first), upload.as_slice()));
+        assert_eq!(split_login_record(&upload), (None, upload.as_slice()));
         assert!(has_credential(&record) && !has_credential(&upload) && !has_credential(b""));
     }
 }
